@@ -39,13 +39,13 @@ gq::Reduction reduction_of(std::string_view name) {
 }
 
 std::atomic<bool> ending{false};    // Whether the interpreter is about to shut down.
-std::atomic<long> num_unlocked{0};  // Threads that will reacquire the GIL. Modified only under the GIL.
+std::atomic<long> num_unlocked{0};  // Counts the threads that released the GIL. Modified only under the GIL.
 
 PyTypeObject* ndarray_type = nullptr;  // numpy.ndarray. The reference is never released.
 std::int64_t nothing = 0;              // Provides a valid address for empty buffers.
 
-/// The parts of NumPy's C API that we use. NumPy exports them at fixed indices of a table, so the build needs no NumPy
-/// headers. Source: `numpy_api.py` in NumPy; pybind11 does the same.
+/// The parts of NumPy's C API that we use. NumPy exports them at fixed indices of a table of function pointers, so the
+/// build needs no NumPy headers. Source: `numpy_api.py` in NumPy; pybind11 does the same.
 struct NumPy {
   using FromType = PyObject* (*)(int);
   using NewFromDescr = PyObject* (*)(PyTypeObject*, PyObject*, int, const Py_intptr_t*, const Py_intptr_t*, void*, int,
@@ -95,7 +95,7 @@ int number_of(gq::DType type, bool complex) {
   return -1;
 }
 
-/// The buffer protocol's format string for an element type. `other` names an equivalent type of the same size.
+/// The buffer protocol's format strings for an element type. `other` is a synonym of `name`, such as "l" for "q".
 struct Format {
   const char* name;
   const char* other;
@@ -122,8 +122,8 @@ constexpr char native_order = '<';
 #endif
 
 /// The Python object that owns an array's memory. This hand-written type is three times as fast to instantiate as a
-/// nanobind class. A PyCapsule would be as fast, but exports no buffer. NumPy needs the owner's buffer to make a
-/// read-only array writable again.
+/// nanobind class. A PyCapsule would be as fast, but lacks the buffer protocol. NumPy can make a read-only array
+/// writable again only if the array's owner supports that protocol.
 struct Memory {
   PyObject head;      ///< The Python object header.
   gq::Buffer buffer;  ///< The owned memory.
@@ -155,6 +155,7 @@ PyTypeObject* memory_type = nullptr;  // The reference is never released.
 
 }  // namespace
 
+// An `Unlocked` object releases the GIL for its lifetime.
 Unlocked::Unlocked() {
   // Reset the count in a forked child, because the counted threads do not exist there.
   [[maybe_unused]] static const bool prepared = gq::os::at_fork(nullptr, nullptr, [] { num_unlocked = 0; });
@@ -221,7 +222,7 @@ bool is_plain_array(nb::handle object) { return Py_TYPE(object.ptr()) == ndarray
 
 ArrayIn array_arg(const char* what, nb::handle array, gq::DType type, bool complex) {
   ArrayIn out;
-  // Accept only NumPy arrays, because other exporters may omit buffer fields that we read.
+  // Accept only NumPy arrays, because other objects may not fill in all the Py_buffer fields that we read.
   if (PyObject_TypeCheck(array.ptr(), ndarray_type) == 0 || !out.hold(array))
     throw nb::type_error((std::string(what) + ": expected a contiguous NumPy array").c_str());
   if (!out.is_of(type, complex))
@@ -281,7 +282,7 @@ std::shared_ptr<const void> lend(ArrayIn array) {
     const nb::gil_scoped_acquire gil;
     delete lent;
   };
-  // The deleter also runs if this throws.
+  // If the shared_ptr constructor throws, it calls `give_up`, so the array does not leak.
   return std::shared_ptr<const ArrayIn>(new ArrayIn(std::move(array)), give_up);
 }
 

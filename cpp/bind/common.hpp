@@ -1,8 +1,8 @@
 /// Helpers that the bindings share: dtype names, array arguments and results, and releasing the GIL.
 ///
 /// A *reducer* is the object that Python calls to sum the gradients of one parameter. It stores each gradient as an
-/// immutable *block*, and later sums a *log*, which is a list of blocks in the order of summation. The *core* is the
-/// Python-free C++ library in namespace `gq`.
+/// immutable *block*. A *log* is a list of blocks, in the order in which the reducer sums them. The *core* is the C++
+/// library in namespace `gq`, which does not depend on Python.
 #pragma once
 
 #include <nanobind/nanobind.h>
@@ -36,9 +36,9 @@ struct BoundSpec {
 /// Releases the GIL for its lifetime, unless the interpreter is about to shut down.
 ///
 /// Before 3.14, CPython ends any daemon thread that asks for the GIL during shutdown, by unwinding the thread's stack.
-/// We ask for the GIL in a destructor, and unwinding out of a destructor aborts the process. To prevent that,
-/// end_calls() runs at the start of shutdown, and waits until every `Unlocked` object has been destroyed. Objects that
-/// are created later keep the GIL.
+/// This class asks for the GIL in its destructor, and unwinding out of a destructor aborts the process. To prevent
+/// that, end_calls() runs at the start of shutdown, and waits until every `Unlocked` object has been destroyed. An
+/// `Unlocked` that is created after that point does not release the GIL.
 class Unlocked {
  public:
   Unlocked();
@@ -56,7 +56,7 @@ class Unlocked {
 /// Releases the GIL for its lifetime, but only for large jobs, because reacquiring it can take milliseconds.
 class UnlockedFor {
  public:
-  /// `bytes` is the size of the job.
+  /// `bytes` is the amount of data that the job processes.
   explicit UnlockedFor(std::size_t bytes) {
     if (bytes > locked_bytes) unlocked_.emplace();
   }
@@ -66,7 +66,7 @@ class UnlockedFor {
   std::optional<Unlocked> unlocked_;                 ///< Set only for large jobs.
 };
 
-/// A read-only, zero-copy view that keeps a NumPy array's buffer alive. Create, move and destroy it with the GIL.
+/// A read-only, zero-copy view that keeps a NumPy array's buffer alive. Hold the GIL to create, move or destroy it.
 class ArrayIn {
  public:
   ArrayIn() = default;
@@ -114,7 +114,7 @@ bool is_plain_array(nb::handle object);
 bool is_tensor_memory(nb::handle object);
 
 /// Returns a view of a contiguous, aligned NumPy array of this type (bfloat16 as uint16). For any other object, throws
-/// a TypeError that names the argument `what`.
+/// a TypeError. `what` is the argument's name, for the error message.
 ArrayIn array_arg(const char* what, nb::handle array, gq::DType type, bool complex = false);
 
 /// Returns a view of an array of ids, which must be int64 [n].
@@ -148,8 +148,8 @@ class Dims {
   std::size_t size() const { return size_; }                             ///< Number of dims.
   std::size_t& operator[](std::size_t i) { return sizes_[i]; }            ///< Size of a dim.
   const std::size_t& operator[](std::size_t i) const { return sizes_[i]; }  ///< Size of a dim.
-  const std::size_t* begin() const { return sizes_; }                    ///< For loops.
-  const std::size_t* end() const { return sizes_ + size_; }              ///< For loops.
+  const std::size_t* begin() const { return sizes_; }                    ///< Iterator to the first dim.
+  const std::size_t* end() const { return sizes_ + size_; }              ///< Iterator past the last dim.
 
  private:
   std::size_t sizes_[most];  ///< Only the first size_ entries are valid.
@@ -163,7 +163,7 @@ nb::object array_on(gq::Buffer buffer, gq::DType type, bool complex, const Dims&
 /// for negative sizes and for too many dimensions.
 Dims to_shape(nb::handle shape, bool with_rows = false);
 
-/// Returns the product of the dims, starting at `from`. Throws std::bad_alloc on overflow.
+/// Returns the product of the dims, starting at index `from`. Throws std::bad_alloc on overflow.
 std::size_t product(const Dims& shape, std::size_t from);
 
 /// A snapshot of a Python list of blocks, because the list may change while the GIL is released. `Core` is the C++ type
@@ -196,5 +196,5 @@ void find_numpy();                  ///< Loads NumPy's array type and C API. It 
 void bind_tensors(nb::module_& m);  ///< TensorMemory, coo_memory.
 void bind_sparse(nb::module_& m);  ///< SparseReducer, SparseBlock.
 void bind_dense(nb::module_& m);   ///< DenseReducer, DenseBlock.
-void bind_table(nb::module_& m);   ///< update_rows, gather_rows, and the functions for bags, Adam and keyed tables.
+void bind_table(nb::module_& m);   ///< update_rows, gather_rows, and functions for EmbeddingBag, Adam, keyed tables.
 void bind_memory(nb::module_& m);  ///< trim_memory, memory_stats, set_memory_cap.

@@ -15,8 +15,8 @@ void salt_hashes() {
   std::memcpy(&gq::hash_salt, random.c_str(), sizeof gq::hash_salt);
 }
 
-/// Initializes the lazy statics now. Otherwise one thread could initialize them without the GIL while another thread
-/// forks. The child would then wait forever for that initialization to finish.
+/// Initializes function-local static variables now, instead of on first use. On first use, one thread could be
+/// initializing them without the GIL while another thread forks. The child would wait forever for that initialization.
 void make_shared_state() {
   gq::MemoryPool::instance();
   gq::InstructionSet::wide();
@@ -24,7 +24,7 @@ void make_shared_state() {
 }
 
 /// Lets our parallel jobs use the threads of PyTorch's OpenMP runtime, and returns whether that runtime was found. The
-/// search covers the global symbols and then PyTorch's dependencies, because some builds load OpenMP privately.
+/// search covers the global symbols, and then PyTorch's dependencies, because in some builds OpenMP is not global.
 /// GOMP_parallel is GCC's entry point, but the other runtimes provide it too.
 bool adopt_openmp() {
   gq::OpenMpTeam::Runtime runtime{};

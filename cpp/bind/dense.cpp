@@ -1,7 +1,7 @@
 /// The Python bindings for summing dense gradients.
 ///
 /// A *block* holds one gradient, or the sum of several. A *log* is a list of blocks in the order of summation.
-/// `core/engine/interface.py` documents the reducer's methods.
+/// `core/engine/interface.py` documents the methods of `DenseReducer`.
 #include <nanobind/stl/string_view.h>
 
 #include "common.hpp"
@@ -16,7 +16,7 @@ struct DenseBlock {
 
 using DenseLog = Log<DenseBlock, gq::DenseBlock>;
 
-/// Builds and sums the blocks of one dense parameter. A reducer is immutable.
+/// Builds and sums the blocks of one dense parameter. This object is immutable.
 class DenseReducer {
  public:
   DenseReducer(std::string_view dtype, std::string_view accumulate, std::string_view reduction, std::size_t num_threads)
@@ -28,16 +28,18 @@ class DenseReducer {
     out.core.weight = weight;
     if (array.is_none()) return out;
     ArrayIn value = array_arg("value", array, bound_.spec.storage, bound_.complex);
-    std::size_t size = bound_.parts();
+    std::size_t size = bound_.parts();  // A complex element counts as two real elements.
     for (std::size_t i = 0; i < value.ndim(); ++i) size = gq::checked_mul(size, value.dim(i));
     const auto* const elements = static_cast<const unsigned char*>(value.data());
-    std::shared_ptr<const void> lender;
+    std::shared_ptr<const void> lender;  // Keeps a borrowed array alive.
     if (lends) lender = lend(std::move(value));
+    // Release the GIL, unless the array is small.
     const UnlockedFor unlocked(gq::checked_mul(size, gq::item_bytes(bound_.spec.storage)));
     out.core = gq::make_dense(bound_.spec, elements, size, weight, check_finite, std::move(lender));
     return out;
   }
 
+  /// Returns the sum or the mean of the blocks, depending on the reduction type.
   nb::object merge(nb::handle blocks, nb::handle shape, std::int64_t num_gradients) const {
     const DenseLog log(blocks);
     const Dims dims = to_shape(shape);
@@ -50,7 +52,7 @@ class DenseReducer {
     return to_python(std::move(out));
   }
 
-  /// Sums blocks, without dividing, into one block that can replace them.
+  /// Sums blocks into one block that can replace them. Unlike merge(), this never divides the sum.
   DenseBlock compact(nb::handle blocks) const {
     const DenseLog log(blocks);
     DenseBlock out;
@@ -59,7 +61,7 @@ class DenseReducer {
     return out;
   }
 
-  /// Estimates the size of the blocks after compact(), so that the caller can decide whether to compact them.
+  /// Estimates the bytes in the result of compact(), so that the caller can decide whether to call it.
   std::size_t distinct_bytes(nb::handle blocks) const {
     const DenseLog log(blocks);
     std::size_t most = 0;
@@ -98,7 +100,7 @@ class DenseReducer {
   }
 
  private:
-  const BoundSpec bound_;  ///< The reducer's configuration.
+  const BoundSpec bound_;  ///< The dtypes, the reduction type and the number of threads.
 };
 
 }  // namespace

@@ -1,8 +1,10 @@
 /// The Python bindings for summing sparse gradients.
 ///
 /// A *block* holds the sorted, unique ids and the rows of one gradient, or of the sum of several. A *log* is a list of
-/// blocks in the order of summation. With `lends`, a block borrows the caller's rows if their ids are already sorted
-/// and unique. `core/engine/interface.py` documents the reducer's methods.
+/// blocks in the order of summation. `core/engine/interface.py` documents the methods of `SparseReducer`.
+///
+/// If the argument `lends` is true and the ids are already sorted and unique, a new block refers to the caller's rows
+/// instead of copying them.
 #include <nanobind/stl/optional.h>
 #include <nanobind/stl/string_view.h>
 #include <nanobind/stl/tuple.h>
@@ -23,9 +25,9 @@ struct SparseBlock {
 
 using SparseLog = Log<SparseBlock, gq::Block>;
 
-/// A zero-copy gradient with at most this many ids is processed without releasing the GIL. Processing that many ids
-/// takes about 25 microseconds, which is faster than passing the GIL to a sleeping thread and getting it back.
-/// On a server, releasing the GIL for every gradient would leave cores idle during those handoffs.
+/// We keep the GIL for a gradient that needs no copy and has at most this many ids. Processing that many ids takes
+/// about 25 microseconds, which is faster than passing the GIL to a sleeping thread and getting it back. A process that
+/// serves many workers would otherwise leave cores idle during those handoffs.
 constexpr std::size_t locked_ids = 8192;
 
 /// Returns whether the dims after the first equal the tuple `row_shape`.
@@ -96,6 +98,7 @@ class SparseReducer {
     gq::pack(bound_.spec, block.core, to.data());
   }
 
+  /// Reduces blocks to one gradient. Returns its ids, its rows, and the number of gradients that touched each id.
   std::tuple<nb::object, nb::object, nb::object> merge(nb::handle blocks, nb::handle row_shape,
                                                        std::int64_t num_gradients) const {
     const SparseLog log(blocks);
@@ -119,7 +122,7 @@ class SparseReducer {
   void consume(nb::handle blocks, nb::handle row_shape, std::int64_t num_gradients, nb::list results) const {
     const SparseLog log(blocks);
     const std::size_t width = gq::checked_mul(product(to_shape(row_shape), 0), bound_.parts());
-    // Create all Python objects first, because nothing may fail after the values are consumed.
+    // Create all Python objects first, because nothing may fail after the blocks' values are freed.
     const nb::object made[] = {to_python({}), to_python({}), to_python({})};
     results.append(nb::make_tuple(made[0], made[1], made[2]));
     try {
@@ -148,7 +151,9 @@ class SparseReducer {
   /// Estimates the size of the blocks after compact(), so that the caller can decide whether to compact them.
   std::size_t distinct_bytes(nb::handle blocks) const {
     const SparseLog log(blocks);
-    std::size_t bytes = 0;  // The job's size. A block's HyperLogLog sketch costs as much as hashing a few dozen ids.
+    // Estimate the work, to decide whether to release the GIL. A large block has a sketch, a HyperLogLog summary of its
+    // ids. Reading a sketch takes about as long as hashing 512 bytes of ids.
+    std::size_t bytes = 0;
     for (std::size_t b = 0; b < log.size(); ++b)
       bytes += log.data()[b]->sketch.num_bytes() != 0 ? 512 : log.data()[b]->ids.size();
     const UnlockedFor unlocked(bytes);
@@ -244,7 +249,7 @@ class SparseReducer {
   /// (hash) table, which accepts every id.
   static std::optional<SparseBlock> in_table(SparseBlock block, nb::handle row_shape, std::int64_t num_table_rows) {
     if (block.core.num_rows == 0) return {};
-    // If one dim is 0, the others can be arbitrarily large without using memory. Leave that check to Python.
+    // If one dim is 0, the array uses no memory, so its other dims may be too large. Let Python validate the shape.
     if (block.core.width == 0 && nb::len(row_shape) > 1) return {};
     const std::int64_t* const ordered = block.core.ids.as<std::int64_t>();
     if (num_table_rows != -1 && (ordered[0] < 0 || ordered[block.core.num_rows - 1] >= num_table_rows)) return {};

@@ -1,5 +1,5 @@
 /// The Python bindings for embedding tables: optimizer updates, lookups, EmbeddingBag sums, and the hash index of keyed
-/// tables. bind_table(), at the end, describes each function.
+/// (dynamic) tables. bind_table(), at the end, describes each function.
 ///
 /// The classes named `...In` validate Python arguments, and keep their memory alive during one call.
 #include <nanobind/ndarray.h>
@@ -61,6 +61,7 @@ class ArrayInOut {
   const WritableBytes written_;  ///< Guarantees that the array is writable.
 };
 
+/// `rule` names the optimizer. Weight decay scales a row by `keep`. `rate1` and `rate2` are 1 - beta1 and 1 - beta2.
 void update_rows(std::string_view rule, double lr, double eps, double keep, double rate1, double rate2, nb::handle rows,
                  nb::tuple state, nb::handle indices, nb::handle gradient, std::size_t num_threads) {
   const gq::Update update{rule_of(rule), lr, eps, keep, rate1, rate2};
@@ -179,7 +180,7 @@ class AdamTableIn {
     return values;
   }
 
-  /// Calls work(T{}) with the table's element type T. Releases the GIL if `num_rows` rows are a large job.
+  /// Calls work(T{}) with the table's element type T. Releases the GIL if `num_rows` rows hold enough data.
   template <class Work>
   auto run(std::size_t num_rows, Work&& work) const {
     const UnlockedFor unlocked(num_rows * table.width * gq::item_bytes(table.type));
@@ -192,9 +193,10 @@ class AdamTableIn {
   std::optional<ArrayInOut> held_[3];  ///< Keeps the arrays alive.
 };
 
-/// A backlog argument, which records a table's deferred Adam steps (`Backlog` in `dense_adam.py`). `last` counts the
-/// steps that each row has had, and its extra final element is the total. `plans[i]` holds the coefficients that update
-/// a row that has had i steps.
+/// A backlog argument (`Backlog` in `dense_adam.py`). A row's Adam steps can be deferred until the row is needed. The
+/// *backlog* records the steps since all rows were last up to date. `last[row]` is the number of these steps that have
+/// been applied to the row. `last` has one extra element at the end, which is the total number of steps. `plans[i]`
+/// holds the coefficients that bring a row up to date if `last[row]` is i.
 class BacklogIn {
  public:
   BacklogIn(const gq::Table& table, nb::handle last, nb::handle plans)
@@ -252,8 +254,8 @@ nb::tuple tuple_at(const nb::tuple& items, std::size_t place, std::size_t size) 
   return nb::borrow<nb::tuple>(item);
 }
 
-/// One table's arguments for defer_adams (`DeferTask` in `dense_adam.py`). The destructor writes the number of steps
-/// back, because this table may have been updated even if another table's update throws.
+/// One table's arguments for defer_adams (`DeferTask` in `dense_adam.py`). The destructor calls commit(), so that
+/// this table's step is recorded even if another table's update throws.
 struct DeferTaskIn {
   explicit DeferTaskIn(const nb::tuple& task)
       : step(adam_step_of(tuple_at(task, 0, 6))),
@@ -314,6 +316,8 @@ nb::object current_rows(nb::tuple arrays, nb::handle last, nb::handle plans, nb:
   return array_on(std::move(out), in.table.type, false, shape);
 }
 
+/// `cells` is the hash index, and `salt` seeds its hash function. Each used cell points to a row of `entries`, which is
+/// the record of one id (`KeyEntry` in `keyed.hpp`). An *entry number* is a row number in `entries`.
 nb::tuple find_keys(nb::handle cells, std::uint64_t salt, nb::handle entries, nb::handle indices, std::int64_t oldest) {
   const ArrayIn words = ids_arg(cells), table = array_arg("entries", entries, gq::DType::i64), ids = ids_arg(indices);
   if (table.ndim() != 2 || table.dim(1) != 3) throw nb::value_error("entries: expected three columns");

@@ -37,8 +37,8 @@ struct ExchangeApi {
   const ExchangeApi* previous;            ///< The API of an older version.
   void* allocate;                         ///< Not used here.
   void* managed_from_object;              ///< Not used here.
-  int (*make)(Managed* managed, void** object); ///< Creates a tensor. Takes over `managed`, even on failure.
-  int (*read)(void* object, Tensor* out); ///< Fills in a view that is valid as long as the object is; may be null.
+  int (*make)(Managed* managed, void** object); ///< Creates a tensor. Owns `managed`, even on failure.
+  int (*read)(void* object, Tensor* out); ///< Optional. Fills in a view that is valid while the object lives.
   void* current_stream;                   ///< Not used here.
 };
 
@@ -83,7 +83,7 @@ bool is_contiguous(const Tensor& tensor) {
   return true;
 }
 
-/// Exports a tensor's memory through the buffer protocol, without its first `skip` dims. It keeps the tensor alive.
+/// Exports a tensor's memory through the buffer protocol, and keeps the tensor alive.
 struct TensorMemory {
   nb::object tensor;              ///< Owns the memory.
   void* data = nullptr;           ///< First element.
@@ -95,7 +95,8 @@ struct TensorMemory {
   Py_ssize_t strides[max_dims];   ///< Strides in bytes.
 };
 
-/// Returns a view of a contiguous CPU tensor whose first `skip` dims have size 1, or nothing if it is unsupported.
+/// Returns a view of a contiguous CPU tensor without its first `skip` dims, which must have size 1. Returns nothing if
+/// the tensor is unsupported.
 std::optional<TensorMemory> memory_of(nb::handle tensor, std::int32_t skip) {
   const ExchangeApi* const api = api_of(Py_TYPE(tensor.ptr()));
   Tensor seen;
@@ -163,7 +164,7 @@ struct Lent {
 };
 
 /// Returns a framework tensor that shares an array's memory. `wrap` adds a leading dim of size 1. Returns a null object
-/// if the array is unsupported, and Python then converts it more slowly.
+/// if the array is unsupported, and our Python code then uses a slower conversion.
 nb::object tensor_on(const ExchangeApi& api, nb::handle array, nb::dlpack::dtype type, bool wrap) {
   ArrayIn held;
   if (!is_plain_array(array) || !held.hold(array) || held.ndim() > max_dims) return {};

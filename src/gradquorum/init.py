@@ -1,4 +1,7 @@
-"""Initializers for `Parameters`. A random value depends only on the seed, the table, the id and the column."""
+"""Initializers for `Parameters`, our class that stores and updates tables.
+
+A random initial value depends only on the seed, the table, the row's id and the column.
+"""
 
 from gradquorum.tables.initializers import Initializer, Normal, Uniform
 

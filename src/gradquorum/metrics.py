@@ -1,4 +1,8 @@
-"""Prometheus metrics for the accumulators on a server. Requires the ``metrics`` extra."""
+"""Prometheus metrics for the accumulators on a server. Requires the ``metrics`` extra.
+
+A *round* is the gradients that one `take_grad` call averages. After updating the parameters, the program *publishes*
+the next step, which tells the workers that the new parameters are ready.
+"""
 
 from __future__ import annotations
 
@@ -26,9 +30,9 @@ T = TypeVar("T")
 _UP = "Whether the server answers."
 _RESTORE_FAILED = "Whether the accumulator has a checkpoint that could not be restored."
 _OTHERS = "(other)"
-"""The label shared by all workers without their own label. No worker's own label starts with a parenthesis."""
+"""The ``worker`` label of all workers that are not listed by name. No other label starts with a parenthesis."""
 
-# Each table maps a metric's name to its help text, and to a function that reads its value (None omits the sample).
+# Each dict maps a metric's name to its help text, and to a function that reads its value (None omits the sample).
 # A metric whose name ends in _total is a counter.
 _OVERVIEW_METRICS: dict[str, tuple[str, Callable[[Overview], int | None]]] = {
     "step": ("Global step of the accumulator.", lambda overview: overview.step),
@@ -70,9 +74,9 @@ _WORKER_METRICS: dict[str, tuple[str, Callable[[WorkerStats], float | None]]] = 
 class ServerCollector(Collector):  # type: ignore[misc] # mypy skips its package
     """A prometheus_client collector for the accumulators on a server.
 
-    Each metric starts with ``gradquorum_`` and has the label ``round``, whose value is the accumulator's shared name.
-    Accumulators without a shared name are omitted. ``gradquorum_up`` has no label, and is 0 while the server does not
-    respond. A registry can hold only one such collector, so use a separate registry for each server.
+    Each metric's name starts with ``gradquorum_``. The label ``round`` identifies the accumulator by the `shared_name`
+    that it was created with. Accumulators without a shared name are omitted. ``gradquorum_up`` has no label, and is 0
+    while the server does not respond. A registry can hold only one such collector, so use one registry per server.
 
     Args:
         address: the path of the server's socket (`Server.address`).
@@ -82,7 +86,7 @@ class ServerCollector(Collector):  # type: ignore[misc] # mypy skips its package
 
     Raises:
         InvalidArgumentError: `address` is not a path, `authkey` is invalid, or `max_workers` is below 1.
-        UnavailableError: no server is running there, or the key is wrong.
+        UnavailableError: no server is running at `address`, or the key is wrong.
 
     Threads:
         Thread-safe. Each scrape queries the server, which replies immediately even while `take_grad` is blocked.

@@ -1,4 +1,7 @@
-"""Optimizers for `Parameters`, which update only the touched rows. For PyTorch, see `gradquorum.torch.optim`."""
+"""Optimizers for `gradquorum.Parameters`, our class that stores and updates tables like a parameter server.
+
+These optimizers update only the rows that a gradient touches. For PyTorch models, see `gradquorum.torch.optim`.
+"""
 
 from gradquorum.tables.optimizers import SGD, Adagrad, RowOptimizer, RowWiseAdagrad, SparseAdam
 

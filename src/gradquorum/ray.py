@@ -1,7 +1,8 @@
 """Accumulators on a Ray cluster. Pass ``target="ray"``, or a `Target` for more control. Requires the ``ray`` extra.
 
 The rows of the gradients are partitioned across Ray actors, the *shards*. A *round* is the gradients that one
-`take_grad` call averages. A *member* is one table of an `AccumulatorGroup`; a plain accumulator has one member.
+`take_grad` call averages. An `AccumulatorGroup`, or *group*, accumulates the gradients of several parameters, which are
+its *members*. A plain accumulator has one member.
 """
 
 from __future__ import annotations
@@ -31,10 +32,11 @@ W = TypeVar("W", bound=Worker)
 
 
 class Pipeline:
-    """A pipeline that applies gradients asynchronously. Calls overlap, and queued gradients are sent in batches.
+    """Sends gradients to an accumulator asynchronously. Ray calls overlap, and queued gradients are sent in batches.
 
-    Gradients may be processed out of submission order. With `worker` and `sequence`, each gradient still counts once.
-    Exiting a ``with`` block waits for all receipts.
+    Each gradient gets a *receipt*, which says whether the accumulator accepted it. Exiting a ``with`` block waits for
+    all receipts. Gradients may be processed out of submission order. Duplicates are still detected if you pass `worker`
+    and `sequence` to `submit_apply`.
 
     Args:
         accumulator: an accumulator or group on Ray.
@@ -61,9 +63,9 @@ class Pipeline:
     def submit_apply(self, *gradient: Any, **options: Any) -> Future[ApplyReceipt]:
         """Submit a gradient and return a `concurrent.futures.Future` for its receipt.
 
-        The arguments are the same as for the accumulator's `apply_grad` or the group's `apply`. Errors that those
-        methods raise immediately are raised here, and the future raises all others. You may modify the arrays as soon
-        as this method returns or, with ``copy=False``, when the future is done.
+        The arguments are the same as for the accumulator's `apply_grad` or the group's `apply`. This method raises
+        the errors that are found before the gradient is queued, and the future raises all others. You may modify the
+        arrays as soon as this method returns. With ``copy=False``, wait until the future is done.
 
         Raises:
             InvalidArgumentError: the gradient is invalid. Nothing has changed.
@@ -88,13 +90,13 @@ class Pipeline:
 
 
 class ShardedGradient(NamedTuple):
-    """The result of `take_shards`: a merged gradient whose parts are still on the shards' nodes."""
+    """The result of `take_shards`: the mean or sum of a round, whose parts are still on the shards' nodes."""
 
     parts: list[Any]
     """One `ObjectRef` per shard, which refers to a read-only list with one entry per member.
 
-    A sparse member's entry is `(indices [r], values [r, *row], counts [r])`, sorted by id. A dense member's entry is
-    its array on one shard, and None on the others.
+    A sparse member's entry is the arrays `(indices, values, counts)`, sorted by id. `counts` holds the number of
+    gradients that touched each row. A dense member's entry is its array on one shard, and None on the others.
     """
     num_gradients: int
     """The number of gradients in the round."""
@@ -109,8 +111,8 @@ def take_shards(
 ) -> ShardedGradient:
     """Take a round like `take_grad`, but leave each part on its shard's node, for use by a sharded optimizer.
 
-    The round counts as delivered when this function returns. After that, a part is lost if its node fails, like any Ray
-    object. The errors are the same as for `take_grad`.
+    Once this function returns, the accumulator cannot recover the round. Like any Ray object, a part is then lost if
+    its node fails. The errors are the same as for `take_grad`.
 
     Args:
         accumulator: an accumulator or group on Ray.
@@ -124,18 +126,19 @@ def take_shards(
 
 
 def watch(accumulator: AbstractAccumulator[Any], calls: Mapping[W, Any]) -> None:
-    """Treat each worker as live while its Ray call is pending.
+    """Tell the accumulator that each worker is running for as long as its Ray call is pending.
 
-    A worker leaves when its call finishes. If the call failed, and `take_grad` can no longer reach its quorum, the
-    resulting `UnavailableError` includes the cause: "left: 3 raised ValueError: ...". For a task, pass the task's own
-    reference. For an actor, pass the reference of any pending call.
+    For a task, pass the task's own reference. For an actor, pass the reference of any pending call.
+
+    If too few workers remain for a quorum, `take_grad` raises `UnavailableError`. If a worker's call failed, the
+    message includes the cause. For worker 3, it might say "left: 3 raised ValueError: ...".
 
     Args:
         accumulator: an accumulator or group on Ray, created with `expected_workers` and `max_per_worker`.
         calls: a mapping from worker names to `ObjectRef`s.
 
     Raises:
-        InvalidArgumentError: a value in `calls` is not an `ObjectRef`. No worker has joined.
+        InvalidArgumentError: a value in `calls` is not an `ObjectRef`. No worker is then watched.
         ClosedError: this handle is closed.
     """
     target = _on_ray(accumulator)

@@ -1,9 +1,11 @@
-/// Dense Adam for a sparse gradient, either as a full update or with the updates of the other rows deferred.
+/// Adam as in torch.optim.Adam, which updates even the rows that have no gradient.
 ///
-/// *Dense Adam* is torch.optim.Adam, which also moves the rows that have no gradient. A table's *backlog* records the
-/// steps that were deferred for such rows. It holds *plans*: each plan has the coefficients of a series that applies
-/// several missed steps to a row at once. `dense_adam.py` defines the arithmetic, and docs/internals.md derives it. T
-/// is the table's element type.
+/// step_adam updates all rows now. defer_adam updates only the rows that have a gradient, and the other rows catch up
+/// later. A power series approximates the sum of the steps that a row has missed. A *plan* holds the coefficients of
+/// that series. A table's *backlog* holds one plan for each possible number of missed steps.
+///
+/// tasks.hpp documents the fields of Plan and Backlog. `dense_adam.py` defines the arithmetic, and docs/internals.md
+/// derives it. T is always the table's element type.
 #pragma once
 
 #include <algorithm>
@@ -23,8 +25,8 @@ inline void check_merged(const OwnIds& ids, const Table& table) {
 }
 
 /// Calls task(begin, end) on slices of the rows, possibly in parallel. Unlike our other kernels, the task keeps the
-/// caller's floating-point modes. Weight decay shrinks unused rows to subnormal numbers, which are slow, so a program
-/// may enable flush-to-zero. PyTorch's Adam honors that setting too.
+/// caller's floating-point modes, such as flush-to-zero, as PyTorch's Adam does. A program may enable flush-to-zero
+/// because weight decay shrinks unused rows to subnormal numbers, which are slow.
 template <class Task>
 void write_pieces(std::size_t num_threads, std::size_t num_rows, std::size_t row_bytes, Task&& task) {
   const std::uint64_t callers = FloatModes::current();
@@ -77,7 +79,7 @@ bool extend(Plan<T>& plan, const AdamStep& step) {
     const double root = std::sqrt(plan.decay2);
     const double rate = step.lr * plan.decay1 / root, ratio = step.eps / root / plan.center;
     double rest = rate;
-    if (ratio < 2) {  // Otherwise the series diverges, and the whole step counts as error.
+    if (ratio < 2) {  // From 2 on, the series diverges, and the whole step counts as error.
       for (double& term : plan.terms) {
         term += rest;
         rest *= 1 - ratio;
@@ -105,7 +107,7 @@ bool defer_adam(const AdamStep& step, const Table& table, Backlog& backlog, cons
   const Buffer memory(backlog.capacity * sizeof(Plan<T>));
   Plan<T>* const extended = memory.as<Plan<T>>();
   std::copy_n(plans, now, extended);
-  extended[now] = Plan<T>{1, 1, 1, 1.1 * step.eps, 0, 0, {}};
+  extended[now] = Plan<T>{1, 1, 1, 1.1 * step.eps, 0, 0, {}};  // An empty plan, for the rows that are up to date.
   for (std::size_t i = 0; i <= now; ++i)
     if (!extend(extended[i], step)) return false;
   write_pieces(num_threads, count, 3 * table.width * sizeof(T), [&](std::size_t begin, std::size_t end) {

@@ -1,7 +1,7 @@
-/// The kernels for embedding lookups: grouping ids by value, and summing rows into bags.
+/// The kernels for embedding lookups: grouping equal ids, and summing rows into bags.
 ///
 /// As in torch.nn.EmbeddingBag, a *bag* is a list of ids whose rows are summed. The backward pass of a lookup also uses
-/// sum_bags, to sum the gradient's rows with one bag per distinct id.
+/// sum_bags: for each distinct id, one bag lists the gradient rows that belong to that id.
 #pragma once
 
 #include <algorithm>
@@ -13,19 +13,20 @@
 
 namespace gradquorum {
 
-/// `count` ids, grouped by value. All arrays are int64.
+/// A list of `count` ids, sorted into groups of equal ids. All arrays are int64.
 struct IdGroups {
   std::size_t size = 0;  ///< Number of distinct ids.
   Buffer distinct;       ///< [size], ascending.
   Buffer places;         ///< [count]: the index of each id in `distinct`.
   Buffer order;          ///< [count]: the permutation that stably sorts the ids.
-  Buffer bounds;         ///< [size + 1]: distinct id k occupies `order` from bounds[k] up to bounds[k + 1].
+  Buffer bounds;         ///< [size + 1]: order[bounds[k] : bounds[k + 1]] lists where distinct[k] occurs.
 };
 
 /// Groups arbitrary int64 ids. Throws std::bad_alloc or std::length_error.
 inline IdGroups group_ids(const std::int64_t* ids, std::size_t count) {
   const OwnIds own(ids, count);
-  const GroupedRows grouped(own.data(), count, 0, 1);  // Base 0 and stride 1 yield indices instead of addresses.
+  // GroupedRows sorts row addresses by id. With first address 0 and stride 1, each address is an index into `ids`.
+  const GroupedRows grouped(own.data(), count, 0, 1);
   const std::size_t bytes = count * sizeof(std::int64_t), size = grouped.size();
   IdGroups out{size, Buffer(size * sizeof(std::int64_t)), Buffer(bytes), Buffer(bytes), Buffer((size + 1) * sizeof(std::int64_t))};
   std::int64_t* const bounds = out.bounds.as<std::int64_t>();
@@ -36,7 +37,8 @@ inline IdGroups group_ids(const std::int64_t* ids, std::size_t count) {
   bounds[0] = 0;
   std::copy_n(sorted.ends, size, bounds + 1);
   std::int64_t place = 0;
-  for (std::size_t i = 0; i < count; ++i) {  // A nested loop would mispredict a branch for each distinct id.
+  // Use one flat loop. An inner loop over each group would cost a branch misprediction per group.
+  for (std::size_t i = 0; i < count; ++i) {
     place += static_cast<std::int64_t>(i) == bounds[place + 1];
     order[i] = static_cast<std::int64_t>(sorted.rows[i]);
     places[sorted.rows[i]] = place;
@@ -44,8 +46,8 @@ inline IdGroups group_ids(const std::int64_t* ids, std::size_t count) {
   return out;
 }
 
-/// Returns the first bag that is preceded by at least `work` units of work, where each id and each bag is one unit.
-/// This divides the bags evenly between threads.
+/// Returns the index of the first bag that starts once `work` units of work are done. Each id and each bag costs one
+/// unit. sum_bags uses this to give its threads equal amounts of work.
 inline std::size_t bag_after(const BagsTask& task, std::size_t work) {
   const std::int64_t* const bounds = task.bounds;
   const auto is_before = [&](const std::int64_t& bound) { return static_cast<std::size_t>(bound + (&bound - bounds)) < work; };
@@ -60,8 +62,8 @@ void sum_some_bags(const BagsTask& task, std::size_t begin, std::size_t end, T* 
 
 /// Returns the sum of each bag, [num_bags, width].
 ///
-/// Throws std::out_of_range for an invalid id, std::invalid_argument unless the bounds ascend from 0 to the number of
-/// ids, or std::bad_alloc. All exceptions are thrown before any row is read.
+/// Throws std::out_of_range for an invalid id, std::invalid_argument for invalid task.bounds, or std::bad_alloc.
+/// The bounds must ascend from 0 to the number of ids. All exceptions are thrown before any row is read.
 inline Buffer sum_bags(BagsTask task, std::size_t num_threads) {
   const OwnIds ids(task.ids, task.num_ids), bounds(task.bounds, task.num_bags + 1);
   task.ids = ids.data();

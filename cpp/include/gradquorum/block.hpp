@@ -1,8 +1,10 @@
-/// A block is a coalesced gradient: its ids are sorted and unique, and its values are owned or borrowed.
+/// A block is a coalesced gradient: its ids are sorted and unique. A block either owns its values, or *borrows* the
+/// caller's array without a copy.
 ///
 /// Each submitted gradient becomes a block, and is appended to a *log*, the list of blocks that `take_grad` will sum.
-/// To save memory, *compaction* replaces a prefix of the log with one block that holds its sum. Gradients have the
-/// *storage type*, and sums have the *accumulate type*, which may be wider.
+/// To save memory, *compaction* replaces the log's first blocks with one *compacted* block that holds their sum.
+///
+/// Gradients have the *storage type*, and sums have the *accumulate type*, which may be wider.
 #pragma once
 
 #include <algorithm>
@@ -22,20 +24,20 @@
 
 namespace gradquorum {
 
-/// One gradient, or the merged prefix of a log. A block is immutable.
+/// One gradient, or the sum of several gradients after compaction. A block is immutable.
 struct Block {
   std::size_t num_rows = 0;             ///< Number of ids.
   std::size_t width = 0;                ///< Elements per row.
   DType dtype = DType::f32;             ///< Type of the values: storage or accumulate.
-  bool compacted = false;               ///< Whether the rows are sums that already include their weights.
+  bool compacted = false;               ///< Whether the rows are compacted sums, with the weights already applied.
   bool finite = true;                   ///< False if check_finite was set and found an infinity or NaN.
-  double weight = 1.0;                  ///< The gradient's weight, or the total weight of a prefix.
+  double weight = 1.0;                  ///< The weight in a weighted mean. A compacted block has the total weight.
   std::uint64_t num_gradients = 1;      ///< Number of gradients in the block.
   std::size_t core = 0;                 ///< The CPU core that ran the compaction.
   Buffer ids;                           ///< int64 [num_rows], ascending, unique.
   Buffer owned;                         ///< The values, unless they are borrowed.
-  IdSketch sketch;                      ///< Estimates distinct ids across blocks. It is empty for small blocks.
-  Buffer counts32;                      ///< uint32 [num_rows]: gradients per row, for a prefix.
+  IdSketch sketch;                      ///< For estimating the number of distinct ids in a log. Empty in small blocks.
+  Buffer counts32;                      ///< uint32 [num_rows]: gradients per row, if compacted.
   Buffer counts64;                      ///< int64 [num_rows]: replaces counts32 if that could overflow.
   const unsigned char* values = nullptr; ///< dtype [num_rows, width].
   std::shared_ptr<const void> lender;   ///< Keeps borrowed values alive. It is null for owned values.
@@ -57,7 +59,7 @@ struct Gradient {
   std::size_t width = 0;                  ///< Elements per row.
   double weight = 1.0;                    ///< Must be exactly representable in the accumulate type.
   bool check_finite = false;              ///< Whether to look for infinities and NaN.
-  std::shared_ptr<const void> lender;     ///< If set, the values are borrowed unless they need sorting.
+  std::shared_ptr<const void> lender;     ///< Owns the values. If set, they are borrowed if the ids strictly ascend.
 };
 
 /// Sums the rows of each distinct id into `out`, in parallel. Returns false if `check` is set and a sum is infinite or
@@ -105,7 +107,7 @@ inline void order_block(const Spec& spec, const Gradient& gradient, Buffer ids, 
 
 /// Coalesces a gradient into a block, which copies or borrows the values. Throws std::bad_alloc without side effects.
 /// Calls `before_values` once before it reads any values, so that the bindings can release the GIL. The callback is
-/// skipped if the values are only borrowed and never read.
+/// skipped if no values are read, which happens if they are borrowed and `check_finite` is off.
 template <class BeforeValues>
 Block make_block(const Spec& spec, const Gradient& gradient, BeforeValues&& before_values) {
   const FloatModes modes;

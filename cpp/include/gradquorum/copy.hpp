@@ -15,12 +15,14 @@
 
 namespace gradquorum {
 
-/// The number of bytes that one thread processes at a time.
+// `threshold(n)` is n, except in fuzzing builds, which scale it down.
+
+/// The size of a *piece*, the number of bytes that one thread processes at a time.
 inline constexpr std::size_t piece_bytes = threshold(1 << 18);
 /// A smaller piece size, for short jobs such as `apply_grad`. A thread that has run out of pieces spins briefly before
-/// it sleeps, and the other threads can finish a piece of this size within that time.
+/// it sleeps. Pieces of this size are short enough that the other threads finish while it is still spinning.
 inline constexpr std::size_t short_piece_bytes = piece_bytes / 4;
-/// The minimum size at which rows are prefetched.
+/// The minimum total size of the rows in a sum at which they are prefetched.
 inline constexpr std::size_t fetch_bytes = threshold(1 << 19);
 /// The minimum size at which results are streamed.
 inline constexpr std::size_t stream_bytes = threshold(1 << 22);
@@ -28,9 +30,9 @@ inline constexpr std::size_t stream_bytes = threshold(1 << 22);
 inline constexpr std::size_t cache_bytes = threshold(1 << 24);
 /// The minimum size at which a result is computed by several threads.
 inline constexpr std::size_t spread_bytes = threshold(1 << 20);
-/// The minimum size at which a gradient is copied with helper threads that are awake and idle.
+/// The minimum size at which a copy also uses those threads of the pool that are idle but still awake.
 inline constexpr std::size_t spread_copy_bytes = threshold(1 << 19);
-/// The minimum size at which sleeping helper threads are woken for a copy.
+/// The minimum size at which a copy also wakes the pool's sleeping threads.
 inline constexpr std::size_t wake_copy_bytes = threshold(1 << 21);
 
 /// Returns whether a copied gradient would be evicted from the caches before it is summed. That happens if the gradient
@@ -39,9 +41,9 @@ inline bool streaming_pays(std::size_t bytes) {
   return bytes >= stream_bytes || (bytes >= short_piece_bytes && MemoryPool::instance().stats().live_bytes >= cache_bytes);
 }
 
-/// Copies values. Returns false if `check` is set and a value is infinite or NaN. `beside` is a callback for unrelated
-/// work. It runs once, if possible while other threads copy, and its exceptions propagate. `streams` requests streaming
-/// regardless of the size.
+/// Copies values. Returns false if `check` is set and a value is infinite or NaN. `spec` gives the dtype and the number
+/// of threads. `beside` is a callback for unrelated work. It runs once, if possible while other threads copy, and its
+/// exceptions propagate. `streams` requests streaming regardless of the size.
 template <class Beside>
 bool copy_values(const Spec& spec, const unsigned char* from, unsigned char* to, std::size_t bytes, bool check,
                  Beside&& beside, bool streams = false) {
@@ -72,7 +74,7 @@ template <class Work>
 void fetch_during(const Spec& spec, const unsigned char* values, std::size_t bytes, Work&& work) {
   if (bytes < wake_copy_bytes) return work();
   constexpr std::size_t most = std::size_t{1} << 23;  // Loading more would evict the first values again.
-  constexpr std::size_t num_stretches = 8;            // Several read streams are needed to saturate memory.
+  constexpr std::size_t num_stretches = 8;            // Reading several regions at once uses the full bandwidth.
   alignas(64) std::atomic<bool> done{false};
   ThreadPool::run(ThreadPool::spare(spec.num_threads), 2, [&](std::size_t i) {
     if (i == 0) {

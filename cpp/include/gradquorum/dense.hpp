@@ -1,8 +1,9 @@
 /// Summation of the dense gradients of one parameter.
 ///
-/// A *block* holds one gradient, and a *log* is a list of blocks in the order of summation. *Compaction* replaces a
-/// prefix of the log with one block that holds its sum. A block is empty if the worker submitted no value for this
-/// parameter. Gradients have the *storage type* S, and sums have the *accumulate type* A, which may be wider.
+/// A *block* holds one gradient. It is empty if the worker submitted no value for this parameter. A *log* is a list of
+/// blocks in the order of summation. To save memory, the first blocks of a log can be replaced by their sum.
+///
+/// Gradients have the *storage type* S. Sums have the *accumulate type* A, which may be wider.
 #pragma once
 
 #include <algorithm>
@@ -26,13 +27,13 @@ namespace gradquorum {
 /// One dense gradient, or the running sum of several. A block is immutable.
 struct DenseBlock {
   std::size_t num_elements = 0;          ///< Number of elements.
-  DType dtype = DType::f32;              ///< Type of the values: storage or accumulate.
-  bool compacted = false;                ///< Whether the values are sums that already include their weights.
+  DType dtype = DType::f32;              ///< The accumulate type for a sum, else the storage type.
+  bool compacted = false;                ///< Whether this is a sum of gradients. Any weights are already applied.
   bool finite = true;                    ///< False if check_finite was set and found an infinity or NaN.
-  double weight = 1.0;                   ///< The gradient's weight, or the total weight of a prefix.
+  double weight = 1.0;                   ///< The gradient's weight, or the total weight of the summed gradients.
   std::int64_t count = 0;                ///< Number of gradients that had a value for this parameter.
   Buffer owned;                          ///< The values, unless they are borrowed.
-  const unsigned char* values = nullptr; ///< dtype [num_elements].
+  const unsigned char* values = nullptr; ///< The owned or borrowed values: `num_elements` items of `dtype`.
   std::shared_ptr<const void> lender;    ///< Keeps borrowed values alive. It is null for owned values.
 
   /// Returns whether no gradient in the block had a value for this parameter.
@@ -106,7 +107,7 @@ inline Buffer sum_dense(const Spec& spec, const DenseBlock* const* blocks, std::
   const bool weighted = spec.reduction == Reduction::mean_by_weight;
   const std::size_t item = item_bytes(result);
   Buffer out(checked_mul(num_elements, item));
-  const std::size_t run = threshold(dense_run * 8);
+  const std::size_t run = threshold(dense_run * 8);  // Elements per task. `threshold` only matters in fuzzing builds.
   const bool spread = out.size() >= spread_bytes / 4;
   ThreadPool::run(spread ? spec.num_threads : 1, (num_elements + run - 1) / run, [&](std::size_t i) {
     with_types(spec.storage, spec.accumulate, [&](auto types) {
@@ -133,7 +134,7 @@ inline std::int64_t dense_count(const DenseBlock* const* blocks, std::size_t num
   return count;
 }
 
-/// Returns the reduced gradient of a log of dense blocks, or zeros if all blocks are empty.
+/// Returns the mean or sum of a log, as `spec.reduction` specifies. Returns zeros if all blocks are empty.
 inline Buffer merge_dense(const Spec& spec, const DenseBlock* const* blocks, std::size_t num_blocks,
                           std::size_t num_elements, std::int64_t num_gradients) {
   const FloatModes modes;
@@ -148,7 +149,7 @@ inline Buffer merge_dense(const Spec& spec, const DenseBlock* const* blocks, std
   return sum_dense(spec, blocks, num_blocks, num_elements, spec.storage, divisor);
 }
 
-/// Sums a prefix of a log, without dividing, into one block that can replace the prefix.
+/// Sums the first blocks of a log, without dividing, into one block that can replace them.
 inline DenseBlock compact_dense(const Spec& spec, const DenseBlock* const* blocks, std::size_t num_blocks) {
   const FloatModes modes;
   DenseBlock out;

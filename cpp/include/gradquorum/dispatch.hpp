@@ -62,8 +62,8 @@ namespace gradquorum {
 /// A tag that passes a pair of element types to a generic lambda.
 template <class StorageType, class AccumulateType>
 struct Types {
-  using S = StorageType;     ///< The storage type, which gradients and results have.
-  using A = AccumulateType;  ///< The accumulate type, which sums have. It is unsigned for integers, so overflow wraps.
+  using S = StorageType;     ///< The storage type: the element type of gradients and results.
+  using A = AccumulateType;  ///< The accumulate type: the type of sums. Integer sums are unsigned, so overflow wraps.
 };
 
 /// Calls f(Types<S, A>{}) with the C++ types that correspond to the two dtypes.
@@ -81,8 +81,7 @@ decltype(auto) with_types(DType storage, DType accumulate, F&& f) {
   return f(Types<std::uint64_t, std::uint64_t>{});
 }
 
-/// Sums each group of rows into one result row. The result has the accumulate type if `keep` is set, and the storage
-/// type otherwise.
+/// Sums the rows that have the same id into one result row. The result has type A if `keep` is set, and type S if not.
 template <class S, class A>
 void sum_rows(const RowsTask& task, bool keep) {
   const bool weighted = std::is_floating_point_v<A> && task.weight_of != nullptr;
@@ -94,7 +93,7 @@ void sum_rows(const RowsTask& task, bool keep) {
   return GRADQUORUM_DISPATCH(sum_rows<S, A, S, false>(task));
 }
 
-/// Returns whether all elements are finite.
+/// Returns whether all elements are finite. Each constant below is the bit mask of its type's exponent.
 inline bool all_finite(DType type, const unsigned char* from, std::size_t count) {
   switch (type) {
     case DType::f16: return GRADQUORUM_DISPATCH(finite_run<std::uint16_t>(from, count, 0x7c00));

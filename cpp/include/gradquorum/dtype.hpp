@@ -26,12 +26,12 @@ struct BF16 {
 /// The element type of an array. A complex array is passed as a real array of twice the width.
 enum class DType : std::uint8_t { f16, bf16, f32, f64, i32, i64 };
 
-/// How the sum of a row is normalized.
+/// How a row is normalized after the gradients of one training step have been summed.
 enum class Reduction : std::uint8_t {
   sum,            ///< Not divided.
   mean,           ///< Divided by the number of gradients that touched the row.
   mean_by_count,  ///< Divided by the number of gradients in the step.
-  mean_by_weight  ///< Weighted, and divided by the total weight of the step's gradients.
+  mean_by_weight  ///< Each gradient is scaled by its weight, and the sum is divided by the total weight.
 };
 
 /// Returns the size of one element in bytes.
@@ -88,8 +88,8 @@ struct Spec {
   }
 };
 
-/// Returns the bytes per element that are assumed when estimating the size of a sum of gradients. The estimate decides
-/// when stored gradients are replaced with their sum to save memory.
+/// Returns the element size in bytes to use when estimating the size of a sum of gradients. To save memory, the
+/// accumulator replaces stored gradients with their sum, and the estimate decides when to do so.
 inline std::size_t kept_bytes(const Spec& spec) {
   const std::size_t half_sum = item_bytes(spec.accumulate) / 2;
   return item_bytes(spec.storage) > half_sum ? item_bytes(spec.storage) : half_sum;

@@ -26,10 +26,11 @@ inline float half_to_float(F16 half) {
   const std::uint32_t sign = static_cast<std::uint32_t>(half.bits & 0x8000u) << 16;
   const std::uint32_t exponent = (half.bits >> 10) & 0x1fu;
   std::uint32_t mantissa = half.bits & 0x3ffu;
-  if (exponent == 0x1fu) return bit_cast<float>(sign | 0x7f800000u | (mantissa << 13));
+  if (exponent == 0x1fu) return bit_cast<float>(sign | 0x7f800000u | (mantissa << 13));  // Infinity or NaN.
+  // 112 is the difference between the exponent biases, 127 and 15.
   if (exponent != 0) return bit_cast<float>(sign | ((exponent + 112u) << 23) | (mantissa << 13));
   if (mantissa == 0) return bit_cast<float>(sign);
-  std::uint32_t shift = 0;  // A subnormal half is a normal float.
+  std::uint32_t shift = 0;  // The input is subnormal. It is a normal number in float32, so normalize it.
   while ((mantissa & 0x400u) == 0) {
     mantissa <<= 1;
     ++shift;
@@ -48,12 +49,13 @@ inline F16 float_to_half(float value) {
   const std::uint32_t sign = (bits >> 16) & 0x8000u;
   const std::uint32_t magnitude = bits & 0x7fffffffu;
   if (magnitude > 0x7f800000u) return F16{static_cast<std::uint16_t>(sign | 0x7e00u | ((magnitude >> 13) & 0x3ffu))};
-  if (magnitude >= 0x477ff000u) return F16{static_cast<std::uint16_t>(sign | 0x7c00u)};
+  if (magnitude >= 0x477ff000u) return F16{static_cast<std::uint16_t>(sign | 0x7c00u)};  // 65520 and up overflow.
   if (magnitude >= 0x38800000u) {  // The result is a normal float16.
     const std::uint32_t rounded = magnitude - 0x38000000u + 0xfffu + ((magnitude >> 13) & 1u);
     return F16{static_cast<std::uint16_t>(sign | (rounded >> 13))};
   }
-  if (magnitude < 0x33000000u) return F16{static_cast<std::uint16_t>(sign)};  // Less than half of 2^-24.
+  if (magnitude < 0x33000000u) return F16{static_cast<std::uint16_t>(sign)};  // Below 2^-25, round to zero.
+  // The result is a multiple of 2^-24, the smallest subnormal float16.
   const std::uint32_t exponent = magnitude >> 23;
   const std::uint32_t mantissa = (magnitude & 0x7fffffu) | 0x800000u;
   const std::uint32_t shift = 126u - exponent;  // 14 .. 24
@@ -86,7 +88,7 @@ inline float double_to_odd_float(double value) {
     const std::uint32_t sticky = (magnitude & 0x1fffffffull) != 0 ? 1u : 0u;
     return bit_cast<float>(sign | static_cast<std::uint32_t>(kept) | sticky);
   }
-  if (magnitude < 0x3680000000000000ull)  // Below 2^-151, only zero vs. nonzero matters.
+  if (magnitude < 0x3680000000000000ull)  // Below 2^-151, truncation loses all bits.
     return bit_cast<float>(sign | (magnitude != 0 ? 1u : 0u));
   const std::uint64_t mantissa = (magnitude & 0xfffffffffffffull) | 0x10000000000000ull;
   const std::uint32_t shift = static_cast<std::uint32_t>(926u - (magnitude >> 52));  // 30 .. 54
@@ -100,8 +102,8 @@ inline F16 double_to_half(double value) { return float_to_half(double_to_odd_flo
 /// Converts float64 to bfloat16 with a single rounding.
 inline BF16 double_to_bfloat(double value) { return float_to_bfloat(double_to_odd_float(value)); }
 
-/// Converts one element to A, the type in which sums are computed. Integers are accumulated as unsigned, so that
-/// overflow wraps.
+/// Converts one element from its stored type S to A, the type in which sums are computed. Integers are summed as
+/// unsigned, so that overflow wraps.
 template <class S, class A>
 inline A widen(S value) {
   if constexpr (std::is_same_v<S, F16>) {

@@ -1,13 +1,14 @@
 // SIMD vector types, and the inner loops over contiguous values.
 // Only dispatch.hpp includes this file, once per instruction set, with these macros defined:
 //   GRADQUORUM_ISA      name of the namespace
-//   GRADQUORUM_TARGET   attribute of every function
-//   GRADQUORUM_VECTOR   bytes of a vector
+//   GRADQUORUM_TARGET   the attribute that compiles a function for the instruction set
+//   GRADQUORUM_FN       the same attribute, plus forced inlining
+//   GRADQUORUM_VECTOR   size of a vector in bytes
 // There is deliberately no include guard. All instruction sets give bitwise identical results, because the kernels only
 // add, multiply, divide and convert.
 //
-// S is the *storage type*, which the gradients have. A is the *accumulate type*, in which sums are computed, and which
-// may be wider. D is the type of the destination.
+// S is the *storage type*, the element type of the gradients. A is the *accumulate type*, in which sums are computed.
+// A may be wider than S. D is the type of the destination.
 
 namespace gradquorum {
 namespace GRADQUORUM_ISA {
@@ -98,7 +99,7 @@ GRADQUORUM_FN void write(unsigned char* to, const V& from, bool stream) {
   *reinterpret_cast<Unaligned*>(to) = from;
 }
 
-/// Writes one vector of the accumulate type A as D, rounded once to nearest even.
+/// Converts one vector from A to D, and writes it. Each element is rounded only once, to nearest with ties to even.
 template <class A, class D>
 GRADQUORUM_FN void store(unsigned char* to, const Wide<A>& from, bool stream) {
   constexpr int n = lanes<A>;
@@ -190,8 +191,8 @@ GRADQUORUM_TARGET bool finite_run(const unsigned char* from, std::size_t count, 
   return any == 0;
 }
 
-/// Copies with non-temporal prefetches and stores, which avoid filling the caches. `to` and `bytes` must be multiples
-/// of 64.
+/// Copies with non-temporal prefetches and stores, which avoid filling the caches. `to` must be aligned to 64 bytes,
+/// and `bytes` must be a multiple of 64.
 GRADQUORUM_TARGET inline void stream_copy(unsigned char* to, const unsigned char* from, std::size_t bytes) {
   // This is an integer and not a pointer, because the address runs past the end of the array.
   const std::uintptr_t ahead = reinterpret_cast<std::uintptr_t>(from) + 1024;

@@ -1,9 +1,12 @@
 // The inner loops of dense Adam. Only dispatch.hpp includes this file, once per instruction set (see kernels.hpp). Each
 // element is computed independently, so the vector width does not affect the results.
 //
-// `w` is the weight, `g` is the gradient, and `m` and `v` are Adam's moments. The *backlog* records a table's deferred
-// steps, and a *waiting* row has not had all of them yet. A *plan* holds the coefficients that apply a row's missed
-// steps at once.
+// Dense Adam, like `torch.optim.Adam`, also changes the rows that have no gradient. We defer those steps until the row
+// is needed. A row with deferred steps is *waiting*. The *backlog* records which steps each row still needs. A *plan*
+// holds the coefficients that apply a row's deferred steps at once.
+//
+// `w` is the weight, `g` is the gradient, and `m` and `v` are Adam's moments: the mean and the mean square. `keep` is
+// the factor by which decoupled weight decay scales a row. `penalty` is the coefficient of L2 regularization.
 
 namespace gradquorum {
 namespace GRADQUORUM_ISA {
@@ -57,6 +60,7 @@ GRADQUORUM_TARGET void step_adam_rows(const AdamStep& step, const Table& table, 
 }
 
 /// Applies a plan's deferred steps to the row `w`. `m` and `v` are the row's moments from before those steps.
+/// The sum of the steps is approximated by a polynomial in `u`, whose coefficients are `terms` (see docs/internals.md).
 template <class T>
 GRADQUORUM_FN void move_row(const Plan<T>& plan, std::size_t width, T* __restrict w, const T* __restrict m,
                             const T* __restrict v) {
@@ -75,13 +79,13 @@ GRADQUORUM_FN void move_row(const Plan<T>& plan, std::size_t width, T* __restric
   }
 }
 
-/// Decays one row's moments by a plan's deferred steps.
+/// Applies a plan's deferred steps to one row's moments, which only decay.
 template <class T>
 GRADQUORUM_FN void decay_moments(const Plan<T>& plan, std::size_t width, T* __restrict m, T* __restrict v) {
   const T decay1 = static_cast<T>(plan.decay1), decay2 = static_cast<T>(plan.decay2);
   const T smallest = smallest_moment<T>(plan.center);
   for (std::size_t j = 0; j < width; ++j) {
-    m[j] = flushed(m[j] * decay1 + (m[j] - m[j]), smallest);  // An infinite mean becomes NaN, as in a real step.
+    m[j] = flushed(m[j] * decay1 + (m[j] - m[j]), smallest);  // `m - m` turns infinity into NaN, as a step does.
     v[j] = flushed(v[j] * decay2, smallest);
   }
 }
@@ -110,9 +114,10 @@ GRADQUORUM_TARGET void read_waiting_rows(const Table table, const Backlog backlo
   }
 }
 
-/// Brings a task's rows up to date, and then applies `step` to them unless `step` is null. A task without ids is part
-/// of a pass over all rows, after which the caller empties the backlog. Such a task therefore resets each row's step
-/// count to 0.
+/// Brings the rows that `task` selects up to date, and then applies `step` to them unless `step` is null.
+///
+/// `backlog.last` counts the steps that each row has had since the backlog was last emptied. If `task.ids` is null,
+/// the caller is updating all rows and will then empty the backlog, so the counts are reset to 0.
 template <class T>
 GRADQUORUM_TARGET void catch_up_rows(const UpdateTask task, const Backlog backlog, const AdamStep* step) {
   const std::size_t width = task.table.width, ahead = rows_ahead(3 * width * sizeof(T));

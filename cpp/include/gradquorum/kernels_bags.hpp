@@ -1,4 +1,4 @@
-// The inner loop that sums rows into bags. Only dispatch.hpp includes this file, once per instruction set (see
+// The inner loop of EmbeddingBag's sum. Only dispatch.hpp includes this file, once per instruction set (see
 // kernels.hpp).
 //
 // As in torch.nn.EmbeddingBag, a *bag* is a list of ids whose rows are summed.
@@ -6,12 +6,12 @@
 namespace gradquorum {
 namespace GRADQUORUM_ISA {
 
-/// Computes K SIMD vectors of a bag's sum, starting at column `at`. The bag has the ids at [first, end). The call for
-/// column 0 also prefetches upcoming rows.
+/// Computes K SIMD vectors of a bag's sum, starting at column `at`. The bag's ids are at positions [first, end) of
+/// `task.ids`. The call for column 0 also prefetches upcoming rows.
 template <class T, bool Weighted, int K>
 GRADQUORUM_FN void sum_bag_part(const BagsTask& task, std::size_t first, std::size_t end, std::size_t at, T* out) {
   const T* const rows = static_cast<const T*>(task.rows);
-  const std::size_t stride = task.width + task.gap;
+  const std::size_t stride = task.width + task.gap;  // `gap` is nonzero for a column slice of a wider matrix.
   const auto row = [&](std::size_t i) { return rows + static_cast<std::size_t>(task.ids[i]) * stride; };
   const std::size_t ahead = 2 * rows_ahead(task.width * sizeof(T));
   Pack<T, K> sums{};
@@ -23,7 +23,7 @@ GRADQUORUM_FN void sum_bag_part(const BagsTask& task, std::size_t first, std::si
   store_pack<T, T>(reinterpret_cast<unsigned char*>(out + at), sums, false);
 }
 
-/// Sums the bags [begin, end). Each sum starts at zero, and follows the order of the bag's ids.
+/// Sums the bags [begin, end). Each sum starts at zero, and adds the rows in the order of the bag's ids.
 template <class T, bool Weighted>
 GRADQUORUM_TARGET void sum_bags(const BagsTask task, std::size_t begin, std::size_t end, T* out) {
   constexpr std::size_t n = lanes<T>;

@@ -1,7 +1,7 @@
 // The inner loops over ids. Only dispatch.hpp includes this file, once per instruction set (see kernels.hpp).
 //
 // Calling mark_ids, count_ids and rank_ids, in that order, sorts ids with a Bitmap that has one bit per possible id.
-// The Bitmap is passed by value, because the compiler would reload a reference's fields after each store.
+// The Bitmap is passed by value. If it were a reference, the compiler would reload its fields after each store.
 
 namespace gradquorum {
 namespace GRADQUORUM_ISA {
@@ -48,7 +48,7 @@ GRADQUORUM_TARGET inline void mark_ids(const Bitmap map, const std::int64_t* ids
   }
 }
 
-/// Sets `map.before[w]` to the number of set bits before word w. Returns the number of distinct ids.
+/// Sets `map.before[w]` to the number of set bits before the 64-bit word w. Returns the number of distinct ids.
 GRADQUORUM_TARGET inline std::size_t count_ids(const Bitmap map) {
   std::size_t found = 0;
   for (std::size_t w = 0; w < map.num_words; ++w) {

@@ -1,9 +1,12 @@
 // The inner loops that sum groups of rows.
 // Only dispatch.hpp includes this file, once per instruction set (see kernels.hpp).
 //
-// A *group* is the gradient rows that have the same id, and its sum is one row of the result. S is the type of the
-// gradients. A is the *accumulate type*, in which sums are computed. D is the type of the result. An input row may
-// already be a sum of type A. If A differs from S, such a row has `accumulated_tag` set in its address.
+// A *group* is the gradient rows that have the same id, and its sum is one row of the result. A *task* (RowsTask in
+// tasks.hpp) lists the groups that one call sums.
+//
+// S is the element type of the gradients. A is the *accumulate type*, in which sums are computed. D is the element type
+// of the result. Wide<A> is a SIMD vector with lanes<A> elements. An input row may be an earlier sum, and thus have the
+// type A. If A differs from S, the lowest bit of such a row's address (`accumulated_tag`) is set.
 
 namespace gradquorum {
 namespace GRADQUORUM_ISA {
@@ -18,7 +21,7 @@ GRADQUORUM_FN void load_part(RowAddress row, std::size_t at, A weight, Wide<A>& 
   (void)weight;
 }
 
-/// Returns the weight of the j-th row of a group.
+/// Returns the weight of the j-th row of a group. `weight_of` maps the group's rows to indices into `task.weights`.
 template <class A, bool Weighted>
 GRADQUORUM_FN A weight_at(const RowsTask& task, const std::uint32_t* weight_of, std::size_t j) {
   if constexpr (Weighted) return static_cast<A>(task.weights[weight_of[j]]);
@@ -54,7 +57,7 @@ GRADQUORUM_FN void divide_pack(Pack<A, K>& sums, A divisor) {
   if constexpr (K > 1) divide_pack(sums.tail, divisor);
 }
 
-/// Converts a pack to the type D, and writes it.
+/// Converts a pack to the type D, and writes it. `stream` selects non-temporal stores, which bypass the cache.
 template <class A, class D, int K>
 GRADQUORUM_FN void store_pack(unsigned char* to, const Pack<A, K>& sums, bool stream) {
   store<A, D>(to, sums.head, stream);
@@ -108,6 +111,7 @@ GRADQUORUM_FN void fetch_lines(RowAddress from, std::size_t bytes) {
 }
 
 /// Prefetches the first `bytes` bytes of a row. The row does not have to be aligned to a cache line.
+/// With Fetch::bursts, if the row reaches into a new aligned block of `burst_bytes`, also prefetches that whole block.
 GRADQUORUM_FN void fetch_row(RowAddress row, std::size_t bytes, Fetch fetch) {
   if (fetch == Fetch::bursts) {
     const RowAddress last = row + bytes - 1;
@@ -119,14 +123,14 @@ GRADQUORUM_FN void fetch_row(RowAddress row, std::size_t bytes, Fetch fetch) {
   __builtin_prefetch(reinterpret_cast<const char*>(row + bytes - 1), 0, 3);
 }
 
-/// Returns the divisor for the sums of a group of `count` rows.
+/// Returns the divisor for a group of `count` rows: either a constant, or the number of gradients that touched the id.
 template <class A>
 GRADQUORUM_FN A divisor_of(const RowsTask& task, std::size_t group, std::size_t count) {
   if (!task.denominator.by_touched) return static_cast<A>(task.denominator.number);
   return static_cast<A>(task.touched != nullptr ? task.touched[group] : static_cast<std::int64_t>(count));
 }
 
-/// Sums a task's groups if its rows are K vectors wide. The sums stay in registers, with no loop over the columns.
+/// Sums a task's groups. Each row must be K vectors wide, so the sums stay in registers, with no loop over the columns.
 template <class A, int K, Fetch F>
 GRADQUORUM_FN void sum_short_rows_fetching(const RowsTask& task) {
   constexpr std::size_t bytes = K * sizeof(Wide<A>);
@@ -134,7 +138,7 @@ GRADQUORUM_FN void sum_short_rows_fetching(const RowsTask& task) {
   const std::size_t fetch_until = F != Fetch::nothing && task.num_rows > ahead ? task.num_rows - ahead : 0;
   std::size_t i = 0;
   for (std::size_t group = 0; group < task.num_groups; ++group) {
-    const std::size_t end = task.ends[group] - task.skipped;
+    const std::size_t end = task.ends[group] - task.skipped;  // `ends` also counts the rows of earlier tasks.
     const std::size_t count = end - i;
     Pack<A, K> sums;
     if (i < fetch_until) fetch_row(task.rows[i + ahead], bytes, F);
@@ -198,8 +202,8 @@ GRADQUORUM_FN void sum_any_rows(const RowsTask& task) {
   }
 }
 
-/// Sums a task's groups. The task is passed by value, because the compiler would reload a reference's fields after each
-/// vector store.
+/// Sums a task's groups. The task is passed by value, because a vector store could alias a referenced task. The
+/// compiler would then reload the task's fields after each store.
 template <class S, class A, class D, bool Weighted>
 GRADQUORUM_TARGET void sum_rows(const RowsTask task) {
   if constexpr (std::is_same_v<S, float> && std::is_same_v<A, float> && !Weighted) {  // The common case for embeddings.

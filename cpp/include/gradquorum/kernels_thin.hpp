@@ -1,14 +1,17 @@
-// The inner loops that sum *thin* gradient rows, which have at most 16 bytes. Sorting their addresses would cost as
-// much as moving the rows, so merge.hpp adds each row directly to the sum for its id. Only dispatch.hpp includes this
-// file, once per instruction set, after kernels.hpp.
+// The inner loops that sum *thin* gradient rows, which have at most 16 bytes.
+//
+// To sum wider rows, merge.hpp first sorts pointers to the rows by id. A thin row is hardly larger than a pointer, so
+// these loops skip the sort and add each row directly to the sum for its id.
+//
+// Only dispatch.hpp includes this file, once per instruction set, after kernels.hpp.
 //
 // S is the type of the gradients, A is the type in which sums are computed, and D is the type of the result.
 
 namespace gradquorum {
 namespace GRADQUORUM_ISA {
 
-/// Adds each row i to row `rank[i]` of `sums`. The sums must start at 0 for integers, and at -0.0 for floats, which
-/// preserves the sign of a zero. A `Width` of 0 means that the width is known only at run time.
+/// Adds row i of `from` to row `rank[i]` of `sums`, for each i. Integer sums must start at 0. Float sums must start at
+/// -0.0, because 0.0 + -0.0 would lose the sign. A `Width` of 0 means that the width is known only at run time.
 template <class S, class A, bool Weighted, int Width>
 GRADQUORUM_FN void scatter_fixed(const unsigned char* from, const std::uint32_t* rank, std::size_t rows,
                                  std::size_t width, A weight, A* sums) {
@@ -36,13 +39,13 @@ GRADQUORUM_TARGET void scatter_rows(const unsigned char* from, const std::uint32
   }
 }
 
-/// Divides the sums of thin rows by the task's denominator, and writes them as D. `sizes[i]` is the number of rows that
-/// were added to sum i.
+/// Divides the sums as `task.denominator` specifies, and writes them to `task.out` as type D. There are
+/// `task.num_groups` sums, one per distinct id. `sizes[i]` is the number of rows that were added to sum i.
 template <class A, class D>
 GRADQUORUM_TARGET void finish_thin(const RowsTask& task, const A* sums, const std::uint32_t* sizes) {
   const std::size_t width = task.width;
   if (task.denominator.by_touched && task.touched == nullptr && width == 1) {
-    for (std::size_t i = 0; i < task.num_groups; ++i) {  // A sum has fewer than 2^31 rows, so int32 is safe.
+    for (std::size_t i = 0; i < task.num_groups; ++i) {  // sizes[i] is below 2^31, so the cast to int32 is safe.
       const D result = narrow<A, D>(static_cast<A>(sums[i] / static_cast<A>(static_cast<std::int32_t>(sizes[i]))));
       std::memcpy(task.out + i * sizeof(D), &result, sizeof(D));
     }

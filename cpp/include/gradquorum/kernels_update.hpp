@@ -5,14 +5,14 @@
 namespace gradquorum {
 namespace GRADQUORUM_ISA {
 
-/// The hyperparameters of an Update, converted to the table's type.
+/// The hyperparameters of one optimizer step, converted to the table's type. `Update` in tasks.hpp describes them.
 template <class T>
 struct Factors {
   T lr, eps, keep, rate1, rate2;
 };
 
-/// Returns the sum of the squares of a row. Every instruction set uses eight partial sums and adds them in the same
-/// order, so that the result is bitwise identical.
+/// Returns the sum of the squares of a row. The code fixes eight partial sums and the order in which they are added,
+/// so that the result is bitwise identical for every instruction set.
 template <class T>
 GRADQUORUM_FN T sum_of_squares(const T* __restrict g, std::size_t width) {
   T part[8] = {};
@@ -56,7 +56,7 @@ GRADQUORUM_FN void fetch_row(const void* row, std::size_t bytes) {
   for (std::uintptr_t line = first / 64 * 64; line < end; line += 64) __builtin_prefetch(reinterpret_cast<void*>(line), 0, Locality);
 }
 
-/// Updates the rows of a task.
+/// Applies the gradient rows from `task.begin` up to `task.end`. If `task.ids` is null, row i updates table row i.
 template <class T, Rule rule>
 GRADQUORUM_TARGET void update_rows(const Update& update, const UpdateTask task) {
   const Factors<T> f{static_cast<T>(update.lr), static_cast<T>(update.eps), static_cast<T>(update.keep),
@@ -68,7 +68,7 @@ GRADQUORUM_TARGET void update_rows(const Update& update, const UpdateTask task) 
   T* const a = static_cast<T*>(task.table.state[0]);
   T* const b = static_cast<T*>(task.table.state[1]);
   const T* const g = static_cast<const T*>(task.values);
-  if (task.ids == nullptr && rule != Rule::rowwise_adagrad) {  // One long row vectorizes better than short ones.
+  if (task.ids == nullptr && rule != Rule::rowwise_adagrad) {  // Update all rows as one long row, for speed.
     const std::size_t i = task.begin;
     return update_row<T, rule>(f, g + i * width, (task.end - i) * width, w + i * width, a + i * a_width, b + i * b_width);
   }

@@ -1,10 +1,13 @@
 /// The hash index of a keyed table. One thread writes it, while threads of any process read it without a lock.
 ///
 /// The index is an array of *cells*, searched by linear probing. Each cell points to an *entry*, which holds an id and
-/// its *slot*, the position of its row in the table. A cell is one 64-bit word: the upper half of the id's salted hash,
-/// then the entry's number plus one. An empty cell is 0, so no id has to be reserved to mean "empty". Cells are never
-/// cleared: to grow or to evict, the writer builds a new index. The writer may then reuse memory that a slow reader is
-/// still searching, so readers bounds-check every entry number.
+/// its *slot*, the position of its row in the table. An entry's *number* is its position in the array of entries.
+///
+/// A cell is one 64-bit word. Its upper half comes from the id's hash, and its lower half is the entry's number plus
+/// one. An empty cell is 0, so no id has to be reserved to mean "empty".
+///
+/// Cells are never cleared: to grow or to evict, the writer builds a new index. The writer may then reuse memory that a
+/// slow reader is still searching, so readers bounds-check every entry number.
 #pragma once
 
 #include <algorithm>
@@ -17,11 +20,11 @@
 namespace gradquorum {
 
 /// A keyed table's record for one id. The writer stores `place` before `last`, so a reader that sees a recent `last`
-/// also sees the matching `place`. An id may need several updates before it gets a row.
+/// also sees the matching `place`. An id may get its row only after several updates.
 struct KeyEntry {
   std::int64_t id;     ///< Written before the cell that points to this entry.
   std::int64_t last;   ///< The table's update count when this id was last updated.
-  std::int64_t place;  ///< The slot of the id's row, if positive. Without a row, the id's update count, negated.
+  std::int64_t place;  ///< If positive, the slot of the id's row. If negative, the id's update count, negated.
 };
 
 /// The size and the hash function of an index.
@@ -53,7 +56,7 @@ class KeyCells {
   int shift_ = 0;       ///< The right shift that turns a hash into a cell index.
 };
 
-/// The number of ids per batch. The cache misses within a batch overlap.
+/// The number of ids that are prefetched together, so that their cache misses overlap in time.
 inline constexpr std::size_t keys_at_once = 128;
 
 /// Loads a word with acquire ordering, because another thread may be writing it.
@@ -119,8 +122,8 @@ inline void add_keys(const KeyCells& shape, std::uint64_t* cells, const std::int
   }
 }
 
-/// Initializes the rows of `ids`, at the given slots, with uniform random values. Each element is `low` plus a fraction
-/// of `span` that depends only on `key`, the id and the column. Throws std::out_of_range for an invalid slot.
+/// Initializes the rows of `ids`, at the given slots, with uniform random values. The values range from `low` to
+/// `low + span`. Each depends only on the seed `key`, the id and the column. Throws std::out_of_range for a bad slot.
 template <class T>
 void draw_uniform(std::uint64_t key, double low, double span, const std::int64_t* ids, const std::int64_t* slots,
                   std::size_t count, T* rows, std::size_t num_rows, std::size_t width) {

@@ -1,8 +1,8 @@
-/// Operations on a log of sparse blocks: merging, compaction, and counting distinct rows.
+/// Operations on the sparse gradients that an accumulator has stored.
 ///
-/// A *block* holds one gradient's sorted ids and rows, and a *log* is a list of blocks in the order of summation.
-/// Merging computes the result of `take_grad`. *Compaction* saves memory before then, by replacing a prefix of the log
-/// with one block that holds its sum.
+/// A *block* holds one gradient's sorted ids and rows. A *log* is a list of blocks in the order of summation.
+/// *Merging* sums or averages the rows that have the same id, which gives the result of `take_grad`. *Compaction* saves
+/// memory while gradients arrive, by replacing a prefix of the log with one block that holds the prefix's sum.
 #pragma once
 
 #include <algorithm>
@@ -20,9 +20,9 @@
 
 namespace gradquorum {
 
-/// Returns the reduced gradient of a log: its ids, its rows in the gradients' dtype, and the number of gradients that
-/// touched each row. With `consume`, the caller must own the blocks exclusively. The merge then frees their values as
-/// it goes, unless any block borrows its values from a user's array.
+/// Merges a log. Returns the ids, the rows in the gradients' dtype, and the number of gradients that touched each row.
+/// With `consume`, the merge frees the blocks' values as it goes, so the caller must own the blocks exclusively.
+/// `consume` is ignored if any block borrows its values from a user's array.
 inline Merged merge_log(const Spec& spec, const Block* const* blocks, std::size_t num_blocks, std::size_t width,
                         std::int64_t num_gradients, bool consume = false) {
   const FloatModes modes;
@@ -35,11 +35,12 @@ inline Merged merge_log(const Spec& spec, const Block* const* blocks, std::size_
   return merge_blocks(spec, blocks, num_blocks, options);
 }
 
-/// From this size on, a compaction uses non-temporal stores if the previous compaction ran on another CPU core. The
-/// result reuses memory that is still in that core's cache, so a normal store would first fetch each line from there.
+/// The result size from which a compaction bypasses the cache (with non-temporal stores), if the previous compaction
+/// ran on another CPU core. The result reuses memory that is still in that core's cache, so a normal store would first
+/// have to fetch each cache line from that core. `threshold` returns its argument, except in fuzzing builds.
 inline constexpr std::size_t moving_stream_bytes = threshold(1 << 19);
 
-/// Merges a prefix of a log, without dividing, into one block that can replace the prefix.
+/// Sums a prefix of a log into one block that can replace the prefix.
 inline Block compact_log(const Spec& spec, const Block* const* blocks, std::size_t num_blocks) {
   const FloatModes modes;
   MergeOptions options;

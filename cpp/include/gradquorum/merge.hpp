@@ -1,15 +1,15 @@
 /// Merging of sparse gradients, which sums the rows that have the same id. Only the ids are sorted, and the much larger
 /// rows are then gathered once.
 ///
-/// A *block* holds the sorted ids and the rows of one gradient, or of the sum of several. The *log* is the list of
-/// blocks in the order of summation. The ids of all blocks are partitioned into *ranges*, and one thread sorts each
-/// range. A *span* is the rows of one block within one range. A *group* is all rows with the same id, and becomes one
-/// row of the result. A *piece* is a run of consecutive groups that one thread sums at a time.
+/// The input is a list of blocks. A *block* holds the sorted ids and the rows of one gradient, or of the sum of
+/// several. The ids of all blocks are partitioned into *ranges*. A *span* is the rows of one block within one range.
 ///
-/// Phase one sorts each range, and touches only ids. Phase two computes the result rows: it reads each input row once,
-/// in log order, and writes each result row once. There are two special cases. *Thin* rows, which are hardly larger
-/// than a pointer, can be summed directly in phase one. If the sort results of all ranges would not fit in the caches,
-/// phase one only counts the distinct ids, and each range is sorted right before it is gathered.
+/// Phase one sorts the ids of each range, with one thread per range. It reads no rows. Phase two *gathers*: for each
+/// id, it reads the input rows in block order, and writes their sum once. There are two special cases:
+///
+/// - *Thin* rows, which are hardly larger than a pointer, can be summed directly in phase one.
+/// - The sort results of all ranges may not fit in the caches. Phase one then only counts the distinct ids, and phase
+///   two sorts each range right before gathering it.
 #pragma once
 
 #include <algorithm>
@@ -29,13 +29,13 @@ namespace gradquorum {
 struct MergeOptions {
   std::size_t width = 0;           ///< Elements per row.
   Denominator denominator;         ///< The divisor of the sums.
-  DType result = DType::f32;       ///< The dtype of the result: `storage` or `accumulate` of the Spec.
+  DType result = DType::f32;       ///< The gradients' dtype (Spec::storage) or the sums' (Spec::accumulate).
   bool weighted = false;           ///< Rows are multiplied by the weights of their blocks.
-  bool consume = false;            ///< Frees the blocks' values during the merge. They must not be borrowed.
-  std::size_t stream_from_bytes = stream_bytes;  ///< The minimum size for non-temporal stores.
+  bool consume = false;            ///< Frees the blocks' values during the merge. The blocks must own their values.
+  std::size_t stream_from_bytes = stream_bytes;  ///< The minimum result size for non-temporal stores.
 };
 
-/// A merged log. Ids ascend without repeats.
+/// The result of a merge. Ids ascend without repeats.
 struct Merged {
   std::size_t num_rows = 0;  ///< Number of ids.
   Buffer ids;                ///< int64 [num_rows].
@@ -49,8 +49,8 @@ inline constexpr std::size_t thin_bytes = 16;
 /// Scratch memory for sorting rows. Each range uses the slice that corresponds to its rows.
 class Scratch {
  public:
-  /// Reserves `place_bytes`, a multiple of 8, for each row's address or thin sum. `counted` adds room for per-id
-  /// gradient counts, and `weighted` for weight indices. Throws std::bad_alloc.
+  /// Reserves `place_bytes` per row, a multiple of 8. They hold the row's address, or a sum if rows are thin. `counted`
+  /// adds room for each id's gradient count, and `weighted` for the index of each row's weight. Throws std::bad_alloc.
   Scratch(std::size_t num_rows, std::size_t place_bytes, bool counted, bool weighted)
       : place_size_(place_bytes / sizeof(RowAddress)),
         memory_(Buffer::scratch(checked_mul(num_rows, place_bytes + sizeof(std::int64_t) * (counted ? 2 : 1) +
@@ -106,6 +106,7 @@ class Merger {
     const std::size_t num_ranges = partition_.num_ranges();
     const std::size_t n = partition_.num_rows();
     ThreadPool::run(n >= 2 * range_rows ? spec_.num_threads : 1, num_ranges, [&](std::size_t r) { order(r); });
+    // A *group* is all rows with the same id. A *piece* is the consecutive groups that one task of phase two sums.
     std::size_t num_pieces = 0;
     const std::size_t groups = piece_groups();
     for (std::size_t r = 0; r < num_ranges; ++r) {
@@ -127,8 +128,8 @@ class Merger {
       if (range.state == State::counted) return order_and_gather(r, out);
       const std::size_t begin = (i - range.first_piece) * groups;
       gather(range, part(r), begin, std::min(groups, range.distinct - begin), out);
-      // Return only about as many input pages to the OS as the result takes up, because the next step's gradients must
-      // fault those pages in again.
+      // Give the pages of finished ranges back to the OS, but only about as many as the result takes up. Each such page
+      // costs the next step a page fault. If some blocks hold sums (`counted()`), discard() frees only their pages.
       const bool may_discard = options_.consume && (partition_.counted() || partition_.rows_before(r) < out.num_rows);
       if (may_discard && left_.as<std::atomic<std::size_t>>()[r].fetch_sub(1) == 1) partition_.discard(r);
     });
@@ -168,12 +169,12 @@ class Merger {
   /// Returns whether to postpone sorting to phase two. That pays off if there are many ranges per thread, and the spans
   /// are long enough that visiting them twice is cheap.
   bool orders_late() const {
-    if (options_.consume) return false;  // Sorting allocates, and nothing may fail after values are freed.
+    if (options_.consume) return false;  // Sorting may throw bad_alloc, which is unsafe once values are freed.
     return partition_.num_spans() <= 256 &&
            partition_.num_ranges() / threshold(8) >= std::max<std::size_t>(4, spec_.num_threads);
   }
 
-  /// Allocates scratch memory for sorting `num_rows` rows, or for their thin sums.
+  /// Allocates scratch memory for sorting `num_rows` rows, or for summing them if they are thin.
   Scratch scratch_for(std::size_t num_rows) const {
     const std::size_t place_bytes = thin_ && sum_bytes_ > 8 ? thin_bytes : 8;
     return Scratch(num_rows, place_bytes, partition_.counted(), options_.weighted);
@@ -308,12 +309,12 @@ class Merger {
   }
 
   const Spec& spec_;             ///< Types and threads.
-  const Partition& partition_;   ///< The log, partitioned into ranges.
+  const Partition& partition_;   ///< The blocks, partitioned into ranges.
   const MergeOptions options_;   ///< The caller's options.
   const std::size_t row_bytes_;  ///< Bytes of a result row.
   const std::size_t sum_bytes_;  ///< Bytes of a row of sums.
   const bool thin_;              ///< Whether the rows are thin.
-  const Scratch scratch_;        ///< Sized for all rows. Ranges in the state `counted` do not use it.
+  const Scratch scratch_;        ///< Sized for all rows. Ranges in State::counted do not use it.
   bool stream_ = false;          ///< Whether the result is written with non-temporal stores.
   Buffer weights_;               ///< double, one for each block that has rows.
   Buffer ranges_;                ///< Range [num_ranges]. Each is written by the thread that sorts that range.

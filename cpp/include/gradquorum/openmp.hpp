@@ -1,8 +1,8 @@
 /// Access to the threads of an OpenMP runtime that is already loaded, such as PyTorch's. We do not link to OpenMP.
 ///
-/// OpenMP's threads spin for milliseconds after each operation, and would compete with our helper threads for cores. So
-/// our jobs run on OpenMP's threads while those spin. Once they sleep, we do not wake them, because they would then
-/// spin on cores that the training workers need.
+/// OpenMP's threads spin (busy-wait) for milliseconds after each operation, and would compete with our own thread pool
+/// for cores. So while OpenMP's threads spin, our jobs run on them. Once they sleep, we do not wake them, because they
+/// would then spin on cores that the training workers need.
 #pragma once
 
 #include <atomic>
@@ -12,10 +12,11 @@
 
 namespace gradquorum {
 
-/// The main thread's *team*, which is OpenMP's term for the threads that run a parallel region. Other threads do not
-/// use OpenMP, because each would start its own team. A forked child does not use it either, because the team's threads
-/// are not inherited. So only the main thread accesses this class's fields. On systems where the main thread cannot be
-/// identified, the team is never used.
+/// The main thread's *team*, which is OpenMP's term for the threads that run a parallel region.
+///
+/// Only the main thread submits jobs to OpenMP, because any other thread would start its own team. So this class's
+/// fields need no lock. The team is never used in a forked child, which does not inherit the team's threads. Nor is it
+/// used on systems where the main thread cannot be identified.
 class OpenMpTeam {
  public:
   /// The functions of a runtime.
@@ -32,9 +33,9 @@ class OpenMpTeam {
     main_thread_.store(os::main_thread_id(), std::memory_order_release);
   }
 
-  /// Returns the team's size if the caller's job should run on it, and 0 otherwise. We detect spinning by watching one
-  /// team thread's CPU clock, which we obtain when the team first runs a job of ours. Until then, the team is used only
-  /// if `may_start` is set.
+  /// Returns the team's size if the caller's job should run on the team, and 0 otherwise. The team is spinning if the
+  /// CPU time of one of its threads is advancing. We get that thread's clock when the team first runs a job of ours.
+  /// Without that clock, the team is used only if `may_start` is set.
   static std::size_t available(bool may_start) {
     if (!is_main_thread() || at_work_) return 0;
     const int size = runtime_.max_threads();
@@ -44,15 +45,15 @@ class OpenMpTeam {
     return (state == State::unknown ? may_start : state == State::running) ? static_cast<std::size_t>(size) : 0;
   }
 
-  /// Calls work(number), which must not throw, on every thread of the team. The whole team runs even for a small job,
-  /// because OpenMP would terminate the threads that a smaller team leaves out.
+  /// Calls work(thread number) on every thread of the team. `work` must not throw. The whole team runs even for a small
+  /// job, because OpenMP would terminate the spare threads if we asked for fewer.
   template <class Work>
   static void run(Work work) {
     at_work_ = true;
     runtime_.parallel(
         [](void* self) {
           const int number = runtime_.thread_number();
-          if (number == 1) known_ = clock_.watch_this_thread();  // The main thread waits, so this is no race.
+          if (number == 1) known_ = clock_.watch_this_thread();  // No race: the main thread is in run().
           (*static_cast<Work*>(self))(static_cast<std::size_t>(number));
         },
         &work, 0, 0);

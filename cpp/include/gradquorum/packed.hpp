@@ -14,8 +14,9 @@
 namespace gradquorum {
 
 inline constexpr std::size_t packed_alignment = 64;
-/// The minimum size at which values are written with non-temporal stores. Another process last read this memory,
-/// possibly on another core, so a normal store would first fetch each line from that core.
+/// The minimum size at which values are written with non-temporal stores, which bypass the cache. The memory's last
+/// reader was another process, so a normal store might first have to fetch each cache line from another core.
+/// `threshold` returns its argument, except in fuzzing builds.
 inline constexpr std::size_t packed_stream_bytes = threshold(1 << 19);
 
 /// Returns the byte offset of the values for `num_rows` rows. Throws std::bad_alloc on overflow.
@@ -24,13 +25,13 @@ inline std::size_t packed_values_at(std::size_t num_rows) {
   return checked_add(bytes, packed_alignment - 1) / packed_alignment * packed_alignment;
 }
 
-/// Returns the packed size in bytes of a block, which is one gradient's sorted ids and rows. The values keep the
-/// block's dtype.
+/// Returns the number of bytes that `pack` writes. A block holds one gradient's sorted ids and their rows of values.
+/// Packing does not change the dtype.
 inline std::size_t packed_bytes(const Block& block) {
   return packed_values_at(block.num_rows) + block.num_rows * block.width * item_bytes(block.dtype);
 }
 
-/// Writes a block to `to`, which must have room for packed_bytes(block).
+/// Writes a block to `to`, which must have room for packed_bytes(block). `spec` gives the number of threads.
 inline void pack(const Spec& spec, const Block& block, unsigned char* to) {
   if (block.num_rows == 0) return;
   std::memcpy(to, block.ids.bytes(), block.num_rows * sizeof(std::int64_t));
@@ -39,8 +40,8 @@ inline void pack(const Spec& spec, const Block& block, unsigned char* to) {
   if (bytes != 0) copy_values(spec, block.values, to + begin, bytes, false, [] {}, bytes >= packed_stream_bytes);
 }
 
-/// Points `gradient` at a packed gradient of `num_rows` > 0 rows. If `size` is too small, returns false and leaves
-/// `gradient` unchanged.
+/// Makes `gradient` a view of the packed gradient in `memory`. `num_rows` must be positive. If the rows do not fit in
+/// `size` bytes, returns false and leaves `gradient` unchanged.
 inline bool unpack(const unsigned char* memory, std::size_t size, std::size_t num_rows, std::size_t row_bytes,
                    Gradient& gradient) {
   if (num_rows > size / sizeof(std::int64_t)) return false;

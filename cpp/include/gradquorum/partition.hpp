@@ -1,8 +1,9 @@
-/// Partitions the rows of several gradients into *ranges* of ids, which the threads of a merge sort independently.
+/// Partitions the rows of several gradients into *ranges* of ids. Threads can then sort and sum each range separately.
 ///
 /// A *block* holds one gradient's sorted ids and rows. A *compacted* block holds the sum of several gradients, and
-/// counts the gradients in each row. The *log* is the list of blocks in the order of summation. A *span* is the rows of
-/// one block within one range.
+/// records how many of them touched each row. A *span* is the rows of one block within one range.
+///
+/// `threshold(n)` is just n, except in fuzzing builds, which scale it down.
 #pragma once
 
 #include <algorithm>
@@ -24,17 +25,17 @@ namespace gradquorum {
 /// The target number of rows per range, chosen so that sorting a range fits in the L2 cache.
 inline constexpr std::size_t range_rows = threshold(8192);
 
-/// The minimum average number of rows per span. Locating a span costs as much as sorting several rows.
+/// The minimum average number of rows per span. Finding where a span begins costs as much as sorting several rows.
 inline constexpr std::size_t span_rows = threshold(16);
 
 /// The number of ids that are sampled per range to choose the range boundaries.
 inline constexpr std::size_t samples_per_range = threshold(8);
 static_assert(samples_per_range <= range_rows, "a sample has no row twice");
 
-/// The non-empty blocks of a log, partitioned into ranges of ids.
+/// A list of blocks, partitioned into ranges of ids. Empty blocks are left out.
 class Partition {
  public:
-  /// Partitions blocks, given in log order. Throws std::invalid_argument if their widths or types do not match.
+  /// Partitions blocks, given in the order of summation. Throws std::invalid_argument if a width or type is wrong.
   Partition(const Spec& spec, const Block* const* blocks, std::size_t num_blocks, std::size_t width) {
     spans_ = Buffer(checked_mul(num_blocks, sizeof(Span)));
     for (std::size_t b = 0; b < num_blocks; ++b) {
@@ -47,6 +48,7 @@ class Partition {
       span.ids = block.ids.as<std::int64_t>();
       span.count = block.num_rows;
       span.row = reinterpret_cast<RowAddress>(block.values);
+      // The address's lowest bit marks rows that have the type of the sums rather than the type of the gradients.
       if (block.dtype == spec.accumulate && spec.storage != spec.accumulate) span.row |= accumulated_tag;
       span.stride = width * item_bytes(block.dtype);
       span.counts32 = block.counts32.as<std::uint32_t>();
@@ -63,8 +65,8 @@ class Partition {
   std::size_t num_rows() const { return num_rows_; }      ///< Total number of rows.
   std::size_t num_spans() const { return num_spans_; }    ///< Number of non-empty blocks.
   std::size_t num_ranges() const { return num_ranges_; }  ///< Number of ranges.
-  bool counted() const { return counted_; }               ///< Whether any block has per-row counts.
-  const Span& span(std::size_t b) const { return spans()[b]; }  ///< The span of a whole block.
+  bool counted() const { return counted_; }               ///< Whether any block is compacted.
+  const Span& span(std::size_t b) const { return spans()[b]; }  ///< All rows of block `b`, as one span.
 
   /// Returns the total number of rows in earlier ranges.
   std::size_t rows_before(std::size_t range) const {
@@ -89,9 +91,10 @@ class Partition {
     return list;
   }
 
-  /// Gives the pages of a range's values back to the OS. Call this once the values have been summed. If the log has
-  /// compacted blocks, only their pages are returned, because those blocks are large and so are cheap to fault in
-  /// again. The other blocks keep their pages, which the next step's gradients can reuse without page faults.
+  /// Gives the pages of a range's values back to the OS. Call this once the values have been summed.
+  ///
+  /// If some blocks are compacted, only those blocks give up their pages. They are large, so their pages are cheap to
+  /// fault in again. The other blocks keep their pages, which the next step's gradients can reuse without page faults.
   void discard(std::size_t range) const noexcept {
     for (std::size_t b = 0; b < num_spans_; ++b) {
       const Span span = part(range, b);
@@ -121,8 +124,8 @@ class Partition {
   }
 
   /// Returns a sorted sample of `size` ids, as int64. `size` must not exceed the number of rows. The rows are split
-  /// into equal strata, and one id is drawn from a pseudo-random position in each. With a fixed stride, blocks of equal
-  /// size would all yield the same quantiles.
+  /// into `size` equal stretches, and one id is drawn from a pseudo-random position in each. With a fixed position,
+  /// blocks of equal size would all be sampled at the same offsets, and the sampled ids would cluster.
   Buffer sorted_sample(std::size_t size) const {
     Buffer sample(size * sizeof(std::int64_t));
     std::int64_t* const ids = sample.as<std::int64_t>();
@@ -169,7 +172,7 @@ class Partition {
   std::size_t num_spans_ = 0;    ///< Number of non-empty blocks.
   std::size_t num_rows_ = 0;     ///< Total number of rows.
   std::size_t num_ranges_ = 0;   ///< Number of ranges, or 0 if there are no rows.
-  bool counted_ = false;         ///< Whether any block has per-row counts.
+  bool counted_ = false;         ///< Whether any block is compacted.
 };
 
 }  // namespace gradquorum

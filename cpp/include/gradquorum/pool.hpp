@@ -1,6 +1,6 @@
 /// A caching allocator for 64-byte-aligned memory, with a size limit and trim().
 ///
-/// Page faults cost more than our arithmetic on those pages, so freed buffers are cached for the next call.
+/// New memory causes page faults, which cost more than our arithmetic on that memory. So freed buffers are reused.
 #pragma once
 
 #include <algorithm>
@@ -41,9 +41,11 @@ struct PoolStats {
   std::size_t cap_bytes;    ///< The maximum of kept_bytes.
 };
 
-/// Free lists by size class, with four classes per power of two. A *piece* is one allocation, and a *shelf* is a set of
-/// free lists. There is one common shelf, and each CPU core has its own shelf for scratch memory. Each process has one
-/// MemoryPool. It is never destroyed, so that Python can free an array at any point during shutdown.
+/// The allocator. Each process has one. It is never destroyed, so that Python can free an array even during shutdown.
+///
+/// A *piece* is one allocation. Its size is rounded up to a *size class*, of which there are four per power of two. A
+/// *shelf* is a set of free lists, one per class. There is one common shelf. Each CPU core also has its own shelf for
+/// *scratch* memory, which is allocated and freed within one call.
 class MemoryPool {
  public:
   /// Returns the pool of this process.
@@ -52,7 +54,7 @@ class MemoryPool {
     return *pool;
   }
 
-  /// The shelf that all cores share. It has free lists for all sizes.
+  /// The shelf that all cores share, for all sizes. A shelf is identified by the index of its first list in free_.
   static constexpr std::size_t common_shelf = 0;
 
   /// Returns the shelf for scratch memory. Medium sizes, which fit in a core's caches, use the calling core's own
@@ -83,7 +85,7 @@ class MemoryPool {
     void* piece = from_system(capacity);
     if (piece == nullptr && trim() > 0) piece = from_system(capacity);
     if (piece == nullptr) throw std::bad_alloc();
-#if defined(GRADQUORUM_ASAN)  // Rounding up would hide an overrun.
+#if defined(GRADQUORUM_ASAN)  // Poison the bytes that rounding up added, so that ASan detects an overrun.
     ASAN_POISON_MEMORY_REGION(static_cast<unsigned char*>(piece) + bytes, capacity - bytes);
 #endif
     const std::lock_guard<std::mutex> lock(mutex_);
@@ -164,13 +166,14 @@ class MemoryPool {
   };
 
   static constexpr std::size_t num_classes = 256;   ///< Enough for 2^56 bytes.
-  static constexpr std::size_t search_classes = 3;  ///< Classes to search. A piece may be 1.7 times too large.
+  /// The number of classes that allocate() tries, smallest first. A reused piece may be 1.7 times the size needed.
+  static constexpr std::size_t search_classes = 3;
   static constexpr std::size_t exact_bytes = std::size_t{1} << 20; ///< From this size on, the class must match exactly.
   static constexpr std::size_t huge_bytes = std::size_t{1} << 22;  ///< From this size on, huge pages are requested.
   /// The minimum size for a core's own shelf. Smaller pieces are cheap to fetch from another core's cache.
   static constexpr std::size_t own_from_bytes = std::size_t{1} << 14;
   static constexpr std::size_t num_own_shelves = 32;  ///< The number of per-core shelves. Further cores share them.
-  static constexpr std::size_t num_own_classes = 56;  ///< The classes below exact_bytes, plus search_classes.
+  static constexpr std::size_t num_own_classes = 56;  ///< The number of classes below exact_bytes, plus search_classes.
   static constexpr std::size_t num_lists = num_classes + num_own_shelves * num_own_classes;
 
   /// Creates the pool. Fork handlers keep it usable in a child, whatever other threads were doing during the fork.
@@ -238,6 +241,7 @@ class MemoryPool {
 
   std::mutex mutex_;                                 ///< Held only briefly.
   std::array<Free*, num_lists> free_{};              // Guarded by: mutex_
+  /// For each free list, the value of clock_ when its class was last allocated. clock_ counts allocations.
   std::array<std::uint64_t, num_lists> used_at_{};   // Guarded by: mutex_
   std::uint64_t clock_ = 0;                          // Guarded by: mutex_
   std::size_t kept_bytes_ = 0;                       // Guarded by: mutex_

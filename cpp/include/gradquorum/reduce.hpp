@@ -21,7 +21,7 @@ double total_weight(const B* const* blocks, std::size_t num_blocks) {
 inline Denominator denominator_of(Reduction reduction, std::int64_t num_gradients, double weight) {
   switch (reduction) {
     case Reduction::sum: break;
-    case Reduction::mean: return {true, 1.0};
+    case Reduction::mean: return {true, 1.0};  // true: divide each row by the number of gradients that touched it.
     case Reduction::mean_by_count: return {false, static_cast<double>(num_gradients)};
     case Reduction::mean_by_weight: return {false, weight};
   }

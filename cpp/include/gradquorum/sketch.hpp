@@ -1,7 +1,7 @@
 /// Counting of the distinct ids in several gradients, which predicts how much memory summing them would save.
 ///
-/// Small counts are exact. Large counts are estimated from a HyperLogLog *sketch* that is stored with each large block.
-/// A *block* holds one gradient's sorted ids and rows.
+/// A *block* holds one gradient's sorted ids and rows. Small counts are exact. Large counts are estimated from a
+/// HyperLogLog *sketch*, a fixed-size summary of a set of ids. Each large block stores its own sketch.
 #pragma once
 
 #include <algorithm>
@@ -30,7 +30,8 @@ inline std::uint64_t hash_id(std::int64_t id, std::uint64_t salt) {
 /// A small hash set of ids, with a fixed capacity.
 class IdSet {
  public:
-  /// The maximum number of ids, which is also the size of the largest block without a sketch.
+  /// The maximum number of ids, which is also the number of rows in the largest block without a sketch.
+  /// `threshold(n)` is n, except in fuzzing builds, which scale it down.
   static constexpr std::size_t capacity = threshold(2048) - 1;
 
   /// Throws std::bad_alloc.
@@ -63,18 +64,19 @@ class IdSet {
  private:
   static constexpr std::size_t num_places = 2 * (capacity + 1);
 
-  Buffer table_;  ///< uint64 [num_places], open addressing: the complement of an id, or 0.
+  Buffer table_;  ///< uint64 [num_places], with open addressing. A slot holds ~id, or 0 if it is empty.
   std::size_t size_ = 0;
-  bool has_minus_one_ = false;  ///< Whether the set contains -1, whose complement looks like an empty slot.
+  bool has_minus_one_ = false;  ///< Whether the set contains -1. No slot can hold that id, because ~(-1) is 0.
 };
 
-/// A HyperLogLog sketch. The leading bits of an id's hash select a register. The register stores one plus the largest
-/// number of trailing zeros among its hashes. The sketch of a union is the element-wise maximum of the registers. The
-/// standard error is 1.6 %, and less for few ids. Source: Flajolet, Fusy, Gandouet, Meunier 2007; the estimator is that
-/// of Ertl 2017, arXiv:1702.01284.
+/// A HyperLogLog sketch: an array of bytes, called *registers*. The leading bits of an id's hash select a register. The
+/// register stores one plus the largest number of trailing zeros among its hashes. The sketch of a union is the
+/// element-wise maximum of the registers. The standard error is 1.6 %, and less for few ids. Source: Flajolet, Fusy,
+/// Gandouet, Meunier 2007; the estimator is that of Ertl 2017, arXiv:1702.01284.
 class IdSketch {
  public:
-  /// The minimum number of rows for a sketch. For a smaller block, hashing the ids again is cheap and saves memory.
+  /// The minimum number of rows for a sketch. A smaller block has none, to save memory. Its few ids are hashed again
+  /// for each estimate.
   static constexpr std::size_t from_rows = IdSet::capacity + 1;
 
   /// Returns an empty sketch that ids can be added to. Throws std::bad_alloc.
@@ -93,7 +95,7 @@ class IdSketch {
     return out;
   }
 
-  /// Returns the size of the registers. If it is 0, no other method may be called.
+  /// Returns the total size of the registers. It is 0 for a small block; no other method may be called in that case.
   std::size_t num_bytes() const { return registers_.size(); }
 
   /// Adds ids.

@@ -1,8 +1,7 @@
 /// Stable sorting of gradient rows by id. Only the rows' addresses move.
 ///
-/// A *block* holds one gradient's ids and rows, and *log order* is the order in which blocks are summed. One call sorts
-/// a *range*, which is the rows of all blocks whose ids lie in an interval. A *span* is the rows of one block in a
-/// range.
+/// A *block* holds one gradient's ids and rows, or the sum of several gradients. One call sorts a *range*: the rows,
+/// from all blocks, whose ids lie in one interval. A *span* is the part of one block that lies in a range.
 ///
 /// A range is *dense* if its ids are close together, and is then sorted with a bitmap. Other ranges are *sparse*, and
 /// use bucket sort, radix sort, or a merge of sorted runs.
@@ -27,7 +26,7 @@ struct Span {
   std::size_t count = 0;                     ///< Number of rows.
   RowAddress row = 0;                        ///< The address of the first row.
   std::size_t stride = 0;                    ///< Bytes from row to row.
-  const std::uint32_t* counts32 = nullptr;   ///< Gradients per row. If both counts are null, each row has one.
+  const std::uint32_t* counts32 = nullptr;   ///< Gradients summed into each row. 1 if counts64 is null too.
   const std::int64_t* counts64 = nullptr;    ///< The 64-bit alternative to counts32.
   std::uint32_t number = 0;                  ///< The block's index among the non-empty blocks.
   double weight = 1.0;                       ///< The factor that the rows are multiplied by.
@@ -41,7 +40,7 @@ struct Span {
 
 /// The spans of one range of ids.
 struct SpanList {
-  const Span* spans = nullptr;     ///< In log order, none empty.
+  const Span* spans = nullptr;     ///< In the order of summation. None is empty.
   std::size_t size = 0;            ///< Number of spans.
   std::size_t num_rows = 0;        ///< Rows of all spans.
   bool ascending = true;           ///< Whether the ids of each span are sorted and unique.
@@ -49,17 +48,17 @@ struct SpanList {
   std::int64_t high = 0;           ///< An upper bound on the ids.
 };
 
-/// The output arrays of a sort. Each array has room for all rows of the range. For very short rows, merge.hpp instead
-/// stores sums in `rows`, and each id's number of rows in `ends`.
+/// The output arrays of a sort. Each array has room for all rows of the range. merge.hpp reuses the arrays when it
+/// sums very short rows without sorting them: `rows` then holds the sums, and `ends` holds each id's number of rows.
 struct Ordered {
   std::int64_t* ids = nullptr;        ///< Distinct ids, ascending.
   std::uint32_t* ends = nullptr;      ///< The end of each id's rows in `rows`.
-  RowAddress* rows = nullptr;         ///< Rows, by id, then in log order.
-  std::uint32_t* weight_of = nullptr; ///< The index of each row's weight, or null if not needed.
-  std::int64_t* touched = nullptr;    ///< Gradients per id, or null if not needed.
+  RowAddress* rows = nullptr;         ///< Rows, by id, then in the order of the spans.
+  std::uint32_t* weight_of = nullptr; ///< Each row's Span::number, to look up its weight. Null if not needed.
+  std::int64_t* touched = nullptr;    ///< The number of gradients that touched each id. Null if not needed.
 };
 
-/// The maximum number of words in a bitmap, chosen so that the bitmap and its counts stay in the caches.
+/// The maximum number of 64-bit words in a bitmap, chosen so that the bitmap and its prefix sums stay in the caches.
 inline constexpr std::size_t max_bitmap_words = std::size_t{1} << 17;
 
 /// Returns the number of words in a bitmap for the ids from `low` to `high`.
@@ -67,8 +66,8 @@ inline std::uint64_t bitmap_words(std::int64_t low, std::int64_t high) {
   return ((static_cast<std::uint64_t>(high) - static_cast<std::uint64_t>(low)) >> 6) + 1;
 }
 
-/// Returns whether a bitmap is faster than sorting for this range. The break-even point is about 100 possible ids per
-/// row for evenly spread ids. It is several hundred for clustered ids, which defeat bucket sort.
+/// Returns whether a bitmap is faster than sorting for this range. For evenly spread ids, the bitmap wins if the
+/// interval has up to about 100 ids per row. Clustered ids slow bucket sort down, so their limit is several hundred.
 inline bool is_dense(const SpanList& list) {
   const std::uint64_t words = bitmap_words(list.low, list.high);
   return words <= max_bitmap_words && words <= 64 + 2 * static_cast<std::uint64_t>(list.num_rows);
@@ -155,7 +154,7 @@ struct Entry {
   std::uint32_t row;   ///< The index of the row within that span.
 };
 
-/// Stably merges the sorted runs that end at `ends`, in pairs. Returns the buffer that holds the result.
+/// Stably merges sorted runs in pairs. Run i ends at `ends[i]`. Returns the buffer that holds the result.
 inline Entry* merge_runs(Entry* from, Entry* to, std::size_t* ends, std::size_t num_runs) {
   while (num_runs > 1) {
     std::size_t begin = 0;

@@ -1,4 +1,5 @@
-/// Splits a gradient by id into parts, such as one per shard, and copies each part into its own buffer.
+/// Splits a sparse gradient by id into parts, and copies each part into its own buffer. For example, if a table is
+/// spread over several processes, each process gets one part.
 #pragma once
 
 #include <algorithm>
@@ -27,7 +28,8 @@ class PartOf {
   /// Returns the part of an id. The result is below num_parts() for any id.
   std::size_t operator()(std::int64_t id) const {
     if (bounds_ != nullptr) return static_cast<std::size_t>(std::upper_bound(bounds_, bounds_ + num_bounds_, id) - bounds_);
-    // Each run of num_parts_ consecutive ids has one id per part, rotated by a hash. See `parts_of` in partition.py.
+    // Ids are grouped into runs of num_parts_ consecutive ids. A run is assigned round-robin, starting at a part chosen
+    // by the run's hash. The hash keeps the parts balanced for strided ids. See `parts_of` in partition.py.
     const std::uint64_t run = static_cast<std::uint64_t>(id) / num_parts_;
     const std::uint64_t place = static_cast<std::uint64_t>(id) % num_parts_;
     return static_cast<std::size_t>((place + ((run * 0x9E3779B97F4A7C15u) >> 32)) % num_parts_);
@@ -39,14 +41,14 @@ class PartOf {
   std::size_t num_bounds_ = 0;            ///< The number of parts minus one.
 };
 
-/// Some rows of a gradient, packed.
+/// Some rows of a gradient, stored in one buffer.
 struct Part {
   std::size_t num_rows = 0;  ///< Number of rows.
-  Buffer memory;             ///< Ids and values in the layout of packed.hpp. It is empty if there are no rows.
+  Buffer memory;             ///< The ids, padding, and then the values (see packed.hpp). Empty if there are no rows.
 };
 
-/// Splits rows into parts, and preserves their order. Each id is read only once, so the parts cannot overflow if
-/// another thread modifies `ids`. Throws std::bad_alloc.
+/// Splits rows into parts, and preserves their order. Throws std::bad_alloc.
+/// Each id is read only once, so the row counts stay correct and no buffer overflows if another thread modifies `ids`.
 inline std::vector<Part> split(const PartOf& part_of, const std::int64_t* ids, const unsigned char* values,
                                std::size_t num_rows, std::size_t row_bytes) {
   struct Row {
@@ -72,7 +74,7 @@ inline std::vector<Part> split(const PartOf& part_of, const std::int64_t* ids, c
       part.memory = Buffer(checked_add(begin, checked_mul(part.num_rows, row_bytes)));
       ends.push_back({part.memory.as<std::int64_t>(), part.memory.bytes() + begin});
       const std::size_t id_bytes = part.num_rows * sizeof(std::int64_t);
-      std::memset(part.memory.bytes() + id_bytes, 0, begin - id_bytes);  // The padding is sent too, so zero it.
+      std::memset(part.memory.bytes() + id_bytes, 0, begin - id_bytes);  // Do not leak old memory in the padding.
     } else {
       ends.push_back({});
     }

@@ -52,7 +52,7 @@ inline void release(void* piece) noexcept {
 #endif
 }
 
-/// Returns the whole pages within an allocated region to the OS, if supported. Their contents are lost.
+/// Gives the pages that lie entirely within a region back to the OS, if supported. Their contents are lost.
 inline void discard([[maybe_unused]] const unsigned char* begin, [[maybe_unused]] std::size_t bytes) noexcept {
 #if defined(__linux__)
   static const std::uintptr_t page = static_cast<std::uintptr_t>(sysconf(_SC_PAGESIZE));
@@ -79,8 +79,8 @@ inline bool at_fork([[maybe_unused]] Hook before, [[maybe_unused]] Hook in_paren
 }
 
 /// Registers a hook that joins threads at exit. This is a no-op on Windows, which kills all other threads before it
-/// runs a library's hooks. The hook could then wait forever for a lock that a killed thread held. Skipping the join is
-/// safe, because Python never unloads the library before exit.
+/// runs a library's hooks. On Windows, the hook could thus wait forever for a lock that a killed thread held. Skipping
+/// the join is safe, because Python never unloads the library before exit.
 inline void join_at_exit([[maybe_unused]] Hook join) noexcept {
 #if !defined(_WIN32)
   std::atexit(join);
@@ -102,7 +102,8 @@ inline void* find_function([[maybe_unused]] const char* name, [[maybe_unused]] c
 
 // --- threads ----------------------------------------------------------------------------------------------------------
 
-/// Blocks signals for its lifetime. Threads started meanwhile inherit the mask, so signals go to the program's threads.
+/// Blocks signals in this thread while the object exists. Threads that we start during that time inherit the signal
+/// mask, so signals are delivered to the user's threads and not to ours.
 class [[maybe_unused]] SignalsBlocked {
  public:
   SignalsBlocked(const SignalsBlocked&) = delete;

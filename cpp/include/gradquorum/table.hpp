@@ -11,11 +11,12 @@
 
 namespace gradquorum {
 
-/// The minimum size at which an update or a lookup uses several threads. The limit is low, because accessing scattered
-/// rows takes several times as long as accessing contiguous memory.
+/// An update or a lookup uses several threads if its rows total at least this many bytes. Threads pay off at such a
+/// small size because scattered rows take several times as long to access as contiguous memory. `threshold` returns its
+/// argument, except in fuzzing builds.
 inline constexpr std::size_t spread_table_bytes = threshold(1 << 18);
 
-/// Splits `num_rows` rows into pieces, and calls task(begin, end) for each. Large jobs use several threads.
+/// Splits `num_rows` rows into pieces, and calls task(begin, end) for each. Large inputs use several threads.
 template <class Task>
 void for_pieces_of_rows(std::size_t num_threads, std::size_t num_rows, std::size_t row_bytes, Task&& task) {
   const std::size_t weight = std::max<std::size_t>(row_bytes, 64);  // A short row costs a whole cache line.
@@ -56,6 +57,7 @@ class OwnIds {
   const bool ascend_;        ///< See ascend().
 };
 
+/// Runs the optimizer's kernel on the rows of one task. GRADQUORUM_DISPATCH picks the kernel's build for this CPU.
 template <class T>
 void update_piece(const Update& update, const UpdateTask& task) {
   switch (update.rule) {
@@ -72,7 +74,7 @@ template <class T>
 void update_unordered(const Update& update, const Table& table, const GroupedRows& grouped, std::size_t num_threads) {
   constexpr std::size_t few_bytes = threshold(1 << 14);
   const std::size_t row_bytes = table.width * sizeof(T), few = std::max<std::size_t>(1, few_bytes / row_bytes);
-  // Allocate now, because nothing may fail once rows are being updated.
+  // Rows that do not fit in `sums` are summed here. Allocate now, because nothing may fail once the update has begun.
   const Buffer long_rows(row_bytes > few_bytes ? grouped.size() * row_bytes : 0);
   for_pieces_of_rows(num_threads, grouped.size(), row_bytes, [&](std::size_t begin, std::size_t end) {
     alignas(64) T sums[few_bytes / sizeof(T)];
@@ -89,7 +91,8 @@ void update_unordered(const Update& update, const Table& table, const GroupedRow
 /// Updates the rows that a gradient touches, and their optimizer state, in place.
 ///
 /// `values` is [num_rows, table.width], in the table's type. `ids` may be in any order, and duplicates are summed
-/// first. Null `ids` means all rows. Throws std::out_of_range or std::bad_alloc, and then leaves the table unchanged.
+/// first. If `ids` is null, the gradient is dense. Throws std::out_of_range or std::bad_alloc, and then leaves the
+/// table unchanged.
 inline void update_table(const Update& update, const Table& table, const std::int64_t* ids, const void* values,
                          std::size_t num_rows, std::size_t num_threads) {
   const OwnIds own(ids, ids != nullptr ? num_rows : 0);

@@ -1,7 +1,7 @@
 /// Plain structs that describe work for the kernels, and the selection of the instruction set.
 ///
-/// Gradients have the *storage type*, and sums have the *accumulate type*, which may be wider. *Dense Adam* is
-/// torch.optim.Adam, which also moves the rows that have no gradient.
+/// The *storage type* is the dtype of the gradients. The *accumulate type* is the dtype of their sums, which may be
+/// wider. *Dense Adam* is torch.optim.Adam, which also updates the rows that have no gradient.
 #pragma once
 
 #include <atomic>
@@ -17,7 +17,7 @@
 namespace gradquorum {
 
 /// The address of a row. Its lowest bit is set if the row has the accumulate type instead of the storage type. That bit
-/// is free, because every element has at least two bytes.
+/// is free, because elements have at least two bytes, so every address is even.
 using RowAddress = std::uintptr_t;
 inline constexpr RowAddress accumulated_tag = 1;
 
@@ -42,12 +42,12 @@ struct Denominator {
 struct RowsTask {
   const RowAddress* rows = nullptr;            ///< The rows, group by group, in the order of summation.
   std::size_t num_rows = 0;                    ///< Number of rows.
-  const std::uint32_t* ends = nullptr;         ///< The end offset of each group's rows.
-  std::uint32_t skipped = 0;                   ///< Subtract this from `ends` to get an index into `rows`.
+  const std::uint32_t* ends = nullptr;         ///< For each group, `skipped` plus the index in `rows` where it ends.
+  std::uint32_t skipped = 0;                   ///< The number of rows before `rows`, which other tasks sum.
   std::size_t num_groups = 0;                  ///< Number of groups.
-  const std::uint32_t* weight_of = nullptr;    ///< The index of each row's weight, or null.
-  const double* weights = nullptr;             ///< Weights, each exact in the accumulate type.
-  const std::int64_t* touched = nullptr;       ///< Gradients per group. If null, each row counts as one.
+  const std::uint32_t* weight_of = nullptr;    ///< For each row, an index into `weights`. Null if unweighted.
+  const double* weights = nullptr;             ///< The gradients' weights, already rounded to the accumulate type.
+  const std::int64_t* touched = nullptr;       ///< How many gradients touched each group. If null, one per row.
   Denominator denominator;                     ///< The divisor of the sums.
   std::size_t width = 0;                       ///< Elements per row.
   unsigned char* out = nullptr;                ///< The result rows, contiguous.
@@ -105,15 +105,15 @@ struct AdamStep {
   double penalty = 0.0;  ///< The L2 penalty: the multiple of a row that is added to its gradient.
 };
 
-/// The coefficients that apply several deferred Adam steps to a row at once, for a row that had no gradient in those
-/// steps. T is the row's element type, and m and v are its moments. The sum of the steps is approximated by a truncated
-/// series, which docs/internals.md derives.
+/// The coefficients that apply several deferred Adam steps to a row at once. A row's steps are deferred while the row
+/// has no gradient. T is the row's element type, m is its mean (exp_avg), and v is its mean square (exp_avg_sq). The
+/// sum of the steps is approximated by a truncated series in Adam's eps, which docs/internals.md derives.
 template <class T>
 struct Plan {
   static constexpr int num_terms = sizeof(T) == 4 ? 8 : 16;               ///< Length of the series.
-  static constexpr double tolerance = sizeof(T) == 4 ? 0x1p-24 : 1e-14;  ///< Bound on error / size.
+  static constexpr double tolerance = sizeof(T) == 4 ? 0x1p-24 : 1e-14;  ///< The largest allowed `error / size`.
 
-  double keep;              ///< The factor that scales the weight.
+  double keep;              ///< The factor by which weight decay scales the row.
   double decay1;            ///< The factor that scales the mean.
   double decay2;            ///< The factor that scales the mean square.
   double center;            ///< The eps around which the series is expanded.
@@ -122,14 +122,14 @@ struct Plan {
   double terms[num_terms];  ///< The update in those units, as a polynomial in center / (sqrt(v) + center).
 };
 
-/// The deferred steps of a table, since all of its rows were last up to date.
+/// The Adam steps that a table has taken since all of its rows were last up to date.
 struct Backlog {
   std::int32_t* last = nullptr;  ///< For each row, the number of these steps that have been applied to it.
-  void* plans = nullptr;         ///< Plan [capacity]. Plan i is for the rows whose `last` is i.
+  void* plans = nullptr;         ///< An array of `capacity` Plans. Plan i is for the rows whose `last` is i.
   std::size_t capacity = 0;      ///< The maximum number of steps.
   std::size_t num_steps = 0;     ///< The current number of steps.
 
-  /// Returns a row's plan, or null if the row is up to date. This is in bounds for any value in `last`.
+  /// Returns a row's plan, or null if the row is up to date. An invalid value in `last` also gives null.
   template <class T>
   const Plan<T>* plan_of(std::size_t row) const {
     const auto made = static_cast<std::size_t>(last[row]);

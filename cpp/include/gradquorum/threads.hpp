@@ -27,12 +27,12 @@
 
 namespace gradquorum {
 
-/// Sets round-to-nearest-even and keeps subnormals, for the lifetime of the object. Another library may have enabled
-/// flush-to-zero in this thread, and that must not change our results.
+/// Sets this thread's floating-point modes for the lifetime of the object: round to nearest even, and keep subnormal
+/// numbers. Another library may have set the thread to flush subnormals to zero, which would change our results.
 class [[maybe_unused]] FloatModes {
  public:
   FloatModes() : before_(enter()) {}
-  /// Sets the given modes instead of our defaults. They must come from current(), in any thread.
+  /// Sets the given modes instead of our defaults. `modes` must be a result of current(), from any thread.
   explicit FloatModes(std::uint64_t modes) : before_(current()) { leave(modes); }
   ~FloatModes() { leave(before_); }
   FloatModes(const FloatModes&) = delete;
@@ -73,9 +73,9 @@ class [[maybe_unused]] FloatModes {
   const std::uint64_t before_;  ///< The thread's previous modes.
 };
 
-/// How long a thread spins before it sleeps. This is about the time to wake a thread on a busy virtual machine host.
+/// How long a thread spins (busy-waits) before it sleeps. Waking a thread takes about this long on a busy VM host.
 inline constexpr std::chrono::microseconds spin_time{200};
-/// A job that starts within this time after the previous one is assumed to be part of a series.
+/// A job that starts within this time after the previous one wakes the helpers, since more jobs are likely to follow.
 inline constexpr std::chrono::microseconds series_gap{50};
 
 /// Spins until done() returns true, for at most spin_time.
@@ -94,7 +94,7 @@ void spin_until(Done&& done) {
   }
 }
 
-/// A special thread count: use the caller, plus OpenMP's threads if they are spinning. This occupies no extra cores.
+/// A special value of `num_threads`: use the caller, plus the team if it is spinning. This occupies no extra cores.
 inline constexpr std::size_t idle_threads = 0;
 
 /// Runs the pieces of a job on the calling thread, and on lazily started helper threads or OpenMP's spinning threads.
@@ -103,7 +103,7 @@ class ThreadPool {
   /// Calls task(i) once for each i < count, on at most `num_threads` threads, including the caller's. Returns when all
   /// calls have finished. If a call throws, the remaining ones are skipped, and the first exception is rethrown here.
   /// If `wake` is false, sleeping helpers are not woken, because waking one can take as long as copying half a
-  /// megabyte. The exception is a job within series_gap of the previous one, since more jobs are likely to follow.
+  /// megabyte. They are still woken if the job starts within series_gap after the previous one.
   template <class Task>
   static void run(std::size_t num_threads, std::size_t count, Task&& task, bool wake = true) {
     const FloatModes modes;
@@ -136,10 +136,10 @@ class ThreadPool {
   static constexpr std::size_t max_helpers = 255;
 
  private:
-  /// Consecutive pieces of a job. Each thread starts on its own share, and then steals from the others. That keeps its
-  /// reads sequential, which helps the hardware prefetcher, and reduces contention on the counters.
+  /// Consecutive pieces of a job. Each thread starts on its own share, and then takes pieces from the other shares.
+  /// A thread's reads are then sequential, which helps the hardware prefetcher. Threads also rarely contend for `next`.
   struct alignas(64) Share {
-    std::atomic<std::size_t> next{0};  ///< Next piece; atomic.
+    std::atomic<std::size_t> next{0};  ///< The next piece to run.
     std::size_t end = 0;               ///< One past the last piece.
   };
 
@@ -162,9 +162,11 @@ class ThreadPool {
     void* const self;                       ///< The task.
     std::atomic<bool> over{false};          ///< Set once all pieces have started, or one has thrown.
     std::exception_ptr error;               // Guarded by: the pool's mutex_ while helpers run
+    /// Number of helpers that have started on this job.
     std::size_t joined = 0;                 // Guarded by: the pool's mutex_
     std::atomic<std::size_t> active{0};     ///< Number of working helpers. Modified only under the pool's mutex_.
     std::condition_variable idle;           ///< Signaled when `active` drops to 0.
+    /// The next job in the pool's list, jobs_.
     Job* link = nullptr;                    // Guarded by: the pool's mutex_
   };
 
@@ -190,7 +192,7 @@ class ThreadPool {
   static ThreadPool* make() {
     ThreadPool* const pool = new ThreadPool();
     os::join_at_exit([] { current().stop(); });
-    // A child rebuilds the pool in place, because it has no helper threads and the mutex may be locked forever.
+    // A forked child rebuilds the pool in place. The child inherits no helpers, and may inherit a locked mutex.
     os::at_fork(nullptr, nullptr, [] { new (&current()) ThreadPool(); });
     return pool;
   }
@@ -226,7 +228,7 @@ class ThreadPool {
     });
   }
 
-  /// Posts the job to the helpers, works on it, and waits for the helpers that joined.
+  /// Posts the job to the helpers, works on it, and waits for the helpers that have started on it.
   void run(Job& job, bool wake) {
     {
       const std::lock_guard<std::mutex> lock(mutex_);
@@ -298,7 +300,7 @@ class ThreadPool {
       if (--job->active == 0) job->idle.notify_all();  // Once we unlock, the caller may destroy the job.
       const std::size_t posted = posted_.load(std::memory_order_relaxed);
       lock.unlock();
-      // Spin, because a second job often follows, as when a merge first sorts ids and then sums rows.
+      // Spin, because a second job often follows. For example, one job sorts ids, and the next sums their rows.
       spin_until([this, posted] { return posted_.load(std::memory_order_relaxed) != posted; });
       lock.lock();
     }

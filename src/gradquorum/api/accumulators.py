@@ -1,7 +1,10 @@
 """The sparse and dense accumulators.
 
 An *apply* is an `apply_grad` call, and a *take* is a `take_grad` call. A *round* is the gradients of one step. The
-*chief* takes each round, updates the parameters, and then *publishes* the next step to the workers.
+*chief* is the process that takes each round and updates the parameters. It then *publishes* the next step, which tells
+the workers that the new parameters are ready.
+
+An accumulator object is a *handle*: several handles, in one process or in many, can share one accumulator's state.
 """
 
 from __future__ import annotations
@@ -38,6 +41,7 @@ class ConditionalAccumulatorBase(AbstractAccumulator[R], Generic[R]):
     """
 
     _member: SparseSpec | DenseSpec
+    """The dtype, shape and reduction of the gradients."""
 
     def __init__(
         self, member: SparseSpec | DenseSpec, shared_name: str | None, name: str, arguments: Mapping[str, Any]
@@ -83,7 +87,7 @@ class ConditionalAccumulatorBase(AbstractAccumulator[R], Generic[R]):
         """Block until `num_required` gradients have been accumulated, and return their mean or sum.
 
         The result includes every gradient that has been accumulated when the quorum (`num_required`) is reached. The
-        global step then increases by one, so gradients that arrive later for the old step are stale.
+        accumulator's `global_step` then increases by one, so gradients that arrive later for the old step are stale.
 
         Args:
             num_required: the number of gradients to wait for, at least 1.
@@ -93,8 +97,9 @@ class ConditionalAccumulatorBase(AbstractAccumulator[R], Generic[R]):
                 Requires ``compact=False``.
 
         Returns:
-            A `SparseGradient` with indices `[r]`, values `[r, *row]` and a shape. A dense accumulator returns an array
-            with the shape of the gradients. The values have the accumulator's dtype, and the caller owns them.
+            A `SparseGradient` with the `r` distinct ids as indices `[r]`, their rows as values `[r, *row]`, and the
+            table's shape. A dense accumulator returns an array with the shape of the gradients. The values have the
+            accumulator's dtype, and the caller owns them.
 
         Raises:
             InvalidArgumentError: `num_required` or `exact` is invalid. Nothing has changed.
@@ -140,7 +145,7 @@ class ConditionalAccumulatorBase(AbstractAccumulator[R], Generic[R]):
         """Queue a take and return a future for the result of `take_grad`.
 
         The arguments are the same as for `take_grad`. The future can be canceled until a round has been assigned to it.
-        The gradients are merged in a background thread.
+        The gradients are summed in a background thread.
 
         Raises:
             InvalidArgumentError: `num_required` or `exact` is invalid. Nothing has changed.
@@ -153,13 +158,13 @@ class ConditionalAccumulatorBase(AbstractAccumulator[R], Generic[R]):
     ) -> Generator[R, None, None]:
         """Yield the result of each round, and publish the next step after each iteration of the loop.
 
-        Update the parameters in the loop body. When the body finishes, the gradient's step plus one is published, which
-        tells the workers that the new parameters are ready. If the body has already published a later step, for example
-        after `set_global_step`, that later step stays published.
+        Update the parameters in the loop body. After the body for step `s` finishes, the loop publishes step `s + 1`.
+        This tells the workers that the new parameters are ready. If the body has already published a later step, for
+        example after `set_global_step`, that later step stays published.
 
         The loop ends after `num_rounds` rounds, or when this handle is closed. If you leave it early, as with `break`,
-        an exception or `islice`, the step after its last round is not published. The next `rounds` loop, in any
-        process, makes up for that: it first publishes the current step, unless a later step is already published.
+        an exception or `islice`, the last iteration publishes nothing. So a new `rounds` loop, in any process, starts
+        by publishing the current step, unless a later step is already published or `num_undelivered` is nonzero.
 
         Run only one loop at a time on an accumulator. A second loop that starts while the first is updating the
         parameters would publish a step whose parameters are not ready.
@@ -202,31 +207,32 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase[SparseGradient]):
     Args:
         dtype: the dtype of the gradients: float16, bfloat16, float32, float64, complex64 or complex128. ``"SUM"`` also
             supports int32 and int64. Pass a NumPy, PyTorch, JAX or TensorFlow dtype, or its name.
-        shape: the shape of the table, `[rows, *row]`, with None for unknown sizes. None, `()` and `[]` leave the shape
-            unconstrained. No memory is allocated for the table.
+        shape: the shape of the table, `[rows, *row]`, where `row` is the shape of one row. Use None for unknown sizes.
+            A shape of None, `()` or `[]` is unconstrained. No memory is allocated for the table.
         shared_name: handles with the same `target` and shared name share their state. Their dtype, shape, reduction
             and options must match.
-        name: a label. Its last path component becomes the `name` property.
+        name: a label. The part after its last ``/`` becomes the `name` property.
         reduction_type: the reduction, as described above.
         target: the location of the accumulator's state. Use ``"local"`` for this process, a `Server` or its address (a
-            path that contains a ``/``), or ``"ray"`` or a `gradquorum.ray.Target`. None uses the server that was passed
-            to `connect`, if any, and otherwise this process.
+            path that contains a ``/``), or ``"ray"`` or a `gradquorum.ray.Target`. None means this process, unless you
+            have set a default server with `gradquorum.connect`.
         order: the order of summation. ``"arrival"`` sums gradients in the order in which they are accepted.
-            ``"worker"`` sums them by (worker, sequence), so the result is bitwise identical for any order of arrival.
-            It keeps every gradient in memory until the take, and requires `worker` in every apply.
+            ``"worker"`` sorts them by the `worker` and `sequence` arguments of `apply_grad`, so the result is bitwise
+            identical for any order of arrival. ``"worker"`` keeps every gradient in memory until the take, and requires
+            `worker` in every apply.
         compact: if True, accumulated gradients may be summed early to save memory. False keeps every gradient until the
             take, which ``take_grad(exact=True)`` requires.
         accumulate_dtype: the dtype in which to sum. Use ``"float64"`` for more precision with float16, bfloat16 or
             float32, and ``"complex128"`` with complex64.
         on_nonfinite: the handling of a gradient that contains NaN or infinity: ``"keep"``, ``"skip"`` or ``"raise"``.
-        expected_workers: the number of named workers. If `max_per_worker` is also set, a take fails immediately once
-            all workers have joined and too few remain to reach its quorum.
+        expected_workers: the number of workers that will join. Suppose that `max_per_worker` is also set and all these
+            workers have joined. A take then fails immediately if so many have left that its quorum cannot be reached.
         max_per_worker: the maximum number of gradients from one worker in a round. Further gradients get the status
             `REFUSED`. Requires `worker` in every apply.
         max_bytes: the memory budget for gradients that no take has returned yet.
         on_full: the behavior of an apply that would exceed `max_bytes`: ``"raise"``, or ``"block"`` to wait for memory.
-        staleness: ``"strict"`` drops gradients from earlier steps. The alternatives are a `Window`, `Weighted` or
-            `Defer` policy.
+        staleness: ``"strict"`` drops gradients from earlier steps. For other policies, see `gradquorum.Window`,
+            `gradquorum.Weighted` and `gradquorum.Defer`.
         num_threads: the maximum number of threads that sum gradients. None uses all cores available to this process.
             Set it explicitly under a CPU quota, as in Kubernetes.
         engine: ``"native"`` (C++) or ``"reference"`` (NumPy). None selects the best one available.
@@ -322,7 +328,8 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase[SparseGradient]):
             name: ignored; for TensorFlow compatibility.
             worker: the worker's name, an int or a str.
             sequence: the worker's sequence number for this gradient, at least 0. Each (worker, sequence) pair is
-                processed only once, so retries are safe. A number more than 64 below the worker's highest is an error.
+                processed only once, so retries are safe. `sequence` may be at most 64 below the highest number that
+                this worker has used.
             weight: the weight for ``"MEAN_BY_WEIGHT"``: a finite, non-negative number, or a 0-d array or tensor.
             copy: if False, and the ids are sorted and unique, the accumulator borrows the values (zero-copy). Do not
                 modify them until the receipt's `released` is True.
@@ -340,7 +347,7 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase[SparseGradient]):
             ClosedError: this handle is closed.
 
         Threads:
-            This method never waits while a take or another apply sums gradients.
+            This method does not wait for other threads to finish summing gradients.
 
         Example:
             >>> import gradquorum as gq
@@ -559,7 +566,10 @@ class ConditionalAccumulator(ConditionalAccumulatorBase[NDArray[Any]]):
 def build_sparse(
     spec: SparseSpec, member: tuple[NDArray[np.int64], NDArray[Any], NDArray[np.int64]], merged: Merged
 ) -> SparseGradient:
-    """Convert one table's merged `(indices, values, counts)` to a `SparseGradient`."""
+    """Convert one table's part of a take's result to a `SparseGradient`.
+
+    `member` holds the ids, their reduced rows, and the number of gradients that contained each id.
+    """
     indices, values, counts = member
     rows = spec.shape[0] if spec.shape else None
     shape = -1 if rows is None else rows, values.shape

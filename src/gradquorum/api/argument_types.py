@@ -1,6 +1,6 @@
 """The types of the arguments that accept values from any framework.
 
-The protocols describe the classes of PyTorch, JAX and TensorFlow by their members, so no framework is imported.
+Each `Protocol` matches a framework's class by its methods and attributes, so this module imports no framework.
 Dtypes, ranks and sizes are validated at run time.
 """
 
@@ -61,7 +61,7 @@ class _JaxBCOO(Protocol):
     def n_sparse(self) -> int: ...
 
 
-# The elements of a sequence are `object`, because a type checker infers that for a list of mixed types.
+# `Sequence[object]` is needed because a type checker may infer the type `list[object]` for a list of mixed types.
 TensorLike: TypeAlias = (
     numpy.typing.ArrayLike | Sequence[object] | _SupportsArray | _SupportsArrayInterface | _SupportsDLPack
 )
@@ -77,4 +77,7 @@ SparseGradientLike: TypeAlias = SparseGradient | _IndexedSlices | _TorchTensor |
 """`IndexedSlices`, a `SparseGradient`, a tuple `(indices, values[, shape])`, a sparse tensor, or a list of these."""
 
 TargetLike: TypeAlias = str | os.PathLike[str] | AbstractServer | Target
-"""The location of an accumulator: ``"local"``, a `Server` or its address, ``"ray"``, or a `gradquorum.ray.Target`."""
+"""The location of an accumulator: ``"local"``, a `Server` or its address, ``"ray"``, or a `gradquorum.ray.Target`.
+
+``"local"`` means this process. A `Server` shares accumulators between the processes of one machine.
+"""

@@ -1,4 +1,7 @@
-"""Automatic checkpointing of `Parameters`, which creates an `Autosave` if it is given a `checkpoint` folder."""
+"""Automatic checkpointing of `Parameters`, our class that stores and updates tables like a parameter server.
+
+A `Parameters` object creates an `Autosave` if it is given a `checkpoint` folder.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ _logger = logging.getLogger("gradquorum")
 
 
 class _LastSave(threading.Thread):
-    """A thread that saves garbage-collected parameters. It is not a daemon, so the program waits for it at exit."""
+    """A thread that saves the tables of a garbage-collected `Parameters`. The program waits for it at exit."""
 
 
 def wait_for_dropped() -> None:
@@ -30,6 +33,8 @@ class Autosave:
 
     If `every` is a number, the tables are saved at each step that is a multiple of it. If `every` is None, they are
     saved once: when `owner` is closed or garbage-collected, or when the program exits.
+
+    `is_saved` says that the tables were just loaded or initialized, so they have no unsaved changes yet.
     """
 
     def __init__(self, owner: object, store: AbstractStore, folder: str, every: int | None, is_saved: bool) -> None:
@@ -37,6 +42,7 @@ class Autosave:
         self._store, self._every, self._process = store, every, os.getpid()
         self._num_edits, self._is_checked = 0, False
         self._saved = self._content() if is_saved else None
+        """The value of `_content` when the tables last had no unsaved changes, or None."""
         self._finalizer = weakref.finalize(owner, self._finish_in_thread)
         self._finalizer.atexit = False
         atexit.register(self._finish_unclosed)  # Handlers run in reverse order, so the store will still be open.
@@ -54,7 +60,7 @@ class Autosave:
         self._saved = self._content()
 
     def save(self, *, is_automatic: bool) -> None:
-        """Save to the folder."""
+        """Save to the folder. An automatic save never overwrites another training run's checkpoint."""
         content = self._content()  # Read this first: another thread may update the tables right after the save.
         self._store.save(self.folder, is_automatic=is_automatic)
         self._saved, self._is_checked = content, True
@@ -71,9 +77,9 @@ class Autosave:
             self.save(is_automatic=True)
 
     def finish(self) -> None:
-        """Save any unsaved changes or, if saves are periodic, log a warning about them.
+        """Save any unsaved changes. If `every` is set, only warn that those changes are lost.
 
-        If the save raises `CheckpointError`, the next call skips it, so that a second `Parameters.close` succeeds.
+        If the save raises `CheckpointError`, the next call does not retry. So a second `Parameters.close` succeeds.
         """
         if self._saved == (content := self._content()):
             return
@@ -98,7 +104,7 @@ class Autosave:
         atexit.unregister(self._finish_unclosed)
 
     def _finish_in_thread(self) -> None:
-        """Save in a separate thread, because a finalizer may run while any lock is held."""
+        """Save in a separate thread, because a finalizer may interrupt code that holds a lock that saving needs."""
         try:
             _LastSave(target=self._finish_unclosed, name="gradquorum-save", daemon=False).start()
         except RuntimeError:  # The interpreter is shutting down.

@@ -1,9 +1,9 @@
-"""The base class of accumulators and accumulator groups.
+"""The base class of accumulators and of *groups*, which accumulate the gradients of several parameters together.
 
-Each object is a *handle*: it validates arguments and forwards them to its *target*, which hosts the state in this
-process, on a server or on Ray. An *apply* is an `apply_grad` call, a *take* is a `take_grad` call, and a *round* is the
-gradients of one step. The *chief* takes each round and updates the parameters. A *spec* holds dtypes, shapes and
-options.
+Each object is a *handle*, one open reference to an accumulator. The handle validates arguments and forwards them to
+`_target`, which keeps the accumulator's state in this process, on a server or on Ray.
+
+A *round* is the gradients of one step. A *take* is a `take_grad` call, which waits for a round and reduces it.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
     """
 
     _last_recording: Recording | None = None
-    """The final statistics. `internal.close_training` stores them, so that `stats` works after closing."""
+    """The final statistics. They are stored when `SyncReplicas` closes its group, so that `stats` still works."""
 
     def __init__(
         self, spec: RoundSpec, shared_name: str | None, name: str, target: TargetLike | AbstractTarget | None
@@ -99,13 +99,13 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
         reattach_after_fork(self)
         self._warned_stale = False
         self._newest_workers: weakref.WeakValueDictionary[int | str, _WorkerHandle] = weakref.WeakValueDictionary()
-        """The most recent worker handle for each name."""
+        """For each worker name, the latest object that was created to submit that worker's gradients."""
         self._needs_worker = spec.options.needs_worker
         self._weight_dtypes = [dtype for dtype in spec.weight_dtypes() if dtype is not None]
 
     @classmethod
     def _attached(cls, spec: RoundSpec, shared_name: str | None, name: str, target: AbstractTarget) -> Self:
-        """Return a handle for a validated spec, bypassing the subclass's constructor."""
+        """Return a handle for validated dtypes, shapes and options (`spec`), bypassing the subclass's constructor."""
         self = cls.__new__(cls)
         AbstractAccumulator.__init__(self, spec, shared_name, name, target)
         return self
@@ -140,7 +140,7 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
 
     @property
     def num_undelivered(self) -> int:
-        """The number of rounds that an interrupted `take_grad` left behind. Each later call returns one of them."""
+        """The number of rounds that interrupted `take_grad` calls left behind. Each later call returns one of them."""
         return self._target.control(control.NumUndelivered())
 
     @property
@@ -149,9 +149,9 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
         return self._target.control(control.NumDeferred())
 
     def discard(self) -> int:
-        """Drop the gradients of the current round and any deferred gradients, and return how many were dropped.
+        """Drop the gradients of the current round, and return how many were dropped.
 
-        The global step and the workers' sequence numbers do not change.
+        Deferred gradients (`num_deferred`) are dropped too. The global step and `last_sequence` do not change.
 
         Raises:
             ClosedError: this handle is closed.
@@ -162,11 +162,11 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
 
     @property
     def global_step(self) -> int:
-        """The step of the current round. It is ahead of `published_step` while the chief updates the parameters."""
+        """The step of the current round. It is ahead of `published_step` while the parameters are being updated."""
         return self._target.control(control.GlobalStep())
 
     def set_global_step(self, new_global_step: int, name: str | None = None) -> None:
-        """Set the global step. This keeps the accumulated gradients and does not publish the step.
+        """Set the global step. This keeps the accumulated gradients and does not change `published_step`.
 
         Lowering the step is allowed but logs a warning, as TensorFlow documents.
 
@@ -185,7 +185,10 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
 
     @property
     def published_step(self) -> int:
-        """The step of the parameters that workers can read now, initially 0. Workers pass it as `local_step`."""
+        """The step of the parameters that workers can read now, initially 0.
+
+        Workers pass it to `apply_grad` as `local_step`.
+        """
         return self._target.control(control.PublishedStep())
 
     def publish(self, step: int | None = None) -> int:
@@ -218,7 +221,7 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
 
     @property
     def num_workers(self) -> int:
-        """The number of named workers that have joined and not left."""
+        """The number of workers that have joined under a name and have not left."""
         return self._target.control(control.NumWorkers())
 
     def wait_for_workers(self, num_workers: int, *, timeout: float | None = None) -> int:
@@ -258,7 +261,8 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
     def last_sequence(self, worker: int | str) -> int:
         """Return the highest sequence number that has been processed for a worker, or -1 if there is none.
 
-        A restarted worker continues with the next number.
+        A worker can number its gradients with the `sequence` argument of `apply_grad`, so that a resent gradient counts
+        only once. A restarted worker continues with the next number.
 
         Raises:
             InvalidDTypeError: `worker` is neither an int nor a str.
@@ -298,18 +302,18 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
         return self._target.state()
 
     def load_state_dict(self, state: Mapping[str, object]) -> None:
-        """Restore a snapshot from `state_dict`. The same takes then return bitwise identical results.
+        """Restore a snapshot from `state_dict`. Takes then return results bitwise identical to the original's.
 
-        The snapshot may come from either engine. Loading replaces the steps and sequence numbers. It never overwrites
-        gradients, so the accumulator must be empty. Workers that have already joined stay. Blocked takes are served
-        from the restored gradients, and blocked `wait_published` calls check the restored step.
+        The snapshot may come from the C++ or the NumPy engine. Loading replaces the steps and sequence numbers. It
+        never overwrites gradients, so the accumulator must be empty. Workers that have already joined stay. Blocked
+        takes are served from the restored gradients, and blocked `wait_published` calls check the restored step.
 
         Args:
-            state: the result of `state_dict` on an accumulator or group with the same spec.
+            state: the result of `state_dict` on an accumulator or group with the same dtypes, shapes and options.
 
         Raises:
-            InvalidArgumentError: `state` is not a snapshot or has a different spec, or the accumulator is not empty
-                (take or `discard` its gradients first). Nothing has changed.
+            InvalidArgumentError: `state` is not a snapshot or does not match this accumulator, or the accumulator is
+                not empty (take or `discard` its gradients first). Nothing has changed.
             ResourceExhaustedError: the copies could not be allocated. Nothing has changed.
             ClosedError: this handle is closed.
         """
@@ -404,9 +408,9 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
     def observe_arrivals(self, num_rounds: int | None = 256) -> None:
         """Start a new recording of gradient arrival times that covers the last `num_rounds` rounds. None stops it.
 
-        Record while each round waits for all workers. Otherwise, quorums larger than the one in use look slower than
-        they are. Recording costs well under a microsecond per gradient. It starts with the current round if that round
-        is empty, and otherwise with the next one.
+        While recording, make each `take_grad` wait for all workers. If it waits for fewer, `arrivals` overestimates the
+        wait for larger quorums. Recording costs well under a microsecond per gradient. It starts with the current round
+        if that round is empty, and otherwise with the next one.
 
         Raises:
             InvalidArgumentError: `num_rounds` is neither None nor an integer of 1 or more.
@@ -429,7 +433,8 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
     def suggest_num_required(self, *, gain: float = 1.0) -> int:
         """Return the quorum N that would have given the most progress per second: ``N ** gain / mean_wait(N)``.
 
-        Record while each round waits for all workers. Otherwise the result tends to be the quorum already in use.
+        The result is based on the times that `observe_arrivals` records. While recording, make each `take_grad` wait
+        for all workers. If it waits for fewer, the result tends to be the quorum already in use.
 
         Args:
             gain: how much a step benefits from more gradients; see `ArrivalReport.suggest_num_required`.
@@ -475,7 +480,7 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
             state = "its server is gone"
         return f"<{self._name} {self._spec.summary()}: {state}>"
 
-    # Applying gradients. Subclasses and worker handles provide the public signatures.
+    # Applying gradients. The public methods are in the subclasses and in the worker objects.
 
     def _apply(
         self,
@@ -492,6 +497,7 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
         options = self._check_options(local_step, worker, sequence, weight, copy, timeout)
         if options.weight == 0:
             gradients = without_weighted(self._spec.members.values(), gradients)
+        # `lend` means copy=False. Copy anyway if the arrays' memory could be moved or freed.
         if options.lend and not can_lend_all(gradients):
             options = replace(options, lend=False)
         receipt = self._target.apply(gradients, options)
@@ -511,7 +517,7 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
         timeout: float | None,
         warn_stale: bool = True,
     ) -> ApplyReceipt | None:
-        """Try the fast path of an apply. Return None, without side effects, if the input needs full validation."""
+        """Try the fast path of `apply_grad`. Return None, without side effects, if the input needs full validation."""
         if local_step is not None and (type(local_step) is not int or not -MAX_INT64 <= local_step <= MAX_INT64):
             return None
         try:
@@ -522,7 +528,7 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
                 options = replace(options, lend=False)
             receipt = self._target.apply_plain(indices, values, options)
         except InvalidArgumentError:
-            return None  # The slow path reports an invalid gradient before it reports invalid options.
+            return None  # Let the slow path raise, so that an error in the gradient precedes one in the options.
         if local_step == 0 and warn_stale and receipt is not None and receipt.status is ApplyStatus.STALE:
             self._warn_stale(receipt)
         return receipt
@@ -573,7 +579,7 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
 
     @abstractmethod
     def _build(self, merged: Merged) -> R:
-        """Convert a merged round to the result of a take."""
+        """Convert a round's averaged or summed gradients to the result of a take."""
 
     def _check_take(self, num_required: int, exact: bool) -> int:
         if type(num_required) is int and 1 <= num_required <= MAX_INT64 and exact is False:  # fast path
@@ -618,8 +624,8 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
     def _iterate(self, num_required: int, rounds: Iterable[int], timeout: float | None) -> Generator[R, None, None]:
         """Run the loop of `rounds`. It is a separate generator so that invalid arguments raise before iteration."""
         try:
-            # The previous chief may have stopped, or saved a checkpoint, between its take and its publish. Publish
-            # that step now, or the workers would wait for it forever.
+            # An earlier loop may have stopped, or saved a checkpoint, between a take and the following publish. Publish
+            # that step now, or the workers would wait for it forever. `only_raise` never lowers the published step.
             step = self.global_step
             if self.published_step < step and not self.num_undelivered:
                 self._target.control(control.Publish(step, only_raise=True))

@@ -1,6 +1,8 @@
 """Access to shared accumulators: `connect` and `attach`.
 
-An accumulator's *target* is where its state is stored: in this process, on a `Server` or on Ray.
+An accumulator's *target* is where its state is stored: in this process, on a `Server` or on Ray. A `Server` shares
+accumulators between the processes of one machine. A *group* is an `AccumulatorGroup`: one accumulator for several
+parameters.
 """
 
 from __future__ import annotations
@@ -34,10 +36,10 @@ def connect(address: str | os.PathLike[str] | None, authkey: bytes | None = None
 
     Raises:
         InvalidArgumentError: `address` is not a path, or `authkey` is invalid.
-        UnavailableError: no server is running there, or the key is wrong. The default target is unchanged.
+        UnavailableError: no server is running at `address`, or the key is wrong. The default target is unchanged.
 
     Threads:
-        Any thread may call this, but call it once, before other threads start. It waits up to 30 s for the server.
+        Call this function once, from any thread, before other threads start. It waits up to 30 s for the server.
 
     Example:
         >>> import gradquorum as gq
@@ -61,10 +63,10 @@ def connect(address: str | os.PathLike[str] | None, authkey: bytes | None = None
 
 
 def attach(shared_name: str, target: TargetLike | None = None) -> Any:
-    """Return a new handle to an existing accumulator or group, without repeating its dtype, shape and options.
+    """Open an existing accumulator or group by name. You need not repeat its dtype, shape and options.
 
     Args:
-        shared_name: the shared name of the accumulator or group.
+        shared_name: the `shared_name` with which the accumulator or group was created.
         target: its location, as for `SparseConditionalAccumulator`. None means the server that was passed to `connect`,
             if any, and otherwise this process.
 

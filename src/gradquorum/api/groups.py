@@ -24,26 +24,28 @@ class AccumulatorGroup(AbstractAccumulator[GroupGradient]):
     """An accumulator for several tables, called its *members*. Each gradient counts for all members or for none.
 
     Separate accumulators can drift apart, because a worker's gradient can be on time for one and stale for another.
-    A group prevents this: its members share one gradient count and one global step, and `take` returns all their
+    A group prevents this: its members share one gradient count and one step counter, and `take` returns all their
     means together. The gradients that one `take` averages are a *round*.
 
     Args:
         members: a mapping from each member's name to its `SparseSpec` or `DenseSpec`.
         shared_name: groups with the same `target` and shared name share their state. Their members and options must
             match.
-        name: a label. Its last path component becomes the `name` property.
-        target: see `SparseConditionalAccumulator` for details of this option and the following ones.
+        name: a label. The part after its last ``/`` becomes the `name` property.
+        target: where the state is stored: in this process, on a server or on Ray. See `SparseConditionalAccumulator`
+            for details of this option and the following ones.
         order: the order of summation.
         compact: whether accumulated gradients may be summed early to save memory.
         accumulate_dtype: the dtype in which to sum, for all members.
         on_nonfinite: the handling of a gradient that contains NaN or infinity in any member.
-        expected_workers: the number of named workers.
+        expected_workers: the number of workers that will join.
         max_per_worker: the maximum number of gradients from one worker in a round.
         max_bytes: the memory budget for gradients that `take` has not returned yet.
-        on_full: ``"raise"`` or ``"block"``.
-        staleness: ``"strict"``, or a `Window`, `Weighted` or `Defer` policy.
+        on_full: what `apply` does if it would exceed `max_bytes`: ``"raise"``, or ``"block"`` to wait for memory.
+        staleness: ``"strict"`` drops gradients from earlier steps. For other policies, see `gradquorum.Window`,
+            `gradquorum.Weighted` and `gradquorum.Defer`.
         num_threads: the maximum number of threads that sum gradients.
-        engine: ``"native"`` or ``"reference"``.
+        engine: the implementation of the arithmetic: ``"native"`` (C++) or ``"reference"`` (NumPy).
 
     Raises:
         InvalidArgumentError: an argument is invalid, or the group with that shared name has different specs.
@@ -113,22 +115,24 @@ class AccumulatorGroup(AbstractAccumulator[GroupGradient]):
         copy: bool = True,
         timeout: float | None = None,
     ) -> ApplyReceipt:
-        """Apply one gradient that has a part for each member. It is accepted or dropped as a whole, and counts once.
+        """Submit one gradient that has a part for each member. It is accepted or dropped as a whole, and counts once.
 
         Args:
             gradients: a mapping from member names to gradients. A sparse member accepts the same forms as
                 `SparseConditionalAccumulator.apply_indexed_slices_grad`, and a dense member accepts an array. You can
                 omit members. The ``"MEAN"`` of a dense member covers only the gradients that included that member.
-                You can also pass the result of another group's `take`; its `untouched` members count as omitted.
-            local_step: see `SparseConditionalAccumulator.apply_grad` for this argument and the following ones.
+                You can also pass the result of another group's `take`. A member then counts as omitted if every
+                gradient in that take omitted it.
+            local_step: the step of the parameters from which the gradient was computed. See
+                `SparseConditionalAccumulator.apply_grad` for details of this argument and the following ones.
             worker: the worker's name.
-            sequence: the worker's sequence number for this gradient.
+            sequence: the worker's number for this gradient. A gradient that repeats a number does not count again.
             weight: the weight for ``"MEAN_BY_WEIGHT"`` members: a finite, non-negative number or 0-d tensor.
-            copy: if False, borrow the arrays (zero-copy).
-            timeout: the maximum wait for memory, in seconds.
+            copy: if False, keep references to the arrays instead of copying them.
+            timeout: the maximum wait for memory under ``on_full="block"``, in seconds.
 
         Returns:
-            The gradient's receipt.
+            A receipt that says whether the gradient was accepted, and if not, why.
 
         Raises:
             InvalidArgumentError: a member is unknown, or its gradient is invalid. The message names the member. Nothing
@@ -167,7 +171,7 @@ class AccumulatorGroup(AbstractAccumulator[GroupGradient]):
     ) -> Generator[GroupGradient, None, None]:
         """Yield the result of each round, and publish the next step after each iteration of the loop.
 
-        See `SparseConditionalAccumulator.rounds`.
+        Publishing a step tells the workers that its parameters are ready. See `SparseConditionalAccumulator.rounds`.
         """
         return self._rounds(num_required, num_rounds, timeout)
 
@@ -176,7 +180,7 @@ class AccumulatorGroup(AbstractAccumulator[GroupGradient]):
 
         Raises:
             InvalidDTypeError: `name` is neither an int nor a str.
-            ClosedError: this handle is closed.
+            ClosedError: this `AccumulatorGroup` object is closed.
         """
         return GroupWorker(self, name)
 

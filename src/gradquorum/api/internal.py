@@ -3,9 +3,9 @@
 The framework adapters and `training` call these functions instead of accessing private members. The public classes
 therefore need no extra public attributes.
 
-A group accumulates several tables, its *members*, and a plain accumulator has one member. A *spec* holds dtypes,
-shapes and options. A *target* hosts the state, in this process, on a server or on Ray. A *take* is a `take_grad` call,
-and a *round* is the gradients that it averages.
+A *group* is an accumulator for several tables, its *members*. A plain accumulator has one member. An accumulator's
+*target* is where its state is stored: in this process, on a server or on Ray. Several objects, called *handles*, can
+share that state. A *round* is the gradients that one `take_grad` call averages.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ T = TypeVar("T")
 
 
 def spec_of(accumulator: AbstractAccumulator[Any]) -> RoundSpec:
-    """Return the spec of an accumulator or a group. The only member of an accumulator is named ""."""
+    """Return the dtypes, shapes and options of an accumulator or a group. A plain accumulator's member is named ""."""
     return accumulator._spec
 
 
 def member_of(accumulator: object) -> SparseSpec | DenseSpec | None:
-    """Return the spec of the only member of an accumulator or its worker. Return None for any other object."""
+    """Return the spec of a plain accumulator's member, given the accumulator or one of its workers, or else None."""
     return accumulator._member if isinstance(accumulator, AbstractReceiver) else None
 
 
@@ -50,7 +50,7 @@ def members_of(accumulator: object) -> Mapping[str, SparseSpec | DenseSpec]:
 
 
 def tables_of(parameters: Parameters) -> dict[str, TableSpec]:
-    """Return the shape and dtype of each table. This also works on a read-only handle."""
+    """Return the shape and dtype of each table. `parameters` may be read-only, as it is in a worker process."""
     return dict(parameters._tables)
 
 
@@ -88,13 +88,13 @@ def offer(accumulator: object, gradient: object, options: Mapping[str, object]) 
 def apply_quietly(
     group: AbstractAccumulator[Any], gradients: Mapping[str, object], local_step: int, worker: int, weight: float
 ) -> ApplyReceipt:
-    """Apply a gradient to a group, without the warning about stale gradients that have ``local_step=0``."""
+    """Apply a gradient to a group. Skip the usual warning if the gradient is stale and its `local_step` is 0."""
     checked = check_group(group._spec.members, gradients)
     return group._apply(checked, local_step, worker, None, weight, True, None, warn_stale=False)
 
 
 def begin_at(worker: AbstractWorker, step: int) -> int:
-    """Run a worker's `begin` with a published step that is already known, which saves a call to the target."""
+    """Record that a worker's next gradients belong to `step`. Unlike `begin`, do not ask the target for the step."""
     return worker._begin_at(step)
 
 
@@ -103,7 +103,7 @@ def close_training(accumulator: AbstractAccumulator[Any]) -> int:
     recording = None
     try:
         with contextlib.suppress(GradQuorumError):
-            recording = accumulator._recording()
+            recording = accumulator._recording()  # These are the counters and timings that `stats` reads.
     finally:
         discarded = accumulator.close(for_all=True)
     accumulator._last_recording = recording
@@ -111,12 +111,12 @@ def close_training(accumulator: AbstractAccumulator[Any]) -> int:
 
 
 def check_take(accumulator: AbstractAccumulator[Any], num_required: int, exact: bool) -> int:
-    """Validate the arguments of a take, and return `num_required` as an int."""
+    """Validate the arguments of `take_grad`, and return `num_required` as an int."""
     return accumulator._check_take(num_required, exact)
 
 
 def build_result(accumulator: AbstractAccumulator[R], merged: Merged) -> R:
-    """Convert a merged round to the type that this accumulator's `take_grad` or `take` returns."""
+    """Convert a round's averaged arrays to the type that this accumulator's `take_grad` or `take` returns."""
     return accumulator._build(merged)
 
 
@@ -127,22 +127,23 @@ def take_as(
     exact: bool,
     build: Callable[[Merged], T],
 ) -> T:
-    """Take a round and convert it with `build`. If `build` raises, the round is kept for the next take."""
+    """Run `take_grad`, but convert its arrays with `build`. If `build` raises, the round is kept for the next call."""
     number = accumulator._check_take(num_required, exact)
     return accumulator._target.take(number, None if timeout is None else check_timeout(timeout), exact, build)
 
 
 def take_with_step(accumulator: AbstractAccumulator[R], num_required: int, timeout: float | None) -> tuple[R, int]:
-    """Take a round, and return it with its step."""
+    """Run `take_grad`, and return its result and the round's step."""
     return accumulator._take_with_step(num_required, timeout)
 
 
 def submit_take_if(
     accumulator: AbstractAccumulator[R], num_required: int, accept: Callable[[R], None]
 ) -> concurrent.futures.Future[R]:
-    """Queue a take that completes only after `accept` returns. If `accept` raises, the round is kept for the next take.
+    """Queue a `take_grad` call, and pass its result to `accept` before the future completes.
 
-    `accept` may block only if the target runs each queued take in its own thread, as the server target does.
+    If `accept` raises, the round is kept for the next call. `accept` may block only if the target runs each queued call
+    in its own thread, as the target for a server does.
     """
 
     def build(merged: Merged) -> R:

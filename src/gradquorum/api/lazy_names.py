@@ -12,7 +12,7 @@ from gradquorum.core.system.forks import at_fork
 from gradquorum.core.system.locks import new_rlock
 
 _loading = new_rlock()
-"""Held while a name is loaded. Importing a package and its submodule from two threads at once can fail."""
+"""Held while a name is loaded. Importing a package can fail if another thread is importing one of its modules."""
 
 
 def _after_fork() -> None:

@@ -74,15 +74,17 @@ class _AliasImporter:
 
 
 def install_aliases() -> None:
-    """Make the old modules importable. The finder goes first, because an in-place upgrade may leave old files."""
+    """Make the old modules importable."""
+    # Our finder must come before Python's, because an upgrade may have left the old modules' files on disk.
     sys.meta_path.insert(0, _AliasImporter())
 
 
 def set_public_module(package: str, things: Iterable[object]) -> None:
-    """Set each function's `__module__` to the package that exports it, so that its pickles load after it moves.
+    """Set each function's `__module__` to the package that exports the function.
 
+    A pickle refers to a function by its `__module__`, so pickles then still load after the function has moved.
     Classes are left alone, because `inspect.getsource` (which IPython and TorchScript use) finds a class by its module.
-    `package` must be a parent of the defining module, because pickling by name requires the package to be loaded.
+    `package` must be a parent of the defining module, so that `package` is already imported at pickling time.
     """
     for thing in things:
         if callable(thing) and not isinstance(thing, type):

@@ -1,8 +1,10 @@
 """`Parameters`: the tables that an `AccumulatorGroup` trains, with their optimizer.
 
 The tables are stored where the group is: in this process, in shared memory or on Ray. Each table is a *member* of the
-group, and a *round* is the gradients of one step. Every handle has a *reader* for lookups. Only the process that
-created the parameters, the *chief*, also has the *store*, which writes them.
+group. A *round* is the gradients of one step. To *publish* a step is to tell the workers that its parameters are ready.
+
+Every `Parameters` object has a `_reader` for lookups. Only the process that created the parameters also has a `_store`,
+which writes them.
 """
 
 from __future__ import annotations
@@ -38,19 +40,22 @@ R = TypeVar("R")
 class Parameters:
     """A parameter table for each member of a group, with an optimizer that updates only the rows in a gradient.
 
-    Workers call `lookup` and apply their gradients to the group. The chief, which creates this object, calls `update`
-    or passes the object to `SyncReplicas` as ``update=``. If the group is on a server, the tables are in shared memory.
-    If it is on Ray, they are split across *shard* actors. In both cases this object pickles as a read-only handle.
+    Workers call `lookup` and submit their gradients to the group. The *chief* is the process that creates this object.
+    It calls `update`, or passes the object as ``update=`` to `SyncReplicas`, which runs the training loop.
 
-    Once a group has `Parameters`, it also drops gradients from future steps as stale, because they must have been
-    computed before a `load`.
+    If processes share the group through a server, the tables are in shared memory. If the group is on Ray, the tables
+    are split across actors called *shards*. In both cases, pickling this object gives a read-only *handle*, which is a
+    `Parameters` object that reads the same tables.
 
-    On Ray, the group may already have parameters, for example after its chief has died. The constructor then attaches
-    to them instead of initializing new ones, and they last until every chief that opened them has closed them.
+    A group with `Parameters` drops a gradient as stale even if its step is ahead of the group's step. Such a gradient
+    must have been computed before a `load` set the step back.
+
+    On Ray, the group may already have parameters, for example after its chief has died. The constructor then uses the
+    existing tables instead of initializing new ones. The tables last until every chief has closed them.
 
     If a Ray shard dies, all shards roll back to the last checkpoint. The next `update` then raises `UnavailableError`,
-    whose `step` is the checkpoint's. Until that `update`, `assign`, `export` and `save` raise the same error. Without
-    `checkpoint` the parameters are lost, and every call raises until you call `load`.
+    whose `step` is the checkpoint's. `assign`, `export` and `save` raise the same error until you call `update`. If
+    `checkpoint` is not set, a shard's death loses the parameters, and every call raises until you call `load`.
 
     Args:
         group: an `AccumulatorGroup` whose members are float32 or float64, and either have a fully known shape or are
@@ -59,7 +64,7 @@ class Parameters:
         init: the initial values, for all members or as a mapping by member: an array (which is copied),
             `gradquorum.init.Uniform` or `gradquorum.init.Normal`. None, or an omitted member, means zeros.
         seed: any integer. A random initial value depends only on the seed, the member, the id and the column.
-        max_norm: if set, clip each merged gradient to this global norm.
+        max_norm: if set, clip the combined gradient of each round to this norm, computed over all members.
         checkpoint: a folder that only this training run uses. If it contains a checkpoint, that is loaded and `init` is
             ignored. On Ray, all nodes must be able to access the folder, and the first `update` saves if the folder is
             empty.
@@ -68,8 +73,9 @@ class Parameters:
             overwrite another run's checkpoint, or overwrite finite values with NaN or infinity.
         admit_after: the number of updates in which an id must appear before a keyed member allocates its row. Earlier
             gradients for the id are dropped. Pass one number for all keyed members, or a mapping by member.
-        evict_after: a keyed member evicts an id, with its row, optimizer state and admission count, once the id has
-            been absent from this many consecutive updates. None never evicts. Pass one value, or a mapping by member.
+        evict_after: a keyed member evicts an id that has been absent from this many consecutive updates. The id loses
+            its row, its optimizer state and its progress toward `admit_after`. None never evicts. Pass one value, or a
+            mapping by member.
 
     Raises:
         InvalidArgumentError: an argument is invalid, or the checkpoint is corrupt or does not match the tables.
@@ -78,8 +84,8 @@ class Parameters:
 
     Threads:
         Any thread may call any method, but only one `update` may run at a time. Lookups are lock-free, so a lookup that
-        overlaps an update may mix rows from two steps. With ``staleness="strict"``, a gradient computed from such rows
-        is always dropped. Other policies treat it like any stale gradient.
+        overlaps an update may mix rows from two steps. If the group has ``staleness="strict"``, it always drops a
+        gradient computed from such rows. With another `staleness`, it treats that gradient like any stale one.
 
         Ctrl-C and other common signals are delayed during an update, `save` and `load`. So a signal handler never sees
         a partial update, and may call `save`.
@@ -126,7 +132,7 @@ class Parameters:
                 raise InvalidArgumentError("checkpoint_every requires checkpoint= to be set to a folder, got None")
         if folder is not None:
             check_names(tables)
-            wait_for_dropped()
+            wait_for_dropped()  # Garbage-collected `Parameters` may still be saving to this folder.
             os.makedirs(folder, exist_ok=True)
         checked = settings.Settings(tables, optimizers, max_norm, folder, group._spec.options, keyings)
         with memory_for("the tables and the optimizer's state"):
@@ -134,7 +140,7 @@ class Parameters:
             is_saved = store.start(inits, seed)
         self._attach(tables, store.reader)
         self._store: AbstractStore | None = store
-        self._has_attached = not is_saved
+        self._has_attached = not is_saved  # Whether the tables existed already, created by an earlier chief.
         self._group, self._owner_pid, self._updating = group, os.getpid(), new_lock()
         if folder is not None:
             self._autosave: Autosave | None = Autosave(self, store, folder, checkpoint_every, is_saved)
@@ -198,8 +204,9 @@ class Parameters:
 
         Args:
             name: the member's name.
-            since: for an incremental export, the `clock` of the previous export. Only rows last updated at or after
-                that time are returned. None exports all rows, which is necessary after a `load`.
+            since: for an incremental export, the `clock` attribute of the previous result, which counts the table's
+                updates. Only rows last updated at or after that count are returned. None exports all rows, which is
+                necessary after a `load`.
 
         Raises:
             InvalidArgumentError: the member is not keyed. See `lookup` for other errors.
@@ -214,7 +221,7 @@ class Parameters:
         return self._read("counting", lambda reader: reader.num_rows(name)) if table.is_keyed else table.shape[0]
 
     def contains(self, name: str, ids: TensorLike) -> NDArray[np.bool_]:
-        """Return whether each id has a row in a keyed member. An id that has not been admitted yet has no row.
+        """Return whether each id has a row in a keyed member. An id has no row until it reaches `admit_after`.
 
         The ids may have any shape, and the result has the same shape.
 
@@ -241,7 +248,7 @@ class Parameters:
     # Writing
 
     def update(self, num_required: int, *, timeout: float | None = None) -> Update:
-        """Take a round, update the members that have a gradient in it, and publish the next step.
+        """Wait for a round of gradients, update the members that have a gradient in it, and publish the next step.
 
         Every later lookup sees the update.
 
@@ -253,8 +260,8 @@ class Parameters:
             A record with the round's `step`, `num_gradients` and `workers`.
 
         Raises:
-            InvalidArgumentError: an argument is invalid, or this handle is read-only. Nothing has changed. The round is
-                also kept if `AccumulatorGroup.take` or a learning rate function raises.
+            InvalidArgumentError: an argument is invalid, or this handle is read-only. Nothing has changed. If
+                `AccumulatorGroup.take` or a learning rate function raises, the group also keeps the round's gradients.
             OSError: the update was applied and published, but its checkpoint could not be written, or was rejected with
                 `CheckpointError`. The old checkpoint is unchanged. The first update checks that the folder is writable
                 before it takes a round.
@@ -284,7 +291,7 @@ class Parameters:
     def assign(self, name: str, ids: TensorLike | None, rows: TensorLike) -> None:
         """Overwrite rows of a member, for example for a warm start. The step and the optimizer state do not change.
 
-        A keyed member admits the ids immediately, and restarts their eviction countdown.
+        A keyed member gives the ids rows regardless of `admit_after`, and restarts their `evict_after` countdown.
 
         Args:
             name: the member's name.
@@ -302,7 +309,7 @@ class Parameters:
             store.assign(name, ids, rows)
 
     def remove(self, name: str, ids: TensorLike | Iterable[object]) -> None:
-        """Remove ids from a keyed member, with their rows, optimizer state and admission counts.
+        """Remove ids from a keyed member, with their rows, optimizer state and progress toward `admit_after`.
 
         An id that appears in a later update is treated as new. Earlier checkpoints and exports still contain the ids.
 
@@ -322,7 +329,7 @@ class Parameters:
 
     @contextlib.contextmanager
     def _editing(self) -> Iterator[None]:
-        """Count a change that is not an update, so that model replicas and automatic saves detect it."""
+        """Record an `assign` or `remove`, so that automatic saves and the workers' copies of the model detect it."""
         self._num_assigns += 1
         try:
             yield
@@ -353,9 +360,9 @@ class Parameters:
     def load(self, folder: str | os.PathLike[str]) -> None:
         """Roll back to a checkpoint: restore the rows and the optimizer state, then set and publish its step.
 
-        The group's current, deferred and undelivered rounds are discarded, and the workers continue from the restored
-        step. Only the names, shapes, dtypes and optimizer types must match, so learning rates may differ. Loading needs
-        extra memory for one 64 MB file, plus one bit per row.
+        All gradients that the group still holds are discarded, and the workers continue from the restored step. Only
+        the names, shapes, dtypes and optimizer types must match the checkpoint, so learning rates may differ. Loading
+        needs extra memory for one 64 MB file of the checkpoint, plus one bit per row.
 
         Raises:
             InvalidArgumentError: the checkpoint is corrupt, has another format or does not match the tables, or this
@@ -444,7 +451,7 @@ def num_assigns(parameters: Parameters) -> int:
 
 
 def is_resumed(parameters: Parameters) -> bool:
-    """Return whether new parameters resume a training run, from a checkpoint or from an earlier chief's tables."""
+    """Return whether the constructor resumed a training run, from a checkpoint or from an earlier chief's tables."""
     # Tables at step 0 do not count: their chief may have exited before it assigned all initial values.
     if parameters._has_attached and parameters.step > 0:
         return True

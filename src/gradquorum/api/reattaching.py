@@ -1,7 +1,8 @@
 """Moves accumulator handles to other processes, by pickling or by fork.
 
-Neither copies the accumulator's state. The state stays on its server or on Ray, and the other process attaches to it
-with a connection of its own.
+A *handle* is the user's accumulator or `AccumulatorGroup` object. Its *target* is where the accumulator's state is
+stored: in this process, on a server or on Ray. Neither pickling nor fork copies the state from a server or from Ray.
+The other process attaches to the state with a connection of its own.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from gradquorum.targets.interface import AbstractTarget
 
 
 class Handle(Protocol):
-    """The members of an accumulator or a group that this module uses."""
+    """The attributes that this module needs from a handle."""
 
     _spec: RoundSpec
     _name: str
@@ -31,7 +32,7 @@ class Handle(Protocol):
 # Fork
 
 _inheritable: weakref.WeakValueDictionary[int, Handle] = weakref.WeakValueDictionary()
-"""The handles to accumulators on servers, keyed by `id`."""
+"""The handles to accumulators on servers, keyed by `id(handle)`."""
 
 
 def reattach_after_fork(handle: Handle) -> None:
@@ -86,9 +87,9 @@ def reattach(
 
 
 def _authkey_for_spawn(address: str) -> bytes | None:
-    """Return the user's key for a server, but only while `multiprocessing` is spawning a child process.
+    """Return the authentication key that the user gave for a server, if `multiprocessing` is spawning a child now.
 
-    No other pickle contains the key, because such a pickle may be stored or sent anywhere.
+    All other pickles omit the key, because they may be stored or sent anywhere.
     """
     context = sys.modules.get("multiprocessing.context")
     if context is None or context.get_spawning_popen() is None or address == "ray":

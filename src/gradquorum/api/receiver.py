@@ -10,7 +10,11 @@ from gradquorum.core.values.receipts import ApplyReceipt
 
 
 class AbstractReceiver:
-    """The base of accumulators, groups and their worker handles. An `ABC` would slow down `isinstance`."""
+    """The base class of accumulators, groups, and the worker objects that submit gradients to them.
+
+    A *group* is an accumulator for several named parameters. This class is not an `ABC`, because that would slow down
+    `isinstance`.
+    """
 
     _spec: RoundSpec
     """The dtypes, shapes and options of the accumulator or group."""
@@ -19,4 +23,4 @@ class AbstractReceiver:
 
     @abstractmethod
     def _receive(self, gradient: Any, /, **options: Any) -> ApplyReceipt:
-        """Forward a gradient, given as one object, to the public apply method, which validates its type."""
+        """Pass a gradient to the subclass's public method, such as `apply_grad`, which validates the gradient."""

@@ -1,4 +1,4 @@
-"""`load_tables`: read-only access to a checkpoint of `Parameters`."""
+"""`load_tables`: read-only access to a checkpoint of `Parameters`, the class that stores and updates tables."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ def load_tables(folder: str | os.PathLike[str]) -> Parameters:
     the rows but not the optimizer state, and does not reflect later saves. Threads and forked children can share it.
 
     Args:
-        folder: a checkpoint written by `Parameters` or `gradquorum.torch.save_checkpoint`, whether in one process, with
-            a server or on Ray.
+        folder: a checkpoint written by `Parameters` or `gradquorum.torch.save_checkpoint`. Training may have run in one
+            process, in several, or on Ray.
 
     Raises:
         InvalidArgumentError: the folder has no checkpoint, or the checkpoint is corrupt.
@@ -44,7 +44,7 @@ def load_tables(folder: str | os.PathLike[str]) -> Parameters:
         >>> tables.lookup({"user": [-7, 8]})["user"].tolist()
         [[1.0, 2.0], [0.0, 0.0]]
     """
-    wait_for_dropped()
+    wait_for_dropped()  # A garbage-collected `Parameters` may still be writing its last checkpoint.
     with memory_for("the tables"):
         return _load(check_folder("folder", folder))
 
@@ -56,6 +56,7 @@ def _load(folder: str) -> Parameters:
             name: TableLayout(TableSpec(saved.shape, np.dtype(saved.dtype)), keying=saved.keying)
             for name, saved in manifest.tables.items()
         }
+        # `save_checkpoint` can also store a model's own tables, as plain arrays that are split across files.
         split = {
             name.removeprefix(checkpoint.TABLE_PREFIX): array
             for name, array in manifest.split.items()

@@ -1,7 +1,7 @@
 """The server that shares accumulators between the processes of one machine.
 
-A *handle* is an accumulator object in some process. An *apply* is an `apply_grad` call, a *take* is a `take_grad` call,
-and a *round* is the gradients that one take averages.
+A *handle* is an accumulator object in some process. An *apply* is an `apply_grad` call, and a *take* is a `take_grad`
+call. A *round* is the gradients that one take averages. A *group* is an accumulator for several tensors at once.
 """
 
 from __future__ import annotations
@@ -56,10 +56,12 @@ class Server(AbstractServer):
     `close()` is called, the ``with`` block ends or the process exits. The accumulators' state lives in this process, so
     a client that dies loses only a gradient that it was still sending.
 
-    An accumulator closes when its last handle does. If that handle's process dies instead, the accumulator keeps its
-    step and sequence numbers until another handle attaches and closes it, or the server closes. An accumulator without
-    a `shared_name` can be reached only through the handle that created it and pickled copies of that handle. The names
-    of accumulators and workers are limited to 256 KiB, and a group is limited to 4096 members.
+    An accumulator closes when its last handle is closed. If the process with the last handle dies, an accumulator with
+    a `shared_name` stays open. It keeps its step, and still recognizes retried gradients. It closes when a new handle
+    attaches and is closed, or when the server closes.
+
+    An accumulator without a `shared_name` can be reached only through the handle that created it and pickled copies of
+    that handle. The names of accumulators and workers are limited to 256 KiB, and a group is limited to 4096 tensors.
 
     Args:
         address: the path of the Unix socket. Its folder is created with mode 0700 if necessary, and files left by a
@@ -84,9 +86,10 @@ class Server(AbstractServer):
         UnsupportedSystemError: the operating system is not Linux.
 
     Threads:
-        All methods are thread-safe. Each connection has one thread, which uses no CPU while idle. A finalizer or signal
-        handler that interrupts the server in its own process may call `leave` and `close`, which then run in the
-        background. Any other call over the socket from such code raises, because it would deadlock.
+        All methods are thread-safe. Each connection has one thread, which uses no CPU while idle. In the server's own
+        process, a finalizer or signal handler can interrupt the server's code. It may then call `close` or a worker's
+        `leave`, which run in the background. Any other call that it makes over the socket would deadlock, and so raises
+        an error.
 
     Example:
         >>> import gradquorum as gq
@@ -100,30 +103,30 @@ class Server(AbstractServer):
         With ``spawn`` or ``forkserver``, a custom `authkey` is passed to a child only while that child is starting. The
         workers of a `multiprocessing.Pool` therefore need ``initializer=connect, initargs=(address, authkey)``.
 
-        A forked child inherits the keys and the default target, and uses an inherited server through its socket. When
-        the child calls `close` or exits, only its own handles close. It can call `worker` on an inherited
-        `SyncReplicas`, but not `run`.
+        A forked child inherits the authentication keys, and the default server that `connect` has set. The child uses
+        an inherited `Server` through the socket. When the child calls `close` or exits, only its own handles close. If
+        the child inherits a `SyncReplicas` training loop, it can call the loop's `worker` method, but not `run`.
 
     Memory:
         * Concurrent applies can exceed `max_bytes` by one gradient per connection. To limit applies through the
           server's own handles, create those handles with their own `max_bytes`.
         * A small gradient counts twice: once in shared memory and once as the server's copy. For a large gradient, only
-          the ids are copied. A worker caches one or two free blocks of shared memory until they are needed elsewhere.
+          the ids are copied. A worker keeps one or two shared buffers for reuse, until their memory is needed.
         * A request for 16 MiB or more of shared memory, for a gradient or a result, is rejected if it exceeds the free
           memory of the machine, the process's cgroup or a parent cgroup (v1 and v2). The page cache counts as free, but
-          swap does not. A `shared_table` uses memory only when its pages are first written, so it is rejected only if
-          it exceeds the limit itself.
+          swap does not. An array from `shared_table` uses memory only when its pages are first written, so it is
+          rejected only if it exceeds the machine's total memory or the cgroup's limit.
         * If shared memory or a process's file descriptors run out, the call raises `ResourceExhaustedError`. Nothing
           has changed, and a completed round is kept for the next take. If the server runs out of descriptors, a call
           that needs a new connection raises `UnavailableError` after 30 s, and other calls continue.
 
     Delivery:
         The server keeps a round until the client has acknowledged the result of its take. If the client dies before
-        that, the next take returns the round. A blocking take then waits for the server to confirm, and an async take
-        does not. If the client hangs after acknowledging, the round counts as delivered after 30 s.
+        that, the next take returns the round. A blocking take waits for the server to confirm the acknowledgment, but
+        an async take does not. If the client hangs after acknowledging, the round counts as delivered after 30 s.
 
-        If Ctrl-C arrives right after the acknowledgment, the client retracts it, and the next take returns the round.
-        However, the round is lost if a signal handler runs for more than 0.1 s before it raises.
+        If Ctrl-C arrives right after the acknowledgment, the client retracts the acknowledgment, and the next take
+        returns the round. However, the round is lost if a signal handler runs for more than 0.1 s before it raises.
 
     Saves:
         A take causes two or three saves, and only the first contains the taken gradients. With ``checkpoint_every=0``,
@@ -132,8 +135,8 @@ class Server(AbstractServer):
 
         * for a take, `discard` or `load_state_dict`;
         * after a restart or a failed save;
-        * when unsaved gradients had to be merged;
-        * when the journal is 32 MiB larger than twice the size of the accumulator's state and its snapshot.
+        * when a shortage of memory forced the server to sum gradients that were not in the journal yet;
+        * when the journal exceeds ``2 * (snapshot size + size of the accumulated gradients) + 32 MiB``.
     """
 
     def __init__(
@@ -213,7 +216,7 @@ class Server(AbstractServer):
             A `SparseConditionalAccumulator`, or a `ConditionalAccumulator` if `dense` is True.
 
         Raises:
-            InvalidArgumentError: an argument is invalid, or the accumulator with that name has a different spec.
+            InvalidArgumentError: an argument is invalid, or the accumulator with that name has other settings.
             ClosedError: the server is closed.
         """
         kind = ConditionalAccumulator if dense else SparseConditionalAccumulator

@@ -47,7 +47,7 @@ def string_ids(strings: TensorLike | Iterable[object]) -> NDArray[np.int64]:
     values = array.ravel().tolist()
     try:
         ids = np.fromiter(map(hashed, map(str.encode, values)), np.uint64, len(values))
-    except (TypeError, UnicodeEncodeError):  # Some values are bytes or invalid.
+    except (TypeError, UnicodeEncodeError):  # Some value is not a string, or cannot be encoded.
         ids = np.array([hashed(_encoded(value, i, array.shape)) for i, value in enumerate(values)], np.uint64)
     return ids.view(np.int64).reshape(array.shape)
 
@@ -60,8 +60,8 @@ def _as_objects(strings: object) -> NDArray[np.object_]:
         )
     if isinstance(strings, np.ma.MaskedArray):
         strings = strings.tolist()  # Masked values become None.
-    elif hasattr(strings, "to_pylist") and not hasattr(strings, "columns"):  # Arrow to NumPy can lose a null.
-        strings = strings.to_pylist()
+    elif hasattr(strings, "to_pylist") and not hasattr(strings, "columns"):
+        strings = strings.to_pylist()  # Converting an Arrow array directly to NumPy can lose a null.
     elif isinstance(strings, Iterable) and not (isinstance(strings, str | bytes) or hasattr(strings, "__array__")):
         strings = list(strings)
     return np.asarray(strings, object)

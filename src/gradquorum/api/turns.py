@@ -1,7 +1,7 @@
-"""The current *turn* of a `SyncReplicas` worker: the time in which it computes one gradient.
+"""Tracks a worker's current *turn*, the period in which the worker computes one gradient.
 
-`training/worker.py` starts and ends the turns. `torch/weights/dense.py` fetches a model's dense parameters once per
-turn, and reuses them until the token changes.
+`training/worker.py` starts and ends the turns, as part of `SyncReplicas`, our synchronous training loop.
+`torch/weights/dense.py` fetches a model's dense parameters once per turn, and reuses them until `turn.token` changes.
 """
 
 from __future__ import annotations

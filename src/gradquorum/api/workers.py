@@ -1,7 +1,8 @@
 """Worker handles, which `accumulator.worker(name)` returns.
 
-A handle labels each gradient with the worker's name, a sequence number, and the step of the parameters that it used.
-That step is the *published* step: the latest step whose parameters have been announced as ready.
+To *apply* a gradient is to submit it to the accumulator. A handle labels each gradient with the worker's name, a
+sequence number, and a `local_step`: the step of the parameters from which the gradient was computed. The process that
+updates the parameters *publishes* a step to tell the workers that the parameters of that step are ready.
 """
 
 from __future__ import annotations
@@ -25,13 +26,13 @@ _logger = logging.getLogger("gradquorum")
 
 
 class AbstractWorker(AbstractReceiver):
-    """A worker's handle to an accumulator or a group. It numbers the gradients, so that a retry never counts twice.
+    """A worker's handle to an accumulator or `AccumulatorGroup`. It numbers gradients, so no retry counts twice.
 
     If an apply raises, you can safely apply the same gradient again, because the next apply reuses the sequence number.
     Exiting a ``with`` block calls `leave`.
 
-    Use a handle from one thread at a time, and use only one handle per name. A newer handle continues the numbering, so
-    gradients applied through the older handle may be dropped as duplicates.
+    Use a handle from one thread at a time, and use only one handle per name. Two handles with the same name use the
+    same sequence numbers, so their gradients may be dropped as duplicates.
 
     A handle cannot be pickled, copied or used in a forked child. Call `worker(name)` in the worker's own process, so
     that the accumulator notices when that process exits.
@@ -41,7 +42,7 @@ class AbstractWorker(AbstractReceiver):
         self._accumulator, self._spec, self._member = accumulator, accumulator._spec, accumulator._member
         self._name = name = check_worker(name)
         self._target = accumulator._target
-        """The connection through which the worker joined. The accumulator gets a new one in a forked child."""
+        """The connection to the accumulator's state. In a forked child, it differs from `accumulator._target`."""
         if self._target.join(name):
             _logger.warning(
                 "worker %r is already active on another connection, possibly from another process. Unless that process "
@@ -70,7 +71,7 @@ class AbstractWorker(AbstractReceiver):
         return self._sequence
 
     def begin(self) -> int:
-        """Return the published step, and use it as the `local_step` of the following gradients.
+        """Return the latest published step, and use it as the `local_step` of the following gradients.
 
         Raises:
             ClosedError: this worker has left. If the accumulator is closed, the next apply raises instead.
@@ -86,9 +87,8 @@ class AbstractWorker(AbstractReceiver):
     def leave(self) -> None:
         """Unregister the worker. A `take_grad` that cannot reach its quorum without this worker then raises.
 
-        Leaving again is a no-op. The worker stays registered if the same accumulator object has since created
-        another handle with this name, and that handle is still in use. A replaced worker thus does not unregister its
-        successor.
+        Leaving again is a no-op. If you have replaced this handle by calling `worker(name)` again on the same
+        accumulator object, the worker stays registered until the new handle leaves.
         """
         if self._live:
             newest = self._accumulator._newest_workers.get(self._name, self)
@@ -114,13 +114,14 @@ class AbstractWorker(AbstractReceiver):
         try:
             return self._accumulator._apply(gradients, self._step, *options, warn_stale=False)
         except InvalidArgumentError:
+            # The accumulator rejects a number that is more than `WINDOW` below the worker's highest. Retry only then.
             if self._accumulator.last_sequence(self._name) <= self._sequence + WINDOW:
                 raise
         self._skip_used_sequences()
         return self._apply_next(gradients, weight, copy, timeout)
 
     def _skip_used_sequences(self) -> None:
-        """Skip the sequence numbers that are already used, for example after a later checkpoint was loaded."""
+        """Skip the sequence numbers that are already used. Loading a checkpoint can leave this handle behind."""
         self._sequence = max(self._sequence, self._accumulator.last_sequence(self._name) + 1)
 
     def _record(self, receipt: ApplyReceipt) -> ApplyReceipt:
@@ -170,7 +171,7 @@ class SparseWorker(AbstractWorker):
         copy: bool = True,
         timeout: float | None = None,
     ) -> ApplyReceipt:
-        """Apply a gradient that was computed from the parameters of `step`.
+        """Apply a gradient, with `self.step` as its `local_step`.
 
         The arguments, result and errors are the same as for `SparseConditionalAccumulator.apply_grad`.
         """
@@ -196,7 +197,7 @@ class SparseWorker(AbstractWorker):
     def apply_indexed_slices_grad(
         self, grad: SparseGradientLike, *, weight: SupportsFloat = 1.0, copy: bool = True, timeout: float | None = None
     ) -> ApplyReceipt:
-        """Apply a gradient, given as one object or a list of parts, that was computed from the parameters of `step`."""
+        """Apply a gradient, given as one object or a list of parts, with `self.step` as its `local_step`."""
         gradient, _ = check_slices(self._member, "", grad, 0)
         return self._record(self._apply_next((gradient,), weight, copy, timeout))
 
@@ -212,7 +213,7 @@ class DenseWorker(AbstractWorker):
     def apply_grad(
         self, grad: TensorLike, *, weight: SupportsFloat = 1.0, copy: bool = True, timeout: float | None = None
     ) -> ApplyReceipt:
-        """Apply a gradient that was computed from the parameters of `step`."""
+        """Apply a gradient, with `self.step` as its `local_step`."""
         return self._record(self._apply_next((check_dense(self._member, "", grad),), weight, copy, timeout))
 
     def _receive(self, gradient: Any, /, **options: Any) -> ApplyReceipt:
@@ -233,7 +234,7 @@ class GroupWorker(AbstractWorker):
         copy: bool = True,
         timeout: float | None = None,
     ) -> ApplyReceipt:
-        """Apply a gradient, with a part for each member, that was computed from the parameters of `step`."""
+        """Apply the gradients of the group's parameters, given by name, with `self.step` as their `local_step`."""
         return self._record(self._apply_next(check_group(self._spec.members, gradients), weight, copy, timeout))
 
     def _receive(self, gradient: Any, /, **options: Any) -> ApplyReceipt:

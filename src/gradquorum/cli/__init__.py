@@ -1,6 +1,6 @@
 """The `gradquorum` command, with `gradquorum run`, `demo`, `bench`, `serve`, `top` and `doctor`.
 
-Only this package imports click and rich (the `cli` extra). The library and `run` work without them.
+Only this package imports click and rich (the `cli` extra). The library and `gradquorum run` work without them.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
     Returns:
         0 on success, 2 for invalid input, 130 after Ctrl-C, and 1 if memory runs out or click or rich is not installed.
-            Each failure prints one line to standard error, except that a broken pipe, as with ``| head``, returns 1
-            silently. Any other exception is a bug, and is raised. `run` exits with the status of its program.
+            Each of these failures prints one line to standard error. A broken pipe, as with ``| head``, returns 1
+            silently. Any other exception is a bug, and is raised. `gradquorum run` exits with its program's status.
     """
     words = list(sys.argv[1:] if arguments is None else arguments)
     if words[:1] == ["run"]:
@@ -50,7 +50,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         line = explain_out_of_memory(error)
         if line is None:
             raise
-    # Memory has run out, so print only after the `except` block, which frees the traceback and its arrays.
+    # Printing needs memory. Leaving the `except` block has freed the traceback and the arrays that it held.
     print(f"gradquorum: {line}", file=sys.stderr)
     return 1
 
@@ -67,7 +67,7 @@ def _run(words: list[str]) -> int:
         print(f"gradquorum: {package} is missing: pip install click rich (the 'cli' extra)", file=sys.stderr)
         return 1
     if isinstance(sys.stdout, io.TextIOWrapper):
-        sys.stdout.reconfigure(errors="replace")  # The terminal may be unable to show the words of `demo --text`.
+        sys.stdout.reconfigure(errors="replace")  # `demo --text` may print words that the terminal cannot encode.
     try:
         with gradquorum.make_context("gradquorum", words) as context:
             gradquorum.invoke(context)

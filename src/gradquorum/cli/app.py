@@ -41,7 +41,7 @@ def gradquorum(context: click.Context) -> None:
 def run(context: click.Context, words: tuple[str, ...]) -> None:
     """Run a program. This command exists to list `run` in the help.
 
-    Normally, `gradquorum.cli.main` calls the launcher directly and bypasses click.
+    Normally, `gradquorum.cli.main` bypasses click and calls `launcher.run`, which implements the command.
     """
     context.exit(launcher.run(list(words)))
 

@@ -31,15 +31,18 @@ _EXTRAS = {
     "tensorflow": ("tensorflow", "gradquorum.tensorflow"),
     "ray": ("ray", "gradquorum.ray"),
 }
-"""For each extra, its package and the gradquorum module that needs it."""
+"""Maps each pip extra, as in ``gradquorum[torch]``, to its package and the gradquorum module that needs the package."""
 
 
 @click.command(short_help="Check that this installation works.")
 def doctor() -> None:
-    """Check the compute engine, the server, a worker and the installed extras. Include the output in bug reports.
+    """Check that this installation works. Include the output in bug reports.
 
-    The exit status is 1 if a check fails. An extra that is not installed is not a failure, and neither is a feature
-    that needs another operating system.
+    This command checks the engine, which is the C++ or NumPy code that averages gradients. It also starts an
+    accumulator server and a worker process, and imports the optional packages that are installed, such as PyTorch.
+
+    The exit status is 1 if a check fails. A missing optional package is not a failure, and neither is a feature that
+    needs another operating system.
     """
     required = [line.partition(">")[0] for line in importlib.metadata.requires("gradquorum") or () if ";" not in line]
     versions = ", ".join(f"{name} {importlib.metadata.version(name)}" for name in required if name != "numpy")
@@ -48,7 +51,7 @@ def doctor() -> None:
     checks: dict[str, Callable[[], str]] = {"engine": _check_engine, "processes": _check_processes}
     for extra, (package, module) in _EXTRAS.items():
         spec = importlib.util.find_spec(package)
-        if spec is not None and spec.origin is not None:  # A plain folder of that name has no origin.
+        if spec is not None and spec.origin is not None:  # Skip a folder that merely has the package's name.
             checks[extra] = partial(_check_extra, package, module)
     if "torch" in checks:
         checks["run"] = _check_run
@@ -67,7 +70,7 @@ def doctor() -> None:
 
 
 def _merge(engine: Any, target: str = "local") -> bytes:
-    """Merge two gradients that are large enough to use shared memory, and return the bytes of the result."""
+    """Average two gradients, and return the mean's bytes. They are large enough to reach a server by shared memory."""
     rng = np.random.default_rng(0)
     with gq.SparseConditionalAccumulator("float32", (None, 64), engine=engine, target=target) as acc:
         for _ in range(2):
@@ -86,7 +89,7 @@ def _check_engine() -> str:
 
 
 def _check_processes() -> str:
-    """Check that a server gives the right result, and that a worker process starts."""
+    """Check that an accumulator on a `gq.Server` agrees with a local one, and that a worker process starts."""
     require_processes("servers, pools and keyed tables", "everything else works in one process")
     with gq.Server() as server:
         # Naming the engine suppresses the warning that the reference engine is slow.

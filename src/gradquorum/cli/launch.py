@@ -69,8 +69,8 @@ def open_place(processes: int | None, on_ray: bool) -> Iterator[Place]:
     with local_cluster() if on_ray else gq.Server() as server:
         try:
             yield "ray" if on_ray else server
-        # The server could not start a thread for a worker, or Ray killed an actor.
         except gq.UnavailableError as error:
+            # The server could not start a thread for a worker, or Ray killed an actor.
             line = explain_out_of_memory(error) or f"{error}; perhaps it is out of memory: {REMEDY}"
             raise click.ClickException(line) from None
 
@@ -86,10 +86,11 @@ def describe_workers(number: int, place: Place) -> str:
 def launch_workers(
     workers: Sequence[Callable[[], Any]], place: Place, accumulator: AbstractAccumulator[Any], seconds: float | None
 ) -> Iterator[list[Any]]:
-    """Start the workers, and wait until all have joined. On exit, the yielded list receives their results.
+    """Start the workers, and wait until each has registered by calling `accumulator.worker(name)`.
 
-    Each worker must first call `accumulator.worker(name)`, and must return when the accumulator is closed. The
-    accumulator is closed on exit, after `seconds`, or as soon as a worker fails or dies.
+    A worker must register first, and must return once the accumulator is closed. The accumulator is closed when the
+    context exits, after `seconds`, or as soon as a worker fails or dies. The context yields an empty list, and fills
+    it with the workers' results on exit.
 
     Raises:
         Exception: any exception from a worker. All threads and processes have ended by then.
@@ -118,10 +119,10 @@ def launch_workers(
                 timer.start()
             yield results
         except gq.GradQuorumError as error:
-            # If a worker died, raise this error only as a fallback, because the worker's own error says why.
+            # `error.left` names the workers that are gone. Prefer to raise a worker's own error, which gives the cause.
             if isinstance(error, gq.UnavailableError) and error.left:
                 departures.append(error)
-            elif not failures:  # Otherwise this error is only a consequence of the first failure.
+            elif not failures:  # After a worker's failure, this error is only a consequence, so it is dropped.
                 raise
         finally:
             timer.cancel()

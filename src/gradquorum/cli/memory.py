@@ -27,16 +27,15 @@ def explain_out_of_memory(error: BaseException | None) -> str | None:
         seen.add(id(error))
         original = getattr(error, "cause", None) or error  # Unwrap Ray's error, whose message contains a traceback.
         detail = str(original).strip().partition("\n")[0]
-        # The process is out of file descriptors, and the message already has the remedy.
         if isinstance(error, MemoryError) and "ulimit -n" in detail:
-            return detail
+            return detail  # Our own error for running out of file descriptors already names the remedy.
         if (
             isinstance(error, MemoryError)
             or (isinstance(error, OSError) and error.errno == errno.ENOMEM)
             or (isinstance(error, RuntimeError | ImportError) and any(words in detail for words in _SYMPTOMS))
         ):
             return f"out of memory{f' ({detail})' if detail else ''}; {REMEDY}"
-        # Ray raises `OutOfMemoryError`.
+        # A worker's death shows as `ChildProcessError`, or as Ray's `OutOfMemoryError`.
         if isinstance(error, ChildProcessError) or type(error).__name__ == "OutOfMemoryError":
             return f"a worker process died, perhaps out of memory; {REMEDY}"
         error = error.__cause__ or error.__context__

@@ -1,4 +1,8 @@
-"""The HTTP endpoint of `gradquorum serve --metrics`. Clients can read the metrics, but cannot stop the server."""
+"""The HTTP endpoint of `gradquorum serve --metrics`.
+
+The endpoint runs in the accumulator server's process. It limits the number and duration of HTTP connections, so that
+they cannot use up that process's threads and file descriptors.
+"""
 
 from __future__ import annotations
 
@@ -75,10 +79,12 @@ def _hang_up(connection: socket.socket) -> None:
 
 
 def serve_metrics(address: str, authkey: bytes | None, host: str, port: int) -> str:
-    """Serve the metrics of a server from a thread, and return their URL.
+    """Serve metrics at `host` and `port` from a background thread, and return their URL.
+
+    `address` and `authkey` are those of the accumulator server that the metrics describe.
 
     Raises:
-        OSError: the address cannot be bound.
+        OSError: `host` and `port` cannot be bound.
     """
     http_server = _MetricsServer(host, port)
     REGISTRY.register(ServerCollector(address, authkey))

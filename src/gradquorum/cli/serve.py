@@ -109,7 +109,7 @@ def serve(
             if metrics is not None:
                 _say(f"gradquorum serve: metrics at {_serve_metrics(server.address, authkey, *metrics)}")
             _say(f"gradquorum serve: listening at {server.address}")
-            # Poll, because a signal that arrives just before a wait does not end the wait.
+            # Wake up every second. If a signal arrives just before a wait, its handler runs only after that wait.
             while not stopped.wait(1.0):
                 pass
     except GradQuorumError as error:  # This is an error of the server itself. Errors of a request go to its client.
@@ -118,7 +118,10 @@ def serve(
 
 
 def _fill_standard_streams() -> None:
-    """Reopen closed standard streams. Otherwise one of our files would reuse the descriptor, and get stray output."""
+    """Open /dev/null in place of each closed standard stream.
+
+    If descriptor 1 or 2 stayed free, a file that we open could get that number, and printed text would end up in it.
+    """
     while (opened := os.open(os.devnull, os.O_RDWR)) <= _STDERR:
         os.set_inheritable(opened, True)
     os.close(opened)

@@ -1,7 +1,7 @@
 """`gradquorum top`: a live view of the accumulators and workers of a server or a Ray cluster.
 
-In `Status` and in the JSON output, `rounds` holds one entry per accumulator. A step is *published* once its parameters
-are ready for the workers.
+In `Status` and in the JSON output, the field `rounds` holds one entry per accumulator. A step is *published* when the
+workers are told that its parameters are ready.
 """
 
 from __future__ import annotations
@@ -59,9 +59,10 @@ _LINES_PER_ACCUMULATOR = 8
 )
 @click.option("--json", "as_json", is_flag=True, help="Print the full status once, as JSON.")
 def top(address: str, authkey_file: Path | None, once: bool, as_json: bool) -> None:
-    """Show the accumulators of a server or a Ray cluster, and their workers with the slowest first, until Ctrl-C.
+    """Show the accumulators of a server or a Ray cluster, and their workers, until Ctrl-C.
 
-    A worker's delay is the time from when a step is published until its gradient for that step arrives.
+    The slowest workers are listed first. A worker's delay starts when the parameters of a step are ready, and ends when
+    the worker's gradient for that step arrives.
     """
     console = Console(highlight=False, width=None if sys.stdout.isatty() else _WIDE)
     try:
@@ -81,7 +82,7 @@ def top(address: str, authkey_file: Path | None, once: bool, as_json: bool) -> N
 
 @contextlib.contextmanager
 def _watching(address: str, authkey_file: Path | None) -> Iterator[Callable[[], Status]]:
-    """Connect, and yield a function that fetches the status. A local socket named ``ray`` takes precedence over Ray."""
+    """Connect, and yield a function that fetches the status. ``ray`` means Ray, unless a socket file has that name."""
     if address == "ray" and not Path(address).is_socket():
         from gradquorum.targets.ray.client import status
 

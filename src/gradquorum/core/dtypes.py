@@ -58,8 +58,8 @@ def ignores_float_errors(function: Callable[P, R]) -> Callable[P, R]:
 def with_ieee_floats(function: Callable[P, R]) -> Callable[P, R]:
     """Decorate a function so that NaNs, infinities, overflow and subnormals propagate without warnings.
 
-    Another library may have enabled flush-to-zero on the calling thread. The native module disables that mode during
-    the call. Without the native module, the mode stays as it is.
+    Another library may have enabled flush-to-zero on the calling thread. Our C++ extension disables that mode during
+    the call. Without the extension, the mode stays as it is.
     """
     quiet = ignores_float_errors(function)
     if not _HAS_NATIVE:
@@ -132,7 +132,7 @@ def real_dtype(dtype: np.dtype[Any]) -> np.dtype[Any]:
 
 
 def round_weight(weight: float, dtype: np.dtype[Any]) -> float:
-    """Round a weight to `dtype`. It becomes infinite on overflow and 0 on underflow."""
+    """Round a gradient's weight in the mean to `dtype`. It becomes infinite on overflow and 0 on underflow."""
     with np.errstate(over="ignore", under="ignore"):
         return float(dtype.type(weight))
 
@@ -141,7 +141,9 @@ def round_weight(weight: float, dtype: np.dtype[Any]) -> float:
 def convert(array: NDArray[Any], dtype: np.dtype[Any]) -> NDArray[Any]:
     """Return a contiguous copy in `dtype`. Each element is rounded once, to nearest even; overflow gives infinity."""
     if is_bfloat16(dtype) and array.dtype.kind in "fiu" and array.dtype.itemsize > 4:
-        if array.dtype.kind != "f":  # float64 holds only 53 bits, so OR the lower bits into one sticky bit.
+        if array.dtype.kind != "f":
+            # float64 holds only 53 bits. For larger integers, clear the lowest 11 bits, so that the cast is exact. If
+            # any of them was set, set the next higher bit, so that the final rounding does not see a false tie.
             bits = array.reshape(-1)  # NumPy 1 cannot shift a 0-d uint64 array by a Python int.
             bits = np.where(bits >> 53 == bits >> 63, bits, ((bits >> 11) | ((bits & 2047) != 0)) << 11)
             array = bits.reshape(array.shape)

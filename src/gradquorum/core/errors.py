@@ -2,6 +2,9 @@
 
 Values that a program may want to act on are attributes. They survive pickling, because exceptions are sent between
 processes.
+
+`Parameters` is our class that stores and updates tables, like a parameter server. On Ray, its tables are split across
+actors called *shards*. `SyncReplicas` is our training loop for many workers.
 """
 
 import concurrent.futures
@@ -52,9 +55,10 @@ class DeadlineExceededError(GradQuorumError, TimeoutError):
     """A blocking call timed out. Nothing has changed.
 
     Attributes:
-        have: the number of gradients accumulated so far. After `wait_published`, it is the published step. After
-            `wait_for_workers`, it is the number of workers present. After `apply_grad`, it is the bytes held.
-        need: the value that the call waited for, in the same unit as `have`. After `apply_grad`, it is the size of the
+        have: how far the wait got. For `take_grad`, it is the number of gradients accumulated. For `wait_published`, it
+            is the step whose parameters were last announced as ready. For `wait_for_workers`, it is the number of
+            workers present. For `apply_grad`, it is the number of bytes that the accumulator holds.
+        need: the value that the call waited for, in the same unit as `have`. For `apply_grad`, it is the size of the
             gradient in bytes.
         step: the accumulator's global step; None unless a `take_grad` timed out.
         num_stale: the number of gradients dropped as stale in this step; None unless a `take_grad` timed out.
@@ -155,8 +159,9 @@ class UnavailableError(GradQuorumError, ConnectionError):
         live: the number of live workers, or None.
         needed: the number of gradients that the `take_grad` call required, or None.
         left: the names of the workers that have left.
-        resend: the `(worker, sequence)` of each gradient that was accepted and then lost. These gradients count if you
-            send them again. Only accumulators on Ray can lose gradients.
+        resend: the `(worker, sequence)` of each gradient that was accepted and then lost. `sequence` is the number that
+            identifies a gradient among those of its worker. Send these gradients again; they are not dropped as
+            duplicates. Only accumulators on Ray can lose gradients.
         num_lost: the number of lost gradients that had no sequence number.
         step: the step to which `Parameters` were rolled back after a shard died, or None.
     """
@@ -202,10 +207,10 @@ def parameters_lost() -> ParametersLostError:
 
 
 class StaleGradientWarning(UserWarning):
-    """A gradient was dropped as stale, because its `local_step` was the default 0 or its worker never called `begin`.
+    """A gradient was dropped as stale, because the caller did not say in which step it was computed.
 
-    Each accumulator warns once. Pass the step of the parameters as `local_step`, or call `worker.begin()` before you
-    read the parameters.
+    Pass the step of the parameters as `local_step`, which defaults to 0. If you submit through a worker handle, call
+    `worker.begin()` before you read the parameters. Each accumulator warns once.
     """
 
 

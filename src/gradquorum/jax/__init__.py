@@ -1,9 +1,9 @@
-"""JAX support: `apply_grad` and `take_grad`, which also work inside `jax.jit`, and micro-batches for optax.
+"""JAX support: `apply_grad` and `take_grad`, which also work inside `jax.jit`, and gradient accumulation for optax.
 
 `import gradquorum.jax as gqj` imports JAX; `import gradquorum` does not.
 
-The accumulators themselves already accept JAX arrays and BCOO matrices. The functions in this module also work under
-tracing, and they return JAX arrays.
+The accumulators themselves already accept JAX arrays, and sparse matrices in JAX's BCOO format. Unlike their methods,
+the functions in this module also work while JAX traces a function, and they return JAX arrays.
 """
 
 try:

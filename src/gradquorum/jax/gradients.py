@@ -2,7 +2,9 @@
 
 An `AccumulatorGroup` accumulates several named gradients together, its *members*. A single accumulator has one member,
 named "". A member's *spec* gives its shape and dtype, and says whether it is sparse. A *round* is the set of gradients
-that one `take_grad` call merges.
+that one `take_grad` call *merges*, that is, averages or sums.
+
+BCOO is JAX's sparse COO matrix format. In a shape such as `[n, *row]`, `*row` stands for the dimensions of one row.
 """
 
 from __future__ import annotations
@@ -53,14 +55,14 @@ def as_bcoo(ids: Any, rows: Any, num_rows: int) -> Any:
 
 
 def apply_grad(accumulator: Any, grad: Any, **options: Any) -> Any:
-    """Apply a gradient to an accumulator, a group or a worker. This also works inside a traced function.
+    """Submit a gradient to an accumulator. This also works inside a traced function.
 
     Under tracing, the call becomes an ordered `io_callback`, so each run of the function applies its gradient in
     program order.
 
     Args:
-        accumulator: a `SparseConditionalAccumulator`, a `ConditionalAccumulator`, an `AccumulatorGroup`, a handle from
-            their `worker(name)`, or a worker of `SyncReplicas`.
+        accumulator: a `SparseConditionalAccumulator`, a `ConditionalAccumulator` or an `AccumulatorGroup`. To
+            submit as a particular worker, pass the result of their `worker(name)`, or a worker of `SyncReplicas`.
         grad: `(ids, rows)` with shapes `[n]` and `[n, *row]`, or a BCOO matrix with one sparse dimension. In a BCOO
             matrix, an id equal to the number of rows marks padding. A dense accumulator takes an array, and a group
             takes a mapping by member.
@@ -76,7 +78,7 @@ def apply_grad(accumulator: Any, grad: Any, **options: Any) -> Any:
 
     Threads:
         Thread-safe. JAX does not order callbacks across threads, and does not run them under `vmap` or `grad`. Under
-        `shard_map`, each device applies its own part. Otherwise a sharded array is applied as a whole.
+        `shard_map`, each device submits its own part. Outside `shard_map`, a sharded array is submitted as a whole.
 
     Example:
         >>> import jax, jax.numpy as jnp, gradquorum as gq, gradquorum.jax as gqj
@@ -121,7 +123,7 @@ def take_grad(
             all sparse members, or a mapping by member.
         timeout: the maximum wait in seconds. 0 does not block, and None waits indefinitely.
         exact: if True, take only the first `num_required` accepted gradients and leave the rest for the next round.
-            Requires ``compact=False``.
+            The accumulator must have been created with ``compact=False``, so that it does not sum gradients early.
 
     Returns:
         Sorted ids `[r]` and rows `[r, *row]` in the accumulator's dtype, where `r` is `size` if that is set. Padding
@@ -136,9 +138,9 @@ def take_grad(
             propagates. In a traced function, JAX raises `jax.errors.JaxRuntimeError` with the same message.
 
     Threads:
-        Blocks; in a traced function, an ordered `io_callback` blocks. JAX dispatches asynchronously, so a jitted
-        function may still be running after its call returns. Call `jax.effects_barrier()` before a `take_grad` with
-        ``timeout=0`` that must see that function's gradients.
+        This call blocks. In a traced function, it waits inside an ordered `io_callback`. JAX dispatches asynchronously,
+        so a jitted function may still submit gradients after it returns. To be sure that a `take_grad` with
+        ``timeout=0`` sees those gradients, call `jax.effects_barrier()` first.
 
     Example:
         >>> import gradquorum as gq, gradquorum.jax as gqj

@@ -1,7 +1,8 @@
 """Gradient accumulation for optax: a transformation that merges the gradients of several micro-batches.
 
-The gradients are accumulated outside JAX, in the state's `Window`; traced code reaches it through a host callback. A
-window's `Form` describes its gradients' shapes and dtypes, and holds the `AccumulatorGroup` that stores them.
+The gradients are accumulated outside JAX, in a mutable buffer that the optimizer state refers to, its *window*. (That
+class is unrelated to `gq.Window`.) Traced code reaches the window through a host callback. The window's `Form`
+describes the gradients' shapes and dtypes. It also holds an `AccumulatorGroup`, an accumulator for several arrays.
 """
 
 from __future__ import annotations
@@ -58,14 +59,14 @@ class MultiStepsState(NamedTuple):
 class MultiSteps:
     """A transformation that accumulates `steps` gradients and passes their mean to `inner`, like `optax.MultiSteps`.
 
-    Pass the gradients of embeddings as BCOO matrices (see `as_bcoo`). As with `torch.optim.SparseAdam`, only the
-    touched rows of an embedding and its optimizer state change. Those rows get the same values as with a dense
-    gradient.
+    Pass the gradients of embeddings as BCOO matrices, JAX's sparse format (see `as_bcoo`). As with
+    `torch.optim.SparseAdam`, only the touched rows change, both in the embedding and in its optimizer state. Those rows
+    get the same values as with a dense gradient.
 
     A row-wise transformation, such as Adam, receives only the touched rows, so no dense gradient is ever allocated. A
     transformation that depends on a table's size or on all its rows, such as LAMB, receives whole tables, and a warning
-    is logged once. The same happens if you give `optax.masked` or `optax.multi_transform` a function that
-    computes the mask or labels from sizes. Pass the mask or labels as a tree instead.
+    is logged once. `optax.masked` and `optax.multi_transform` also receive whole tables if a function computes their
+    mask or labels from array sizes. To avoid that, pass the mask or labels as a pytree.
 
     A jitted update is recompiled after each call of `init`, and JAX's cache keeps the old state's gradients alive. If
     one process does several training runs, call `jax.clear_caches()` between them.
@@ -143,19 +144,19 @@ class MultiSteps:
         """Accumulate a gradient. After every `steps` gradients, run the inner transformation on the merged gradient.
 
         Args:
-            updates: the gradients, as a tree with the structure of the parameters and BCOO matrices for embeddings.
+            updates: the gradients, as a pytree with the structure of the parameters. Embeddings have BCOO matrices.
             state: the state that `init` or the last `update` returned.
             params: the parameters. They are required if the inner transformation uses them or keeps per-row state.
             **extra: further arguments for the inner transformation.
 
         Returns:
             The updates and the new state. The updates have a BCOO matrix wherever the gradients did; pass them to
-            `apply_updates`. Between optimizer steps they are no-ops: zeros, and matrices that contain only padding.
+            `apply_updates`. Between optimizer steps, the updates change nothing: they are zeros or padding.
 
         Raises:
             InvalidArgumentError: the gradients differ from earlier ones in structure, shape or dtype, or sparse
-                gradients are traced and `size` is not set. Nothing has changed. In a traced function, invalid values
-                (an id out of range, or more rows than `size`) raise `jax.errors.JaxRuntimeError`. If the inner
+                gradients are traced and `size` is not set. The state is then unchanged. In a traced function, invalid
+                values (an id out of range, or more rows than `size`) raise `jax.errors.JaxRuntimeError`. If the inner
                 transformation raises outside a traced function, the gradients are kept for the next update or `flush`.
         """
         leaves, structure = jax.tree_util.tree_flatten_with_path(updates, is_leaf=is_sparse)
@@ -175,7 +176,7 @@ class MultiSteps:
         return self._advance(False, [zero_gradient(leaf, 0) for leaf in layout], form, state, params, extra)
 
     def flush(self, state: MultiStepsState, params: Any = None, **extra: Any) -> tuple[Any, MultiStepsState]:
-        """Run the inner transformation now on the accumulated gradients. A mean uses their actual number.
+        """Run the inner transformation now on the accumulated gradients. A mean uses their number, not `steps`.
 
         This waits for the computation that produced `state` to finish. Do not call it in a traced function.
 
@@ -201,7 +202,7 @@ class MultiSteps:
         return AccumulatorGroup(members, name="multi_steps", target="local", on_nonfinite=self._on_nonfinite)
 
     def _form_of(self, window: Window, layout: list[Leaf], structure: Any) -> Form:
-        """Return the window's form, or a new form that the window adopts with its first valid gradient."""
+        """Return the window's form, or a new form if it has none. The window stores a form once a gradient is valid."""
         if window.form is not None:
             check_layout(window.form.layout, layout)
             return window.form
@@ -211,6 +212,7 @@ class MultiSteps:
         """Accumulate a gradient. Return whether it was accepted, and whether an optimizer step is due."""
         accepted = window.hold(form, gradients)
         assert window.form is not None
+        # `num_undelivered` counts the merged gradients that were kept because their optimizer step raised.
         return accepted, window.num_held >= self._steps or window.form.group.num_undelivered > 0
 
     def _accumulate_traced(

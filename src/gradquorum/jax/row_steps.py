@@ -1,8 +1,10 @@
 """Optimizer steps that change only the touched rows of a table and of its state.
 
-`MultiSteps` uses `RowStepper` to run the user's optax transformation, called `inner`. A transformation is *row-wise* if
-it gives the same result on the touched rows alone as on the whole table. Under `jax.jit`, gradients are padded to a
-fixed size with rows whose ids are out of range.
+Our version of `optax.MultiSteps` averages the gradients of several micro-batches. It then uses `RowStepper` to run the
+user's optax transformation (optimizer), called `inner`. A transformation is *row-wise* if it gives the same result on
+the touched rows alone as on the whole table.
+
+Under `jax.jit`, gradients are padded to a fixed size. The padding rows have ids that are out of range.
 """
 
 from __future__ import annotations
@@ -51,17 +53,17 @@ class RowStepper:
         self._layout = layout
         self.structure = structure
         self._table_of_state = self._find_per_row_state(self._leaves_of(params))
-        """A mapping from each per-row leaf of the inner state to the index of its table's gradient."""
+        """For each array of `inner`'s state that has one row per table row, the index of that table in `layout`."""
         self._is_row_wise: dict[Any, bool] = {}
-        """Cached results of `is_row_wise`, keyed by the shapes of a call, because a mask may depend on any size."""
+        """Cached results of `is_row_wise`, keyed by array shapes, because `inner` may select parameters by size."""
         self._has_warned = False
 
     def step(self, inner: Any, merged: list[Any], inner_state: Any, params: Any, extra: Any) -> tuple[list[Any], Any]:
-        """Return the updates for the merged rows and arrays, and the complete new state.
+        """Return the updates for the averaged gradients, and the complete new state.
 
         Args:
             inner: the transformation. It may differ between calls, for example to change the learning rate.
-            merged: `(ids, rows)` for each sparse gradient, and an array for each dense one.
+            merged: the averaged gradients: `(ids, rows)` for each sparse one, and an array for each dense one.
             inner_state: the complete state of the transformation.
             params: the complete parameters, or None.
             extra: further arguments for the transformation.
@@ -140,7 +142,7 @@ class RowStepper:
         return found
 
     def _find_per_row_state(self, params: list[Any]) -> dict[int, int]:
-        """Map each per-row leaf of the state to its table, by seeing which leaves change shape with the table."""
+        """Find the state arrays that have one row per table row, by resizing each table and comparing state shapes."""
         for leaf, param in zip(self._layout, params, strict=True):
             if getattr(param, "shape", None) != leaf.shape:
                 raise InvalidArgumentError(
@@ -159,11 +161,11 @@ class RowStepper:
                 continue
             num_rows, *row = leaf.shape
             has_compared = False
-            # Try similar sizes and a small one, because Adafactor, for example, factors its state only above some size.
+            # Also try a single row, because optimizers such as Adafactor keep a different state for small tables.
             for rows in sorted({num_rows + 1, max(num_rows - 1, 1), 1} - {num_rows}, reverse=True):
                 resized = jax.ShapeDtypeStruct((rows, *row), shapes[i].dtype)
                 after, other_structure = state_for([*shapes[:i], resized, *shapes[i + 1 :]])
-                if other_structure != structure:  # A size-based mask has moved the table to another transformation.
+                if other_structure != structure:  # `inner` selects another optimizer for a table of this size.
                     continue
                 has_compared = True
                 for k, (one, other) in enumerate(zip(before, after, strict=True)):
@@ -207,7 +209,7 @@ def _dense(leaf: Leaf, rows: Any, ids: Any) -> Any:
 
 
 def apply_updates(params: Any, updates: Any) -> Any:
-    """Return the parameters with the updates added, like `optax.apply_updates` but with support for BCOO matrices.
+    """Return the parameters with the updates added, like `optax.apply_updates` but also for sparse (BCOO) updates.
 
     Rows whose ids are out of range are ignored. This includes negative ids, which do not wrap around. If an update is
     None, as for the frozen parts and the functions of an Equinox model, the parameter is unchanged.

@@ -2,7 +2,9 @@
 
 The transformation is traced twice, with whole tables and with rows, and nothing is computed. It is *row-wise* if both
 traces are the same expression, and untouched rows affect no other value. An unknown operation fails the check.
-`MultiSteps` then passes whole tables, which is slower but gives the same result.
+
+The caller is `MultiSteps`, our version of `optax.MultiSteps`. If the check fails, it passes whole tables to the
+transformation, which is slower but gives the same result.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ _ELEMENTWISE = _ZERO_PRESERVING | {
 _NEUTRAL = {"reduce_sum": 0, "reduce_or": 0, "reduce_and": 1, "reduce_max": None, "reduce_min": None}
 """The reductions, each with its identity element, or None if that is neither 0 nor 1."""
 _CALLS = {"jit": "jaxpr", "closed_call": "call_jaxpr", "custom_jvp_call": "call_jaxpr", "custom_vjp_call": "call_jaxpr"}
-"""The operations that call a nested jaxpr, each with the name of the parameter that holds that jaxpr."""
+"""The operations that call a nested jaxpr (a traced JAX program), each with the parameter that holds the jaxpr."""
 
 
 class _Value(NamedTuple):
@@ -41,7 +43,10 @@ class _Value(NamedTuple):
     has_rows: bool = False
     """Whether the first axis indexes a table's rows."""
     fill: int | None = None
-    """The value in the untouched rows (or everywhere, without `has_rows`) if it is known to be 0 or 1, else None."""
+    """0 or 1 if all untouched rows are known to hold that value, else None.
+
+    If `has_rows` is False, this describes all elements of the array.
+    """
 
 
 class _MixesRowsError(Exception):
@@ -119,7 +124,8 @@ class _Expressions:
             return [self._elementwise(name, settings, operands)]
         expressions = tuple(operand.expression for operand in operands)
         if not any(operand.has_rows for operand in operands):
-            # Include the shapes, because a broadcast operand may have the size of a table, which can change the result.
+            # Include the shapes. An operand may have been broadcast to a table's size, which differs between the two
+            # traces and can change the result, as in a sum.
             shapes = tuple(atom.aval.shape for atom in equation.invars)
             return [_Value(self.number(name, settings, expressions, shapes, i)) for i in range(len(equation.outvars))]
         if name in _NEUTRAL:

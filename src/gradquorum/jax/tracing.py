@@ -1,4 +1,4 @@
-"""Detection of JAX tracing, and a value that works under `jax.eval_shape` but raises if it is compiled or run."""
+"""Helpers to detect JAX tracing, and to forbid all tracing of a function except by `jax.eval_shape`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def is_tracing(tree: Any = None) -> bool:
     if state == _outside:
         return False
     with jax.transfer_guard("allow"):  # The user's transfer guard should not apply to this probe.
-        tracing = isinstance(jnp.zeros(()), jax.core.Tracer)  # This is too slow for every call, hence the cache.
+        tracing = isinstance(jnp.zeros(()), jax.core.Tracer)  # This probe is slow, so we cache `_outside`.
     if not tracing:
         _outside = state
     return tracing

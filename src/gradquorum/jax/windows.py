@@ -1,7 +1,8 @@
-"""The *window* of `MultiSteps`: the buffer of gradients accumulated between two optimizer steps.
+"""The gradient buffer of `MultiSteps`, our version of `optax.MultiSteps` for sparse gradients.
 
-The window keeps the gradients outside JAX, in an `AccumulatorGroup`. A *layout* lists the name, shape and dtype of each
-gradient in the tree, and whether it is sparse. A state's `mini_step` is its count of accumulated gradients.
+A *window* holds the gradients that have accumulated since the last optimizer step. It keeps them outside JAX, in an
+`AccumulatorGroup`, which is an accumulator for several named arrays. Each `MultiSteps` update returns a new optimizer
+state that refers to the same window. The state's `mini_step` field counts the gradients in the window.
 """
 
 from __future__ import annotations
@@ -25,10 +26,12 @@ _logger = logging.getLogger("gradquorum")
 
 
 class Form(NamedTuple):
-    """The layout of a window's gradients, the stepper for that layout, and the group that accumulates them."""
+    """The parts of a window that depend on the structure of its gradients."""
 
     layout: list[Leaf]
+    """The name, shape and dtype of each leaf of the gradient pytree, and whether the leaf is sparse."""
     stepper: RowStepper
+    """Runs the wrapped optax transformation on gradients with this layout."""
     group: AccumulatorGroup
 
 
@@ -40,7 +43,7 @@ class Window:
     """
 
     form: Form | None = None
-    """The form of the first valid gradient. All later gradients must match it."""
+    """The form of the first valid gradient. All later gradients must have the same layout."""
     reported = 0
     """The `mini_step` of the newest state."""
 
@@ -53,7 +56,7 @@ class Window:
         return Window, (self.params,)
 
     def check_state(self, mini_step: Any) -> None:
-        """Log a warning if the state's count differs from the window's, as after restoring an older state."""
+        """Log a warning if `mini_step` differs from the newest state's, for example because a state was restored."""
         if int(mini_step) != self.reported:
             _logger.warning(
                 "MultiSteps: the state counts %d held gradients, but %d are held, and the next step uses those. Use "
@@ -76,7 +79,7 @@ class Window:
         """Accumulate a gradient, and return whether it was accepted.
 
         Raises:
-            InvalidArgumentError: the gradient is invalid, or its form differs from earlier ones. Nothing has changed.
+            InvalidArgumentError: the gradient is invalid, or has a different layout. The window is unchanged.
         """
         known = self.form or form
         check_layout(known.layout, form.layout)
@@ -108,7 +111,7 @@ def check_layout(expected: list[Leaf], got: list[Leaf]) -> None:
 
 
 def is_sparse(leaf: Any) -> bool:
-    """Return whether a gradient is sparse."""
+    """Return whether a gradient is a BCOO matrix, JAX's sparse COO format."""
     return isinstance(leaf, BCOO)
 
 
@@ -118,7 +121,7 @@ def leaf_of(path: Any, leaf: Any) -> Leaf:
 
 
 def zero_gradient(leaf: Leaf, size: int) -> Any:
-    """Return a zero gradient. A sparse one consists of `size` rows of padding."""
+    """Return a zero gradient. A sparse one has `size` zero rows, whose ids are past the end of the table."""
     if not leaf.sparse:
         return np.zeros(leaf.shape, leaf.dtype)
     empty = np.empty(0, np.int64), np.empty((0, *leaf.shape[1:]), leaf.dtype)
@@ -128,5 +131,5 @@ def zero_gradient(leaf: Leaf, size: int) -> Any:
 def as_matrix(leaf: Leaf, ids: Any, rows: Any) -> Any:
     """Return ids and rows as a BCOO matrix of the whole table."""
     matrix = BCOO((rows, ids[:, None]), shape=leaf.shape, indices_sorted=True, unique_indices=True)
-    matrix.__array_priority__ = 100  # This lets `optax.apply_updates` add it to a NumPy array that Flax restored.
+    matrix.__array_priority__ = 100  # Flax restores parameters as NumPy arrays. This makes `array + matrix` work.
     return matrix

@@ -2,8 +2,8 @@
 
     command.py     parses the options, and sets up the environment
     program.py     finds the program, and either execs it or waits for it
-    startup/       is put on the `PYTHONPATH`, so each process calls `gradquorum.torch.enable` after importing PyTorch
-    notes.py       the status file that all processes write to, so that one final line can say why nothing was sped up
+    startup/       holds a `sitecustomize.py`, which enables gradquorum in each process that imports PyTorch
+    notes.py       manages a status file that all processes write to; if nothing was sped up, the file tells why
 
 This package imports neither NumPy nor any other third-party package, because imports would delay the program.
 """

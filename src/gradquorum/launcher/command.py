@@ -32,7 +32,10 @@ _STARTUP_FOLDER = os.path.join(os.path.dirname(os.path.abspath(__file__)), "star
 
 
 def run(words: list[str]) -> int:
-    """Run the program given by the arguments after `run`. Return its exit status, unless this process execs it."""
+    """Run the program given by the arguments after `run`, and return its exit status.
+
+    If the program replaces this process through `exec`, this function does not return.
+    """
     options, words = [], list(words)
     while words and words[0] in ("--quiet", "--no-defer"):
         options.append(words.pop(0))
@@ -49,7 +52,10 @@ def run(words: list[str]) -> int:
 
 
 def _launch(command: list[str], options: list[str]) -> int:
-    """Start the program. If it runs as a child, wait for it, and explain a missing report at the end."""
+    """Start the program. If it runs as a child process, wait for it.
+
+    The program normally prints a report of what was sped up. If a child succeeds without a report, print the reason.
+    """
     notes_path = _create_notes()
     status = None
     try:
@@ -60,7 +66,10 @@ def _launch(command: list[str], options: list[str]) -> int:
 
 
 def _create_notes() -> str:
-    """Create an empty status file, and return its path. Return an empty string if no file can be created."""
+    """Create the *notes*, an empty file in which the program's processes record whether gradquorum took effect.
+
+    Return the file's path, or an empty string if no file can be created.
+    """
     try:
         descriptor, path = tempfile.mkstemp(prefix="gradquorum-run-")
     except OSError:
@@ -94,7 +103,8 @@ def _wants_huge_pages() -> bool:
 def _has_replaced_c_locale() -> bool:
     """Return whether this interpreter has set `LC_CTYPE` itself, as Python does in the C locale (PEP 538).
 
-    The program must not inherit that variable. It would no longer see the C locale, and so would not enable UTF-8 mode.
+    The program must not inherit that variable. Otherwise the program's Python would not see the C locale, and so would
+    not enable UTF-8 mode.
     """
     chose_utf8 = sys.flags.utf8_mode == 1 and "PYTHONUTF8" not in os.environ and sys.version_info < (3, 15)
     return chose_utf8 and "LC_ALL" not in os.environ and os.environ.get("LC_CTYPE") in ("C.UTF-8", "C.utf8", "UTF-8")

@@ -1,8 +1,10 @@
 """The temporary status file of one `gradquorum run`, to which its processes append one-line entries.
 
-If no process prints a report, the command uses the entries to explain why. An entry that cannot be written
-is dropped, because the program matters more than our message. Every Python process loads this module at startup, so it
-must work on Python 3.7, without gradquorum installed, and import as little as possible.
+At exit, a process normally prints a report of what was sped up. If no process does, `gradquorum run` uses the entries
+to explain why. An entry that cannot be written is dropped, so that the user's program does not fail.
+
+Every Python process of the run loads this module at startup. So the module must work on Python 3.7 and without
+gradquorum installed, and must import as little as possible.
 """
 
 from __future__ import annotations
@@ -11,13 +13,13 @@ import os
 import sys
 
 OPTIONS_VARIABLE = "GRADQUORUM_RUN"
-"""Holds "on", the command's options, and `HUGE_PAGES` if the command has enabled huge pages."""
+"""This environment variable holds "on", the command's options, and `HUGE_PAGES` if the command enabled huge pages."""
 HUGE_PAGES = "huge-pages"
 HUGE_PAGES_SUFFIX = "; huge pages were switched on"
 PATH_VARIABLE = "GRADQUORUM_RUN_NOTES"
 """Holds the path of the status file."""
 PROCESS_VARIABLE = "GRADQUORUM_RUN_PID"
-"""Holds the id of the command's process, which prints the final message."""
+"""Holds the id of the `gradquorum run` process, which prints the final message."""
 
 PATH = os.environ.get(PATH_VARIABLE, "")
 """The status file of the run that this process belongs to. It is empty outside `gradquorum run`."""
@@ -43,7 +45,10 @@ _FINAL_MESSAGES = {
     "their own optimizers",
     STARTED: _NOTHING + "the program never imported PyTorch",
 }
-"""The final message, by kind of entry. The first kind that is in the file wins, and its detail fills the braces."""
+"""The final message for each kind of entry. The first of these kinds that occurs in the file is used.
+
+The entry's *detail*, the text after its kind, fills the braces.
+"""
 _NO_PYTHON = _NOTHING + "the command started no Python that reads our PYTHONPATH (-I, -E and -S disable gradquorum)"
 
 
@@ -58,7 +63,7 @@ def has_huge_pages() -> bool:
 
 
 def add(kind: str, detail: str = "") -> bool:
-    """Append an entry to the status file, and return True. If that kind is there already, only return False."""
+    """Append an entry and return True. If the file already has an entry of this kind, return False instead."""
     try:
         if kind in _read(PATH):
             return False
@@ -92,7 +97,7 @@ def say(text: str) -> None:
     if stream is None:
         return
     try:
-        # Bypass the buffer: text left in the buffer of a broken stream would change the exit status.
+        # Bypass the buffer. If the stream is broken, Python's flush at exit would fail and change the exit status.
         # Unlike `os.write`, the raw stream also converts the text for a Windows console.
         getattr(stream.buffer, "raw", stream.buffer).write(f"{text}\n".encode(stream.encoding, "replace"))
     except (OSError, ValueError):

@@ -1,7 +1,7 @@
 """Finds the program that the user has named, and starts it.
 
 If the program runs on the same Python interpreter as `gradquorum run`, this process becomes the program through `exec`.
-The program then keeps the process id, receives signals directly, and prints gradquorum's final message when it exits.
+The program then keeps the process id and receives signals directly. If nothing was sped up, it prints why at exit.
 Any other program, and every program on Windows, is started as a child process, and this process waits for it.
 """
 
@@ -21,9 +21,10 @@ _CANNOT_START = 126
 _NOT_FOUND = 127
 
 _HARMLESS_OPTIONS = re.compile(r"-[bBdiOPqRsuvx]*(?:(?P<name>[WXcm]|-check-hash-based-pycs)(?P<value>.*))?", re.DOTALL)
-"""Matches one argument with interpreter options, such as ``-uB``, under which Python still imports our `sitecustomize`.
+"""Matches one argument that holds only harmless interpreter options, such as ``-uB``. The last option may take a value.
 
-Options that run no program, such as ``-V``, do not match. The last option in the argument may take a value.
+An option is harmless if Python still imports our `sitecustomize` module, which enables gradquorum in the program.
+Options that run no program, such as ``-V``, do not match.
 """
 
 
@@ -78,7 +79,7 @@ def start(command: list[str], environment: dict[str, str]) -> int:
 
 
 def _starts_our_python(command: list[str]) -> bool:
-    """Return whether the program is this interpreter, without any option that could make it ignore the environment."""
+    """Return whether the command runs this Python interpreter, with only the options in `_HARMLESS_OPTIONS`."""
     path, *arguments = command
     if interpreter := _interpreter_of(path):
         path, *arguments = *interpreter.split(maxsplit=1), path
@@ -88,7 +89,7 @@ def _starts_our_python(command: list[str]) -> bool:
 def _has_only_harmless_options(arguments: list[str]) -> bool:
     """Return whether all of the interpreter's own options match `_HARMLESS_OPTIONS`.
 
-    These options end at the script's name, or with the value of -c or -m.
+    The interpreter's options end at the script's name, or with the value of -c or -m.
     """
     words = iter(arguments)
     for word in words:

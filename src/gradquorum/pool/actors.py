@@ -1,7 +1,8 @@
-"""The pool backend that runs each worker as a Ray actor.
+"""Runs each worker of a worker pool as a Ray actor.
 
-A request may carry a *job* (the code and data for one training loop) and *parcels* (serialized data that many workers
-need). Large ones are sent through Ray's object store.
+The user's process sends requests to the workers. Besides batches, a request may carry *parcels*: serialized data that
+many workers need. One special parcel is the *job*, the code and data for one training loop. Large parcels are sent
+through Ray's object store.
 """
 
 from __future__ import annotations
@@ -21,9 +22,9 @@ from gradquorum.targets.ray.cluster import connected_ray, connection
 from gradquorum.targets.ray.shutdown import while_connected
 
 _SMALL_BYTES = 100_000
-"""Ray moves a larger call argument into its object store. We put larger parcels there too, for all workers to share."""
+"""Ray sends call arguments up to this size inline. We put larger parcels in the object store, for workers to share."""
 _MAX_PIECES = 64
-"""Split a request into at most this many small arguments. For data with one reader, that beats the object store."""
+"""Split a request into at most this many inline arguments. With a single reader, they outperform the object store."""
 
 _logger = logging.getLogger("gradquorum")
 
@@ -31,7 +32,7 @@ _logger = logging.getLogger("gradquorum")
 def actor_options(num_threads: int, worker_options: Mapping[str, Any] | None) -> dict[str, Any]:
     """Return the Ray options for a pool's actors.
 
-    Extra reserved cores do not add threads, because the number of threads affects rounding.
+    A larger `num_cpus` does not give a worker more threads, because the number of threads affects rounding.
     """
     options = {"num_cpus": num_threads, **(worker_options or {})}
     num_cpus = options["num_cpus"]
@@ -50,10 +51,14 @@ class _Actor:
     """The Ray actor that wraps one `Worker`."""
 
     def __init__(self) -> None:
-        self._worker, self._raylet = Worker(), os.getppid()
+        self._worker, self._raylet = Worker(), os.getppid()  # The parent process is the node's Ray daemon.
 
     def handle(self, num_pieces: int, *contents: bytes) -> bytes:
-        """Reassemble and handle a request. Ray has already resolved the object references."""
+        """Reassemble and handle a request.
+
+        The first `num_pieces` items of `contents` are pieces of the pickled request. The other items are its parcels,
+        with the job last. Ray has already replaced object references with their values.
+        """
         task, further, program, has_job, keys = decode(b"".join(contents[:num_pieces]))
         parcels = [Parcel(content) for content in contents[num_pieces:]]
         job = parcels.pop() if has_job else None
@@ -61,8 +66,8 @@ class _Actor:
             Request(job, dict(zip(keys, parcels, strict=True)), task, program, further)
         )
         if os.getppid() != self._raylet:
-            # The node has died, but Ray has not killed this actor yet. Exit, so that the chief retries the batch.
-            # Otherwise an error caused by the dead node would be raised in the user's loop.
+            # The node has died, but Ray has not killed this actor yet. Exit, so that the pool retries the batch.
+            # If we answered, an error caused by the dead node would be raised in the user's loop.
             os._exit(1)
         return encode(answer)
 
@@ -85,7 +90,9 @@ class ActorBackend(AbstractBackend):
             raise InvalidArgumentError(f"worker_options: invalid Ray actor options: {error}") from error
         self._actors: dict[int, Any] = {}
         self._calls: dict[Any, int] = {}
+        """The worker of each call in flight, by the call's object reference."""
         self._endings: dict[int, str] = {}
+        """Ray's error message for each worker that has died."""
 
     @while_connected
     def start(self, worker: int) -> None:

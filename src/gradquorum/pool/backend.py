@@ -13,7 +13,7 @@ from gradquorum.pool.worker import Answer, Request, Worker
 Events = list[tuple[int, Answer | None]]
 """Pairs of a worker and its answer. The answer is None if the worker has died."""
 _ALLOCATOR = {"MALLOC_MMAP_THRESHOLD_": str(32 << 20), "MALLOC_TRIM_THRESHOLD_": str(256 << 20)}
-"""Makes glibc keep freed memory. By default it returns the memory to the OS, and the next batch faults it in again."""
+"""Environment variables that make glibc keep freed memory, so that the next batch reuses it without page faults."""
 
 
 class AbstractBackend(ABC):

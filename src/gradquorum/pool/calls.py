@@ -24,7 +24,9 @@ class _Caller(AbstractJob):
 
 
 def call_each(backend: AbstractBackend, calls: Sequence[Callable[[], Any]]) -> list[Any]:
-    """Start one worker per call, and return the calls' results. The caller must close the backend.
+    """Start one worker per call, and return the calls' results.
+
+    `backend` starts the workers and exchanges messages with them. The caller must close it.
 
     Raises:
         ChildProcessError: a worker died.

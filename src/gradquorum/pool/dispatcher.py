@@ -1,8 +1,8 @@
 """Sends a step's batches to a pool's workers, and collects their results. `Schedule` decides who gets which batch.
 
 This code runs in the chief, the user's process. A *task* is one batch, and its *slot* is its index within the step.
-Before a worker can run a task, it needs the *job* (the loop's code and data, such as the model) and the current
-*parcels* (serialized data that changes during the loop, such as a buffer).
+Before a worker can run a task, it needs the *job*: the training loop's code and data, such as the model. It also needs
+the current *parcels*: serialized data that changes during the loop, such as a buffer of the model.
 """
 
 from __future__ import annotations
@@ -46,6 +46,7 @@ class _WorkerState:
         self.job: Parcel | None = None
         self.parcels: dict[Hashable, Parcel] = {}
         self.sources: dict[str, Source] = {}
+        """The source code of the user's modules, by module name."""
         self.dirty: set[Hashable] = set()
         """The keys of the parcels to send again, because a task has modified the worker's copy of that data."""
         self.task: Task | None = None
@@ -68,6 +69,7 @@ class Dispatcher:
         self._workers = [_WorkerState() for _ in range(num_workers)]
         self._job: Parcel | None = None
         self._program = ChiefProgram()
+        """Sends the source code and the global variables of the user's modules to the workers."""
         self._is_consistent = True
         """False after an interruption such as Ctrl-C, which may have left a message partly sent or received."""
         self._listened_at = self._clock()
@@ -103,18 +105,21 @@ class Dispatcher:
             return results
         self._schedule.begin(0, self._clock())
         self._is_consistent = True
-        self._program.warn()  # A variable that differs in the workers may have caused the error.
+        self._program.warn()  # Warn about global variables that differ in the workers, which may explain the error.
         raise error
 
     def wait_for_tasks(self, from_step: int) -> None:
-        """Wait until no worker can still submit a gradient whose `local_step` is `from_step` or later."""
+        """Wait until no worker can still submit a gradient for step `from_step` or later."""
         self._recover()
         while any(one.task is not None and one.task.local_step >= from_step for one in self._workers):
             self._listen(_POLL_SECONDS, None, {})
         self._is_consistent = True
 
     def _recover(self) -> None:
-        """Replace all workers if the last call was interrupted. The caller sets `_is_consistent` when it is done."""
+        """Replace all workers if the last call was interrupted.
+
+        This clears `_is_consistent`. The caller must set it to True when the caller's own work is done.
+        """
         was_consistent, self._is_consistent = self._is_consistent, False
         if not was_consistent:
             for worker in range(len(self._workers)):
@@ -125,7 +130,7 @@ class Dispatcher:
         schedule, results, wait = self._schedule, dict[int, bytes](), LongWait()
         self._listen(0, None, {})  # Handle late answers and worker deaths since the last step.
         schedule.begin(len(plan.tasks), now := self._clock())
-        deadline, began = now + timeout + _START_SECONDS, math.inf
+        deadline, began = now + timeout + _START_SECONDS, math.inf  # `began` is when the first task is sent.
         while not schedule.is_complete:
             if now >= deadline:
                 self._time_out(plan, timeout)
@@ -162,8 +167,8 @@ class Dispatcher:
         self.backend.send(worker, Request(job, parcels, has.task, outline, further))
 
     def _listen(self, seconds: float, plan: Plan | None, results: dict[int, bytes]) -> None:
-        """Handle the events that arrive within `seconds`. If `plan` is None, failures are not raised."""
-        # Messages are transferred only during `receive`, so time spent outside it must not make a worker look hung.
+        """Handle the answers and worker deaths within `seconds`. If `plan` is None, failures are not raised."""
+        # Messages are transferred only during `receive`, so postpone the hang deadlines by the time spent outside it.
         self._schedule.excuse(self._clock() - self._listened_at)
         errors, events = [], self.backend.receive(max(seconds, 0.0))
         self._listened_at = self._clock()
@@ -215,9 +220,10 @@ class Dispatcher:
         return error
 
     def _continue(self, worker: int, answer: Answer, plan: Plan | None) -> None:
-        """Reply to a worker that needs the chief's module variables before it can finish its request.
+        """Reply to a worker that needs the chief's global variables before it can finish its request.
 
-        If the request is obsolete by now, drop it instead.
+        If the answer has a `survey`, the checksums of the worker's variables, send the values that differ. If it has
+        none, send the job and the task again. A request that is no longer needed is dropped.
         """
         has = self._workers[worker]
         if answer.survey is not None and has.job is self._job:

@@ -1,4 +1,8 @@
-"""`WorkerPool` for any framework. Workers submit gradients to an accumulator group, where the loop reads them."""
+"""`WorkerPool` for any framework.
+
+Workers submit their gradients to a *group*, an `AccumulatorGroup` with one accumulator per parameter. The user's
+training loop reads the mean gradients from the group. The *chief* is the process that runs this loop.
+"""
 
 from __future__ import annotations
 
@@ -100,7 +104,8 @@ class WorkerPool(AbstractPool):
         """Iterate over training steps. In each step, the group holds the gradients of that step's batches.
 
         The loop's body must consume the gradients, with ``params.update(step.num_batches)`` or with the group's `take`
-        or `discard`. After a `Parameters.load`, `step` continues from the checkpoint's step.
+        or `discard`. Here ``params`` is a `Parameters`, which stores and updates the tables like a parameter server.
+        After `Parameters.load`, the pool's `step` continues from the checkpoint's step.
 
         Args:
             gradient_of: a function that returns a batch's gradient in the form that `AccumulatorGroup.apply` accepts,
@@ -162,12 +167,15 @@ def drop_round(group: AccumulatorGroup) -> int:
 
 
 class _Round:
-    """Keeps each step's gradients separate from those of other steps, whatever the loop's body does to the group."""
+    """Keeps each step's gradients separate from those of other steps, whatever the loop's body does to the group.
+
+    Each gradient is tagged with a `local_step`, the group's `global_step` at the time when the pool began the step.
+    """
 
     def __init__(self, group: AccumulatorGroup, chief: Chief) -> None:
         self.group, self._chief = group, chief
         self._last = group.global_step - 1
-        """The `local_step` of the last step."""
+        """The `local_step` of the most recent step."""
         self._highest = self._last
         """The highest `local_step` that a gradient still in flight may have."""
         chief.step = max(self._last + 1, 0)
@@ -208,7 +216,7 @@ class _Work(AbstractWork[PoolStep]):
         packer = Packer(is_job=True)
         address = target_of(round_.group).address
         if isinstance(address, str) and (key := known_key(address)):
-            packer.add(Call(know_key, (address, key)), "key")  # Pickled handles omit the server's key.
+            packer.add(Call(know_key, (address, key)), "key")  # A pickled group omits the authentication key.
         packer.add(gradient_of, "gradient_of", reduce_generator)
         self.job = Parcel(packer.add(job, "group").finish())
 
@@ -258,6 +266,7 @@ class _Job(AbstractJob):
 def submit(group: AccumulatorGroup, gradient: Mapping[str, Any], task: Task, weight: float = 1.0) -> ApplyStatus:
     """Submit the gradient of one batch, using the batch's index within the step as the worker name.
 
-    The group therefore rejects a second gradient for the same batch. A gradient for a finished step is stale.
+    The group accepts one gradient per worker name and step, so it rejects a second gradient for the same batch. It
+    drops a gradient for a finished step as stale.
     """
     return apply_quietly(group, gradient, task.local_step, task.slot, weight).status

@@ -1,6 +1,7 @@
 """Distinguishes the user's own source files from those of Python and of installed packages.
 
-A pool sends only the user's own modules to its workers. A RECORD file is an installer's list of a package's files.
+A worker pool sends only the user's own modules to its workers. To recognize an installed file, we look for it in the
+RECORD files, in which pip lists the files of each package.
 """
 
 from __future__ import annotations

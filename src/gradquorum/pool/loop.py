@@ -1,8 +1,8 @@
-"""The loop over a pool's steps, and the other code that the public pool classes share.
+"""The training loop of a worker pool, and the other code that the public pool classes share.
 
-This code runs in the *chief*, the user's process. Each batch of a step goes to a worker as a *task*, and its *slot* is
-its index within the step. The *job* is the code and data that workers need for the whole loop, such as the model. A
-*parcel* is serialized data for all workers, such as the job or a changed buffer.
+This code runs in the *chief*, the user's process. Each batch of a step goes to a worker as a *task*. The *job* is the
+code and data that workers need for the whole loop, such as the model. A *parcel* is serialized data for all workers,
+such as the job or a module's buffer that has changed.
 """
 
 from __future__ import annotations
@@ -45,22 +45,25 @@ class AbstractWork(ABC, Generic[S]):
 
     @abstractmethod
     def pack(self, batch: Any, what: str) -> bytes:
-        """Serialize a batch."""
+        """Serialize a batch. `what` names the batch in error messages."""
 
     @abstractmethod
     def unpack(self, batch: bytes) -> Any:
         """Deserialize a batch, so that an error message can describe it."""
 
     def weigh(self, weights: list[float]) -> list[float]:
-        """Convert the user's weights for a step's batches to the weights that the workers get."""
+        """Convert the user's weighting factors for a step's batches to the factors that the workers use."""
         return weights
 
     @abstractmethod
     def begin(self) -> int:
-        """Prepare a step, and return the `local_step` with which the workers submit its gradients."""
+        """Prepare a step, and return its `local_step`, the step number with which the workers tag their gradients."""
 
     def parcels(self, wanted: set[Hashable]) -> Mapping[Hashable, Parcel]:
-        """Return the parcels that have changed since the job was pickled, plus those with the keys in `wanted`."""
+        """Return the parcels whose data has changed since the job was pickled.
+
+        Also return the parcel for each key in `wanted`. A worker has modified its copy of that data.
+        """
         return {}
 
     @abstractmethod
@@ -86,6 +89,7 @@ class Steps(StaysInChief, Iterator[S]):
 
     def __init__(self, steps: Generator[S, None, None]) -> None:
         self._steps = steps
+        # `_is_open` blocks a new loop on the pool. A `break` or an error clears it, but does not set `_is_closed`.
         self._is_open, self._is_closed = True, False
 
     def __next__(self) -> S:
@@ -97,7 +101,7 @@ class Steps(StaysInChief, Iterator[S]):
         return step
 
     def __iter__(self) -> Iterator[S]:
-        """Return an iterator that detects a `break`, even if a progress bar still holds this object."""
+        """Return a separate generator. A `break` finalizes it, even if a progress bar keeps `self` alive."""
         try:
             yield from iter(self.__next__, None)
         finally:
@@ -168,7 +172,7 @@ class _BatchReader:
 
 
 def _find_stateful(batches: object, depth: int = 4) -> object | None:
-    """Return a loader, sampler or dataset behind `batches` that has a `state_dict`, or None if none is found."""
+    """Return an object with a `state_dict` that `batches` comes from, such as a loader or a sampler, or None."""
     # A model may also be iterable and have a `state_dict`, but it is callable.
     if not depth or not isinstance(batches, Iterable) or callable(batches):
         return None
@@ -190,7 +194,7 @@ class Chief:
 
     Attributes:
         step: the number of the next step.
-        clock: times the steps.
+        clock: times the phases of each step. The phase "moving" is the transfer of batches and rows.
         is_inline: whether batches run in this process, because `num_workers` is 0.
     """
 
@@ -318,12 +322,12 @@ class Chief:
         timeout: float | None,
         meanwhile: Callable[[], None] | None,
     ) -> S | None:
-        """Compute one step on the workers. If it fails, discard its gradients."""
+        """Compute one step on the workers, and call `meanwhile` as they work. On failure, discard the gradients."""
         self.clock.enter("moving")
         local_step, weights = work.begin(), work.weigh([batch.weight for batch in step_batches])
         number = self.step  # Read this after `begin`, which may change it.
 
-        def describe(slot: int) -> str:
+        def describe(slot: int) -> str:  # A slot is a batch's index within the step.
             shown = " ".join(reprlib.repr(work.unpack(step_batches[slot].content)).split())
             return f"batch {step_batches[slot].number} (step {number}, slot {slot}): {shown}"
 

@@ -33,13 +33,13 @@ _own_classes = weakref.WeakValueDictionary[int, type]()
 _senders_ids = weakref.WeakKeyDictionary[type, int]()
 """For each class received by value, its `id` in the sending process.
 
-To send such a class back, we send only that `id`. If the sender unpickled a copy, cloudpickle would overwrite the
-methods of the original class.
+To send such a class back, we send only that `id`. If we sent it back by value, cloudpickle would overwrite the methods
+of the original class while unpickling.
 """
 
 
 class Known:
-    """Objects that the chief and a worker both have, such as a model's layers. Each is pickled as its index."""
+    """Objects that the chief and a worker both have, such as a model's layers. Only their indices are pickled."""
 
     def __init__(self, things: Sequence[Any] = ()) -> None:
         self.things = things
@@ -72,18 +72,19 @@ class Call(NamedTuple):
 class StaysInChief:
     """The base class of objects that unpickle as None in a worker.
 
-    For example, the loss may be a method of a trainer object that also holds the pool.
+    The pool is such an object. If the loss function is a method of a trainer object that holds the pool, the trainer
+    can then be pickled without the pool.
     """
 
 
 class Packer(cloudpickle.Pickler):  # type: ignore[misc]
-    """Pickles several objects into one message, in which they may share parts."""
+    """Pickles several objects into one message. Anything that they share is pickled only once."""
 
     def __init__(self, known: Known = NOTHING_KNOWN, *, stays_here: bool = False, is_job: bool = False) -> None:
         """Start an empty message.
 
-        Set `stays_here` if this same process will unpickle it. Set `is_job` if the message is a job. The script's
-        functions then share one dict of globals in the worker, and their source lines are sent along for tracebacks.
+        Set `stays_here` if this same process will unpickle the message. Set `is_job` if the message is a job. In a job,
+        the script's functions share one dict of globals, and their source lines are sent along for tracebacks.
         """
         self._file = io.BytesIO()
         super().__init__(self._file, protocol=5)
@@ -113,7 +114,7 @@ class Packer(cloudpickle.Pickler):  # type: ignore[misc]
     def finish(self) -> bytes:
         """Return the message."""
         classes, self._classes = self._classes, {}
-        self.dump(classes)
+        self.dump(classes)  # `unpack` reads this last object to fill `_senders_ids`.
         self.clear_memo()
         return self._file.getvalue()
 
@@ -159,8 +160,8 @@ class Packer(cloudpickle.Pickler):  # type: ignore[misc]
                 code = Call(script.same_code, (code,))
                 its_globals = Call(script.script_globals, (its_globals,))
             else:
-                # This copy has its own globals. With `__name__` set, `torch.compile` would look for them in the
-                # worker's `__main__` module, which holds the job's globals instead.
+                # This copy has its own globals. If they included `__name__`, `torch.compile` would use the globals of
+                # the worker's `__main__` module instead, and those belong to the job.
                 its_globals.pop("__name__", None)
         return make, (code, its_globals, *others), *rest
 

@@ -1,8 +1,9 @@
 """The pool backend that runs workers as local processes.
 
-The chief (the user's process) talks to each worker over a non-blocking socket, so no worker can block the chief.
-Workers are forked from a *template* process, a fork server. A replacement worker reuses its predecessor's worker
-number, so each process also gets a unique `serial` number.
+The *chief* is the user's process. It talks to each worker over a non-blocking socket, so no worker can block the chief.
+Workers are forked from the *template*, a helper process that has already imported the modules that they need.
+
+When a worker is replaced, the new process gets the same worker number. So each process also has a unique `serial`.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ _TEMPLATE_SECONDS = 120.0
 _private_files = weakref.WeakSet[socket.socket]()
 """The chief's sockets. A forked child, such as a data loader worker, closes its copies of them.
 
-Workers are killed when the chief's sockets close, so an open copy would keep them alive after the chief has died.
+The workers are killed when these sockets close. A child's open copy would keep the workers alive after the chief dies.
 """
 
 
@@ -60,6 +61,7 @@ class _Template:
     """The chief's handle to the template process, from which workers are forked. See `template.py`."""
 
     def __init__(self, modules: Sequence[str], environment: Mapping[str, str]) -> None:
+        # `control` carries commands. `lifeline` carries nothing: when it closes, the template and its workers die.
         (self._control, control), (self._lifeline, lifeline) = _socket_pair(socket.SOCK_SEQPACKET), _socket_pair()
         self._control.settimeout(_TEMPLATE_SECONDS)
         inherited = {name: value for name, value in os.environ.items() if name not in BINDING_VARIABLES}
@@ -129,6 +131,7 @@ class ProcessBackend(AbstractBackend):
         self._serials, self._connections = itertools.count(), dict[int, _Connection]()
         self._selector, self._scratch = selectors.DefaultSelector(), memoryview(bytearray(1 << 18))
         self._sending: set[int] = set()
+        """The workers whose request is not completely sent yet."""
 
     def start(self, worker: int) -> None:
         ours, theirs = _socket_pair()
@@ -162,6 +165,8 @@ class ProcessBackend(AbstractBackend):
     def send(self, worker: int, request: Request) -> None:
         context = None
         if request.job is not None:
+            # A job is the code and data of a training loop. To load it, the worker needs the chief's current import
+            # path and directory. `own_routes` tells the worker how to connect to the chief's accumulator servers.
             context = _import_path(), _working_directory(), dict(own_routes)
         pieces = encode_in_pieces((context, request))
         connection = self._connections[worker]
@@ -205,7 +210,7 @@ class ProcessBackend(AbstractBackend):
             message = connection.incoming
             message += self._scratch[:num_read]
             if not num_read:
-                events.append((connection.worker, None))
+                events.append((connection.worker, None))  # The worker has died.
             elif len(message) > LENGTH.size and len(message) == LENGTH.size + LENGTH.unpack_from(message)[0]:
                 connection.incoming = bytearray()
                 events.append((connection.worker, decode(memoryview(message)[LENGTH.size :])))

@@ -1,12 +1,12 @@
-"""Gives the global variables of the user's modules the same values in a pool's workers as in the chief.
+"""Gives the global variables of the user's modules the same values in a pool's workers as in the user's process.
 
-A worker imports these modules afresh, so it misses what the chief (the user's process) has changed since its own
-import, such as ``config.dropout = 0.1``. The chief sends the values that differ, and warns if one cannot be sent.
+The user's process is called the *chief*. A worker imports the user's modules afresh, so it misses later assignments in
+the chief, such as ``config.dropout = 0.1``. The chief sends the values that differ, and warns if one cannot be sent.
 
 The exchange happens once per *job*, the pickled code and data for one training loop. The worker gets an `Outline` with
 the job. Unpickling the job imports some of the user's modules, and the worker answers with a `Survey`: a digest
 (checksum) of each of their variables. The chief replies with an `Update`. If the update imports more modules, the
-worker surveys those modules too.
+worker surveys those modules too. Both sides pickle variables by the job's rules, which a `Dialect` holds.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ class Outline(NamedTuple):
     """The information that a worker needs before it imports any of the user's modules."""
 
     arguments: list[str]
+    """The chief's `sys.argv`."""
     modules: frozenset[str]
     """The names of the user's modules that the chief has imported."""
     sources: dict[str, Source]
@@ -46,7 +47,7 @@ class Value(NamedTuple):
     digest: Digest | None
     content: bytes
     is_definition: bool
-    """Whether the value contains the function that other pickles refer to by this variable's name."""
+    """Whether the value holds the function that was defined under this name. Other pickles refer to it by name only."""
     refers_to_job: bool
     """Whether the value refers to a part of the job, such as the model."""
 
@@ -81,7 +82,7 @@ class _DigestCache:
 
 
 class ChiefProgram:
-    """The chief's side of the synchronization. All workers of a job get the same values as the first worker did."""
+    """The chief's side of the synchronization. Within a job, later workers get the same values as the first worker."""
 
     def __init__(self) -> None:
         self._sources: dict[str, Source] = {}
@@ -139,7 +140,7 @@ class ChiefProgram:
         """Return a variable's pickled value. Reuse the value sent earlier if its digest is the same."""
         if digest is None or name not in self._sent or self._sent[name].digest != digest:
             thing = self._cache.values[name]
-            # How a function is packed depends on the name under which it is sent.
+            # Do not reuse a function's pickle, because it depends on the variable's name (see `Value.is_definition`).
             if id(thing) not in self._packed or callable(thing):
                 self._packed[id(thing)] = self._pack(name, thing, digest)
             self._sent[name] = self._packed[id(thing)]
@@ -150,7 +151,7 @@ class ChiefProgram:
             raise TypeError("copies of a random generator would all repeat the same draws")
         packer = VariablePacker(name, self._cache.dialect)
         packer.dump(thing)
-        if packer.is_definition and packer.refers_to_job:  # Each needs the other to be unpickled first.
+        if packer.is_definition and packer.refers_to_job:  # The function and the job would each need the other first.
             raise TypeError("this function refers to the pool's model, for example as a default argument")
         if packer.has_generator:
             self._queue_warning(name, "holds a random generator, whose copies in the workers all repeat the same draws")
@@ -189,10 +190,10 @@ class WorkerProgram:
     def __init__(self) -> None:
         self.unsurveyed: set[str] = set()
         self._received: dict[Name, dict[Digest | None, Digest | None]] = {}
-        """For each received value, maps its digest here to its digest in the chief, which surveys report instead.
+        """For each received value, a mapping from its digest in this worker to its digest in the chief.
 
-        Equal values can have different digests, for example if a set is ordered differently. Without this mapping,
-        the chief would send them again.
+        Equal values can have different digests, for example if a set is ordered differently. Surveys report the chief's
+        digest, so that the chief does not send such a value again.
         """
         self._referring_to_job: list[Name] = []
         self._failures: dict[Name, str] = {}
@@ -253,7 +254,7 @@ class WorkerProgram:
         if len(sys.modules) == self._num_modules:
             return {}
         self._num_modules = len(sys.modules)
-        # A module loaded by path may come from a different file in each worker, which would look like an edit.
+        # Skip modules loaded by path. Each worker may load a different file, which would look like an edited source.
         sources = {
             name: source
             for name, source in read_sources().items()

@@ -1,8 +1,9 @@
-"""A pool's scheduling decisions: which worker gets which batch, when to repeat a batch, and when to give up.
+"""A worker pool's scheduling decisions: which worker gets which batch, when to repeat a batch, and when to give up.
 
-A *slot* is the index of a batch within its step. To *repeat* a slow batch is to send it to an additional worker. The
-*job* is the code and data that a worker must load before it can compute batches. This module reads no clock and does no
-I/O; `Dispatcher` carries out its decisions.
+A *slot* is the index of a batch within its step. A slot is *open* until it has a result. To *repeat* a slow batch is to
+send it to an additional worker. The *job* is the code and data that a worker must load before it can compute batches.
+
+This module reads no clock and does no I/O; `Dispatcher` carries out its decisions.
 """
 
 from __future__ import annotations
@@ -18,9 +19,9 @@ MAX_DEATHS = 3
 _FIRST_REPEAT_SECONDS = 5.0
 """Repeat a batch after this many seconds while the usual duration is unknown, because no batch has finished yet."""
 _SLACK = 0.002
-"""Extra seconds before a batch is repeated, because the jitter of short batches exceeds their duration."""
+"""Extra seconds to wait before repeating a batch. Without them, timing noise would trigger repeats of short batches."""
 _JOINED_SECONDS = 1.0
-"""The maximum total duration of batches in one request. Beyond it, load balance matters more than saving calls."""
+"""The maximum total duration of the batches sent to a worker at once. Longer requests would balance the load poorly."""
 _HUNG_SECONDS = 10.0
 """The minimum time that a worker may keep computing a batch that is no longer needed, before it counts as hung."""
 _PREPARE_SECONDS = 600.0
@@ -64,8 +65,8 @@ class Schedule:
     """Assigns the slots of one step at a time to workers, until each slot has a result.
 
     A worker is *prepared* before it gets a slot: it receives the job, and answers to show that it is alive. A worker
-    gets up to `max_slots` slots at once. A slot that is being retried is sent alone, so that a bad batch does not delay
-    other batches again. All times are in seconds, on a clock of the caller's choice.
+    gets up to `max_slots` slots in one request. A slot that has been tried before is sent alone, so that a slow or
+    crashing batch does not delay other batches again. All times are in seconds, on a clock of the caller's choice.
     """
 
     def __init__(self, num_workers: int, max_slots: int = 1) -> None:
@@ -132,6 +133,7 @@ class Schedule:
         self._repeat_at: list[tuple[float, int, int]] = []
         """A heap of (time at which to repeat, slot, number of the slot's last attempt)."""
         self._tries, self._deaths = Counter[int](), Counter[int]()
+        """For each slot, the number of attempts, and the number of workers that died on it."""
         self._median = math.inf
         """The median time of a batch."""
         self._repeat_after = _FIRST_REPEAT_SECONDS
@@ -152,7 +154,7 @@ class Schedule:
             self._hung_at[worker] = now + limit * 2 ** self._hangs[worker]
 
     def hand_out(self, now: float) -> list[tuple[int, int | None]]:
-        """Return pairs of a worker and the first slot that it should run now. None means that it must be prepared."""
+        """Assign work, and return (worker, first slot) pairs. The slot is None if the worker must be prepared."""
         given: list[tuple[int, int | None]] = []
         share = self._slots_per_request()
         while self._idle and (first := self._next_slot(now)) is not None:
@@ -213,7 +215,7 @@ class Schedule:
         return [worker for worker, moment in self._hung_at.items() if moment <= now]
 
     def excuse(self, seconds: float) -> None:
-        """Postpone all hang deadlines by `seconds`, the time for which the chief did not listen to the workers."""
+        """Postpone all hang deadlines by `seconds`, the time during which the pool was not reading answers."""
         self._hung_at = {worker: moment + seconds for worker, moment in self._hung_at.items()}
 
     def is_awaited(self, worker: int) -> bool:
@@ -269,7 +271,7 @@ class Schedule:
             self._hangs[worker] += 1
         self._restarts[worker] += 1
         if has_died:
-            # Idle workers may have died too. Preparing them reveals that, before a batch is blamed for their deaths.
+            # Idle workers may have died too. Prepare them again to find out, so that no batch is blamed for that.
             self.prepare_again()
         if worker in self._idle:
             self._idle.remove(worker)

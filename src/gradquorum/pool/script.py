@@ -1,7 +1,8 @@
-"""Makes the code of a script or notebook, which is pickled by value, behave like a module's code in a pool's worker.
+"""Lets the processes of a worker pool run code from the user's script or notebook as if they had imported it.
 
-The *script* is the `__main__` module of the user's process. The worker loads the script's code anew with each *job*,
-the code and data for one training loop.
+The *script* is the `__main__` module of the user's process. A worker does not import the script, so the script's
+functions and classes are pickled by value. The worker unpickles them again with each *job*, the code and data for one
+training loop.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ def is_internal(name: str) -> bool:
 
 
 def script_globals(basics: Mapping[str, object]) -> dict[str, Any]:
-    """Make the script this worker's main module, and return its globals."""
+    """Install `_script` as this worker's `__main__`, add the variables in `basics`, and return its globals."""
     sys.modules["__main__"] = _script
     vars(_script).update(basics)
     return vars(_script)
@@ -52,7 +53,7 @@ def same_code(code: CodeType) -> CodeType:
 
 
 def keep_class(kind: type) -> None:
-    """Keep a script's class alive until another class takes its name, so that cloudpickle reuses it for later jobs."""
+    """Keep a script's class alive, so that cloudpickle reuses it for later jobs. One class is kept per name."""
     if kind.__module__ == "__main__":
         _classes[kind.__qualname__] = kind
 
@@ -63,7 +64,7 @@ def cache_source_lines(file: str, lines: list[str]) -> None:
 
 
 def load_code(content: bytes, lines: list[str]) -> CodeType:
-    """Unmarshal a code object. Unlike cloudpickle's copy, it keeps its file name, which debuggers need."""
+    """Unmarshal a code object. Unlike cloudpickle, `marshal` preserves the file name, which debuggers need."""
     code: CodeType = marshal.loads(content)
     if lines:
         cache_source_lines(code.co_filename, lines)
@@ -71,7 +72,10 @@ def load_code(content: bytes, lines: list[str]) -> CodeType:
 
 
 def reduce_special(thing: Any) -> Any:
-    """Return the pickle reduction for the result of a `functools` decorator, or for a module with a custom class."""
+    """Return a `__reduce__` tuple for an object that needs special pickling, or `NotImplemented` for any other object.
+
+    The special objects are the results of `functools` decorators, and instances of `ModuleType` subclasses.
+    """
     if type(thing) is CachedFunction:
         return _cached, (thing.__wrapped__, thing.cache_parameters())
     if type(thing) is functools.cached_property:

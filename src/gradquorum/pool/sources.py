@@ -1,6 +1,7 @@
-"""Makes a pool's workers import the user's modules from source text that the chief (the user's process) sends.
+"""Sends the source text of the user's modules to the workers of a pool, which import the modules from that text.
 
-The chief reads each file once, so all workers run the same code even if the file is edited during training.
+The *chief*, the user's process, reads each file once. So all workers run the same code even if the file is edited
+during training.
 
 A freshly imported module lacks any changes that the chief has made to its global variables. `program.py` copies these
 changes to a worker before it computes a batch, but only for the modules that the worker has imported by then. If the
@@ -71,12 +72,12 @@ class LateImport(BaseException):
 
 
 class Importer:
-    """A worker's meta path finder. It runs before all others, and imports from the sources that the chief sent."""
+    """A worker's import hook. It is first in `sys.meta_path`, and imports from the sources that the chief sent."""
 
     def __init__(self) -> None:
         self.sources: dict[str, Source] = {}
         self._watched: Collection[str] = ()
-        """The names of the modules whose import raises `LateImport`."""
+        """The names of the *watched* modules, whose import raises `LateImport`."""
         self._thread: int | None = None
         """The id of the thread that computes a batch. It is None between batches, and while a watched module loads."""
         self._late: list[ModuleType] = []
@@ -121,9 +122,10 @@ class Importer:
 
     @contextlib.contextmanager
     def importing(self, module: ModuleType) -> Iterator[None]:
-        """Return a context manager around the execution of a module. It raises `LateImport` after a watched module.
+        """Return a context manager around running a module's code. If the module is watched, it raises on exit.
 
-        Imports nested inside a watched module do not raise, because that would leave the outer module half executed.
+        The exception is `LateImport`. Imports nested inside a watched module do not raise, because that would leave the
+        outer module half executed.
         """
         if self._thread != threading.get_native_id() or module.__name__ not in self._watched:
             yield

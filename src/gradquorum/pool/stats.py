@@ -1,4 +1,4 @@
-"""A breakdown of a pool's step time, and an estimate of the speedup from more workers.
+"""A breakdown of a worker pool's step time, and an estimate of the speedup from more workers.
 
 All times are measured in the chief, the process that runs the user's loop.
 """
@@ -31,8 +31,8 @@ class PoolStats(dict[int, PoolWorkerStats]):
             step that failed or whose loop body did not finish.
         seconds: the mean time per step in each phase: ``"loader"``, ``"computing"``, ``"moving"`` (transferring
             batches and rows) and ``"body"`` (the body of your loop).
-        max_speedup: an upper bound on the speedup with one worker and one core per batch of a step. None until a step
-            has been timed.
+        max_speedup: an upper bound on the speedup if each batch of a step had its own worker and its own core. None
+            until a step has been timed.
         max_speedup_if_split: the same bound if a step's examples could be split into any number of batches.
     """
 
@@ -84,7 +84,7 @@ class StepClock:
         self._cpu_since = 0.0
         self._first_sent_at: float | None = None
         self._workers_seconds = 0.0
-        """The time from sending the first batch to the last result. With prefetch, this includes some loader time."""
+        """The time from sending the first batch to getting the last result. It can overlap the loader's time."""
         self._chief_cpu_seconds = 0.0
         """The chief's CPU time while it waits for the workers. More workers cannot shorten that."""
 
@@ -113,6 +113,7 @@ class StepClock:
             computing = self._step["computing"]
             serial = sum(self._step.values()) - computing
             batches_per_worker = math.ceil(num_batches / max(self._num_workers, 1))
+            # With a worker for each batch, the workers would need the time of only one batch.
             saved = self._workers_seconds * (1 - 1 / batches_per_worker)
             self._best_seconds += serial + max(computing - saved, self._chief_cpu_seconds)
             self._best_seconds_if_split += serial + self._chief_cpu_seconds

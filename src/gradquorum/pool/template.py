@@ -1,8 +1,10 @@
 """The template process, a fork server for a pool's workers. It imports the frameworks once, so workers start quickly.
 
 The template is a fresh interpreter that computes nothing, so it has no threads or locks that a fork could break. It
-never imports the main module of the chief (the user's process). The template and its workers form a process group,
-which the kernel kills when the chief dies and its end of the `lifeline` socket closes.
+never imports the main module of the *chief*, the user's process.
+
+The template and its workers form a process group. When the chief dies, its end of the `lifeline` socket closes, and the
+kernel then kills the whole group.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ from gradquorum.pool.worker import Worker
 from gradquorum.targets.process.protocol.address import Route, follow_routes
 
 COMMAND = struct.Struct("qq")
-"""A command holds a unique number for a worker, and 1 to start it or 0 to stop it.
+"""A command from the chief: a worker's unique number, and then 1 to start that worker or 0 to stop it.
 
 Only a stop command gets a reply, which holds the same number and the worker's exit code.
 """
@@ -63,7 +65,7 @@ def main(control_descriptor: int, lifeline: int, modules: list[str]) -> None:
 def _preload(modules: list[str]) -> None:
     """Import modules, and exempt their objects from garbage collection.
 
-    A collection writes to each object that it visits, so every forked worker would end up with a copy of their pages.
+    A collection writes to each object that it visits, so copy-on-write would copy the objects' pages in every worker.
     """
     gc.disable()
     for name in modules:
@@ -87,7 +89,7 @@ def _kill(process: int) -> int:
 
 
 def _end(processes: dict[int, int]) -> NoReturn:
-    """Kill and reap all workers, then exit. A container's init process may never reap zombies."""
+    """Kill and reap all workers, then exit. We reap them because a container's init process might not."""
     for process in processes.values():
         os.kill(process, signal.SIGKILL)
     for process in processes.values():
@@ -130,7 +132,7 @@ def _read(connection: socket.socket, num_bytes: int) -> bytes:
 
 
 def _adopt_context(path: list[str], folder: str, routes: dict[str, Route]) -> None:
-    """Adopt the chief's current import path and working directory, and the socket path and key of its servers."""
+    """Adopt the chief's `sys.path` and working directory. `routes` says how to connect to its accumulator servers."""
     follow_routes(routes)
     sys.path[:] = path
     importlib.invalidate_caches()

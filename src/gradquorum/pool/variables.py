@@ -1,7 +1,9 @@
 """Lists, compares and pickles the variables of a module and of its classes. Functions count as variables.
 
-`program.py` uses this to find the variables whose values differ between the user's process and a pool's worker, and to
-send them. A *job* is the code and data for one training loop, and a `Dialect` holds the job's pickling rules.
+A worker pool computes gradients in other processes. `program.py` uses this module to find the variables whose values
+differ between the user's process and a worker, and to send those variables to the worker.
+
+A *job* is the code and data for one training loop. A `Dialect` holds the job's pickling rules.
 """
 
 from __future__ import annotations
@@ -40,7 +42,10 @@ Digest = tuple[int, int]
 _METHODS = FunctionType, staticmethod, classmethod, property, functools.cached_property, CachedFunction
 _FILES = io.TextIOWrapper, io.BufferedReader, io.BufferedWriter
 _FAST_BYTES = 1 << 28
-"""Pickle's fast mode writes a shared list or dict once per reference. Beyond this size, we retry in normal mode."""
+"""The size limit of a pickle in fast mode (`Pickler.fast`). Beyond this limit, `digest_of` retries in normal mode.
+
+Fast mode writes a list or dict again for every reference to it, so the pickle can become huge.
+"""
 
 
 class Name(NamedTuple):
@@ -58,7 +63,7 @@ class Name(NamedTuple):
         return functools.reduce(getattr, classes, sys.modules[self.module]), attribute
 
     def defines(self, thing: object) -> bool:
-        """Return whether pickle would refer to a function or class by this name."""
+        """Return whether `thing` is a function or class that was defined under this name."""
         return (getattr(thing, "__module__", None), getattr(thing, "__qualname__", None)) == self
 
 
@@ -143,7 +148,7 @@ class _Checksum:
 
 
 class _Digester(pickle.Pickler):
-    """Writes a description of a value, which is never unpickled. An unpicklable part is described by its type."""
+    """Pickles a description of a value, only for its checksum. An unpicklable part is described by its type."""
 
     def __init__(self, checksum: _Checksum, dialect: Dialect) -> None:
         super().__init__(checksum, protocol=5, buffer_callback=checksum.add_array)
@@ -153,7 +158,7 @@ class _Digester(pickle.Pickler):
         """The serial number of each visited object. Holding the object keeps its `id` from being reused."""
 
     def reducer_override(self, thing: Any) -> Any:
-        if thing is tuple:
+        if thing is tuple:  # Every reduction below names `tuple` as its callable, so describing it would recurse.
             return NotImplemented
         if id(thing) in self._seen:
             return tuple, (self._seen[id(thing)][0],)
@@ -167,7 +172,7 @@ class _Digester(pickle.Pickler):
 
     def _describe(self, thing: Any) -> Any:
         """Return the parts of an object that determine whether it is equal in two processes."""
-        if id(thing) in self._dialect.known.places:
+        if id(thing) in self._dialect.known.places:  # Both processes have this part of the job, so its index suffices.
             return "known", self._dialect.known.places[id(thing)]
         if isinstance(thing, type):
             if is_importable(thing):
@@ -196,10 +201,10 @@ class _Digester(pickle.Pickler):
 
 
 def _describe_function(function: FunctionType) -> tuple[object, ...]:
-    """Return the parts to compare for a function: mainly the name for a library's function, otherwise the code."""
+    """Return the parts of a function to compare. A library's function is compared mainly by name, others by code."""
     module_name = _module_name_of(function)
     if module_name is not None and not is_users(function.__globals__.get("__file__")):
-        # The closure of a library's decorator holds caches, which may differ harmlessly.
+        # Omit the closure. A library's decorator may keep caches in it, which can differ harmlessly.
         wrapped = vars(function).get("__wrapped__")
         if wrapped is not None or is_importable(function):
             return module_name, function.__qualname__, wrapped, vars(function).get("registry")
@@ -238,9 +243,11 @@ class VariablePacker(Packer):
     """Pickles the value of one variable.
 
     Attributes:
-        is_definition: whether the value contains the function that other pickles refer to by the variable's name.
+        is_definition: whether the value holds the function that was defined under the variable's name. This pickle
+            contains the function itself, and all other pickles contain only its name.
         refers_to_job: whether the value refers to a part of the job, such as the model.
-        has_generator: whether the value holds a random generator that the pool does not seed.
+        has_generator: whether the value holds a random generator that the user created. The pool seeds only the global
+            generators.
     """
 
     def __init__(self, name: Name, dialect: Dialect) -> None:

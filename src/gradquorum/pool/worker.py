@@ -25,7 +25,7 @@ from gradquorum.pool.script import clear_script
 from gradquorum.pool.sources import IMPORTER, LateImport, Source
 
 _GARBAGE_BYTES = 1 << 24
-"""An in-process worker collects garbage only after loading this many bytes of jobs, because collections are slow."""
+"""A worker that runs inside the chief calls the slow `gc.collect` only after loading this many bytes of jobs."""
 
 
 class Task(NamedTuple):
@@ -36,13 +36,14 @@ class Task(NamedTuple):
     local_step: int
     """The step number with which the gradient is submitted. It may differ from the step number that the user sees."""
     weight: float
+    """The batch's weight in the mean of the step's gradients."""
     batch: bytes
     is_suspect: bool = False
     """Whether a worker has died while computing this batch."""
 
     @property
     def slot(self) -> int:
-        """The task's index within its step. It is also passed to the accumulator as `worker`."""
+        """The task's index within its step. The accumulator gets this index as the worker's id."""
         return self.seed[2]
 
 
@@ -50,7 +51,7 @@ class Parcel:
     """Serialized data that many workers need. It is sent once per worker, or on Ray once per node.
 
     Attributes:
-        content: pickled objects. For an in-process worker, this may be the job object itself.
+        content: pickled objects. For a worker that runs inside the chief, this may be the job object itself.
         dialect: if the parcel holds a job, the chief's rules for pickling the variables of the user's modules.
         reference: the Ray object reference of the content, once it has been sent.
     """
@@ -72,7 +73,10 @@ class Request(NamedTuple):
     parcels: dict[Hashable, Parcel]
     task: Task | None
     program: Outline | Update | None = None
-    """An `Outline` accompanies a job. An `Update` is sent alone, and resumes the request that returned a `Survey`."""
+    """With a job, an `Outline`: the chief's `sys.argv`, and the names and sources of the user's modules.
+
+    An `Update` is sent alone. It resumes the request that the worker answered with a `Survey`.
+    """
     further: Sequence[Task] = ()
     """More tasks of the same step. The worker may stop before any of them."""
 
@@ -123,12 +127,15 @@ class Answer(NamedTuple):
 
     result: bytes | None = None
     dirty: Sequence[Hashable] = ()
-    """The keys of the parcels that this worker needs again, because the task modified the state that they set."""
+    """The keys of the parcels that this worker must reload, because the task modified the values loaded from them."""
     failure: Failure | BaseException | None = None
     survey: Survey | None = None
     """If set, the request is suspended until the chief sends an `Update`."""
     starts_over: bool = False
-    """Whether the task imported a module that no `Survey` has included. The chief must resend the job and the task."""
+    """Whether the chief must resend the job and the task.
+
+    This happens if the task imported one of the user's modules whose variables were not yet compared with the chief's.
+    """
     sources: dict[str, Source] | None = None
     """The source code of the user's modules that only the worker has imported."""
     earlier: Sequence[Answer] = ()
@@ -147,7 +154,7 @@ class AbstractJob(ABC):
         return PLAIN
 
     def reusable(self) -> object:
-        """Return the objects to keep alive so that the next job can reuse them. All else is freed before it loads."""
+        """Return the objects to keep alive so that the next job can reuse them. The rest of this job is freed first."""
         return None
 
     def together(self, tasks: Sequence[Task]) -> contextlib.AbstractContextManager[int]:
@@ -177,6 +184,7 @@ class Worker:
         self._earlier: list[Answer] = []
         """The answers to the current request's tasks before the running one."""
         self._num_modules = 0
+        """The size of `sys.modules` at the last `gc.freeze`."""
         self._garbage_bytes = 0
         self._is_remote = False
 
@@ -203,7 +211,7 @@ class Worker:
             with self._job.together([request.task, *request.further]) as num_tasks:
                 answer: Answer = self._job.run(request.task)
                 for task in request.further[: num_tasks - 1]:
-                    # Each task must start from the chief's state. If this request cannot restore it, stop here.
+                    # Reload the parcels whose values the previous task modified. Stop if this request lacks one.
                     if any(key not in request.parcels for key in answer.dirty):
                         break
                     for key, parcel in request.parcels.items():
@@ -244,7 +252,7 @@ class Worker:
         return PLAIN
 
     def _load(self, request: Request) -> None:
-        """Replace the job. Store any error instead of raising it, because an update may supply what is missing."""
+        """Replace the job. Store any error instead of raising it, because an `Update` may let a retry succeed."""
         assert request.job is not None
         reusable = self._job and self._job.reusable()
         self._free_job()
@@ -321,4 +329,6 @@ def seeded(task: Task, *, restores: bool) -> Iterator[None]:
         np.random.seed(for_numpy)
         random.seed(for_random)
         yield
-        IMPORTER.check()  # If the user's code has swallowed a `LateImport`, raise it before the gradient is submitted.
+        # `LateImport` restarts a task that imports a module whose variables may differ from the chief's. If the user's
+        # code has swallowed that exception, raise it again before the gradient is submitted.
+        IMPORTER.check()

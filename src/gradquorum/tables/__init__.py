@@ -1,4 +1,4 @@
-"""Parameter tables, which workers read and the chief updates."""
+"""Parameter tables, which one process updates and the workers read."""
 
 from gradquorum.tables.shared import ConsistentTable, SharedTable, shared_table
 

@@ -1,8 +1,12 @@
 """The files of a parameter checkpoint: the rows with their optimizer state, and a manifest that lists the files.
 
-Each table is saved as *parts*: files that each hold some ids and their *columns*, which are the rows and each array of
-optimizer state. On a cluster, each shard writes and reads only its own *share* of the ids. The checkpoint of a PyTorch
-model also stores `rest`: all arrays other than those tables. Large arrays in `rest` are *split* over several files.
+Each table is saved in one or more files, its *parts*. A part holds some ids, their rows, and their optimizer state.
+The rows and each array of optimizer state are called *columns*.
+
+On a cluster, the tables are divided among processes, the *shards*. Each shard writes and reads only its share of ids.
+
+The checkpoint of a PyTorch model also stores all of the model's other arrays, which are called `rest`. Large arrays in
+`rest` are split over several files.
 
 ``docs/formats.md`` describes the format, and `folder.py` describes the sequence of a save.
 """
@@ -44,7 +48,7 @@ _PART_ROWS = 1 << 20
 _PIECE_BYTES = 1 << 19
 """The size of the pieces in which a file's rows are copied into a table."""
 SPLIT_BYTES = 1 << 20
-"""A byte array in `rest` is split if it has at least this size and its name is a number."""
+"""The size from which a tensor in `rest` is split. Tensors are stored as byte arrays, with numbers as their names."""
 _SPLIT_PART_BYTES = 16_000_000
 TABLE_PREFIX = "table:"
 """The name prefix of the arrays in `rest` that `gradquorum.load_tables` returns. These arrays are always split."""
@@ -53,7 +57,7 @@ _Count = Annotated[int, msgspec.Meta(ge=0)]
 
 
 class Storable(Protocol):
-    """The part of `AbstractTable` that saving and loading use."""
+    """The subset of `AbstractTable`'s interface that saving and loading use."""
 
     layout: TableLayout
     num_updates: int
@@ -85,9 +89,9 @@ class SavedTable(msgspec.Struct, omit_defaults=True):
     num_nonfinite: _Count | None = None
     """The number of NaNs and infinities in the rows and the optimizer state. Release 0.2.0 did not store it."""
     keying: Keying | None = None
-    """The settings of a keyed table, or None for a fixed-size table."""
+    """The settings of a keyed (hash) table, which adds a row for each new id. None for a fixed-size table."""
     clock: Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)] = 0
-    """The number of updates to a keyed table, by which the age of its ids is measured."""
+    """The number of updates to a keyed table. An id's age is the number of updates since that id was last updated."""
 
     def __post_init__(self) -> None:
         if (self.shape[0] < 0) != (self.keying is not None):
@@ -110,6 +114,7 @@ class Manifest(msgspec.Struct, omit_defaults=True):
     training: str | None = None
     """The id of the training run. Like `writer`, it is absent in checkpoints from release 0.2.0."""
     writer: str = "another program"
+    """Who saved the checkpoint, for error messages."""
     rest: Part | None = None
     """The file with a model's arrays other than its tables. Only the framework code that wrote it can interpret it."""
     split: dict[str, SplitArray] = {}
@@ -283,13 +288,13 @@ def verify_tables(tables: Mapping[str, Storable], folder: str, manifest: Manifes
     """
     for name, table in tables.items():
         if isinstance(table, KeyedTable):
-            counts = Counter[bool]()
+            counts = Counter[bool]()  # The number of ids, by whether they have a row yet.
             for piece in _read_pieces(folder, manifest.tables[name], table.layout):
                 counts["rows" in piece] += len(piece["ids"][table.layout.share.find(piece["ids"])])
             table.reserve_anew(counts.total(), counts[True])
             continue
         share, slots = table.layout.share, Slots(table.layout.spec.shape[0], table.layout.share)
-        seen, num_ids = np.zeros(math.ceil(len(slots) / 8), np.uint8), 0  # The bitmap has one bit per slot.
+        seen, num_ids = np.zeros(math.ceil(len(slots) / 8), np.uint8), 0  # One bit per row of this share.
         for piece in _read_pieces(folder, manifest.tables[name], table.layout):
             found = slots.of(piece["ids"][share.find(piece["ids"])])
             np.bitwise_or.at(seen, found >> 3, (1 << (found & 7)).astype(np.uint8))
@@ -305,7 +310,7 @@ def load_tables(tables: Mapping[str, Storable], folder: str, manifest: Manifest)
     """Copy a verified checkpoint into the tables. The caller must hold the folder's lock, through `folder.opened`."""
     for name, table in tables.items():
         saved = manifest.tables[name]
-        # Keep the table's current `admit_after` and `evict_after`, which may differ from the saved ones.
+        # Keep the table's current settings for adding and evicting ids, which may differ from the saved ones.
         if isinstance(table, KeyedTable) and saved.keying is not None:
             own = {setting: getattr(table.keying, setting) for setting in ("admit_after", "evict_after")}
             table.clear(msgspec.structs.replace(saved.keying, **own), saved.clock)
@@ -315,7 +320,7 @@ def load_tables(tables: Mapping[str, Storable], folder: str, manifest: Manifest)
 
 
 def _read_pieces(folder: str, saved: SavedTable, layout: TableLayout) -> Iterator[dict[str, NDArray[Any]]]:
-    """Yield ids and columns from the files that may hold this share's rows.
+    """Yield ids and columns from the files that may hold this shard's rows.
 
     The pieces are small copies and not views, so that each file's memory is freed before the next file is read.
     """
@@ -395,9 +400,9 @@ def _read_part(folder: str, part: Part, layout: TableLayout) -> dict[str, NDArra
     path = os.path.join(folder, part.file)
     arrays = _read_listed(path, part)
     ids, (shape, dtype) = arrays.get("ids", np.empty(0)), layout.spec
-    integers = ["ids", "last"] if layout.spec.is_keyed else ["ids"]
+    integers = ["ids", "last"] if layout.spec.is_keyed else ["ids"]  # "last" is the clock at each id's last update.
     expected: dict[str, tuple[Any, Any]] = dict.fromkeys(integers, ((ids.size,), np.int64))
-    if layout.spec.is_keyed and "counts" in arrays:
+    if layout.spec.is_keyed and "counts" in arrays:  # These ids have not yet been seen often enough to get a row.
         expected["counts"] = expected["ids"]
     else:
         expected |= {key: ((ids.size, width), dtype) for key, width in layout.widths.items()}

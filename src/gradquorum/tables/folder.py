@@ -3,9 +3,9 @@
 A checkpoint consists of row files and a *manifest* that lists them. A save creates its manifest under a temporary name,
 writes the rows to new files, and renames the manifest last. The folder therefore always holds one complete checkpoint.
 
-If the file system supports locks, a lock serializes saves. Without locks, two saves may overlap, and one may delete the
-other's row files as leftovers. A save always deletes temporary manifests before row files, so the other save then
-fails and cannot publish a broken checkpoint.
+If the file system supports locks, a lock serializes saves. Without locks, two saves may overlap. Save A may then
+mistake the row files of save B for leftovers of a crash, and delete them. But A deletes B's temporary manifest first.
+So B's final rename fails, and B cannot leave a broken checkpoint.
 """
 
 from __future__ import annotations
@@ -82,12 +82,12 @@ def save(
 
     Args:
         folder: the checkpoint folder.
-        write: a callback that runs `write_tables` for all tables and returns the manifest. The tables must not change
+        write: a callback that writes the row files of all tables and returns the manifest. The tables must not change
             while it runs.
         history: the history of this training run.
-        is_automatic: True unless the user requested this save. An automatic save never overwrites another run's
-            checkpoint, or finite values with non-finite ones.
-        rest: a model's arrays other than its tables.
+        is_automatic: True unless the user requested this save. An automatic save fails if the checkpoint belongs to
+            another run, or if a table has more NaNs and infinities than it has in the checkpoint.
+        rest: other arrays to save with the tables, such as a model's dense parameters.
 
     Raises:
         OSError: the checkpoint could not be written, or the save was rejected with `CheckpointError`. The old
@@ -117,7 +117,7 @@ def save(
 
 
 def check_can_save(folder: str, settings: Settings, history: History, write: Callable[[], object]) -> None:
-    """Raise now if an automatic save would fail later. `write` is a callback that runs `checkpoint.try_writing`."""
+    """Raise now if an automatic save would fail later. `write` is a callback that tries writing a test file."""
     os.makedirs(folder, exist_ok=True)
     with _locked(folder, shared=False):
         _own_manifest(folder, history)
@@ -182,13 +182,13 @@ def _half_written_in(folder: str) -> list[str]:
 def _remove_unlisted(folder: str, may_have_none: bool) -> None:
     """Delete temporary files, and row files that the manifest does not list.
 
-    If the manifest cannot be read, no row files are deleted. The exception is `may_have_none`, for a first save: a
-    missing manifest then counts as listing nothing.
+    If the manifest is missing or unreadable, no row files are deleted. A first save sets `may_have_none`, so that all
+    row files are deleted if the manifest is missing.
     """
     with contextlib.suppress(OSError, InvalidArgumentError):
         rows = _row_files_in(folder)
-        # Delete temporary manifests first. A concurrent save that wrote any of `rows` has then either published its
-        # manifest, which protects its files, or will fail.
+        # Delete temporary manifests first. A concurrent save may have written some of `rows`. If that save has already
+        # renamed its manifest, `listed` protects its files. If not, its rename will fail.
         for name in _half_written_in(folder):
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(os.path.join(folder, name))
@@ -260,7 +260,8 @@ def _locked(folder: str, shared: bool) -> Iterator[None]:
 def waiting_for_lock(function: Callable[P, R]) -> Callable[P, R]:
     """Decorate a function so that, if it finds its folder locked, it is called again once the lock is free.
 
-    The wait happens outside the function. So the thread holds none of the function's locks, and Ctrl-C works.
+    The wait happens outside the function. So the waiting thread holds no other lock that the function acquires, and
+    Ctrl-C can interrupt the wait.
     """
 
     @functools.wraps(function)

@@ -32,7 +32,7 @@ class Initializer(Struct, frozen=True):
         return self._from_bits(random_bits(key_of(seed, member), ids, width))
 
     def _from_bits(self, bits: NDArray[np.uint64]) -> NDArray[np.float64]:
-        """Convert each 64 random bits to one sample of the distribution."""
+        """Convert each random 64-bit integer to one sample of the distribution."""
         raise NotImplementedError
 
 
@@ -85,14 +85,17 @@ DISTRIBUTIONS: tuple[type[Uniform] | type[Normal] | None, ...] = (None, Uniform,
 
 
 def key_of(seed: int, member: str) -> int:
-    """Return the 64-bit random key from which all initial values of a table are generated."""
+    """Return a table's own 64-bit seed, its *key*, which is a hash of `seed` and the table's name."""
     return int.from_bytes(hashlib.sha256(f"{seed}:{member}".encode("utf-8", "surrogatepass")).digest()[:8], "little")
 
 
 def draw_into(
     initializer: Initializer, engine: AbstractEngine, key: int, ids: NDArray[np.int64], table: NDArray[Any], slots: Any
 ) -> None:
-    """Write the initial rows of `ids` directly to ``table[slots]``. They equal the result of `Initializer.draw`."""
+    """Write the initial rows of `ids` directly to ``table[slots]``. They equal the result of `Initializer.draw`.
+
+    `key` comes from `key_of`. `engine` provides a kernel for the uniform distribution.
+    """
     if type(initializer) is Uniform:
         low, high = float(initializer.low), float(initializer.high)
         engine.draw_uniform(key, low, high - low, ids, table, slots)

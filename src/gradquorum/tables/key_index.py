@@ -1,12 +1,12 @@
-"""The hash index of a keyed table, which maps each id to its age and its row. It has one writer and lock-free readers.
+"""The hash index of a keyed table, which finds the row of each id. It has one writer and lock-free readers.
 
-The index is an array of hash *cells*, which point to *entries*. An entry holds an id and its *slot*, the position of
-its row in the table's arrays. The index lives in a `GrowingFile`, which consists of a few int64 header *words* and
-several growable *regions*. A *sweep* rebuilds the cells, to grow the index or to free the entries of evicted ids.
+The index is a hash table with linear probing. Each of its *cells* is empty or points to an *entry*, the record of one
+id. An id's *slot* is the position of its row in the table's arrays. A *sweep* rebuilds the cells, to grow the index or
+to free the entries of evicted ids.
 
-Memory that a reader can reach is never moved or reused in place. The writer builds a new index and publishes it by
-incrementing `version`, and only then reuses entries and slots. A read is therefore valid if `version` is the same
-before and after it, and a killed reader blocks nobody.
+The index lives in shared memory, in a `GrowingFile`. That file has a header of int64 words, and one numbered region for
+each growable array. The arrays never move, and the writer increments `version` before it reuses an entry or a slot. A
+read is therefore valid if `version` is the same before and after it, and a killed reader blocks nobody.
 """
 
 from __future__ import annotations
@@ -27,19 +27,23 @@ from gradquorum.tables.sweep import PIECE, Sweep, is_overfull, num_cells_for
 Ints = NDArray[np.int64]
 
 _VERSION, _SALT, _NUM_ENTRIES, _NUM_SLOTS, NUM_WORDS = range(5)
-"""The header words that the index uses. The version's lowest byte is log2 of the number of cells."""
+"""The header words that the index uses. `_SALT` seeds the hash function.
+
+The lowest byte of `_VERSION` is log2 of the number of cells. The higher bytes are a counter, whose parity selects the
+region of the current cells.
+"""
 _ENTRIES, NUM_REGIONS = 2, 3
 """The regions that the index uses. Regions 0 and 1 take turns holding the current cells and the next cells."""
 _AT_ONCE = 1 << 16
 _SWEEP_GROWTH, _SWEEP_FROM = 1.15, 1024
-"""A table with eviction is swept once it has grown by this factor, plus this many ids, since the last sweep."""
+"""A table with eviction is swept once it exceeds ``_SWEEP_GROWTH * size_after_last_sweep + _SWEEP_FROM``."""
 _LARGE = 1 << 18
 """A table with more entries than this is swept incrementally, so that no single update is slow."""
 _NEARLY_FULL = 0.68
 """The load factor at which a large table starts a sweep."""
 _PACE = 20
-"""The number of entries to sweep for each new id. A sweep's work is less than twice the number of entries, so the table
-grows by less than a tenth during the sweep, and a nearly full index does not overflow."""
+"""The number of entries to sweep for each new id. A whole sweep costs less than two passes over the entries. The table
+therefore grows by less than 2 / `_PACE` (10%) during a sweep, so a nearly full index does not overflow."""
 _FREED_BYTES = 1 << 22
 """The number of bytes of the previous index that are returned to the system at a time."""
 
@@ -74,11 +78,11 @@ class _NumberAllocator:
 
 
 class KeyIndex:
-    """A hash index whose *entries* each hold an id, the table's update count at the id's last update, and a *place*.
+    """A hash index in which each entry holds an id, the time of the id's last update, and the id's *place*.
 
-    A positive place is the slot of the id's row. An id gets a row (is *admitted*) only after it has appeared in enough
-    updates. Until then, its place is minus the number of those updates. A place of 0 means that the id is absent; slot
-    0 is reserved, and its row stays zero.
+    Time is counted in updates of the table. A positive place is the slot of the id's row. An id gets a row only after
+    it has appeared in enough updates. Until then, its place is -n after n such updates. A place of 0 means that the id
+    is absent. Slot 0 is therefore reserved, and its row stays zero.
 
     In all methods, `oldest` is the eviction threshold: an id whose last update is before `oldest` counts as absent.
     """
@@ -119,7 +123,7 @@ class KeyIndex:
         return slices(self._entries.end, at_once)
 
     def scan(self, piece: slice, oldest: int) -> tuple[Ints, Ints, Ints]:
-        """Return the ids, last updates and places of the live entries in a slice."""
+        """Return the ids, last updates and places of the entries in a slice. Absent ids are skipped."""
         entries = self._entry_array()[piece]
         last = entries[:, LAST].copy()
         self._engine.fence()
@@ -143,7 +147,7 @@ class KeyIndex:
         return num_entries - self._entries.num_used
 
     def reserve(self, count: int, oldest: int) -> None:
-        """Make room for `count` more ids. A later call for some of those ids, in the same update, allocates nothing.
+        """Make room for `count` more ids. Reserving for some of them again, in the same update, allocates nothing.
 
         Raises:
             ResourceExhaustedError: memory ran out. Nothing visible has changed.
@@ -163,7 +167,8 @@ class KeyIndex:
         table[:, ID][numbers[new]] = ids[new]
         self._engine.fence()
         table[:, PLACE][numbers] = places
-        self._engine.fence()  # A reader that sees an evicted id as live again must not see its old row.
+        # Writing `LAST` revives an evicted id. Write `PLACE` first, so that no reader gets that id's old row.
+        self._engine.fence()
         table[:, LAST][numbers] = last
         self._engine.add_keys(self._cells(self.version), int(self._words[_SALT]), ids[new], numbers[new])
         if self._sweep is not None:
@@ -177,7 +182,7 @@ class KeyIndex:
         free = np.concatenate([self.slots.free, slots.astype(np.uint32)])
         self._entry_array()[numbers, PLACE] = 0
         self._engine.fence()
-        self._words[_VERSION] += 2 << 8  # Advance by two versions, so that the cells stay in the same region.
+        self._words[_VERSION] += 2 << 8  # Add 2 to the counter, so that its parity selects the same region.
         self._engine.fence()
         self.slots.free = free
 
@@ -205,8 +210,7 @@ class KeyIndex:
     def tidy(self, count: int, num_arrived: int, oldest: int) -> None:
         """Start or continue a sweep if necessary. This never raises.
 
-        Call it after each update. `count` is the update's number of ids, and `num_arrived` is how many of them had no
-        row.
+        Call this after each update. `count` is the update's number of ids. `num_arrived` counts those that had no row.
         """
         try:
             if self._sweep is None and self._is_sweep_due(count, oldest):
@@ -240,7 +244,7 @@ class KeyIndex:
         self._file.release(self._spare_region)
 
     def _advance(self, sweep: Sweep, oldest: int) -> bool:
-        """Run one piece of a sweep. After the last piece, publish the index, free unused entries, and return True."""
+        """Run one piece of a sweep. After the last piece, switch to the new cells, free entries, and return True."""
         if not sweep.advance(self._entry_array(), self.slots.end, oldest):
             return False
         free = [np.flatnonzero(~is_kept).astype(np.uint32) for is_kept in (sweep.has_entry, sweep.has_slot)]

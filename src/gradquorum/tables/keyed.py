@@ -1,14 +1,14 @@
 """A keyed table: a dynamic (hash) embedding table with arbitrary 64-bit ids, admission and eviction.
 
-An id is *admitted* (gets a row) once it has appeared in `admit_after` updates. It is *evicted* after `evict_after`
-updates without it. The *clock* counts the table's updates, and an id's `last` is the clock at its last update.
-Admission and eviction depend only on the id's own history, so results are bitwise identical regardless of sharding and
-checkpoints.
+An id is *admitted* (gets a row) once it has appeared in `admit_after` updates. An id is evicted once it has been absent
+from `evict_after` consecutive updates. Admission and eviction depend only on the id's own history, so results are
+bitwise identical regardless of sharding and checkpoints.
 
-The rows and each array of optimizer state are the table's *columns*. `KeyIndex` maps an id to its *place*. A positive
-place is the id's *slot*, its position in the columns. A negative place counts the updates of an id that is not admitted
-yet, and 0 means absent. A *sweep* rebuilds the index to free evicted ids. The table lives in one memory file, which
-begins with int64 header *words*.
+The table stores several arrays, its *columns*: one for the embedding rows, and one for each kind of optimizer state. An
+id's *slot* is its position in these arrays. The columns live in one shared-memory file with a header of int64 words.
+
+`KeyIndex` maps each id to a number, its *place*. A positive place is the id's slot. A place of -n means that the id has
+appeared in n updates, but is not admitted yet. A place of 0 means that the id is absent.
 """
 
 from __future__ import annotations
@@ -39,7 +39,10 @@ from gradquorum.tables.table import AbstractTable, TableLayout, as_matrix
 R = TypeVar("R")
 
 _CLOCK, _EVICT_AFTER, _DISTRIBUTION, _KEY, _ARGUMENTS = range(key_index.NUM_WORDS, key_index.NUM_WORDS + 5)
-"""The header words that a reader in another process needs. The initializer's arguments take two words."""
+"""The header words that a reader in another process needs.
+
+The last three describe the row initializer: its distribution, its random seed, and its arguments (two words).
+"""
 _NUM_WRITES = _ARGUMENTS + 2
 """The header word that counts the writes that have started."""
 _NEVER = -(2**63)
@@ -48,14 +51,14 @@ _NEVER = -(2**63)
 class KeyedRows(NamedTuple):
     """A full or incremental export of a keyed table's rows, sorted by id. The caller owns the arrays.
 
-    To keep a replica from incremental exports, store each row with its `last`, and then evict the ids for which
-    ``clock - last >= evict_after``. If you also delete the ids that are passed to `remove`, the replica is identical to
-    the trainer's table.
+    You can use incremental exports to maintain a copy of the table. Store each row with its `last`, and then evict the
+    ids for which ``clock - last >= evict_after``. If you also delete the ids that are passed to the table's `remove`,
+    your copy is identical to the table.
 
     Attributes:
         ids: the ids, int64 `[n]`.
         rows: the rows, `[n, *row]`.
-        last: the table's clock just after each id was last updated or assigned, int64 `[n]`.
+        last: the table's number of updates just after each id was last updated or assigned, int64 `[n]`.
         clock: the table's number of updates. Pass it as `since` in the next export.
         evict_after: the table's eviction setting, or None if it never evicts.
     """
@@ -85,14 +88,14 @@ class KeyedTable(AbstractTable):
         """Create an empty table or, given a `handle`, open an existing one for reading.
 
         A `DataLoader` worker process always sees the parent's later writes. Other forked children see them only if
-        `is_shared` is True. Otherwise their reads raise once the parent has written to the table.
+        `is_shared` is True. If it is False, their reads raise once the parent has written to the table.
         """
         super().__init__(layout, engine)
         self._file = GrowingFile(handle)
         self.handle, self._words, self._writer = self._file.handle, self._file.words, 0 if handle else os.getpid()
         self._index, self._widths = KeyIndex(self._file, engine, is_new=handle is None), layout.widths
         self._num_reserved_ids = 0
-        """The number of ids that `reserve_anew` made room for. The next `clear` sizes the index for them."""
+        """The number of ids that `reserve_anew` made room for. The next `clear` sizes the index for that many."""
         self._is_shared = is_shared or handle is not None
         self._num_writes = 0
         """The number of finished writes. In a forked child, it keeps its value from the time of the fork."""
@@ -111,7 +114,7 @@ class KeyedTable(AbstractTable):
         return self.layout.keying
 
     def _oldest(self) -> int:
-        """Return the smallest `last` that an id can have without being evicted."""
+        """Return the eviction threshold. An id is evicted if the `clock` at its last update is below this value."""
         evict_after = int(self._words[_EVICT_AFTER])
         return self.clock - evict_after + 1 if evict_after else _NEVER
 
@@ -144,7 +147,7 @@ class KeyedTable(AbstractTable):
         return result
 
     def _read(self, read: Callable[[], R]) -> R:
-        """Retry a read until it completes without any entry or slot being reused in the meantime."""
+        """Run a read, and retry it if the writer may have reused a slot or an index entry in the meantime."""
         while True:
             version, result = self._index.version, read()
             if version == self._index.version:
@@ -183,7 +186,7 @@ class KeyedTable(AbstractTable):
     def _sorted_entries(self, oldest: int, *, pending: bool = False) -> Ints:
         """Return the ids, last updates and places of the admitted ids, as `[3, n]` sorted by id.
 
-        With `pending`, return those of the ids that are not admitted yet instead.
+        If `pending` is True, return the same for the ids that are not admitted yet.
         """
         found = [np.empty((3, 0), np.int64)]
         for columns in self._scan(oldest):
@@ -196,7 +199,7 @@ class KeyedTable(AbstractTable):
         """Return the rows whose last update is at least `since`. Without `with_rows`, the rows have width 0."""
 
         def read() -> KeyedRows:
-            clock = self.clock  # Read the clock first, so that the next export repeats any newer rows.
+            clock = self.clock  # Read the clock first, so that the next export includes rows updated during this one.
             ids, last, places = self._sorted_entries(max(self._oldest(), _NEVER if since is None else since))
             rows = (
                 self._gather(places).reshape(len(ids), *self.layout.spec.shape[1:])
@@ -242,8 +245,9 @@ class KeyedTable(AbstractTable):
         self._columns(self._index.slots.end_after(num_rows), reserve=True)
 
     def _find_for_write(self, ids: Ints, num_new_ids: int, num_new_rows: int) -> tuple[Ints, Ints]:
-        """Reserve memory for the new ids and rows, and return each id's entry number and place."""
-        self._reserve(num_new_ids, num_new_rows)  # Reserve first, because a sweep frees the entries of evicted ids.
+        """Reserve memory for the new ids and rows, and return each id's entry number in the index and its place."""
+        # Reserve first. Reserving may rebuild the index, which invalidates the entry numbers of evicted ids.
+        self._reserve(num_new_ids, num_new_rows)
         return self._index.find(ids, self._oldest())
 
     def _admit(self, places: Ints, at: NDArray[np.intp]) -> list[NDArray[Any]]:
@@ -292,13 +296,13 @@ class KeyedTable(AbstractTable):
     def _put(self, part: Mapping[str, NDArray[Any]]) -> None:
         """Write the unique ids in ``part["ids"]``, with their last updates in ``part["last"]``.
 
-        For ids that are not admitted yet, ``part["counts"]`` has their number of updates. Otherwise `part` has some or
-        all columns. An omitted column keeps its values for existing ids, and omitted optimizer state is initialized for
-        new ids.
+        If `part` has ``"counts"``, the ids are not admitted yet, and each count is an id's number of updates. If not,
+        `part` has some or all columns. Existing ids keep their values in an omitted column. New ids get the initial
+        value of any omitted optimizer state.
         """
         ids = np.ascontiguousarray(part["ids"])
         with self._writing():
-            places = self._index.find(ids, self._oldest())[1]  # Count the new ids, to avoid growing for known ones.
+            places = self._index.find(ids, self._oldest())[1]  # Find the new ids, to reserve memory only for them.
             num_new_rows = 0 if "counts" in part else int((places <= 0).sum())
             numbers, places = self._find_for_write(ids, int((places == 0).sum()), num_new_rows)
             if "counts" in part:
@@ -310,7 +314,11 @@ class KeyedTable(AbstractTable):
             self._index.put(ids, numbers, places, part["last"])
 
     def parts(self, num_rows: int) -> Iterator[dict[str, NDArray[Any]]]:
-        """Yield copies of `ids` and `last`, with all columns for admitted ids, and with `counts` for the others."""
+        """Yield copies of the table's contents, as dicts of at most `num_rows` ids.
+
+        Each dict has `ids`, and their last updates in `last`. A dict of admitted ids also has all columns. A dict of
+        ids that are not admitted yet has `counts` instead, their numbers of updates.
+        """
 
         def read(piece: slice) -> list[dict[str, NDArray[Any]]]:
             ids, last, places = self._index.scan(piece, self._oldest())
@@ -328,7 +336,7 @@ class KeyedTable(AbstractTable):
         self._unless_changed_since_fork(None)
 
     def export_pending(self) -> dict[str, Ints]:
-        """Return the `ids` that are not admitted yet, sorted, with their `last` and their `counts` of updates."""
+        """Return the `ids` that are not admitted yet, sorted, with their `last` updates and update `counts`."""
         ids, last, places = self._read(lambda: self._sorted_entries(self._oldest(), pending=True))
         return {"ids": ids, "last": last, "counts": -places}
 
@@ -352,7 +360,7 @@ class KeyedTable(AbstractTable):
                 array[places[at]] = part[name].reshape(len(places), array.shape[1])[at]
 
     def reserve_anew(self, num_ids: int, num_rows: int) -> None:
-        """Reserve memory to `clear` the table and restore `num_ids` ids and `num_rows` rows. No contents change."""
+        """Reserve memory for a later `clear` and a restore of `num_ids` ids and `num_rows` rows. No data changes."""
         with self._writing():
             self._index.reserve_anew(num_ids)
             self._columns(1 + num_rows, reserve=True)
@@ -375,7 +383,7 @@ class KeyedTable(AbstractTable):
         with self._writing():
             for region in range(1, len(self._widths)):
                 self._file.release(key_index.NUM_REGIONS + region)
-            for one in None, optimizer:
+            for one in None, optimizer:  # Switch to no optimizer first, so that running out of memory leaves no state.
                 layout = self.layout._replace(optimizer=one)
                 for region, width in enumerate(layout.widths.values(), key_index.NUM_REGIONS):
                     self._file.reserve(region, layout.spec.dtype, (width,), self._index.slots.end)

@@ -1,6 +1,7 @@
-"""The optimizers of `gradquorum.optim`, which `Parameters` applies to the rows that a gradient touches.
+"""The optimizers of `gradquorum.optim`, which update only the rows that a gradient touches.
 
-They hold only immutable hyperparameters. Each table stores its own optimizer state.
+They are used by `Parameters`, our parameter server class. An optimizer holds only immutable hyperparameters. Each table
+stores its own optimizer state. The *global step* is the number of the current training step.
 """
 
 import math
@@ -20,8 +21,8 @@ LearningRate = float | Callable[[int], float]
 class RowOptimizer(Struct, frozen=True):
     """The base class of the row optimizers, which read and write only the rows that a gradient touches.
 
-    Rows are indexed by the first axis, so each element of a vector is a row. Results do not depend on the engine or on
-    the number of threads.
+    Rows are indexed by the first axis, so each element of a vector is a row. The C++ and NumPy implementations give the
+    same results, with any number of threads.
 
     Attributes:
         lr: the learning rate: a constant, or a function of the global step, which starts at 0. Only the process that
@@ -35,7 +36,7 @@ class RowOptimizer(Struct, frozen=True):
     state_names: ClassVar[tuple[str, ...]] = ()
     """The names of the state arrays, which match PyTorch's."""
     is_rowwise: ClassVar[bool] = False
-    """Whether the state has one element per row instead of one per parameter."""
+    """Whether the state has one element per row instead of one per table element."""
 
     def __post_init__(self) -> None:
         for name in self.__struct_fields__:
@@ -59,7 +60,10 @@ class RowOptimizer(Struct, frozen=True):
         return _check_number(f"lr({step})", self.lr(step)) if callable(self.lr) else float(self.lr)
 
     def row_update(self, lr: float, count: int, *, dense: bool = False) -> RowUpdate:
-        """Return the coefficients of one update, for the engine to run. `count` is 1 for a table's first update."""
+        """Return the formula's name and the coefficients for one update.
+
+        `count` numbers the table's updates, starting at 1. `dense` is whether the gradient is dense.
+        """
         raise NotImplementedError
 
 
@@ -146,7 +150,7 @@ class SparseAdam(RowOptimizer, frozen=True):
     ``m += (1 - beta1) * (g - m)`` and ``v += (1 - beta2) * (g ** 2 - v)``, then
     ``w -= lr * sqrt(1 - beta2 ** t) / (1 - beta1 ** t) * m / (sqrt(v) + eps)``, where t counts the table's updates.
     A gradient with no rows counts as an update, but a step in which no worker sent a gradient for the table does not.
-    Dense gradients follow `torch.optim.Adam`, which adds `eps` after the bias correction of the square root.
+    For a dense gradient, `eps` is multiplied by ``sqrt(1 - beta2 ** t)``, which matches `torch.optim.Adam`.
 
     Attributes:
         lr: the learning rate: a constant, or a function of the global step.

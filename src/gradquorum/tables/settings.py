@@ -1,6 +1,8 @@
 """Validation of the arguments of `Parameters`. The code that runs afterwards assumes valid input.
 
-`Parameters` is built on an `AccumulatorGroup`, and has one table for each of the group's named tensors, its *members*.
+`Parameters` stores and updates tables, like a parameter server. It gets their gradients from a *group*, an accumulator
+for several named tensors. Each of those tensors is a *member* of the group, and has one table.
+
 In the functions here, `what` is the argument or method name that an error message starts with.
 """
 
@@ -24,7 +26,7 @@ from gradquorum.tables.optimizers import RowOptimizer
 
 
 class TableSpec(NamedTuple):
-    """The shape, `[rows, *row]`, and dtype of a member's table. A keyed table has -1 rows."""
+    """The shape and dtype of a member's table. `shape[0]` is the number of rows, or -1 for a keyed table."""
 
     shape: tuple[int, ...]
     dtype: np.dtype[Any]
@@ -65,7 +67,7 @@ class Keying(Struct, frozen=True):
 
 
 class Settings(NamedTuple):
-    """The validated settings of `Parameters`. The mappings are keyed by member name, in the group's order."""
+    """The validated settings of `Parameters`. Each dict maps member names to values, in the group's order."""
 
     tables: dict[str, TableSpec]
     optimizers: dict[str, RowOptimizer]
@@ -73,7 +75,7 @@ class Settings(NamedTuple):
     folder: str | None
     """The folder that was passed as `checkpoint=`."""
     options: Options
-    """The group's options. Table updates use the same engine and number of threads."""
+    """The group's options. They also set the engine (C++ or NumPy) and the number of threads for table updates."""
     keyings: Mapping[str, Keying] = {}
     """The settings of each keyed table."""
 
@@ -84,6 +86,7 @@ Init = Initializer | NDArray[Any] | None
 def check_tables(members: Mapping[str, SparseSpec | DenseSpec]) -> dict[str, TableSpec]:
     """Validate the members of a group, and return the table spec of each."""
     for name, member in members.items():
+        # The number of rows of a keyed member is None, so the slice skips it.
         if not member.shape or None in member.shape[member.keyed :]:
             raise InvalidArgumentError(
                 f"group: {name}: expected a shape whose sizes are all known, got {member.describe()}; pass the table's "
@@ -167,7 +170,7 @@ def check_member(what: str, tables: Mapping[str, TableSpec], name: Any) -> Table
 
 
 def check_keyed(what: str, tables: Mapping[str, TableSpec], name: str, cure: str) -> TableSpec:
-    """Return the table spec of a keyed member. `cure` is the advice in the error for a member that is not keyed."""
+    """Return the table spec of a keyed member. For any other member, raise an error with the advice `cure`."""
     table = check_member(what, tables, name)
     if not table.is_keyed:
         raise InvalidArgumentError(f"{what}: expected a keyed member, got {name!r}; {cure}")
@@ -175,7 +178,7 @@ def check_keyed(what: str, tables: Mapping[str, TableSpec], name: str, cure: str
 
 
 def check_wanted(what: str, table: TableSpec, ids: Any) -> NDArray[np.int64] | None:
-    """Validate ids like `check_ids`, but also accept None, which means all rows, unless the table is keyed."""
+    """Validate ids like `check_ids`, but also accept None for all rows. A keyed table rejects None."""
     if ids is None and table.is_keyed:
         raise InvalidArgumentError(
             f"{what}: a keyed member has no fixed size, so ids are required; to read all rows, use export_rows"
@@ -212,7 +215,10 @@ def listed(ids: object) -> object:
 def check_rows(
     what: str, shape: tuple[int, ...], dtype: np.dtype[Any], rows: Any, *, casts: bool = False
 ) -> NDArray[Any]:
-    """Validate rows and return them as an array of this shape and dtype. It may share the caller's memory."""
+    """Validate rows and return them as an array of this shape and dtype. The array may share the caller's memory.
+
+    An array of another dtype is rejected, unless `casts` is set.
+    """
     array, _ = as_values(what, rows.detach() if is_torch(rows) else rows, dtype, convert_arrays=casts)
     if array.shape != shape and not (array.shape == (0,) and shape[0] == 0):
         raise InvalidArgumentError(f"{what}: expected values of shape {list(shape)}, got {list(array.shape)}")

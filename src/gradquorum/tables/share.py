@@ -1,6 +1,6 @@
-"""Maps an id to the shard that holds its row, and to the row's *slot*: its position on that shard.
+"""Finds where the row of an id is stored, in a table that is divided among processes.
 
-On a cluster, a table's rows are divided among shards. The ids of one shard are its *share*.
+Each of these processes is a *shard*. The ids of one shard are its *share*. A row's *slot* is its index on its shard.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from gradquorum.core.engine.partition import ids_in_slots, parts_of
 
 
 class Share(NamedTuple):
-    """The set of ids that `parts_of` assigns to one shard. With the defaults, it contains all ids."""
+    """The set of ids that belong to one shard. The default, `Share()`, contains all ids."""
 
     shard: int = 0
     num_shards: int = 1
@@ -28,19 +28,19 @@ class Share(NamedTuple):
         return self.bounds is None and self.num_shards > 1
 
     def find(self, ids: NDArray[np.int64]) -> NDArray[np.intp] | slice:
-        """Return the positions of the ids that belong to this share."""
+        """Return the indices of the elements of `ids` that belong to this share."""
         if self.num_shards == 1:
             return slice(None)
         return np.flatnonzero(parts_of(ids, self.num_shards, self.bounds) == self.shard)
 
 
 class Slots:
-    """Maps between a share's ids and their slots, which count up from 0. In an unsharded table, the two are equal."""
+    """Maps between a share's ids and their slots, which count up from 0. With one shard, each slot equals its id."""
 
     def __init__(self, num_ids: int, share: Share) -> None:
         self._share = share
         if share.is_hashed:
-            # Each run of `num_shards` consecutive ids gives one id to every shard.
+            # The ids are cut into runs of `num_shards`. Every shard gets one id from run k, and stores it in slot k.
             runs = num_ids // share.num_shards
             self._count = runs + int(self.ids(slice(runs, runs + 1))[0] < num_ids)  # The last run may be incomplete.
         else:

@@ -1,4 +1,7 @@
-"""Parameters that processes share: arrays in shared memory, which pickle as handles."""
+"""Arrays in shared memory, for model parameters that several processes use.
+
+Such an array pickles as a *handle*, a reference to its memory rather than a copy of its data.
+"""
 
 from __future__ import annotations
 
@@ -40,8 +43,9 @@ def shared_table(shape: Any, dtype: Any, *, consistent: bool = False) -> SharedT
 
     By default the table is a `numpy.ndarray`, which is read and written in place without a lock. A read that overlaps a
     write can be *torn*: it mixes old and new elements. (Individual elements are never torn, except in complex128.) This
-    is harmless when you train with an accumulator. The global step advances before the chief receives the gradients, so
-    a gradient computed from a torn read has an older step and is dropped as stale.
+    is harmless when you train with an accumulator. The table is then written by the *chief*, the process that takes the
+    mean gradient. The accumulator advances its step before the chief writes. So a gradient computed from a torn read
+    belongs to an earlier step, and is dropped as stale.
 
     With ``consistent=True`` the table is double-buffered, so other readers, such as an evaluation or a checkpoint,
     never see a torn read. `table[index]` returns a copy from a single version. `table[index] = values` creates the next
@@ -55,8 +59,8 @@ def shared_table(shape: Any, dtype: Any, *, consistent: bool = False) -> SharedT
     Args:
         shape: `[rows, *row]`, or a single integer. Sizes may be 0, and `()` is a scalar.
         dtype: float16, bfloat16, float32, float64, complex64, complex128, int32 or int64, as for accumulators.
-        consistent: whether to use two buffers. This doubles the memory, and each write also copies the rows of the
-            previous write.
+        consistent: whether to use two buffers. This doubles the memory, and each write must also copy the rows that
+            the previous write changed in the other buffer.
 
     Returns:
         A `numpy.ndarray` of zeros or, with `consistent`, a table that has indexing, `shape`, `dtype` and `version`.
@@ -184,8 +188,8 @@ class ConsistentTable:
     """A shared table whose readers always see a complete version, created by `shared_table(..., consistent=True)`.
 
     `table[index]` returns a copy from a single version, and `numpy.asarray(table)` is the same as `table[...]`.
-    `table[index] = values` publishes the next version, unless it raises. `table += values` does too, and its read and
-    write are atomic together. The table pickles as a handle.
+    `table[index] = values` creates the next version and *publishes* it, which makes it visible to readers. A write that
+    raises publishes nothing. `table += values` is one atomic read and write. The table pickles as a handle.
 
     Raises:
         UnavailableError: on unpickling, the process that pickled the table has exited or has released the table.
@@ -201,7 +205,7 @@ class ConsistentTable:
     # published version and the latest started version. A reader copies from the published buffer, and retries if
     # version v + 2 was started in the meantime. After `_LOCK_FREE_READS` attempts, it takes the writers' lock.
     #
-    # Guarded by `MemoryFile.exclusively`, for writers: `_begun`, the unpublished buffer and `_last`.
+    # The writers' lock is `MemoryFile.exclusively`. It guards writes to `_begun`, the unpublished buffer and `_last`.
 
     __slots__ = ("_begun", "_buffers", "_last", "_layout", "_memory", "_published")
 
@@ -215,7 +219,7 @@ class ConsistentTable:
             for i in (0, 1)
         ]
         self._last: tuple[int, Any] = (0, ...)
-        """The version that this handle last wrote, and the index at which it differs from the previous version."""
+        """The last version that this object wrote, and the index that the write assigned to. `...` means all rows."""
 
     @staticmethod
     def num_bytes(layout: _Layout) -> int:
@@ -267,7 +271,7 @@ class ConsistentTable:
         version = self.version
         old, new = self._buffers[version % 2], self._buffers[(version + 1) % 2]
         last, where = self._last
-        if last != version or self._begun[0] != version:  # Another handle has written, or a write has failed.
+        if last != version or self._begun[0] != version:  # Another object has written, or a write has failed.
             where = ...
         self._last = (0, ...)  # If this write fails, the next write copies the whole buffer.
         self._begun[0] = version + 1
@@ -343,8 +347,8 @@ def _attach_consistent(handle: tuple[Any, ...], layout: tuple[Any, ...]) -> Cons
 def _fence() -> None:
     """Act as a memory fence, so that the CPU does not reorder memory accesses across this call.
 
-    Python has no fence, so this acquires and releases two locks. Neighboring accesses can move into a critical section
-    but not out of it, so all accesses before the first lock finish before the second begins. x86-64 does not need this.
+    Python has no fence, so this function acquires and releases two locks in turn. An earlier access cannot move past
+    the first release, and a later access cannot move ahead of the second acquire. x86-64 does not need the fence.
     """
     for _ in range(2):
         with new_lock():  # Use a fresh lock, because a fork or a signal handler may interrupt this function.

@@ -1,8 +1,11 @@
 """A *sweep*: an incremental rebuild of a keyed table's hash index, while the table stays in use.
 
 `KeyIndex` runs a sweep to grow the index or to free evicted ids. The index is an array of hash *cells*, which point to
-numbered *entries*. An entry holds an id, the time of its last update, and its *place*. A positive place is a *slot*,
-the position of the id's row. An id is *live* if its place is not 0 and its last update is not before `oldest`.
+numbered *entries*. An entry holds an id, the time of the id's last update, and the id's *place*. A positive place is
+the position of the id's row, also called its slot. The place is negative if the id has no row yet, and 0 if the id was
+removed.
+
+An id is evicted if its last update is before the time `oldest`. An id is live if it is neither removed nor evicted.
 """
 
 from __future__ import annotations
@@ -38,8 +41,8 @@ def is_overfull(num_cells: int, num_ids: int) -> bool:
 class Sweep:
     """One rebuild of the index. It counts the live ids, zeroes new cells, and moves the ids into those cells.
 
-    Readers do not see the new cells until they are published. A sweep can be abandoned at any time, and must be
-    abandoned after it raises `ResourceExhaustedError` or `MemoryError`.
+    Readers do not see the new cells until `KeyIndex` switches to them. A sweep can be abandoned at any time, and must
+    be abandoned after it raises `ResourceExhaustedError` or `MemoryError`.
 
     Attributes:
         cells: the cells of the new index.
@@ -48,14 +51,17 @@ class Sweep:
     """
 
     def __init__(self, file: GrowingFile, region: int, engine: AbstractEngine, salt: int, room: int) -> None:
-        """Start a new index in the unused `region` of `file`, with capacity for the live ids plus `room` more."""
+        """Start a new index in the unused `region` of `file`, with capacity for the live ids plus `room` more.
+
+        `engine` provides the kernel that inserts ids, and `salt` seeds its hash function.
+        """
         self._file, self._region, self._engine, self._salt = file, region, engine, salt
         self.cells = np.empty(0, np.int64)
         self.has_entry = self.has_slot = np.empty(0, bool)
         self._num_expected = room
         self._num_counted = self._num_cleared = self._num_moved = self._num_kept = 0
         self._end: int | None = None
-        """The first entry number that the sweep has not seen, or None until moving starts."""
+        """One past the highest entry number that the sweep knows of, or None until moving starts."""
 
     def advance(self, entries: Ints, num_slots: int, oldest: int) -> bool:
         """Do one piece of the work, and return whether the sweep is finished."""
@@ -66,7 +72,7 @@ class Sweep:
         elif self._end is None:
             self.has_entry = np.zeros(len(entries), bool)
             self.has_slot = np.zeros(num_slots, bool)
-            self.has_slot[0] = True
+            self.has_slot[0] = True  # Slot 0 is reserved, because a place of 0 means removed.
             self._end = len(entries)
         else:
             self._move(entries[: len(self.has_entry)], oldest)
@@ -88,13 +94,16 @@ class Sweep:
     def _move(self, entries: Ints, oldest: int) -> None:
         piece = entries[self._num_moved :][:PIECE]
         is_live = _is_live(piece, oldest)
-        piece[:, PLACE][~is_live] = 0  # Other ids will reuse the slots of evicted ids.
+        piece[:, PLACE][~is_live] = 0  # Remove evicted ids, because other ids will reuse their slots.
         at = np.flatnonzero(is_live)
         self.keep(piece[:, ID][at], at + self._num_moved, piece[:, PLACE][at])
         self._num_moved += len(piece)
 
     def keep(self, ids: Ints, numbers: Ints, places: Ints) -> None:
-        """Add ids to the new index. Call this for every write, because the sweep may already have passed those ids."""
+        """Add ids to the new index, given their entry `numbers` and their `places`.
+
+        Call this whenever entries are written during the sweep, because the sweep may already have passed them.
+        """
         if self._end is None:
             return
         is_old = numbers < len(self.has_entry)

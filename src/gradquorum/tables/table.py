@@ -1,7 +1,9 @@
 """A parameter table with its optimizer state. It expects validated input, and does no locking.
 
-A table's *columns* are its rows and each array of optimizer state. On a cluster, a table object holds only one shard's
-*share* of the ids. An id's *slot* is its position in the columns.
+A table stores several arrays, its *columns*: one for the parameter values, named `rows`, and one for each kind of
+optimizer state. An id's *slot* is its index in these arrays.
+
+On a cluster, a table is divided among processes called *shards*. Each holds only some of the ids, its *share*.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ from gradquorum.tables.settings import Keying, TableSpec
 from gradquorum.tables.share import Share, Slots, slices
 
 Part = dict[str, NDArray[Any]]
-"""A batch of a table's `ids` `[n]`, and an array `[n, width]` for each column (the rows or one state array)."""
+"""The data of n ids of a table: the array `ids` `[n]`, and an array `[n, width]` for each column."""
 
 
 class TableLayout(NamedTuple):
@@ -35,6 +37,7 @@ class TableLayout(NamedTuple):
     """The optimizer, or None for a read-only table."""
     share: Share = Share()
     keying: Keying | None = None
+    """The settings of a keyed table, which adds a row for each new id."""
 
     @property
     def kind(self) -> str:
@@ -65,7 +68,7 @@ class AbstractTable(ABC):
     """
 
     def __init__(self, layout: TableLayout, engine: AbstractEngine) -> None:
-        self.layout, self.num_updates, self._engine = layout, 0, engine
+        self.layout, self.num_updates, self._engine = layout, 0, engine  # The engine (C++ or NumPy) does the math.
 
     @abstractmethod
     def __len__(self) -> int:
@@ -87,7 +90,7 @@ class AbstractTable(ABC):
         optimizer = self.layout.optimizer
         assert optimizer is not None
         step = optimizer.row_update(lr, self.num_updates + 1, dense=dense)
-        if is_custom(optimizer):  # Validate a user-defined optimizer with a dry run on zero rows.
+        if is_custom(optimizer):  # Validate a user-defined optimizer by applying its update to an empty table.
             rows, *state = (np.empty((0, width), self.layout.spec.dtype) for width in self.layout.widths.values())
             self._engine.update_rows(step, rows, tuple(state), np.empty(0, np.int64), rows.copy(), 1)
         return step
@@ -97,7 +100,7 @@ class AbstractTable(ABC):
 
     @abstractmethod
     def update(self, step: RowUpdate, ids: NDArray[np.int64] | None, values: NDArray[Any], threads: int | None) -> None:
-        """Update the rows with a merged gradient. If `ids` is None, the gradient is dense."""
+        """Update the rows with the combined gradient of one step. If `ids` is None, the gradient is dense."""
 
     @abstractmethod
     def parts(self, num_rows: int) -> Iterator[Part]:
@@ -123,7 +126,8 @@ class Table(AbstractTable):
         self._rows, self._state = self._columns["rows"], tuple(self._columns.values())[1:]
         self._shaped = self._rows.reshape(len(self), *layout.spec.shape[1:])
         for array in self._state:
-            if first := layout.optimizer and layout.optimizer.initial_state:  # Untouched zero pages use no memory.
+            # Skip the fill if the initial value is 0. The array is already zeroed, and uses no memory until written.
+            if first := layout.optimizer and layout.optimizer.initial_state:
                 array.fill(first)
 
     def __len__(self) -> int:

@@ -1,6 +1,8 @@
-"""The tables of one `Parameters` object that live in this process: whole tables, or one shard's share of them.
+"""The tables that this process stores for one `Parameters` object, our equivalent of a parameter server.
 
-There is one table for each *member* (named tensor) of the accumulator group. The caller handles locking.
+The process stores either whole tables or a share of each table's rows. There is one table for each *member*, a named
+parameter of the model. A *keyed* table is a hash table that adds a row for each new id. A *merged* gradient is the mean
+or sum of the workers' gradients. The caller handles locking.
 """
 
 from __future__ import annotations
@@ -25,12 +27,16 @@ Wanted = Mapping[str, NDArray[np.int64] | None]
 
 
 class TableSet(dict[str, AbstractTable]):
-    """A dict of tables by member. Gradients are in the engine's format: a tuple `(ids, rows, ...)` or a dense array."""
+    """A dict of tables by member name. A gradient is either a tuple `(ids, rows, ...)` or a dense array."""
 
     def __init__(
         self, layouts: Mapping[str, TableLayout], options: Options, memory: Mapping[str, Any] | None = None
     ) -> None:
-        """Create the tables. `memory` may give each table's existing row buffer or, for a keyed table, its `handle`."""
+        """Create the tables.
+
+        `memory` may map a table's name to an existing buffer for its rows. For a keyed table, the value is instead the
+        `handle` of an existing table, which is then opened for reading.
+        """
         engine, self._num_threads = get_engine(options.engine), options.num_threads
         for name, layout in layouts.items():
             given = (memory or {}).get(name)
@@ -59,7 +65,10 @@ class TableSet(dict[str, AbstractTable]):
         return {name: self[name].lookup(wanted, draws_missing) for name, wanted in ids.items()}
 
     def export_ids(self, name: str, since: int | None) -> KeyedRows:
-        """Return a keyed table's `export_rows` without the rows, which may be too large for one message."""
+        """Return the ids whose rows changed in update number `since` or later, or all ids if `since` is None.
+
+        The table must be keyed. The result omits the rows, which may be too large for one message.
+        """
         return self.keyed(name).export_rows(since, with_rows=False)
 
     def contains(self, name: str, ids: NDArray[np.int64]) -> NDArray[np.bool_]:

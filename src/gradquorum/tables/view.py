@@ -1,7 +1,10 @@
-"""Read access to the tables of `Parameters`, in this process or in shared memory.
+"""Read access to the tables of `Parameters`, our class that stores and updates tables like a parameter server.
 
-Workers look up rows here while the chief updates them. Each result comes with the tables' step, by which the
-accumulator later detects a stale gradient. A *load* replaces all rows with those of a checkpoint.
+The tables are in this process or in shared memory. One process creates and updates them, while workers look up rows.
+Each lookup also returns the tables' step. The accumulator later uses that step to detect a stale gradient.
+
+A *keyed* table is a hash embedding table, which adds a row for each new id. A *load* replaces all rows with those of a
+checkpoint.
 """
 
 from __future__ import annotations
@@ -35,7 +38,7 @@ class Rows(Mapping[str, NDArray[Any]]):
     """The result of a lookup: a mapping from table names to arrays, which the caller owns.
 
     Attributes:
-        step: the step of the oldest row.
+        step: the training step of the rows. Some rows may be newer, if an update ran during the lookup.
     """
 
     __slots__ = ("_arrays", "step")
@@ -61,12 +64,12 @@ class Rows(Mapping[str, NDArray[Any]]):
 
 
 class AbstractReader(ABC):
-    """The interface for reading tables. A reader can be pickled if its accumulator group is on a server or on Ray."""
+    """The interface for reading tables. A reader can be pickled if the tables' accumulator is on a server or on Ray."""
 
     @property
     @abstractmethod
     def step(self) -> int:
-        """The step of the tables, or the last known step. This never raises."""
+        """The step of the tables, or the last known step if they cannot be reached. This never raises."""
 
     @abstractmethod
     def lookup(self, ids: Wanted, timeout: float | None, draws_missing: bool = True) -> Rows:
@@ -77,7 +80,10 @@ class AbstractReader(ABC):
 
     @abstractmethod
     def export_rows(self, name: str, since: int | None) -> KeyedRows:
-        """Return the rows of a keyed table that changed in its update number `since` or later, or all rows for None."""
+        """Return the rows of a keyed table that changed in update number `since` or later.
+
+        If `since` is None, return all rows.
+        """
 
     @abstractmethod
     def num_rows(self, name: str) -> int:
@@ -91,7 +97,7 @@ class AbstractReader(ABC):
 class _Shared(NamedTuple):
     memory: MemoryFile
     maker: MemoryHandle
-    """The updating process's handle to the memory. It is valid only while that process is alive."""
+    """The creating process's handle to the memory. It is valid only while that process is alive."""
 
 
 class TableView(AbstractReader):
@@ -100,7 +106,7 @@ class TableView(AbstractReader):
     Three int64 header words precede the rows: the step, a flag that is set on close, and a counter of loads.
 
     Attributes:
-        tables: the tables. Only the creating process has the optimizer state, and writes the tables and the header.
+        tables: the tables. Only the creating process writes them and the header. Only it has the optimizer state.
     """
 
     def __init__(
@@ -143,8 +149,8 @@ class TableView(AbstractReader):
         deadline = None
         while True:
             self.check()
-            # Read the load counter, which is odd during a load, and the step before the rows. The rows are then at
-            # least as new as `step`.
+            # Read the step first and the rows second, so that the rows are at least as new as `step`. The load counter,
+            # `_words[2]`, is odd during a load.
             before, step = self._words[2], self.step
             if not before % 2:
                 found = read(*arguments)

@@ -1,8 +1,8 @@
-"""Non-blocking take requests (`submit_take` and `take_async`) for an accumulator in this process.
+"""The non-blocking forms of `take_grad` (`submit_take` and `take_async`), for an accumulator in this process.
 
-Such a request, or *take*, waits in the accumulator's queue as a `Ticket`. Once enough gradients have arrived, the
-accumulator assigns them to the ticket as a *round*, the gradients of one step. A background thread then merges them
-into the result.
+Each such request is called a *take*. It waits in the accumulator's queue as a `Ticket`. Once enough gradients have
+arrived, the accumulator assigns them to the ticket. These gradients are called a *round*. A background thread then
+*merges* them: it computes their mean or sum.
 """
 
 from __future__ import annotations
@@ -27,7 +27,10 @@ Finish = Callable[[Ticket, T | None, BaseException | None], None]
 
 
 class Withdrawn(Exception):
-    """The request was canceled. As the ticket's error, this ends the request even if Ctrl-C interrupts `cancel`."""
+    """The error that a canceled take's ticket gets.
+
+    The background thread sees this error and ends the take, even if Ctrl-C interrupts the future's `cancel` method.
+    """
 
 
 class BackgroundTake(Generic[T]):
@@ -42,13 +45,14 @@ class BackgroundTake(Generic[T]):
     ) -> None:
         self._host = host
         self._work: tuple[Callable[[Merged], T], Finish[T]] | None = (build, finish)
-        """The two callbacks, or None after the take has ended."""
+        """The two callbacks, or None after the take has ended. `build` converts merged gradients into the result."""
         self.is_orphan = is_orphan
         """A function that returns whether the take's caller is gone."""
         self.ticket: Ticket | None = None
         """The take's entry in the queue of waiting takes, or None after the take has ended."""
         self._timer: Timer | None = None
         self._wait = LongWait()
+        """Tracks when to log the next message about a long wait."""
 
     def start(self, ticket: Ticket, deadline: Deadline) -> None:
         """Queue the ticket, and start a timer for its deadline."""
@@ -58,7 +62,7 @@ class BackgroundTake(Generic[T]):
         self._watch(deadline)
 
     def withdraw(self, ticket: Ticket) -> bool:
-        """Remove the ticket from the queue and fail it with `Withdrawn`. Return False if it already has an outcome."""
+        """Dequeue the ticket and fail it with `Withdrawn`. Return False if it already has a round or an error."""
         return self._host.round.withdraw(ticket, Withdrawn())
 
     def stop(self) -> None:
@@ -69,14 +73,14 @@ class BackgroundTake(Generic[T]):
             background.cancel(self._timer)
 
     def _watch(self, deadline: Deadline) -> None:
-        """Schedule `_on_time` for the deadline, the next warning or the next `is_orphan` check, whichever is first."""
+        """Schedule `_on_time` for the earliest of the deadline, the next log message and the next `is_orphan` check."""
         poll_at = float("inf") if self.is_orphan is None else monotonic() + _POLL_SECONDS
         self._timer = background.call_at(min(deadline.at, self._wait.log_at, poll_at), lambda: self._on_time(deadline))
         if self.ticket is None:  # The take ended before there was a timer to cancel.
             background.cancel(self._timer)
 
     def _on_time(self, deadline: Deadline) -> None:
-        """Time the request out, or withdraw it if its caller is gone. Otherwise log a long wait, and keep waiting."""
+        """End the take if its deadline has passed or its caller is gone. If not, log a long wait, and keep waiting."""
         ticket = self.ticket
         if ticket is None or ticket.decided:
             return

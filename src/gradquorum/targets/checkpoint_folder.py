@@ -1,4 +1,4 @@
-"""File naming and removal in the folder where a server or a Ray cluster saves its accumulators.
+"""File naming and removal in the folder where a gradquorum server or a Ray cluster saves its accumulators.
 
 Each file is named after its accumulator's `shared_name`, percent-encoded. The file names are part of the stored format:
 changing them would hide existing checkpoints.
@@ -16,7 +16,7 @@ from gradquorum.core.system.files import sync_folder
 
 _SUFFIX = ".safetensors"
 _PARAMETERS_FILE = re.compile(r"(manifest|rows-[0-9a-f]{16}-[0-9]+)\.safetensors")
-"""The file names of a `Parameters` checkpoint, which may be saved to the same folder."""
+"""The names of the files in which `gradquorum.Parameters` saves a model's tables, possibly in the same folder."""
 
 
 def file_name(shared_name: str, suffix: str) -> str:
@@ -27,8 +27,8 @@ def file_name(shared_name: str, suffix: str) -> str:
 def checkpoint_name(folder: str, shared_name: str) -> str:
     """Return the name of an accumulator's checkpoint file.
 
-    If the name could be that of a `Parameters` checkpoint file, its first letter is percent-encoded too, to avoid a
-    collision. But an accumulator that is already saved under the unescaped name keeps that name.
+    A name that matches `_PARAMETERS_FILE` could collide with a file of saved tables, so its first letter is
+    percent-encoded too. But an accumulator that is already saved under the unescaped name keeps that name.
     """
     name = file_name(shared_name, _SUFFIX)
     if not _PARAMETERS_FILE.fullmatch(name):
@@ -39,7 +39,7 @@ def checkpoint_name(folder: str, shared_name: str) -> str:
 
 
 def _may_hold_accumulator(path: str) -> bool:
-    """Return whether a file's header may be that of an accumulator's checkpoint. An unreadable file may be one."""
+    """Return True if a file has the header of an accumulator's checkpoint, or if the file exists but is unreadable."""
     try:
         if not stat.S_ISREG(os.stat(path).st_mode):
             return False

@@ -1,4 +1,4 @@
-"""Coalescing of a sparse gradient in the worker, so that a remote target sends each row once."""
+"""Coalescing of a sparse gradient in the worker, so that each row is sent to a server or to Ray only once."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ def coalesce(merger: Any, gradient: CheckedSparse) -> tuple[Any, Any]:
     A gradient that is already coalesced is returned without a copy.
 
     Args:
-        merger: the object that sorts and sums this tensor's rows, from `make_mergers`. None leaves the gradient as it
-            is.
-        gradient: the gradient to coalesce. It is not modified.
+        merger: the object that sorts and sums the rows, or None to leave the gradient unchanged.
+        gradient: the gradient to coalesce. It is not modified. Its `row_shape` is None if it is empty.
     """
     indices, values = gradient.indices, gradient.values
     if merger is not None and gradient.row_shape is not None and not is_coalesced(indices):
+        # `block` sorts and sums, and `merge` returns the result as arrays.
         indices, values, _ = merger.merge([merger.block(indices, values, lend=True)], gradient.row_shape, 1)
     return indices, values

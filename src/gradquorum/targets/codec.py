@@ -1,4 +1,7 @@
-"""Wire encoding that the server and Ray share: strings, worker names, and the receipts that `apply_grad` returns."""
+"""Encodes strings, worker names and receipts for messages to and from an accumulator in a server process or on Ray.
+
+A *receipt* is the result of `apply_grad`. It says whether the gradient was accepted.
+"""
 
 from __future__ import annotations
 

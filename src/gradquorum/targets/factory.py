@@ -1,8 +1,8 @@
-"""Resolution of the `target=` argument to an open handle.
+"""Opens the accumulator that a `target=` argument refers to.
 
-The public accumulator classes call this module. A *handle* is one open reference to an accumulator, which may live in
-this process, in a server or on Ray. A *spec* describes the accumulator: its tensors' shapes and dtypes, and its
-options.
+The public accumulator classes call this module. Their `target=` argument says where the accumulator lives: in this
+process, in a server or on Ray. A *handle* (`AbstractTarget`) is one open reference to an accumulator. A *spec*
+(`RoundSpec`) describes the accumulator: its tensors' shapes and dtypes, and its options.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ def open_target(spec: RoundSpec, shared_name: str | None, target: object) -> Abs
     Args:
         spec: the accumulator's tensors and options.
         shared_name: the name by which other handles find it, or None for a private accumulator.
-        target: None for the default, ``"local"``, a server or its address, ``"ray"``, or a `gradquorum.ray.Target`. A
-            target that is already open is returned as it is.
+        target: None for the default, ``"local"``, a server or its address, ``"ray"``, or a `gradquorum.ray.Target`. It
+            may also be a handle, which is returned unchanged.
 
     Raises:
         InvalidArgumentError: `target` is invalid, or the existing accumulator has a different spec.

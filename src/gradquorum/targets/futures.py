@@ -1,7 +1,8 @@
-"""Helpers for the take requests of all targets: futures, results for coroutines, and warnings about long waits.
+"""Helpers for waiting on an accumulator: futures, results for coroutines, and warnings about long waits.
 
-A *take* is a call such as `take_grad`, which waits for a *round*: the gradients of one step. The round is *delivered*
-once the caller has the result. Until then the accumulator keeps the round, so that it can go to the next take.
+A *take* is a call such as `take_grad`, which waits for a *round*: the gradients of one step. Waiting takes form a
+queue. The accumulator keeps a round until the caller has the result. If the take is interrupted before that, the next
+take gets the round.
 """
 
 from __future__ import annotations
@@ -62,11 +63,11 @@ class LongWait:
 
 
 class SteadyFuture(concurrent.futures.Future[T]):
-    """A future that a library thread resolves. That thread survives any exception from a user's callback."""
+    """A future that one of our background threads resolves. No exception from a user's callback ends that thread."""
 
     def __init__(self) -> None:
         super().__init__()
-        # Ctrl-C can leave the base class's condition locked, which would hang the library thread.
+        # Replace the base class's condition variable. Ctrl-C can leave it locked, which would hang our thread.
         self._condition: Any = Condition()
 
     def set_result(self, result: T) -> None:
@@ -88,7 +89,7 @@ def _logging_errors() -> Iterator[None]:
 
 
 class TakeFuture(SteadyFuture[T]):
-    """The future that `submit_take` returns. `cancel` succeeds until a round has been assigned to the take."""
+    """The future that the non-blocking `submit_take` returns. It can be canceled until its take is given a round."""
 
     def __init__(self, withdraw: Callable[[], bool]) -> None:
         """Create the future. `cancel` calls `withdraw`, which returns whether it removed the take from the queue."""
@@ -156,7 +157,8 @@ def _resolve(arrived: Any, result: Any, error: BaseException | None) -> None:
 def log_waiting(get_stats: Callable[[], Any], num_required: int, wait: LongWait) -> None:
     """Log how long a take has waited, and how many gradients it has and needs.
 
-    `get_stats` returns a `WaitStats`. An error in `get_stats` or in a user's log handler does not end the take.
+    `get_stats` returns the accumulator's current step and gradient counts. An error in `get_stats` or in a user's log
+    handler does not end the take.
     """
     with contextlib.suppress(Exception):
         wait_stats = get_stats()
@@ -171,7 +173,10 @@ def log_waiting(get_stats: Callable[[], Any], num_required: int, wait: LongWait)
 
 
 def reclaim_abandoned(round_: Round) -> None:
-    """Return the gradients of interrupted takes to the accumulator, or log their loss if the accumulator is closed."""
+    """Return the gradients of interrupted takes to the accumulator, or log their loss if the accumulator is closed.
+
+    `round_` is the accumulator's state machine, not a single round.
+    """
     orphaned = round_.reclaim_abandoned()
     if orphaned:
         _logger.warning(

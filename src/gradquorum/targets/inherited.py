@@ -1,7 +1,8 @@
-"""The handle that a forked child uses for an accumulator in a server.
+"""Access from a forked child to an accumulator that is stored on a server.
 
-It replaces the handle that the child inherited, because the child must not use the parent's connections or its own
-forked copy of a server's state. It connects on first use, so a child that never uses it never contacts the server.
+A *handle* is the object through which a process calls such an accumulator. A child must not use the handle that it
+inherits. That handle uses the parent's connections or, if the server runs in the parent, a forked copy of the server's
+state. So `InheritedTarget` replaces it. The new handle contacts the server only on first use.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ T = TypeVar("T")
 
 
 class InheritedTarget(AbstractTarget):
-    """A forked child's handle on the same accumulator as one of its parent's handles.
+    """A forked child's replacement for an inherited handle. It forwards calls to a handle that the child opens.
 
     Guarded by ``_lock``: ``_own_handle`` and ``_is_closed``.
     """

@@ -1,8 +1,10 @@
-"""The interface of a target: one open handle on an accumulator, wherever its state lives.
+"""The interface between the public accumulator classes and an accumulator's state.
 
-The public accumulator classes validate their arguments, and then call this interface. A *take* waits for a *round*, the
-gradients of one step, and returns them merged. The *chief* is the process that updates the parameters. It *publishes* a
-step to tell waiting workers that the parameters of that step are ready. A worker is *live* between `join` and `leave`.
+The state may be in this process, on a server or on Ray. A *target* is one open handle on that state. The public classes
+validate their arguments, and then call their target.
+
+The *chief* is the process that updates the parameters. It *publishes* a step to tell waiting workers that the
+parameters of that step are ready. A worker is *live* between `join` and `leave`.
 """
 
 from __future__ import annotations
@@ -27,30 +29,34 @@ if TYPE_CHECKING:  # Most programs need no tables, so avoid these imports.
 T = TypeVar("T")
 
 PRIVATE = "gradquorum-private-"
-"""The prefix of the shared names that are generated for unnamed accumulators."""
+"""The prefix of the `shared_name` that is generated for an accumulator if the user gives none."""
 
 
 class AbstractTarget(ABC):
     """One open handle on an accumulator. All methods are thread-safe.
 
-    After the handle is closed, every method except `close` and `leave` raises `ClosedError`. Steps and counters that
-    the public classes expose as properties may still be readable.
+    After the handle is closed, every method except `close` and `leave` raises `ClosedError`. As an exception, `control`
+    may still read the steps and counters that the public classes expose as properties.
     """
 
     engine_name: str
+    """The code that does the arithmetic: ``"native"`` for C++, or ``"reference"`` for NumPy."""
     address: Any = None
     """The address at which other processes find the accumulator by `shared_name`, or None if they cannot."""
     shared_name: str | None = None
     num_workers_found: int = 0
-    """The number of workers that were already live when this handle was opened, such as after a chief's restart."""
+    """The number of workers that were live when this handle was opened. A restarted chief may find such workers."""
     is_inheritable = False
-    """Whether a forked child can reattach to the accumulator. See `InheritedTarget`."""
+    """Whether a forked child process can open its own handle on the same accumulator."""
     keeps_tables = False
-    """Whether the target hosts the tables of `Parameters`. If so, the tables outlive the chief's process."""
+    """Whether the target also stores the tables of `gradquorum.Parameters`, our parameter server class.
+
+    If so, the tables outlive the chief's process.
+    """
 
     @abstractmethod
     def apply(self, gradients: CheckedGradient, options: ApplyOptions) -> ApplyReceipt:
-        """Apply a validated gradient, which has one entry for each of the accumulator's tensors."""
+        """Submit a validated gradient, which has one entry for each of the accumulator's tensors."""
 
     def apply_plain(self, indices: Any, values: Any, options: ApplyOptions) -> ApplyReceipt | None:
         """Try the fast path of `apply`. Return None, without side effects, if the input needs full validation.
@@ -61,9 +67,10 @@ class AbstractTarget(ABC):
 
     @abstractmethod
     def take(self, num_required: int, timeout: float | None, exact: bool, build: Callable[[Merged], T]) -> T:
-        """Wait for `num_required` gradients, merge them, and return `build(merged)`.
+        """Wait for `num_required` gradients, average or sum them, and return `build(result)`.
 
-        If this method raises, the accumulator keeps the gradients for the next take.
+        With `exact`, use only the first `num_required` gradients, even if more have arrived. If this method raises, the
+        accumulator keeps the gradients for the next call.
         """
 
     @abstractmethod
@@ -88,7 +95,10 @@ class AbstractTarget(ABC):
 
     @abstractmethod
     def join(self, worker: int | str) -> bool:
-        """Mark a worker as live while this process lives. Return whether it is also live in another process."""
+        """Mark a worker as live until it leaves or this process exits.
+
+        Return whether another process is running a worker with the same name.
+        """
 
     @abstractmethod
     def leave(self, worker: int | str) -> None:
@@ -103,7 +113,7 @@ class AbstractTarget(ABC):
         """Restore a snapshot from `state`. The accumulator must be empty."""
 
     def make_store(self, settings: Settings) -> AbstractStore:
-        """Return the store for the tables of `Parameters`. Unless `keeps_tables` is set, this process holds them."""
+        """Return the storage for the tables of `Parameters`. It is in this process unless `keeps_tables` is set."""
         from gradquorum.targets.local_store import LocalStore
 
         return LocalStore(self.take, self.control, settings, is_shared=self.address is not None)
@@ -119,8 +129,8 @@ class AbstractTarget(ABC):
 
 
 class AbstractServer(ABC):
-    """A server that runs in this process. When passed as `target=`, it opens handles that bypass its socket."""
+    """A server in this process. An accumulator created with `target=server` calls it directly, without a socket."""
 
     @abstractmethod
     def _open(self, spec: RoundSpec | None, shared_name: str) -> AbstractTarget:
-        """Create an accumulator, or attach to the one with that name. If `spec` is None, accept any spec."""
+        """Create an accumulator, or attach to the one with that name. If `spec` is None, accept any settings."""

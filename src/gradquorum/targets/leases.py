@@ -1,7 +1,7 @@
 """Tracks which workers of a remote accumulator are still running.
 
-A *session* stands for one client process. A session that uses a worker's name holds a *lease* on that worker. The
-worker counts as running, or *live*, until its last lease ends.
+A *session* stands for one client process. A worker is identified by its name, so several sessions can act as the same
+worker. Each of these sessions holds a *lease* on the worker. The worker counts as running until its last lease ends.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from gradquorum.core.rounds.membership import Worker
 
 
 class LeaseTable:
-    """The sessions that keep each worker of one accumulator live. The owner must serialize the calls."""
+    """The sessions that hold a lease on each worker of one accumulator. This class is not thread-safe."""
 
     def __init__(self) -> None:
         self._sessions: dict[Worker, set[Hashable]] = {}

@@ -1,8 +1,10 @@
-"""The local target: the accumulator lives in this process and is shared by its threads.
+"""An accumulator that lives in this process and is shared by its threads.
 
-A *handle* is one open reference to an accumulator. A `RoundHost` holds the accumulator's state, a `Round`, and does its
-arithmetic. A *take* is a call such as `take_grad`. It waits in a queue as a `Ticket` until it is assigned a *round*,
-the gradients of one step. A *spec* describes the accumulator's tensors and options.
+A `RoundHost` does the accumulator's arithmetic. Its attribute `round` holds the accumulator's state across all steps.
+A *handle* is one open reference to an accumulator. A *spec* describes the accumulator's tensors and options.
+
+A *take* is a call such as `take_grad`. It waits in a queue as a `Ticket`, until `ticket.batch` is set to the gradients
+of one step.
 """
 
 from __future__ import annotations
@@ -124,32 +126,32 @@ class LocalTarget(AbstractTarget):
         return self._checked_host().round
 
     def low_memory(self, growth: float) -> None:
-        """Favor low memory use over speed, as `RoundHost.low_memory` describes. Call this before the first apply."""
+        """Favor low memory use over speed; see `RoundHost.low_memory`. Call this before the first gradient arrives."""
         self._host.low_memory(growth)
 
     def make_room(self) -> None:
         """Sum the accumulated gradients now if that frees a lot of memory."""
         self._host.make_room()
 
-    # Applies
+    # Submitting gradients
 
     def apply(self, gradients: CheckedGradient, options: ApplyOptions) -> ApplyReceipt:
         return self._checked_host().apply(self._handle, gradients, options)
 
     def apply_plain(self, indices: Any, values: Any, options: ApplyOptions) -> ApplyReceipt | None:
         if self._num_forks_at_open != _num_forks:
-            return None  # `apply` raises the error.
+            return None  # The caller falls back from this fast path to `apply`, which raises the error.
         return self._host.apply_plain(self._handle, indices, values, options)
 
     # Takes. An interrupted take must not lose its gradients. So on any exception the ticket is appended to `abandoned`,
     # which tells the accumulator to keep the gradients for the next take. The append is a single C call, so a second
     # Ctrl-C cannot interrupt it. `deliver` tells the accumulator that the caller has the result. No function is called
-    # between `deliver` and `return`, so no signal handler can run there.
+    # between `deliver` and `return`, so Ctrl-C cannot lose a result that was already marked as delivered.
 
     def take(self, num_required: int, timeout: float | None, exact: bool, build: Callable[[Merged], T]) -> T:
         host, round_ = self._host, self._host.round
-        # Forked children and pending coroutines are rare. Test for them inline, because two extra calls would slow down
-        # small takes.
+        # Forked children and pending `take_async` calls are rare. Test for them inline, because two extra function
+        # calls would slow down small takes.
         if self._num_forks_at_open != _num_forks or host.coroutines:
             _roll_back_orphaned_takes(self._checked_host())
         ticket = Ticket(self._handle, num_required=num_required, exact=exact)
@@ -175,7 +177,8 @@ class LocalTarget(AbstractTarget):
 
         def finish(ticket: Ticket, result: T | None, error: BaseException | None) -> None:
             job.stop()
-            future.withdraw = _too_late  # A finished future must keep only its result alive.
+            future.withdraw = _too_late  # Drop the old callback, which would keep the job and the ticket alive.
+            # If `submit_take` was interrupted before it returned the future, nobody can receive the result.
             if error is None and future.wait_until_handed_out():
                 round_.deliver(ticket)
                 ticket.batch = None
@@ -183,7 +186,7 @@ class LocalTarget(AbstractTarget):
                 return
             round_.abandoned.append(ticket)
             reclaim_abandoned(round_)
-            if type(error) is Withdrawn:
+            if type(error) is Withdrawn:  # The future was canceled.
                 future.end()
             elif error is not None:
                 future.set_exception(error)
@@ -193,7 +196,8 @@ class LocalTarget(AbstractTarget):
             self._handle, num_required=num_required, exact=exact, wake=functools.partial(background.jobs.put, job)
         )
         num_forks_at_open = self._num_forks_at_open
-        # In a forked child, the take belongs to the parent, and the accumulator's lock may be held forever.
+        # `future.cancel` calls this lambda. It does nothing in a forked child, where the take belongs to the parent and
+        # the accumulator's lock may be held forever.
         future: TakeFuture[T] = TakeFuture(lambda: num_forks_at_open == _num_forks and job.withdraw(ticket))
         try:
             job.start(ticket, Deadline(timeout))
@@ -253,7 +257,7 @@ class LocalTarget(AbstractTarget):
 
     def join(self, worker: int | str) -> bool:
         self._round.join(self._handle, worker)
-        return False
+        return False  # No other process can be running this worker.
 
     def leave(self, worker: int | str) -> None:
         if not self._is_foreign:
@@ -280,7 +284,7 @@ class LocalTarget(AbstractTarget):
 
 
 def _wait(round_: Round, ticket: Ticket, deadline: Deadline) -> None:
-    """Wait until the ticket has a round or an error. The ticket expires at the deadline."""
+    """Wait until the ticket has its gradients or an error. The ticket expires at the deadline."""
     if ticket.decided:
         return
     if deadline.timeout != 0:
@@ -294,7 +298,7 @@ def _wait(round_: Round, ticket: Ticket, deadline: Deadline) -> None:
 
 
 def _roll_back_orphaned_takes(host: RoundHost) -> None:
-    """Roll back the takes of coroutines whose event loop was closed while they waited."""
+    """Abandon the `take_async` calls whose event loop has closed, and keep their gradients for the next take."""
     for job in tuple(host.coroutines):
         ticket = job.ticket  # Read it once, because another thread may be reclaiming the same job.
         if ticket is not None and job.is_orphan():

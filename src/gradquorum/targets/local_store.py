@@ -1,7 +1,8 @@
-"""Storage for `Parameters` on one machine. One process updates the tables, and workers read them in place.
+"""Storage on one machine for `Parameters`, our parameter server.
 
-Each update takes a *round*, the merged gradients of one step, from the accumulator. It applies the optimizer, and then
-*publishes* the next step, which wakes the workers that wait for new parameters.
+One process updates the tables, and workers read them in place. Each update takes the averaged gradients of one step
+from the accumulator, and applies the optimizer. The update then *publishes* the next step number, which wakes the
+workers that wait for new parameters.
 """
 
 from __future__ import annotations
@@ -34,13 +35,15 @@ from gradquorum.targets.store import AbstractStore, R, Update, check_fit, check_
 class LocalStore(AbstractStore):
     """A store that keeps the tables in this process, or in shared memory if other processes need them.
 
-    Guarded by ``_lock``: the tables, their view and ``_history``.
+    Workers read the tables through ``_view``. ``_history`` identifies the checkpoints that this run wrote or loaded.
+
+    Guarded by ``_lock``: the tables, ``_view`` and ``_history``.
     """
 
     def __init__(self, take: Callable[..., Any], ask: Callable[..., Any], settings: Settings, is_shared: bool) -> None:
         """Create zero-filled tables at the accumulator's step.
 
-        `take` and `ask` are the `take` and `control` methods of the accumulator's target.
+        `take` waits for the accumulator's averaged gradients. `ask` runs a `control` operation on the accumulator.
         """
         layouts = {
             name: TableLayout(spec, settings.optimizers[name], keying=settings.keyings.get(name))
@@ -92,14 +95,15 @@ class LocalStore(AbstractStore):
         Workers label their gradients with the tables' step, so an outdated step would make all gradients stale.
         """
         step = self._ask(control.GlobalStep())
+        # An interrupted update also advances the accumulator's step, but its gradients must still be applied.
         if step != self._view.step and not self._ask(control.NumUndelivered()):
             self._publish(step)
 
     def _prepare(self, merged: Merged, signals: HeldSignals) -> tuple[Update, list[Callable[[], None]]]:
-        """Prepare the writes of an update, including everything that can fail.
+        """Prepare the writes of an update, and do all the work that can fail.
 
-        The target's `take` method calls this. So after an error or Ctrl-C, the accumulator keeps the gradients for the
-        next update.
+        `_take` calls this before the accumulator discards the gradients. So after an error or Ctrl-C, the gradients are
+        still there for the next update.
         """
         self._view.check()
         settings, members = self._settings, zip(self._tables, merged.members, strict=True)
@@ -114,7 +118,7 @@ class LocalStore(AbstractStore):
         return Update(merged.step, merged.num_gradients, merged.workers), writes
 
     def _was_taken_after_load(self, step: int) -> bool:
-        """Return whether the gradients of `step` were taken after the last load, and so belong to the loaded rows."""
+        """Return whether the gradients of `step` were taken after the last `restore`, and so fit the restored rows."""
         return step == self._view.step and self._ask(control.GlobalStep()) == step + 1
 
     def _publish(self, step: int) -> None:
@@ -159,7 +163,7 @@ class LocalStore(AbstractStore):
             signals.hold()
             with folders.opened(folder, self._settings) as manifest:
                 checkpoint.verify_tables(self._tables, folder, manifest)
-                self._ask(control.BindParameters())  # This raises if the group is closed.
+                self._ask(control.BindParameters())  # This raises if the accumulator is closed.
                 try:
                     with self._view.loading(manifest.step):
                         checkpoint.load_tables(self._tables, folder, manifest)

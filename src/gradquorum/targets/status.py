@@ -1,4 +1,4 @@
-"""Accumulator status for `gradquorum top` and the metrics, which monitor it without opening a handle."""
+"""The status of accumulators, as reported by the `gradquorum top` command and the Prometheus metrics."""
 
 from __future__ import annotations
 
@@ -20,22 +20,25 @@ class RoundStatus(NamedTuple):
     """The state, recent activity and checkpoint failures of one running accumulator."""
 
     overview: Overview
+    """The accumulator's current step, gradient counts and workers."""
     recording: Recording
+    """The accumulator's recent activity."""
     num_failed_saves: int
     save_error: str | None
     """The error of the last save, or None if it succeeded."""
 
 
 class Status(NamedTuple):
-    """The status of all accumulators on a server or a Ray cluster, by shared name."""
+    """The status of all accumulators on a server or a Ray cluster, keyed by each accumulator's `shared_name`."""
 
     rounds: dict[str, RoundStatus]
+    """The accumulators that are running."""
     unavailable: dict[str, str]
-    """The accumulators that are not running, with the reason. On a server, the reason is a failed restore."""
+    """The accumulators that are not running, with the reason. On a server, their checkpoints failed to load."""
 
 
 class SaveLog:
-    """A counter and logger of one accumulator's failed saves.
+    """A counter and logger of one accumulator's failed checkpoint saves.
 
     Any thread may call it without a lock. A race affects at most one log message or one count.
     """
@@ -61,5 +64,5 @@ class SaveLog:
             _logger.warning("the accumulator %r can be saved again", self._shared_name)
 
     def status_of(self, round_: Round) -> RoundStatus:
-        """Return the accumulator's status, including its failed saves."""
+        """Return the accumulator's status, including its failed saves. `round_` is the accumulator's state machine."""
         return RoundStatus(round_.overview(), round_.recording(), self._num_failed, self._error)

@@ -1,7 +1,8 @@
 """The interface through which `Parameters` updates, saves and loads its tables.
 
-`LocalStore` implements it for one machine, and the Ray target for sharded tables. `Parameters` has already validated
-all arguments. To *publish* a step is to tell the waiting workers that the tables are ready for that step.
+`Parameters` is our equivalent of a parameter server. It validates all arguments before it calls this interface.
+`LocalStore` implements the interface for one machine. `ShardStore` implements it for tables that are split across Ray
+actors, called *shards*. To *publish* a step is to tell the waiting workers that the tables are ready for that step.
 """
 
 from __future__ import annotations
@@ -39,13 +40,15 @@ class AbstractStore(ABC):
     """Write access to the tables, for the process that created them. All methods are thread-safe."""
 
     reader: AbstractReader
+    """Read access to the same tables."""
 
     @abstractmethod
     def start(self, inits: Mapping[str, Init], seed: int) -> bool:
         """Load the tables from their checkpoint, or initialize them if there is none. Then publish their step number.
 
         Returns:
-            False if the tables already existed. Their values may then be newer than any checkpoint.
+            False if the shards already held the tables, and True otherwise. Existing tables keep their values, which
+            may be newer than any checkpoint.
 
         Raises:
             ResourceExhaustedError: the tables do not fit in memory.
@@ -54,7 +57,7 @@ class AbstractStore(ABC):
     def lookup(self, ids: Wanted, timeout: float | None, draws_missing: bool = True) -> Rows:
         """Return copies of the rows with the given ids, by table name.
 
-        An id that is absent from a keyed table gets its initial values if `draws_missing` is set, and otherwise zeros.
+        An id that is absent from a keyed table gets zeros, or its initial values if `draws_missing` is set.
         """
         return self.reader.lookup(ids, timeout, draws_missing)
 
@@ -117,7 +120,7 @@ def check_fit(needed: int, available: int, total: int | None = None) -> None:
 
 
 def check_round_fits(name: str, expected: tuple[int, ...], got: tuple[int, ...]) -> None:
-    """Raise if the rows of a merged gradient have a different shape than the rows of its table."""
+    """Raise if the rows of an accumulated gradient have a different shape than the rows of its table."""
     if got != expected:
         raise InvalidArgumentError(
             f"update: {name}: expected rows of shape {list(expected)}, got {list(got)}. This step's first gradients "

@@ -1,5 +1,7 @@
 """TensorFlow 1's conditional accumulators and `SyncReplicasOptimizer`, with correct means for ids in any order.
 
+A *conditional* accumulator averages gradients, and drops the stale ones.
+
 Change ``tf.compat.v1.SparseConditionalAccumulator`` to ``gradquorum.tensorflow.SparseConditionalAccumulator``, and the
 same program accepts ids in any order, repeated or not, in eager mode, in `tf.function` and in a graph with a session.
 Importing this module imports TensorFlow; importing `gradquorum` does not. ``docs/from-tensorflow.md`` lists the main
@@ -10,7 +12,8 @@ order in which waiting `take_grad` calls are served. Closing the session raises 
 `timeout_in_ms` raises `DeadlineExceededError`, and `InvalidArgumentError` has the same messages.
 
 Below, a *take* is one `take_grad` call, and a *round* is the set of gradients that a take combines. The *engine* is
-gradquorum's own code for summing gradients. *Stock* operations are those that come with TensorFlow.
+gradquorum's own code for summing gradients. *Stock* operations are those that come with TensorFlow. A *server* is a
+`gradquorum.Server`, which shares accumulators between processes. It is not one of TensorFlow's parameter servers.
 
 # Which implementation is used
 
@@ -23,32 +26,33 @@ gradquorum's own code for summing gradients. *Stock* operations are those that c
 
 The optimizer has two implementations. In a cluster, it stores every gradient of a round separately, so that a worker
 can die at any moment without leaving half a step in the sums. A single session does not need that, so it sums dense
-gradients as they arrive, and merges sparse ones with our engine.
+gradients as they arrive, and averages sparse ones with our engine.
 
 # Dtypes and reductions
 
 * Subnormal numbers are kept; TensorFlow flushes them to zero.
 * A sparse accumulator also supports bfloat16, complex64 and complex128. With ``"SUM"`` it supports int32 and int64.
-* ``"MEAN_BY_COUNT"`` is new. In a graph, a dense accumulator supports it only on a parameter server.
+* The reduction ``"MEAN_BY_COUNT"`` is new. It divides every row by the number of gradients in the round. In a graph, a
+  dense accumulator supports it only on a parameter server.
 
 # Arguments
 
 * Values of the wrong dtype are rejected, with a `TypeError` while a graph is built. With TensorFlow's accumulator, such
   values crash the process.
 * uint64 ids above 2**63 - 1 are rejected. TensorFlow wraps them to negative ids.
-* In eager mode, ``local_step=None`` means the current step.
+* In eager mode, ``local_step=None`` means the accumulator's current step, so the gradient is not stale.
 * Reusing a `shared_name` with different arguments, such as another dtype, is an error. TensorFlow reports nothing.
 * On a server, all sessions, containers and devices that use a shared name get the same accumulator, and gradients stay
   on the server regardless of `tf.device`. ``gq.attach(name, address).close(for_all=True)`` closes that accumulator.
 * An accumulator that is created inside a `tf.function` needs a `shared_name`. TensorFlow's dense class creates a new
   accumulator for each trace.
 * Ids, `local_step` and `grad_shape` must be integers. Anything else raises `TypeError` while a graph or function is
-  built, and `tf.errors.InvalidArgumentError` otherwise. TensorFlow converts floats, converts bools given as ids or as
-  the step, and raises `UnimplementedError` for strings.
+  built, and `tf.errors.InvalidArgumentError` otherwise. TensorFlow converts floats. It also converts bools that
+  are given as ids or as the step, and it raises `UnimplementedError` for strings.
 * An invalid gradient is rejected even if it is stale. TensorFlow does not validate stale gradients.
 * `grad_shape` must be a vector, in which -1 means unknown. It is validated even if the accumulator has no declared
   shape. TensorFlow ignores it in that case.
-* A `local_step` such as `[3]` raises an error and changes nothing. TensorFlow raises too, but counts the gradient.
+* A non-scalar `local_step` raises an error and changes nothing. TensorFlow raises too, but counts the gradient.
 * An empty gradient of shape `[0]` is accepted for any row shape. In a graph, the row shape must be declared. TensorFlow
   accepts such a gradient only for scalar rows.
 * For a dense accumulator, `shape=[]` means no constraint in eager mode and `tf.function`. In a graph it means scalars,
@@ -56,7 +60,7 @@ gradients as they arrive, and merges sparse ones with our engine.
 * `dtype` cannot be an enum number, and `reduction_type` cannot be bytes or None. Write `tf.float32` and `"MEAN"`. The
   error for an invalid value lists the allowed ones. In a graph, that error is also a `ValueError`, and for `dtype` a
   `TypeError`.
-* With a server and in a `tf.function`, `num_required` may be an int64, but not a bool. TensorFlow raises `TypeError`.
+* With a server, or in a `tf.function`, `num_required` may be an int64, but not a bool. TensorFlow raises `TypeError`.
 * If a placeholder feeds several elements to `num_required`, a sparse accumulator raises
   `tf.errors.InvalidArgumentError`. TensorFlow's process crashes.
 
@@ -70,15 +74,16 @@ gradients as they arrive, and merges sparse ones with our engine.
 
 # Errors
 
-An eager call raises TensorFlow's error classes. In a `tf.function`, and in a graph with a server, those classes are
-used for invalid arguments, exhausted memory, and takes that are cancelled or time out. A closed accumulator or a lost
-server raises `tf.errors.UnknownError` there, because `tf.errors.UnavailableError` would make a `MonitoredSession` try
-to recover, which cannot succeed.
+An eager call raises TensorFlow's error classes. A `tf.function`, or a graph with a server, raises those classes for
+invalid arguments, exhausted memory, and takes that are canceled or time out. For a closed accumulator or a lost server,
+both raise `tf.errors.UnknownError`. Raising `tf.errors.UnavailableError` instead would make a `MonitoredSession` try to
+recover, which cannot succeed.
 
 # Control flow
 
 With a server, the operations of a graph also work inside functions, `tf.cond`, loops and datasets. TensorFlow rejects
-that, because a reference cannot be passed in. The following points match TensorFlow, but are easy to overlook:
+that, because its accumulator's handle is a mutable *reference* tensor, which cannot be passed into these constructs.
+The following points match TensorFlow, but are easy to overlook:
 
 * `tf.vectorized_map` applies a single gradient. Use `tf.map_fn` to apply one for each element.
 * `jit_compile=True` is rejected, and `wrap_function` runs only the operations that its result depends on.
@@ -87,41 +92,41 @@ that, because a reference cannot be passed in. The following points match Tensor
 
 # On parameter servers
 
-On a cluster's device, everything is built from stock TensorFlow operations, so the graph can be exported and the next
-section does not apply. ``target="graph"`` selects this implementation without a device, for example for a bare
-``Session("grpc://...")``. Outside this section, "server" means a `gradquorum.Server`.
+On a cluster's device, everything is built from stock TensorFlow operations, so the graph can be exported. The section
+"Inside a graph" does not apply. ``target="graph"`` selects this implementation without a device, for example for a
+bare ``Session("grpc://...")``.
 
 * Complex and integer dtypes work only if the parameter server runs in this process. If that server is known to run
   elsewhere, the constructor rejects them.
 * A dense accumulator also supports bfloat16, and sums half precision in float32. Subnormal numbers are flushed to zero.
 * A stale gradient is dropped without a warning. The shape of a stale dense gradient is not validated.
-* If a take's `Session.run` ends just after enough gradients have arrived, that round is lost, as in TensorFlow.
+* If a take's `Session.run` is aborted just after enough gradients have arrived, that round is lost, as in TensorFlow.
 * Reusing a `shared_name` with different arguments, such as another dtype, fails when the graph runs.
-* `accumulator_ref` is a stock TensorFlow accumulator, which is float32 for half precision. Raw operations may read its
-  count and set its step, but must not apply or take.
+* `accumulator_ref` is a stock TensorFlow accumulator, which is float32 for half precision. `tf.raw_ops` may read its
+  count and set its step, but must not apply or take gradients.
 
 # Inside a graph
 
 * Each session has its own accumulator state. Dense accumulators are TensorFlow's own.
-* A sparse `accumulator_ref` is a float16 `"SUM"` accumulator that holds no gradient values (see `session`). Raw
-  operations may read its count and set its step, but must not apply or take gradients. This node does not exist in
-  eager mode or with a server.
-* Gradients are stored separately until the take. A stale gradient is freed at once if no take is waiting. Otherwise it
-  is freed after the next new take has finished. A session's gradients are freed with the session object, or at the next
-  call into TensorFlow.
+* A sparse accumulator's `accumulator_ref` is a stock float16 `"SUM"` accumulator that counts the gradients, but does
+  not hold their values. `tf.raw_ops` may read its count and set its step, but must not apply or take gradients. This
+  stock accumulator does not exist in eager mode or with a server.
+* Gradients are stored separately until the take. A stale gradient is freed at once if no take is waiting. If a take is
+  waiting, the gradient is freed once a take that starts later has finished. A session's gradients are freed when the
+  session object is deleted, or at the first call into TensorFlow after that.
 * Each apply or take calls two Python functions, which costs a few tenths of a millisecond.
 * If a take is interrupted after enough gradients have arrived, for example by a timeout or a lack of memory, the next
   take gets that round. TensorFlow loses the round.
 
 With a server, takes wait in the server's queue. The waiting takes of a session share one of the session's threads, and
 they end within 0.1 s after the session closes or times out. With a server, and also in a `tf.function`, a take whose
-run ends early leaves the queue, and its round goes to the next take.
+run is aborted leaves the queue, and its round goes to the next take.
 
 A round counts as delivered once its result is passed on to the operations that use it. The server is notified within
-milliseconds. If the connection breaks in that window, the round is delivered again, with a warning. As in TensorFlow, a
+milliseconds. If the connection breaks before then, the round is delivered again, with a warning. As in TensorFlow, a
 result that is complete but not yet returned is lost in these cases:
 
-* The session times out. The window is short, but timeouts of a few milliseconds do hit it.
+* The session times out. It rarely does so at just that moment, unless the timeout is only a few milliseconds.
 * A `tf.function` is cancelled, and an operation after the take detects the cancellation.
 * The user presses Ctrl-C. The session's run continues, and the interrupt is raised afterwards, sometimes as a
   `RuntimeError`.

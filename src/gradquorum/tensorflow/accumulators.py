@@ -43,7 +43,9 @@ class _Forms(NamedTuple):
     ours: type[Any]
     """The framework-independent gradquorum class, which is used in eager mode and with a `gradquorum.Server`."""
     in_session: Callable[..., AbstractBackend]
+    """The backend for a TensorFlow 1 graph that runs in this process."""
     in_cluster: Callable[..., AbstractBackend]
+    """The backend that uses only built-in TensorFlow operations, and so can run on a parameter server."""
 
 
 _SPARSE = _Forms(accumulators.SparseConditionalAccumulator, SessionSparseBackend, ClusterSparseBackend)
@@ -98,12 +100,16 @@ class ConditionalAccumulatorBase:
 
     @property
     def accumulator_ref(self) -> Any:
-        """The handle of TensorFlow's accumulator if the graph has one, otherwise the gradquorum accumulator."""
+        """The underlying accumulator.
+
+        In eager mode or with a `gradquorum.Server`, this is a gradquorum accumulator. In all other cases, it is the
+        handle tensor of a built-in TensorFlow accumulator.
+        """
         return self._accumulator_ref
 
     @property
     def name(self) -> str:
-        """The last component of the name."""
+        """The accumulator's name, without any name scopes."""
         return self._name
 
     @property
@@ -134,19 +140,20 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase):
 
     Args:
         dtype: as for `gradquorum.SparseConditionalAccumulator`.
-        shape: shape of the table, `[rows, *row]`; None for no constraint.
+        shape: shape of the table, `[rows, *row]`, where `row` is the shape of one row. None means no constraint.
         shared_name: accumulators with the same shared name share their state within one process, session or server.
-        name: its last component becomes `.name`. In a graph, the name is made unique, as in TensorFlow.
+        name: the accumulator's name. In a graph, the name is made unique, as in TensorFlow.
         reduction_type: ``"MEAN"`` divides a row by the number of gradients that contain it, ``"MEAN_BY_COUNT"`` by the
             number of all gradients, and ``"SUM"`` does not divide.
-        target: where the accumulator lives. This is the only argument that TensorFlow lacks. Pass the address of a
-            `gradquorum.Server`, or None for the server given to `gradquorum.connect`, if any. In a graph without such a
-            server, the device selects the implementation. To select it yourself, pass ``"graph"`` for built-in
-            TensorFlow operations, or ``"local"`` to merge the gradients in this process.
+        target: where the accumulator lives. This is the only argument that TensorFlow lacks. The address of a
+            `gradquorum.Server` selects that server. ``"local"`` averages the gradients in this process. ``"graph"``
+            uses only built-in TensorFlow operations, and needs a TensorFlow 1 graph. None selects the server that was
+            passed to `gradquorum.connect`. Without such a server, None means ``"graph"`` on a cluster's device, and
+            ``"local"`` everywhere else.
 
     Raises:
-        ValueError: an argument is invalid. Eager mode raises `tf.errors.InvalidArgumentError` instead, but an invalid
-            shape raises ValueError or TypeError in all modes.
+        ValueError: an argument is invalid. Eager mode raises `tf.errors.InvalidArgumentError` instead. An invalid
+            `shape` is the exception: it raises ValueError or TypeError in all modes.
 
     Example:
         >>> import gradquorum.tensorflow as gqtf
@@ -224,8 +231,8 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase):
             TypeError: `num_required` is not an integer, and this is detected while a graph or function is built.
             tf.errors.CancelledError: the session was closed during the call.
             tf.errors.DeadlineExceededError: `timeout_in_ms` was exceeded. After a cancellation or a timeout, the
-                accumulator is unchanged if the call was still waiting. Gradients that were already being merged go to
-                the next `take_grad` call, except on a parameter server, where they are lost.
+                accumulator is unchanged if the call was still waiting. If the call had already started to average its
+                gradients, they go to the next `take_grad` call. On a parameter server, they are lost instead.
 
         Threads:
             Blocks. Calls are served in the order in which they started to wait.
@@ -273,7 +280,8 @@ class ConditionalAccumulator(ConditionalAccumulatorBase):
             ValueError: the static shape is wrong. The accumulator is unchanged.
             tf.errors.InvalidArgumentError: the shape is wrong. The accumulator is unchanged.
         """
-        if self._shape.rank or tf.is_tensor(grad):  # a tensor of another dtype would be cast, and could overflow
+        if self._shape.rank or tf.is_tensor(grad):
+            # `convert_to_tensor` also rejects a tensor of another dtype. Casting such a tensor could overflow.
             tf.convert_to_tensor(grad, self._dtype).shape.assert_is_compatible_with(self._shape)
         return self._operations.apply((grad,), local_step, name)
 
@@ -325,12 +333,12 @@ def _open_backend(forms: _Forms, arguments: tuple[Any, ...], target: TargetLike 
             try:
                 return forms.in_cluster(*arguments)
             except InvalidDTypeError:
-                # The session backend supports more dtypes, but calls Python, so the parameter server must run in this
-                # process. If that server has not started yet, its location is unknown, and we only warn.
+                # Fall back to `forms.in_session`, which supports more dtypes. Its operations call Python functions of
+                # this process, so they work only if the parameter server runs in this process too.
                 is_here = is_served_here(device)
                 if is_here is False:
                     raise
-                if is_here is None:
+                if is_here is None:  # The parameter server may still be started in this process.
                     _logger.warning("%s: with this dtype, the server of %s must run in this process", name, device)
         return forms.in_session(*arguments)
     with contextlib.nullcontext() if is_graph else tensorflow_errors():

@@ -1,7 +1,7 @@
 """The backend interface, and the tensor and error conversions that all backends share.
 
-The public classes in `accumulators.py` delegate to a *backend*, which implements the accumulator's operations for eager
-mode, for a local session or for a cluster.
+The public classes in `accumulators.py` delegate to a *backend*, which implements the accumulator's operations.
+There are backends for eager mode, for a `Session` in one process, and for a TensorFlow cluster.
 """
 
 from __future__ import annotations
@@ -36,11 +36,14 @@ class AbstractBackend(ABC):
     """
 
     reference: Any
-    """The value of `accumulator_ref`."""
+    """The underlying accumulator or its TensorFlow handle. The public classes expose it as `accumulator_ref`."""
 
     @abstractmethod
     def apply(self, gradient: Sequence[object], local_step: TensorLike | None, name: str | None) -> tf.Operation | None:
-        """Apply a gradient, given as `(indices, values, shape or None)` if sparse, or as `(value,)` if dense."""
+        """Submit a gradient that was computed at step `local_step`.
+
+        The gradient is `(indices, values, shape or None)` if sparse, or `(value,)` if dense.
+        """
 
     @abstractmethod
     def take(self, num_required: TensorLike, name: str | None) -> Sequence[tf.Tensor]:
@@ -79,6 +82,7 @@ def plain(value: Any) -> Any:
 
 def as_tensor(array: NDArray[Any]) -> tf.Tensor:
     """Convert an array to a tensor, without a copy if possible. The caller must be the array's only owner."""
+    # TensorFlow can use an array's memory in place only if it is aligned to 64 bytes.
     if array.size and not is_bfloat16(array.dtype) and array.ctypes.data % 64 == 0:
         to_tensor: Callable[[object], tf.Tensor] = tf.experimental.dlpack.from_dlpack
         return to_tensor(array.__dlpack__())
@@ -88,7 +92,8 @@ def as_tensor(array: NDArray[Any]) -> tf.Tensor:
 def set_static_shapes(result: Sequence[tf.Tensor], declared: tf.TensorShape) -> None:
     """Set the static shapes of a sparse `take_grad` result from the accumulator's declared shape.
 
-    Optimizers read these shapes. At run time, the rows may have more dimensions than were declared.
+    Optimizers read these shapes. The declared shape may omit trailing dimensions, so at run time the values may have
+    more dimensions than their static shape.
     """
     indices, values, shape = result
     indices.set_shape([None])
@@ -110,8 +115,8 @@ class GradientTensors(NamedTuple):
         """Convert `(indices, values, shape or None)`.
 
         Raises:
-            TypeError: a dtype is wrong. It is a plain TypeError, as in TensorFlow, because autograph would hide
-                other classes.
+            TypeError: a dtype is wrong. As in TensorFlow, this is the built-in class, because AutoGraph would not
+                preserve a custom exception class.
         """
         indices, values, shape = gradient
         tensors = as_index_tensor(indices), as_value_tensor(values, dtype), as_shape_tensor(shape)
@@ -156,7 +161,7 @@ def as_shape_tensor(shape: Any) -> tf.Tensor:
 
 
 def as_value_tensor(values: object, dtype: tf.DType) -> tf.Tensor:
-    """Return values as a tensor of `dtype`. Lists are converted, but arrays and tensors of another dtype raise."""
+    """Return values as a tensor of `dtype`. Convert a list, but reject an array or tensor of another dtype."""
     if hasattr(values, "dtype") and tf.as_dtype(values.dtype).base_dtype != dtype:
         raise TypeError(
             f"grad_values: expected {dtype.name}, got {tf.as_dtype(values.dtype).name}; "

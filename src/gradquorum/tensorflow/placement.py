@@ -9,7 +9,10 @@ from collections.abc import Iterator
 import tensorflow as tf
 
 GRAPH_TARGET = "graph"
-"""The `target` value that builds the cluster implementation, from TensorFlow's own operations, on any device."""
+"""The value of the `target` argument that makes an accumulator or optimizer use only TensorFlow's own operations.
+
+That implementation is the default on a cluster's devices. This value selects it on any device.
+"""
 
 
 def is_in_cluster(device: str | None) -> bool:
@@ -34,7 +37,7 @@ def is_served_here(device: str) -> bool | None:
 
 
 def current_device() -> str:
-    """Return the device of the next operation. This creates a no-op, because device functions need an operation."""
+    """Return the device of the next operation. Create a no-op to find out, as `tf.device` may choose per op."""
     return str(tf.no_op(name="device_probe").device)
 
 

@@ -1,7 +1,7 @@
 """A drop-in replacement for TensorFlow 1's `SyncReplicasOptimizer`, and its hook.
 
-This module holds the public interface. For each set of variables, the optimizer creates a `ClusterReplica` or a
-`SessionReplica`, which builds the graph operations.
+This module holds the public interface. A `ClusterReplica` or a `SessionReplica` builds the graph operations. The
+optimizer creates one such object for each set of variables that it trains, so one optimizer may have several.
 """
 
 from __future__ import annotations
@@ -30,17 +30,18 @@ _TensorFlowClass = tf.compat.v1.train.SyncReplicasOptimizer
 class SyncReplicasOptimizer(_TensorFlowClass):  # type: ignore[misc, valid-type]
     """Wraps a TensorFlow 1 optimizer so that each update uses the mean of several replicas' gradients.
 
-    This is a subclass of TensorFlow's class, and a drop-in replacement for it. A *round* is the set of gradients for
-    one update. Gradients that arrive after their round is full are dropped. For a sparse gradient, duplicate ids are
-    summed first. Each row is then averaged over the gradients that contain it.
+    This is a subclass of TensorFlow's class, and a drop-in replacement for it. A *replica* is a worker or thread that
+    computes gradients. A *round* is the set of gradients for one update. Gradients that arrive after their round is
+    full are dropped. Within a sparse gradient, rows with the same id are summed first. Each row is then averaged over
+    the gradients that contain it.
 
     As in TensorFlow, one replica is the *chief*, which runs the updates. Each training step submits its gradients and
     then waits for a *token* from a queue. The chief refills that queue after each update.
 
     If the variables are on devices of a cluster, each replica is a worker with its own graph and session. Otherwise the
     replicas are threads that share one session. Those threads can all run the same training operation. Alternatively,
-    each thread can have its own optimizer for the same variables. In that case, give the session the hook of every
-    optimizer, and pass `is_chief=True` for exactly one hook.
+    each thread can have its own optimizer for the same variables. In that case, give the session every optimizer's
+    hook from `make_session_run_hook`, and pass `is_chief=True` for exactly one hook.
 
     Differences from TensorFlow's class:
 
@@ -50,38 +51,38 @@ class SyncReplicasOptimizer(_TensorFlowClass):  # type: ignore[misc, valid-type]
     * `variable_averages` are updated before the replicas continue, not concurrently.
     * When a hook stops the session, waiting replicas return and the chief's threads end. In TensorFlow, they may hang.
     * Control dependencies around `minimize` apply to the replica's step, not to the chief's update.
-    * Assigning to `sync_rep_local_step` has no effect, because a separate count of rounds decides what is stale.
+    * Assigning to the variable `sync_rep_local_step` has no effect. A separate count of rounds decides what is stale.
     * A blocked step logs the likely cause every 45 seconds, to the logger ``gradquorum``.
 
     In a cluster:
 
-    * A server keeps each of a round's gradients until the update. TensorFlow keeps only their sum.
-    * Two optimizers that are built under one device have separate rounds, even for the same variables. All workers must
-      build these optimizers in the same order, because they are matched by that order.
+    * A parameter server keeps each of a round's gradients until the update. TensorFlow keeps only their sum.
+    * Two optimizers on the same worker device have separate rounds, even for the same variables. All workers must build
+      these optimizers in the same order, because that order matches them across workers.
     * An invalid id or shape raises `InvalidArgumentError` in that worker's step, and changes nothing.
-    * The last gradient of a killed worker counts for all variables or for none.
-    * A new chief drops all earlier gradients. If the old chief is still running, it raises a `ValueError`.
-    * If a worker closes its monitored session, the others fill the rounds without it.
+    * If a worker is killed during a step, either all of that step's gradients are used, or none.
+    * A new chief drops all earlier gradients. An old chief that is still running raises a `ValueError`.
+    * If a worker closes its `MonitoredSession`, the others fill the rounds without it.
     * When the chief ends the training, a step that would wait raises `OutOfRangeError`. That ends the ``with`` block of
-      a monitored session quietly.
+      a `MonitoredSession` quietly.
     * If the chief fails, the workers log its error and wait for a new chief. TensorFlow's workers end.
     * If a round does not fill for a minute, the chief enqueues extra tokens, so that the waiting workers compute the
-      missing gradients. ``num_tokens=0`` disables this.
+      missing gradients. To disable this, pass ``num_tokens=0`` to `make_session_run_hook`.
 
     Args:
         opt: the `tf.compat.v1.train.Optimizer` that computes gradients and updates the variables.
         replicas_to_aggregate: number of gradients in an update.
-        total_num_replicas: number of replicas, by default `replicas_to_aggregate`. If there are more, the slowest are
-            backups. If there are fewer, each contributes several gradients.
+        total_num_replicas: number of replicas, by default `replicas_to_aggregate`. With more replicas than that, the
+            slowest ones' gradients are dropped. With fewer, each replica contributes several gradients to a round.
         variable_averages: a `tf.train.ExponentialMovingAverage` to apply after each update, or None.
         variables_to_average: the variables to average; None for all trainable ones.
         use_locking: has no effect, as in TensorFlow. Pass it to `opt` instead.
         name: name scope of the operations.
         chief_timeout: in a cluster, the seconds that a step waits for a chief that has failed, was killed or has not
             started. After that, the waiting steps of all workers raise `tf.errors.InvalidArgumentError` with the cause.
-            A chief that fails without a message is noticed after 10 seconds. None waits forever.
+            A chief that dies without reporting an error is noticed after 10 seconds. None waits forever.
         target: ``"graph"`` builds the cluster implementation even if the variables have no device. Use it for several
-            sessions on one `tf.train.Server`, or for a session master in another process.
+            sessions on one `tf.train.Server`, or for a session that connects to a server in another process.
 
     Attributes:
         chief_init_op: initializes the chief, for programs without the hook. `apply_gradients` creates this attribute
@@ -123,7 +124,7 @@ class SyncReplicasOptimizer(_TensorFlowClass):  # type: ignore[misc, valid-type]
         self._target = target
         self._chief_timeout = _as_timeout(chief_timeout)
         self._replicas: dict[Hashable, AbstractReplica] = {}
-        """One replica for each set of variables that this optimizer trains in its latest graph."""
+        """One replica object for each set of variables that this optimizer trains in its latest graph."""
 
         # Subclasses use these attributes of TensorFlow's class.
         self._opt = opt
@@ -194,7 +195,7 @@ class SyncReplicasOptimizer(_TensorFlowClass):  # type: ignore[misc, valid-type]
 
         Args:
             is_chief: whether the hook also runs the updates. Exactly one replica is the chief.
-            num_tokens: as for `get_init_tokens_op`.
+            num_tokens: number of tokens that the chief enqueues at the start; -1 means `replicas_to_aggregate`.
         """
         if is_chief:
             for replica in self._replicas.values():
@@ -233,7 +234,7 @@ class SyncReplicasOptimizer(_TensorFlowClass):  # type: ignore[misc, valid-type]
         return _group([replica.first_tokens(max(number, 0)) for replica in replicas])
 
     def get_slot(self, *args: object, **kwargs: object) -> tf.Variable | None:
-        """Return a slot of the wrapped optimizer."""
+        """Return a *slot* of the wrapped optimizer, which is a state variable such as Adam's first moment."""
         return self._opt.get_slot(*args, **kwargs)
 
     def get_slot_names(self, *args: object, **kwargs: object) -> list[str]:
@@ -252,7 +253,7 @@ class SyncReplicasOptimizer(_TensorFlowClass):  # type: ignore[misc, valid-type]
 
     def _build_update(self, given: Sequence[tuple[Gradient | None, tf.Variable]], means: Means) -> tf.Operation:
         """Build the wrapped optimizer's update from the mean gradients, followed by the moving averages."""
-        with tf.compat.v1.name_scope(""):  # Slots must get the names that they have in TensorFlow's checkpoints.
+        with tf.compat.v1.name_scope(""):  # Optimizer state must have the same names as in TensorFlow's checkpoints.
             merged = [(None if gradient is None else means[variable.name], variable) for gradient, variable in given]
             with without_deduplication(self._opt):
                 update = self._opt.apply_gradients(merged, self._global_step)

@@ -1,4 +1,4 @@
-"""Faster PyTorch training for models with large embedding tables, and the accumulator for PyTorch's gradients.
+"""Faster PyTorch training for models with large embedding tables, and PyTorch support for the accumulator.
 
 To train faster:
 
@@ -10,9 +10,9 @@ To train faster:
 
 To build on the accumulator:
 
-* `apply_grad` and `take_grad` move gradients in and out of an accumulator. They accept parameters, and return tensors.
+* `apply_grad` submits PyTorch gradients to an accumulator, and `take_grad` returns their mean as tensors.
 * `MicroBatchAccumulator` accumulates the gradients of several micro-batches into one step.
-* `make_parameters` and `make_replica` let workers share a model through `gradquorum.Parameters`.
+* `make_parameters` and `make_replica` let workers share a model through `gradquorum.Parameters`, our parameter server.
 
 ``import gradquorum.torch`` loads PyTorch; ``import gradquorum`` does not.
 """

@@ -1,12 +1,13 @@
 """The private PyTorch APIs that this package uses, and the features that need them.
 
 A new release of PyTorch may drop any of them. The package then still imports, and only the features that need the
-missing name raise `ImportError`. This module omits the names that PyTorch documents despite their underscore:
-`_indices`, `_values` and `_nnz` of sparse tensors, and the methods that a module or an optimizer overrides. All of
-`torch.jit` counts as private, because PyTorch is removing it.
+missing name raise `ImportError`. All of `torch.jit` counts as private, because PyTorch is removing it.
 
-The last argument of `_function` and `_attribute` names the gradquorum features that need the API, such as `sparsify` or
-a worker pool. It appears in the `ImportError`.
+Some names are documented despite their underscore, so this module omits them. They are `_indices`, `_values` and `_nnz`
+of sparse tensors, and the methods that subclasses of `Module` and `Optimizer` override.
+
+The last argument of `_function` and `_attribute` names the gradquorum features that need the API. It appears in the
+`ImportError`. The feature `enable` is the function that patches PyTorch for `gradquorum run`.
 """
 
 from __future__ import annotations
@@ -93,7 +94,7 @@ undispatched: Callable[[], AbstractContextManager[None]] = _function("_C._Disabl
 has_storage: Callable[[Tensor], bool] = _function("_C._has_storage", "sparsify")
 """Returns whether a tensor has a storage. Tensors inside `vmap` have none."""
 STATE_DICT_CODE = _function("nn.Module._save_to_state_dict", "sparsify").__code__
-"""The code that detaches parameters for `state_dict`. Our weights use it to recognize a `detach` from there."""
+"""The code object with which our tensor subclasses recognize that `state_dict` is the caller of `detach`."""
 _use_count = _function("_C._storage_Use_Count", "sparsify, and moving a table in pieces")
 _handle_of = _attribute("_cdata", "sparsify, and moving a table in pieces")
 _READS_USE_COUNT = not hasattr(torch._C, "_storage_Use_Count") and torch.__version__.startswith("2.6.")  # noqa: SLF001
@@ -180,7 +181,7 @@ are_transforms_active: Callable[[], bool] = _function("_C._are_functorch_transfo
 RUN_BACKWARD = "_engine_run_backward"
 """The function of `torch.autograd` behind `backward` and `grad`, which `enable` wraps."""
 revive: Callable[[Tensor], None] = _function("Tensor._fix_weakref", "enable")
-"""Repairs a tensor that was retrieved from a weak reference while only C++ held it. Older releases need this."""
+"""Makes a tensor from a weak reference safe to use. Older PyTorch releases need this if only C++ held the tensor."""
 keeps_graph: Callable[[], bool] = _first("_C._autograd._get_current_graph_task_keep_graph") or (lambda: True)
 """Returns whether the running backward pass retains its graph. It is always True if PyTorch lacks the API."""
 backward_id: Callable[[], int] = _function("_C._current_graph_task_id", "sparsify and DistributedDataParallel")
@@ -331,7 +332,7 @@ def has_compiled() -> bool:
 # Optimizers
 
 GROUP_METHOD = "_init_group"
-"""The method that collects a group's tensors in a step. `enable` skips a subclass that overrides it."""
+"""The method that collects the tensors of a parameter group. `enable` skips an optimizer class that overrides it."""
 OPTIMIZER_LOAD_HOOKS = "_optimizer_load_state_dict_pre_hooks", "_optimizer_load_state_dict_post_hooks"
 """The attributes that hold an optimizer's pre-hooks and post-hooks for `load_state_dict`."""
 
@@ -341,7 +342,8 @@ def fused_adam(
 ) -> None:
     """Increment the step counts and run PyTorch's fused Adam kernel on parameters, gradients and both moments.
 
-    For a small model, the public function spends more time grouping its arguments by device than in the kernel.
+    This calls the kernel directly. PyTorch's public `adam` first groups the tensors by device, which takes longer than
+    the kernel for a small model.
     """
     kernel = _first("_fused_adamw_" if decouples_decay else "_fused_adam_")
     count = _first("_foreach_add_")
@@ -361,7 +363,7 @@ DDP_IGNORED = "_ddp_params_and_buffers_to_ignore"
 SYNC_FINAL_MODEL = "_sync_final_model"
 """The method that broadcasts the model at the end of `join`."""
 SET_STATIC_GRAPH = "_set_static_graph"
-"""The reducer method that the DDP method of the same name calls."""
+"""The method that tells DDP's reducer that the graph is static."""
 SET_HOOK_NAME = "_set_comm_hook_name"
 """The logger's method that is called before a communication hook is registered."""
 DDP_NAMES = (
@@ -391,7 +393,7 @@ authoritative_rank: Callable[[object], int] = _attribute("_authoritative_rank", 
 
 
 def why_no_ddp_exchange() -> str | None:
-    """Return a message naming an API that the sparse exchange needs and this PyTorch lacks, or None."""
+    """Return a message that names the first of `DDP_NAMES` that this PyTorch lacks, or None if all exist."""
     return next((f"PyTorch {torch.__version__} lacks torch.{path}" for path in DDP_NAMES if not _first(path)), None)
 
 

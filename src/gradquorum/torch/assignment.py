@@ -1,4 +1,4 @@
-"""`assign_grads`: puts the merged gradients that an accumulator returns into the `.grad` of parameters."""
+"""`assign_grads`: puts the mean (or summed) gradients that an accumulator returns into the `.grad` of parameters."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from gradquorum.torch.weights.keyed import is_keyed
 
 
 def assign_grads(parameters: Any, gradients: Any) -> None:
-    """Put merged gradients into the `.grad` of their parameters, replacing the current values.
+    """Put an accumulator's gradients into the `.grad` of their parameters, replacing the current values.
 
-    `SparseAdam`, `SGD` and `Adagrad` can then step as after a backward pass. Sparse gradients stay sparse. A parameter
-    gets None if it does not require a gradient, or if no worker submitted a gradient for it, so that momentum and
-    weight decay do not change it.
+    `SparseAdam`, `SGD` and `Adagrad` can then step as after a backward pass. Sparse gradients stay sparse. The `.grad`
+    becomes None if the parameter is frozen, or if no worker submitted a gradient for it. Momentum and weight
+    decay then do not change the parameter.
 
     Args:
         parameters: a parameter, or a mapping of parameters by name, such as `dict(model.named_parameters())`.
@@ -80,7 +80,7 @@ def assign_grads(parameters: Any, gradients: Any) -> None:
 
 @contextlib.contextmanager
 def _translate_errors(name: str) -> Iterator[None]:
-    """Translate the error with which PyTorch rejects a gradient (byte order, negative strides, dtype, layout)."""
+    """Raise `InvalidArgumentError` if PyTorch rejects a gradient, for example for its byte order or its strides."""
     try:
         yield
     except (GradQuorumError, torch.OutOfMemoryError):
@@ -102,8 +102,9 @@ def grad_for(name: str, parameter: Any, gradient: Any) -> Any:
     if _has_no_rows(gradient):
         return without_rows(parameter, gradient_dtype(parameter))
     is_unsized = isinstance(gradient, np.ndarray) and 0 in (gradient.ndim, gradient.size)
+    # An accumulator that got no gradient and does not know the shape returns a scalar zero or an empty array.
     if is_unsized and gradient.shape != size and not gradient.any():
-        return None  # The accumulator returns this placeholder if it got no gradient and does not know the shape.
+        return None
     if isinstance(gradient, SparseGradient):
         gradient = gradient.as_indexed_slices()
     if isinstance(gradient, IndexedSlices):
@@ -125,14 +126,17 @@ def grad_for(name: str, parameter: Any, gradient: Any) -> Any:
 
 
 def _has_no_rows(gradient: Any) -> bool:
-    """Return whether this is a sparse gradient without rows. Its row shape may then be arbitrary."""
+    """Return whether this is a sparse gradient without rows. Such a gradient need not have the right shape."""
     if isinstance(gradient, torch.Tensor):
         return bool(gradient.is_sparse) and not gradient._nnz()
     return isinstance(gradient, SparseGradient | IndexedSlices) and not len(gradient.indices)
 
 
 def _check_coalesced(name: str, gradient: IndexedSlices, size: tuple[int, ...]) -> None:
-    """Check that the ids are ascending and unique, and that the rows fit `size`. ``size[0] == -1`` allows any id."""
+    """Check that the ids are ascending and unique, and that the ids and rows fit a parameter of shape `size`.
+
+    ``size[0] == -1`` allows any id. That is for a keyed (hash) table, which has no fixed number of rows.
+    """
     indices, values, shape = gradient.indices, gradient.values, gradient.dense_shape
     if not isinstance(indices, np.ndarray) or not isinstance(values, np.ndarray) or indices.dtype != np.int64:
         raise InvalidArgumentError(

@@ -1,8 +1,9 @@
 """Gathering rows and summing them into bags, as `nn.EmbeddingBag` does, with our own kernels (the *engine*).
 
-A gather and a sum of bags both multiply the rows by a sparse matrix. The backward pass multiplies by the transpose of
-that matrix, which comes from grouping equal ids. So the backward pass allocates one row per unique id, not one per
-occurrence, and its result is bitwise identical for any number of threads.
+Summing rows into bags is a multiplication by a sparse matrix. A gather is the special case with one id in each bag. The
+backward pass multiplies by the transposed matrix: for each unique id, it sums the gradients of the bags that contain
+the id. So the backward pass allocates one row per unique id, not one per occurrence. Its result is bitwise identical
+for any number of threads.
 """
 
 from __future__ import annotations
@@ -23,8 +24,9 @@ class Bags(NamedTuple):
 
     ids: NDArray[np.int64]
     bounds: NDArray[np.int64] | None
-    """The boundaries of the bags in `ids`, or None if each id is its own bag."""
+    """Bag `i` is `ids[bounds[i] : bounds[i + 1]]`. None means that each id is its own bag."""
     weights: NDArray[Any] | None = None
+    """A factor for each entry of `ids`, like the `per_sample_weights` of `nn.EmbeddingBag`."""
 
     def without(self, padding: int | None) -> Bags:
         """Return the same bags without the padding id."""
@@ -68,7 +70,7 @@ class _Sum(torch.autograd.Function):
         ctx.saved = transposed, bags
         ctx.set_materialize_grads(False)
         sums = bags.sum(rows)
-        # Reshaping the tensor instead would return a view, which autograd forbids the caller to modify in place.
+        # Reshape in NumPy. A reshaped tensor would be a view, which autograd forbids the caller to modify in place.
         if shape is not None:
             sums = sums.reshape(*shape, sums.shape[1])
         return torch.from_numpy(sums)

@@ -21,9 +21,10 @@ def clip_grad_norm_(
     error_if_nonfinite: bool = False,
     foreach: bool | None = None,
 ) -> torch.Tensor:
-    """Clip gradients like `torch.nn.utils.clip_grad_norm_`, including sparse ones and a Ray pool's sharded ones.
+    """Clip gradients like `torch.nn.utils.clip_grad_norm_`, including sparse ones.
 
-    All gradients are multiplied by ``min(max_norm / (norm + 1e-6), 1)``. Sparse gradients are also coalesced.
+    All gradients are multiplied by ``min(max_norm / (norm + 1e-6), 1)``. Sparse gradients are also coalesced. This also
+    works for the gradients of tables that a worker pool has sharded across Ray actors.
 
     Args:
         parameters: the parameters whose gradients are clipped together.
@@ -52,7 +53,7 @@ def clip_grad_norm_(
     sparse = [one for one in parameters if one.grad is not None and one.grad.is_sparse]
     dense = [one for one in parameters if one.grad is not None and not one.grad.is_sparse]
     order = check_order(norm_type) if sparse else float(norm_type)
-    # A subclass, such as a sharded gradient, implements its own `norm` and `mul_`.
+    # A tensor subclass, such as the gradient of a sharded table, implements its own `norm` and `mul_`.
     grads: list[Any] = [coalesced(one.grad) if type(one.grad) is torch.Tensor else one.grad for one in sparse]
     parts = [grad.values() if type(grad) is torch.Tensor else grad.norm(order) for grad in grads]
     parts = [one.grad for one in dense] + [part for part in parts if part.numel()]
@@ -85,7 +86,7 @@ def is_finite(grad: Any) -> bool:
 
 
 def _norm_of(values: Any) -> Norm:
-    """Return the 2-norm as a product of two factors, so that a huge or tiny norm stays representable."""
+    """Return the 2-norm as a scale and the norm of ``values / scale``. Their product may not fit in a float."""
     norm = float(torch.linalg.vector_norm(values, dtype=torch.float64))
     if 1e-140 < norm < 1e140:
         return Norm(1.0, norm)

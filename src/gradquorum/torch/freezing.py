@@ -1,6 +1,6 @@
 """`freeze`: an inference copy of a model that any runtime can serve.
 
-A keyed table is a hash table of rows, which exporters cannot handle. The copy holds its contents as plain tensors.
+A keyed table stores its rows in a hash table, which exporters cannot handle. The copy stores them in plain tensors.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ from gradquorum.torch.weights.table import AbstractTableWeight
 def freeze(model: nn.Module) -> nn.Module:
     """Return a copy of a model for inference, in which keyed tables are plain tensors. The model is unchanged.
 
-    The copy computes the same outputs as the model in `eval()` mode, except that bags may differ by rounding.
+    The copy computes the same outputs as the model in `eval()` mode, except that embedding bags may differ by rounding.
     `torch.export` and `torch.onnx.export` accept the copy, also with a dynamic batch size, and the exported model runs
-    without gradquorum. The copy is in `eval()` mode, requires no gradients, and has none of the changes that `fuse` and
-    `sparsify` make. Its modules keep their classes. The `assign` and `remove` methods of its keyed embeddings are
-    no-ops that log a warning.
+    without gradquorum. The copy is in `eval()` mode and requires no gradients. It has none of the training speedups
+    that `gq.torch.fuse` and `sparsify` add. Its modules keep their classes. The `assign` and `remove` methods of its
+    keyed embeddings are no-ops that log a warning.
 
-    An exported bag does not validate its offsets. With `include_last_offset`, a `torch.export` program requires at
-    least two bags, as it does for `nn.EmbeddingBag`.
+    An exported embedding bag does not validate its offsets. With `include_last_offset`, a `torch.export` program
+    requires at least two bags, as it does for `nn.EmbeddingBag`.
 
     In PyTorch versions that have TorchScript, `torch.jit.trace` accepts the copy, but `torch.jit.script` does not. A
     trace of the original model, as made by TensorBoard's `add_graph`, reads the live tables and cannot be saved.
@@ -62,13 +62,14 @@ def freeze(model: nn.Module) -> nn.Module:
         weight = usage.weight
         if is_keyed(weight):
             table = FrozenTable(cast(AbstractTableWeight, weight).export_rows(None)).to(weight.device, weight.dtype)
-            memo[id(weight)] = nn.Parameter(table.rows[:0].clone())
+            memo[id(weight)] = nn.Parameter(table.rows[:0].clone())  # A placeholder, so `deepcopy` skips the table.
             keyed += [(module, table) for module in _keyed_owners(usage)]
         elif isinstance(weight, (ShardedWeight, SparsifiedWeight)):
             memo[id(weight)] = nn.Parameter(_copy_of_values(weight))
     with copying(model, memo, {}):
         frozen = copy.deepcopy(model, memo)
         for owner, table in keyed:
+            # `owner` is already in `memo`, so `deepcopy` returns its counterpart in `frozen`.
             copy.deepcopy(owner, memo)._use_frozen_table(table)  # noqa: SLF001
     for module in frozen.modules():
         for hooks in _compat.call_hooks(module):
@@ -80,7 +81,7 @@ def freeze(model: nn.Module) -> nn.Module:
 
 
 def _check_has_values(usage: Usage) -> None:
-    """Raise if a parameter is on ``meta``, or only refers to values that are stored in `Parameters`."""
+    """Raise if a parameter is on ``meta``, or if its values are stored in `Parameters`, our parameter server."""
     weight = usage.weight
     if weight.is_meta:
         raise InvalidArgumentError(

@@ -2,7 +2,7 @@
 
 An `AccumulatorGroup` accumulates several named gradients together, its *members*. A single accumulator has one member,
 named "". A member's *spec* gives its shape and dtype, and says whether it is sparse. A *round* is the set of gradients
-that one `take_grad` call merges.
+that one `take_grad` call *merges*, that is, sums or averages.
 """
 
 from __future__ import annotations
@@ -41,18 +41,19 @@ _CPU = torch.device("cpu")
 
 
 def apply_grad(accumulator: Any, parameter_or_grad: Any, **options: Any) -> ApplyReceipt:
-    """Submit a parameter's gradient to an accumulator, a group or a worker handle. The `.grad` is unchanged.
+    """Submit a parameter's gradient to an accumulator or an `AccumulatorGroup`. The `.grad` is unchanged.
 
     Args:
-        accumulator: a `SparseConditionalAccumulator`, a `ConditionalAccumulator`, an `AccumulatorGroup` (for a mapping
-            or a model), the result of their `worker(name)`, or a worker of a `SyncReplicas`.
+        accumulator: a `SparseConditionalAccumulator`, a `ConditionalAccumulator`, or an `AccumulatorGroup` (for a
+            mapping or a model). It can also be the handle through which one worker submits: the result of their
+            `worker(name)` method, or a worker of a `gradquorum.SyncReplicas`.
         parameter_or_grad: a parameter, whose `.grad` is used, or a gradient. Both kinds of accumulator accept dense and
-            sparse COO tensors. In a sparse accumulator, a dense gradient touches its nonzero rows. A tensor on another
-            device is copied to the CPU. For a group, pass a whole model, such as one from `make_replica`, or a mapping
-            by member name, such as ``dict(model.named_parameters())``. None and parameters without a gradient are
-            skipped. Names may have the prefixes that `torch.compile` and `DistributedDataParallel` add.
-        **options: the options of the accumulator's own method: `local_step`, `worker`, `sequence`, `weight`, `timeout`
-            and `copy`. Tensors are always copied.
+            sparse COO tensors. A sparse accumulator uses only the nonzero rows of a dense gradient. A tensor on another
+            device is copied to the CPU. For a group, pass a whole model, or a mapping by member name, such as
+            ``dict(model.named_parameters())``. Entries that are None or have no gradient are skipped.
+            Names may have the prefixes that `torch.compile` and `DistributedDataParallel` add.
+        **options: passed to the accumulator's own method: `local_step`, `worker`, `sequence`, `weight`, `timeout` and
+            `copy`. Tensors are copied even with ``copy=False``.
 
     Returns:
         A receipt that says whether the gradient was accepted.
@@ -81,7 +82,7 @@ def apply_grad(accumulator: Any, parameter_or_grad: Any, **options: Any) -> Appl
         and grad.shape == member.shape
         and not grad.requires_grad  # Otherwise it may be a sparse parameter, not a gradient.
     ):
-        # Fast path. A sparse tensor's `_values()` are detached and have no conjugate or negative bit to resolve.
+        # Fast path. A sparse tensor's `_values()` need no `detach()`, `resolve_conj()` or `resolve_neg()`.
         try:
             memory = coo_memory(grad._indices(), grad._values(), member.dtype.char)
         except RuntimeError:  # The gradient is not sparse.
@@ -150,18 +151,19 @@ def take_grad(
         num_required: the number of gradients to wait for, 1 or more.
         device: the device of the result. None leaves the result on the CPU, without a copy.
         timeout: the maximum wait in seconds. 0 does not wait, and None waits forever.
-        exact: take only the first `num_required` accepted gradients and leave the rest. Requires ``compact=False``.
+        exact: take only the first `num_required` accepted gradients and leave the rest. The accumulator must have been
+            created with ``compact=False``, so that it does not sum gradients early.
 
     Returns:
-        A coalesced sparse COO tensor `[rows, *row]` in the accumulator's dtype, owned by the caller. If the
+        A coalesced sparse COO tensor with the table's shape and the accumulator's dtype, owned by the caller. If the
         accumulator's shape does not give the number of rows, the highest id is the last row. A dense accumulator
-        returns a dense tensor. A group returns a dict of tensors, with None for a member that no gradient included. A
-        keyed member gives a tensor with `ids` and `rows`, like the `.grad` of a `KeyedEmbedding`.
+        returns a dense tensor. A group returns a dict of tensors, with None for a member that no gradient included. For
+        a keyed (hash) table, the tensor has the attributes `ids` and `rows`, like the `.grad` of a `KeyedEmbedding`.
 
     Raises:
-        InvalidArgumentError: an argument is invalid or the device does not exist, and nothing has changed. It is also
-            raised if the highest id is too large for a tensor. The gradients are then kept for the next call. They are
-            also kept if the device runs out of memory. The accumulator's own method raises all other errors.
+        InvalidArgumentError: an argument is invalid, the device does not exist, or the highest id is too large for a
+            tensor. The accumulator keeps the gradients for the next call, as it does if the device runs out of memory.
+            All other errors come from the accumulator's own method.
 
     Threads:
         Blocks, like the accumulator's own method.
@@ -221,7 +223,7 @@ def _only_tensor(spec: Any, merged: Merged) -> Any:
 
 
 def _as_any_tensor(name: str, spec: SparseSpec | DenseSpec, member: Any, device: Any) -> Any:
-    """Convert one member of a merged round to a tensor."""
+    """Convert one member of a merged round to a tensor. `member` is an array, or `(ids, rows, counts)` if sparse."""
     if isinstance(spec, DenseSpec):
         tensor = as_tensor(member)
     elif spec.keyed:

@@ -1,8 +1,9 @@
 """Conversion of gradients between the dense and the sparse layout, before they go into an accumulator.
 
-PyTorch may give a parameter a dense gradient in one backward pass and a sparse one in the next. But each *member*
-(named gradient) of an accumulator group is declared once, as dense or as sparse, by its *spec*. In all functions,
-`what` names the gradient in error messages.
+PyTorch may give a parameter a dense gradient in one backward pass and a sparse one in the next. But an accumulator
+expects a fixed layout for each of its *members*, the parameters. A member's `spec` declares its layout.
+
+In all functions, `what` names the gradient in error messages.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ def as_dense(what: str, grad: Any) -> Any:
 
 
 def as_rows(what: str, grad: Any) -> Any:
-    """Return a gradient as ids and whole rows. A dense gradient touches its nonzero rows."""
+    """Return a gradient as ids and whole rows. For a dense gradient, return only the nonzero rows."""
     if type(grad) is KeyedGradient or not grad.ndim or (grad.is_sparse and grad.sparse_dim() == 1):
         return as_slices(grad)
     # The gradient is sparse in several dimensions, so it lists elements instead of rows, as from
@@ -61,7 +62,7 @@ def _entries(what: str, grad: Any) -> tuple[list[Any], Any]:
     """Return the indices for each sparse dimension, and the values. Validate the indices, as PyTorch does not."""
     grad = grad.detach()
     indices, _ = from_torch(f"{what}.indices", grad._indices())
-    from_torch(f"{what}.values", grad._values()[:1])  # This raises if the values have no memory.
+    from_torch(f"{what}.values", grad._values()[:1])  # This raises if the values have no data, as in a meta tensor.
     for dim, (each, size) in enumerate(zip(indices, grad.shape, strict=False)):
         if len(each) and not 0 <= each.min() <= each.max() < size:
             raise InvalidArgumentError(

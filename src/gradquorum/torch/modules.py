@@ -1,6 +1,7 @@
 """Finding the embedding tables of a model, and describing its gradients for an `AccumulatorGroup`.
 
-A group has one *member* per parameter. The member's *spec* gives its shape and dtype, and says whether it is sparse.
+An `AccumulatorGroup` is an accumulator for several named tensors, its *members*. Here each parameter is one member. A
+member's *spec* gives its shape and dtype, and says whether it is sparse.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ class Usage(NamedTuple):
     Attributes:
         name: the parameter's name in `named_parameters`.
         weight: the parameter.
-        owners: each module that holds the parameter, with the attribute name.
+        owners: each module that holds the parameter, paired with the parameter's name in that module.
     """
 
     name: str
@@ -72,12 +73,12 @@ def module_specs(module: torch.nn.Module, reduction_type: Reduction = "MEAN") ->
 
     Keyed tables get a `SparseSpec`. So do the weights of `Embedding` and `EmbeddingBag` with ``sparse=True``, unless
     another kind of layer shares them. Other parameters get a `DenseSpec`, and those that require no gradient are
-    omitted. `apply_grad` accepts dense and sparse gradients for either kind of spec. The spec decides the layout of the
-    merged gradient.
+    omitted. `apply_grad` accepts dense and sparse gradients for either kind of spec. The spec decides whether the
+    accumulated result is sparse or dense.
 
     Args:
         module: a module whose parameters are initialized. It is not modified.
-        reduction_type: the reduction of all members, as for `SparseConditionalAccumulator`.
+        reduction_type: how each member's sum of gradients is divided, as for `SparseConditionalAccumulator`.
 
     Raises:
         InvalidArgumentError: `module` is not a module, has no trainable parameter, or has an uninitialized lazy module.

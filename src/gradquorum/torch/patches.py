@@ -1,7 +1,7 @@
 """Reversible monkey patches of PyTorch.
 
-A patch is usually given as a function `around`. It is called in place of the patched function, with the original
-function as its first argument, followed by the arguments of the call.
+A patch is usually given as a function named `around`. A call ``f(*args)`` of the patched function then becomes
+``around(original, *args)``, where `original` is the unpatched function.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _GLOBALS = vars(ModuleType)["__dict__"]
 
 
 class ImportedFunction:
-    """A PyTorch function that programs import by name, so that patching its module would not affect them.
+    """A PyTorch function that programs import with ``from ... import``. A patch of its module misses those imports.
 
     Attributes:
         wrapper: the replacement for the function. It calls `around`, or the original if `around` is None.
@@ -50,7 +50,7 @@ class Patches(ExitStack):
         self.replace(owner, name, staticmethod(wrapper) if isinstance(vars(owner)[name], staticmethod) else wrapper)
 
     def replace(self, owner: object, name: str, wrapper: object) -> None:
-        """Set an attribute of a module or a class."""
+        """Set an attribute of a module or a class, until `close` restores it."""
         stored = vars(owner)[name]
         setattr(owner, name, wrapper)
 
@@ -88,10 +88,10 @@ class Patches(ExitStack):
         self.callback(setattr, function, "around", None)
 
     def wrap_inside(self, decorated: Function, around: Function) -> bool:
-        """Patch like `wrap`, but inside all decorators of a function. Return False if no decorator can be inspected.
+        """Patch like `wrap`, but replace the undecorated function in the closure of its innermost decorator.
 
-        The function object stays the same. So the patch also affects code that has stored the function or wrapped it in
-        hooks.
+        `decorated` stays the same object, so the patch also affects code that has stored it or wrapped it in hooks.
+        Return False if there is no such closure.
         """
         original = inspect.unwrap(decorated)
         innermost = inspect.unwrap(decorated, stop=lambda one: one.__wrapped__ is original)  # type: ignore[attr-defined]

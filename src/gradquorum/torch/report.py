@@ -3,6 +3,9 @@
 Each table's updates are counted by a `TableLog`, which writes to `ledger`, the one store of counts in this process. A
 *sparse* update processes only the rows that have a gradient. A *full* update processes all rows, either in our fused
 kernel or in PyTorch's own optimizer.
+
+The tables come from `sparsify(model)` or from `enable()`. `gradquorum run` calls `enable`, which hooks into PyTorch's
+optimizers and finds the large tables automatically.
 """
 
 from __future__ import annotations
@@ -36,7 +39,7 @@ TOUCHES_MOST = "a step touches most of its rows, so there is no gain from sparsi
 
 @dataclasses.dataclass(frozen=True)
 class TableReport:
-    """The updates of one table. Tables of equal name and shape count as one if trained one after another.
+    """The updates of one table. Tables with the same name and shape share a report if trained one after another.
 
     Attributes:
         name: the table's name in its model.
@@ -175,9 +178,11 @@ class _Counts:
     num_sparse: int = 0
     num_fused: int = 0
     num_touched: int = 0
+    """The total number of rows that the sparse updates touched."""
     reasons: Counter[str] = dataclasses.field(default_factory=Counter)
+    """The number of full updates, by reason."""
     streak: tuple[Streak, str] | None = None
-    """Additional steps that fell back to PyTorch, and the reason."""
+    """A shared counter of steps that fell back to PyTorch, and the reason. `reasons` does not include these steps."""
 
     def with_streak(self) -> _Counts:
         """Return a copy whose counts include the steps of the streak."""
@@ -190,7 +195,10 @@ class _Counts:
 
 
 class Streak:
-    """Counts consecutive steps in which all tables of an optimizer fall back to PyTorch, once for all those tables."""
+    """Counts consecutive steps in which all tables of an optimizer fall back to PyTorch.
+
+    The tables share this one counter, so such a step needs no work per table.
+    """
 
     def __init__(self) -> None:
         self.num_steps = 0
@@ -242,7 +250,7 @@ class TableLog:
         self._num_distinct = 0
 
     def count_rows(self, shape: tuple[int, ...], ids: NDArray[np.int64] | Tensor, *, may_repeat: bool = False) -> None:
-        """Count an update of the rows with these ids. It counts as a full update if they are over half of all rows."""
+        """Count an update of the rows with these ids. An update of more than half of all rows counts as full."""
         counts = self._tick(shape)
         if not may_repeat:
             self._num_distinct = len(ids)
@@ -267,7 +275,10 @@ class TableLog:
         counts.reasons, counts.last, counts.streak = total.reasons, total.last, (streak, reason)
 
     def _tick(self, shape: tuple[int, ...]) -> _Counts:
-        """Record the time of an update, and return the counts. A new name, shape or `clear` resets them."""
+        """Record the time of an update, and return the counts. Start new counts if the name or shape has changed.
+
+        New counts also start after `ledger.clear`.
+        """
         key = ledger.num_clears, self.name, shape
         if key != self._key:
             self._key = key
@@ -287,6 +298,7 @@ class Ledger:
         self.is_reporting_rank: bool | None = None
         """Under `DistributedDataParallel`, whether this is the one rank that writes the report."""
         self.clock = itertools.count()
+        """A counter that orders the updates of all tables."""
         self.num_clears = 0
         self.clear()
 
@@ -300,7 +312,7 @@ class Ledger:
         """The exchange statistics. The byte fields hold sums here, not means."""
 
     def expect_exchanges(self, num_ranks: int) -> None:
-        """Record that a DDP wrapper exchanges tables, so that the report can say if the wrapper is never called."""
+        """Record that DDP has wrapped a model with tables, so that the report can tell if the wrapper is not called."""
         self._exchange = dataclasses.replace(self._exchange, num_ranks=num_ranks)
 
     def count_exchange(self, num_ranks: int, sent_bytes: float, dense_bytes: float) -> None:
@@ -310,7 +322,7 @@ class Ledger:
         self._exchange = ExchangeReport(num_ranks, before.num_exchanges + 1, *sums)
 
     def report_exchange(self) -> ExchangeReport | None:
-        """Return the mean traffic. A fallback to plain DDP is reported only if no wrapper has exchanged rows."""
+        """Return the mean traffic. If no rows were exchanged, return the reason why DDP sends whole tables, if any."""
         sums = self._exchange
         if count := sums.num_exchanges:
             return ExchangeReport(sums.num_ranks, count, sums.sent_bytes / count, sums.dense_bytes / count)

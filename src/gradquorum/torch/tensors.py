@@ -1,4 +1,4 @@
-"""Helpers for plain tensors: dtypes, conversion from and to arrays, and argument validation."""
+"""Helpers for plain tensors, as opposed to our subclasses: dtypes, NumPy conversion, and argument validation."""
 
 from __future__ import annotations
 
@@ -95,7 +95,10 @@ def check_parameters(params: object) -> list[torch.Tensor]:
 
 
 def check_order(norm_type: float | str) -> float:
-    """Validate and return the order of a norm. It must be positive, or unstored zeros would affect the norm."""
+    """Validate and return the order of a norm.
+
+    The order must be positive. With a negative order, the zeros that a sparse gradient omits would affect the norm.
+    """
     order = 2.0 if norm_type == "fro" else float(norm_type)
     if not order > 0:
         raise InvalidArgumentError(f"norm_type: expected a number above 0 for sparse gradients, got {norm_type!r}")
@@ -103,10 +106,10 @@ def check_order(norm_type: float | str) -> float:
 
 
 def take_saved(ctx: Any) -> Any:
-    """Return `ctx.saved` in a backward pass, and clear it unless the graph is retained, as autograd does for tensors.
+    """Return `ctx.saved` in a backward pass, and clear it unless `retain_graph` is set.
 
-    `ctx.saved` holds the ids of an embedding lookup. Programs often keep old graphs alive, as in ``total += loss``, so
-    the ids would otherwise pile up in memory.
+    `ctx.saved` holds the ids of an embedding lookup. Autograd frees saved tensors, but not attributes of `ctx`.
+    Programs often keep old graphs alive, as in ``total += loss``, so uncleared ids would pile up in memory.
     """
     saved = ctx.saved
     if saved is None:

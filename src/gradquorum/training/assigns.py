@@ -1,7 +1,7 @@
 """Drops the gradients that `Parameters.assign` has made outdated. `SyncReplicas.run` does this before it trains.
 
-The *chief* is the caller of `run`, and a *round* is the set of gradients for one step. *Backup* workers are those that
-the quorum does not need.
+`Parameters` is our class that stores and updates tables, and its `assign` overwrites rows. The *chief* is the caller of
+`run`. A *round* is the set of gradients for one step. *Backup* workers are those that the quorum does not need.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ class Assigns:
     """Detects calls to `assign`, and drops every gradient that was computed before them.
 
     `assign` does not change the step, so the accumulator cannot tell older gradients from newer ones. However, a worker
-    that has applied `max_per_worker` gradients stays idle until the round is merged or discarded. The chief therefore
-    waits until every worker has reached that limit, and then discards the round.
+    that has submitted `max_per_worker` gradients stays idle until the round ends. The chief therefore waits until every
+    worker has reached that limit, and then discards the round.
 
     Attributes:
-        chief: the thread that last called `run` or, before that, the thread that created this object.
+        chief: the thread that last called `run`. Initially, it is the thread that created this object.
         threads: for each worker in this process, the thread that last began a step, or None if the worker has left. The
             chief never waits for a worker in its own thread, because that would deadlock.
     """
@@ -85,7 +85,7 @@ class Assigns:
         self._seen = count
 
     def _computing(self, group: Any, max_per_worker: int) -> list[Any]:
-        """Return the live workers that may still apply a gradient, except those that run in the chief's thread."""
+        """Return the workers that may still submit a gradient, except those that run in the chief's thread."""
         target = target_of(group)
         live = [from_worker(one.name) for one in target.control(GetRecording()).workers if one.is_live]
         others = [one for one in live if self.threads.get(one) != self.chief]

@@ -1,8 +1,8 @@
 """The quorum rule of `SyncReplicas`: a fixed number of gradients, all workers, or all but a few workers.
 
-The *quorum* is the number of gradients that a step waits for. A worker is *live* from when it joins until it leaves or
-dies. The `take` callback waits for a given number of gradients and merges them. It raises `UnavailableError` if too few
-workers remain to provide that number.
+`SyncReplicas` runs a synchronous training loop. Its workers submit their gradients to an accumulator, called `group`
+here. The *quorum* is the number of gradients that a step waits for. A worker is *live* from when it joins until it
+leaves or dies.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class Requirement(NamedTuple):
 
     Attributes:
         fixed: the number of gradients to wait for, or None to adapt to the number of live workers.
-        spare: if `fixed` is None, the b of ``"all-b"``: how many workers a step does not wait for.
+        spare: if `fixed` is None, how many workers a step does not wait for. It is 2 for ``num_required="all-2"``.
         num_workers: the total number of workers.
     """
 
@@ -35,6 +35,9 @@ class Requirement(NamedTuple):
 
     def take(self, group: AbstractAccumulator[Any], take: Callable[[int, float], R], seconds: float) -> R:
         """Call ``take(num_required, timeout)`` with the quorum for the current workers, waiting at most `seconds`.
+
+        The `take` callback waits for `num_required` gradients and averages them. It raises `UnavailableError` if too
+        few workers remain to provide that number.
 
         Raises:
             DeadlineExceededError: the quorum was not reached yet. Call again, because workers may have left or
@@ -49,10 +52,10 @@ class Requirement(NamedTuple):
         while True:
             number = self.num_workers
             # A worker that is not live may have left, or may not have joined yet. Only the accumulator knows which, so
-            # try quorums without waiting until one is reachable.
+            # try smaller and smaller quorums, with a timeout of 0, until one is reachable.
             while group.num_workers < self.num_workers:
                 try:
-                    return take(number, 0.0)  # This succeeds if all possible gradients have arrived.
+                    return take(number, 0.0)  # This succeeds if `number` gradients have already arrived.
                 except DeadlineExceededError:
                     break  # This quorum is reachable.
                 except UnavailableError as error:
@@ -67,12 +70,12 @@ class Requirement(NamedTuple):
                 # A worker has just left, so compute the quorum again.
 
     def can_spare(self, num_late: int, group: AbstractAccumulator[Any]) -> bool:
-        """Return whether the current round can reach its quorum without `num_late` of the live workers."""
+        """Return whether the current step can reach its quorum without `num_late` of the live workers."""
         return num_late <= self.spare if self.fixed is None else group.num_accumulated() >= self.fixed
 
     def _unreachable_error(self, error: UnavailableError, group: AbstractAccumulator[Any]) -> UnavailableError:
         """Return an error that describes the rule, instead of the quorum of one particular `take` call."""
-        if error.live is None:  # The server is gone.
+        if error.live is None:  # The connection to the accumulator broke.
             return error
         rule, needed = (
             (self.fixed, self.fixed) if self.fixed is not None else (f"all-{self.spare}" if self.spare else "all", 1)
@@ -88,7 +91,7 @@ class Requirement(NamedTuple):
 
 def _largest_reachable(error: UnavailableError, group: AbstractAccumulator[Any]) -> int:
     """Return the largest quorum that the live workers and the accumulated gradients can reach."""
-    if error.live is None:  # The server is gone.
+    if error.live is None:  # The connection to the accumulator broke.
         raise error
     return target_of(group).control(MostGradients())
 

@@ -1,8 +1,8 @@
 """`SyncReplicas`: the chief waits for N of M workers, updates the parameters and publishes the next step.
 
-The *chief* is the caller of `run`. A *round* is the set of gradients for one step, and to *take* a round is to get
-their merged result from the accumulator. To *publish* a step is to tell the workers that its parameters are ready. A
-*member* is one named gradient of an `AccumulatorGroup`.
+The *chief* is the caller of `run`. A *round* is the set of gradients for one step. To *take* a round is to get its
+*merged* gradient from the accumulator, which is the mean by default. To *publish* a step is to tell the workers that
+its parameters are ready.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from gradquorum.training.updates import AbstractUpdate, make_update
 from gradquorum.training.worker import ReplicaWorker
 
 _POLL_SECONDS = 0.1
-"""The interval at which a waiting chief checks which workers are live and whether any have failed."""
+"""The interval at which a waiting chief checks which workers remain and whether any have failed."""
 
 _CHECK_BACKUPS_SECONDS = 1.0
 
@@ -64,33 +64,38 @@ class SyncReplicas:
     """Synchronous training that waits for N of M workers. The slowest act as backups: their late gradients are dropped.
 
     In each round, the chief (`run`) waits for the required gradients, updates the parameters and publishes the next
-    step. Each worker (`worker`) waits for new parameters, computes a gradient and applies it. A worker that misses a
+    step. Each worker (`worker`) waits for new parameters, computes a gradient and submits it. A worker that misses a
     round moves straight on to the next one. Once a worker leaves, normally or with an exception, the chief stops
     waiting for it. No ordering of events can leave a worker stuck without a next step.
 
+    The *group* is the accumulator or `AccumulatorGroup` that collects the gradients. An `AccumulatorGroup` has one
+    named *member* for each parameter. You can keep the parameters yourself, or in `Parameters`, our class that stores
+    and updates tables.
+
     The same code works with threads and with processes. If the group is on a server or on Ray, this object can be
-    pickled. The unpickled copy supports `worker` but not `run`. A process that got the group from `attach` creates its
-    own `SyncReplicas` with ``update=None``. Call `worker` in the worker's own process, and use each worker number in
-    only one process at a time. Otherwise many gradients are dropped, and the second process logs a warning.
+    pickled. The unpickled copy supports `worker` but not `run`. A process that opened the group by name, with `attach`,
+    creates its own `SyncReplicas` with ``update=None``. Call `worker` in the worker's own process. If two processes use
+    the same worker number at once, many gradients are dropped, and the second process logs a warning.
 
     To change the quorum while the workers keep running, call `run` on a second `SyncReplicas` for the same group. Do
     not put the second `SyncReplicas` in a ``with`` block, because that would close the group.
 
-    To roll back without `Parameters`, restore your parameters between two calls of `run`. Then call `discard` on the
+    To roll back parameters that you keep yourself, restore them between two calls of `run`. Then call `discard` on the
     group, followed by `set_global_step` or `load_state_dict`. If `load_state_dict` raises because another gradient has
-    arrived, discard and load again. A gradient that is still being computed from the old parameters may be wrongly
-    accepted.
+    arrived, discard and load again. A gradient that is still being computed from the parameters before the rollback may
+    be wrongly accepted.
 
     Args:
         group: an `AccumulatorGroup` or an accumulator. Create it with ``expected_workers=num_workers`` and the same
             `max_per_worker`, so that it knows which workers can still send a gradient.
         num_required: the number of gradients that each round waits for. Pass a number N; ``"all"``, for one gradient
-            from every worker that is live or has not joined yet; or ``"all-b"``, for b fewer than that but at least 1.
-            The string forms adapt within 0.1 s when workers leave or rejoin.
+            from every worker that has not left; or ``"all-b"``, such as ``"all-2"``, for b fewer but at least 1. The
+            string forms also wait for workers that have not joined yet. They adapt within 0.1 s when workers leave or
+            rejoin.
         num_workers: the number of workers, M. They are numbered from 0 to M - 1.
         update: how to apply a merged gradient to the parameters. It is one of:
 
-            * The `Parameters` of this group. Each round makes one call to their `update`.
+            * The `Parameters` of this group. Each round calls `Parameters.update` once.
             * A function ``update(gradient)`` or ``update(gradient, step)``, where `gradient` is the merged gradient, as
               `group` returns it. If the second parameter is required or is named ``step``, it receives the step of the
               parameters that the gradient was computed from.
@@ -103,8 +108,8 @@ class SyncReplicas:
             * An optax transformation, together with `params`. Optax works on dense trees, so it receives dense
               gradients, and the cost of a step grows with the table size. A warning is logged once if the tables have
               16 MiB or more. Omitted members get zero gradients, so momentum and weight decay still change them. NumPy
-              arrays and shared tables in `params` are updated in place. Other arrays are replaced by new ones, which
-              appear together in `SyncReplicas.params`.
+              arrays in `params`, and those from `shared_table`, are updated in place. Other arrays are replaced by new
+              ones, which all appear in `SyncReplicas.params` at the same moment.
             * None, in a process that only runs workers.
         max_per_worker: the maximum number of gradients from one worker that count in a round.
         params: a mapping from member names to parameters, or a single array for an accumulator. Optax requires it. With
@@ -142,8 +147,8 @@ class SyncReplicas:
     Source:
         The method is from Chen et al., "Revisiting Distributed Synchronous SGD", 2016. The TensorFlow equivalent is
         `tf.compat.v1.train.SyncReplicasOptimizer`, where N is ``replicas_to_aggregate`` and M is
-        ``total_num_replicas``. Unlike this class, it advances each table independently, can count one worker several
-        times in a step, and counts a retry twice. `docs/from-tensorflow.md` has a detailed comparison.
+        ``total_num_replicas``. TensorFlow's class advances each table independently, can count one worker several times
+        in a step, and counts a retry twice. `docs/from-tensorflow.md` has a detailed comparison.
     """
 
     def __init__(
@@ -172,11 +177,11 @@ class SyncReplicas:
         """The failures of workers in this process, oldest first. Any thread may append to this list."""
         self._has_backups = False
         self._backups_checked_at = 0.0
-        """The monotonic time of the last check for backup workers. Guarded by _running, like `_has_backups`."""
+        """The monotonic time of the last check for backup workers. The lock `_running` guards it and `_has_backups`."""
         self._taken: tuple[Any, int] | None = None
         """A merged gradient and its step, kept until `update` receives them. After Ctrl-C, the next `run` uses them.
 
-        Guarded by _running.
+        The lock `_running` guards this field.
         """
         num_found = 0 if self._update is None or self._has_shards else target_of(group).num_workers_found
         if num_found:
@@ -212,9 +217,9 @@ class SyncReplicas:
         )
 
     def _before_step(self, worker: int, timeout: float | None) -> None:
-        """Drop the gradients from before a `Parameters.assign` now, if the chief's thread also runs this worker.
+        """If this worker runs in the chief's thread, drop the gradients that `Parameters.assign` has made outdated.
 
-        The next `run` would otherwise also drop the valid gradient that this worker is about to compute.
+        If this were left to the next `run`, it would also drop the valid gradient that this worker is about to compute.
         """
         if self._assigns is not None and self._is_chief:
             thread = self._assigns.threads[worker] = threading.get_ident()
@@ -240,19 +245,19 @@ class SyncReplicas:
 
     @property
     def _has_shards(self) -> bool:
-        """Whether the parameters are on Ray. There they outlive the chief, and a Ray actor publishes steps."""
+        """Whether Ray actors store the parameters. If so, they outlive the chief, and an actor publishes the steps."""
         return isinstance(self._update, Parameters) and target_of(self._group).keeps_tables
 
     def run(self, rounds: int | None, *, timeout: float | None = None) -> int:
         """Run training rounds. Each waits for the required gradients, updates the parameters and publishes a step.
 
-        `run` first publishes the current step if necessary, so workers resume from that step if it was lowered or an
-        older checkpoint was loaded since the last run. Training stays open when `run` returns: the workers wait for the
-        next `run` until you call `close` or exit the ``with`` block.
+        `run` first publishes the current step if necessary. So if you have lowered the step or loaded an older
+        checkpoint, the workers resume from the earlier step. Training stays open when `run` returns: the workers wait
+        for the next `run` until you call `close` or exit the ``with`` block.
 
-        If `Parameters.assign` was called since the last run, `run` first waits for the gradients in progress, and drops
-        them together with the current round. The workers then compute new ones. Once only backup workers are still
-        computing, `run` waits at most 10 more seconds for them.
+        If `Parameters.assign` has overwritten rows since the last run, `run` first waits for the gradients in progress,
+        and drops them together with the current round. The workers then compute new ones. When only backup workers are
+        still computing, `run` waits at most 10 more seconds for them.
 
         Args:
             rounds: the number of rounds to run. None runs until the remaining workers cannot complete another round.
@@ -266,8 +271,9 @@ class SyncReplicas:
         Raises:
             DeadlineExceededError: the required gradients did not arrive in time. The error reports the missing workers,
                 `have`, `need`, and the number of stale gradients. Nothing has changed, and you can call `run` again.
-            UnavailableError: the server is gone or, unless `rounds` is None, all workers have joined and too few remain
-                to reach the quorum. The error names the workers that have left. Nothing has changed.
+            UnavailableError: the server is gone, or too many workers have left to reach the quorum. The second case
+                raises only if all workers have joined and `rounds` is not None. The error names the workers that have
+                left. Nothing has changed.
             Exception: a worker in this process failed, or `update` raised. A worker's exception is re-raised after the
                 current round or within 0.1 s, with a note that names the worker. (`SystemExit` and `KeyboardInterrupt`
                 count as leaving, not as failures.) If `update` raised, its round is consumed and the next step is not
@@ -295,7 +301,8 @@ class SyncReplicas:
             self._running.release()
 
     def _run(self, update: AbstractUpdate | Parameters, rounds: int | None, timeout: float | None) -> int:
-        made, turn.token = 0, None  # This thread may also run a worker, whose cached parameters become outdated.
+        # This thread may also run a worker. Clearing `turn.token` invalidates the parameters that the worker cached.
+        made, turn.token = 0, None
         self._forget_outdated()
         if not self._has_shards:
             self._publish_current()
@@ -332,7 +339,7 @@ class SyncReplicas:
         return made
 
     def _take_for(self, update: AbstractUpdate | Parameters, num_required: int, timeout: float) -> None:
-        """Take a round into `_taken`. `Parameters` instead take the round, apply it and publish the step themselves."""
+        """Take a round and store it in `_taken`. `Parameters.update` instead takes, updates and publishes by itself."""
         if isinstance(update, Parameters):
             try:
                 update.update(num_required, timeout=timeout)
@@ -364,7 +371,7 @@ class SyncReplicas:
             self._group.publish(step)
 
     def _wait(self, take: Callable[[int, float], None], timeout: float | None) -> None:
-        """Call `take` until it gets a round, adapting the quorum to the live workers."""
+        """Call `take` until it gets a round, adapting the quorum as workers leave or rejoin."""
         deadline, wait = Deadline(timeout), LongWait()
         while True:
             self._raise_failure()
@@ -446,7 +453,7 @@ class SyncReplicas:
     def close(self) -> int:
         """End training: `run` returns, and the workers' loops end in all processes. Closing again is a no-op.
 
-        The chief closes every handle to the group. A process that only runs workers closes only its own handle.
+        In the chief, this closes the group for everyone. In a worker process, it closes only that process's `group`.
 
         Returns:
             The number of accepted gradients that were discarded. This excludes a round kept by an interrupted `run`,
@@ -456,7 +463,7 @@ class SyncReplicas:
             return self._group.close()
         discarded = close_training(self._group)
         [acquired] = try_acquire(self._running)
-        if acquired:  # Otherwise an active `run` will still apply the round.
+        if acquired:  # If a `run` is active, it will still pass `_taken` to `update`.
             try:
                 if self._taken is not None:
                     _logger.warning("close: dropped a round of step %d that no run has applied", self._taken[1])

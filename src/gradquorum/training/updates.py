@@ -1,10 +1,12 @@
-"""The parameter updates of `SyncReplicas`, which use a function, a PyTorch optimizer or an optax transformation.
+"""Updates parameters with a user's function, a PyTorch optimizer or an optax transformation.
+
+`SyncReplicas`, our synchronous training loop, calls one of these updates in each step.
 
 Frameworks are detected without importing them. A PyTorch optimizer is recognized by its class, if PyTorch is already
 loaded, and an optax `GradientTransformation` by its `init` and `update` functions.
 
-A *member* is one named gradient of an `AccumulatorGroup`, and belongs to the parameter with the same name. Its *spec*
-gives its shape and dtype. `group` may also be a single accumulator, which has one member.
+An `AccumulatorGroup` collects the gradients of several parameters. It has one *member* per parameter, with the same
+name. A member's *spec* gives its shape and dtype. A `group` argument may also be a single accumulator, with one member.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ _logger = logging.getLogger("gradquorum")
 
 
 class AbstractUpdate(ABC):
-    """A callable that updates the parameters with a merged gradient."""
+    """A callable that updates the parameters with the workers' combined gradient."""
 
     params: Any = None
     """The current parameters, or None if a user's function manages them."""
@@ -47,7 +49,10 @@ class AbstractUpdate(ABC):
 
 
 def make_update(group: AbstractAccumulator[Any], update: Any, params: Any) -> AbstractUpdate | Parameters:
-    """Wrap the `update` argument of `SyncReplicas`. `Parameters` are returned as is: they fetch their gradients.
+    """Wrap the `update` argument of `SyncReplicas`.
+
+    A `Parameters` object, our table store with a built-in optimizer, is returned as is. It needs no wrapper, because it
+    takes the gradient from the accumulator itself.
 
     Raises:
         InvalidArgumentError: `update` has an unsupported type, or `params` does not match.
@@ -88,7 +93,7 @@ class _FunctionUpdate(AbstractUpdate):
 
 
 def _wants_step(function: Callable[..., object]) -> bool:
-    """Return whether the function's second parameter is the step: it is either required or named ``step``."""
+    """Return whether to pass the step. True if the function's second parameter is required or named ``step``."""
     import inspect  # Imported lazily, because it takes longer to import than this whole package.
 
     try:
@@ -177,7 +182,8 @@ def _torch_params(group: AbstractAccumulator[Any], param_groups: list[dict[str, 
 class _OptaxUpdate(AbstractUpdate):
     """Passes dense gradients to the transformation, and adds its updates to the parameters.
 
-    NumPy arrays are updated in place, so workers see the changes. Other arrays are replaced together.
+    NumPy arrays are updated in place, so workers see the changes. Other arrays, such as JAX's, are replaced with new
+    arrays, all at the same time.
     """
 
     def __init__(self, group: AbstractAccumulator[Any], transformation: Any, params: Any) -> None:
@@ -207,7 +213,7 @@ class _OptaxUpdate(AbstractUpdate):
         self.params = _in_user_structure(self._group, changed)
 
     def _snapshot(self) -> Any:
-        """Copy the NumPy parameters. JAX reads asynchronously, so it could otherwise see a later in-place update."""
+        """Copy the NumPy parameters. JAX reads asynchronously, so without a copy it could see a later update."""
         copies = {name: np.array(old) if isinstance(old, np.ndarray) else old for name, old in self._params.items()}
         return _in_user_structure(self._group, copies)
 
@@ -236,7 +242,7 @@ def _dense(member: Any, parameter: Any) -> NDArray[Any]:
 
 
 def _check_rows(member: SparseGradient, parameter: Any) -> None:
-    """Reject out-of-range ids. The accumulator cannot do so unless its shape gives the number of rows."""
+    """Reject out-of-range ids. The accumulator checks this only if it knows the table's number of rows."""
     if len(member.indices) and member.indices[-1] >= parameter.shape[0]:
         raise InvalidArgumentError(
             f"update: expected ids below {parameter.shape[0]}, the parameter's number of rows, got "

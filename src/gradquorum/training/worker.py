@@ -1,8 +1,10 @@
-"""The worker handle of `SyncReplicas`, for use in a thread or a separate process.
+"""One worker of `SyncReplicas`, our synchronous training loop. The worker runs in a thread or a separate process.
 
-The *chief* merges the gradients of one step, a *round*, and updates the parameters. It then *publishes* the next step,
-which tells the workers that the new parameters are ready. A worker may cache the parameters from `begin` until `apply`.
-`turn.token` identifies that period, and resetting it to None invalidates the cache.
+A *round* is the gradients of one step. The *chief* is the thread that averages each round and updates the parameters.
+It then *publishes* the next step, which tells the workers that the new parameters are ready.
+
+Other modules may cache the parameters from a worker's `begin` until its `apply`. The thread-local `turn.token` is a new
+object for each such period. Setting it to None invalidates those caches.
 """
 
 from __future__ import annotations
@@ -42,11 +44,11 @@ class ReplicaWorker(AbstractReceiver):
     """A worker of `SyncReplicas`. Use it from one thread, in a ``with`` block. On exit, the worker leaves training.
 
     Iterate over the worker to get the steps; see the example in `SyncReplicas`. If the loop body applies no gradient,
-    the loop repeats the step. To count toward the quorum without sending rows, call ``apply({})`` for a group, or
-    ``apply(([], []))`` for a sparse accumulator.
+    the loop repeats the step. To count toward the quorum without sending rows, call ``apply(([], []))`` for a sparse
+    accumulator. For an `AccumulatorGroup`, which collects the gradients of several parameters, call ``apply({})``.
 
-    When training is closed, the ``with`` block exits without an exception. Other exceptions propagate as usual. An
-    `Exception` is also re-raised by `SyncReplicas.run` if the chief is in the same process, and is logged otherwise.
+    When training is closed, the ``with`` block exits without an exception. Other exceptions propagate as usual. If the
+    chief is in the same process, its `SyncReplicas.run` raises them too. In any other process, they are logged.
     `SystemExit` and `KeyboardInterrupt` are not failures: the worker simply leaves.
     """
 
@@ -63,13 +65,14 @@ class ReplicaWorker(AbstractReceiver):
         self._worker: AbstractWorker = group.worker(worker)  # type: ignore[attr-defined]  # all subclasses have it
         self._max_per_worker = max_per_worker
         self._report, self._before_step, self._on_leave = report, before_step, on_leave
+        """Callbacks that tell `SyncReplicas` when this worker fails, begins a step, or leaves."""
         self._num_applied = 0
         """The number of gradients accepted for the step `_applied_step`."""
         self._applied_step: int | None = None
         self._wait_for: int | None = None
         """The step to wait for before the next gradient, or None to begin immediately."""
         self._has_warned = False
-        """Whether the warning about gradients without `begin` has been logged."""
+        """Whether this worker has been warned that it applied too many gradients without calling `begin`."""
         self._left = False
         self._process = os.getpid()
         self._training_closed = False
@@ -88,11 +91,11 @@ class ReplicaWorker(AbstractReceiver):
     def begin(self, *, timeout: float | None = None) -> int:
         """Wait until the parameters for the next gradient are ready, and return their step.
 
-        After an accepted gradient (or `max_per_worker` of them), this waits for the next step. After a stale gradient,
-        it waits for the step that made the gradient stale. Otherwise it returns the published step immediately.
+        Once this worker has `max_per_worker` gradients in the round, this waits for the next step. After a gradient
+        that was too late for its round, it waits until the current step is published. In other cases, it does not wait.
 
         While waiting, the worker checks twice a second whether the current round needs another gradient from it. That
-        happens after a `discard`, after the step is lowered, or after an older checkpoint is loaded.
+        happens if the program discards the round's gradients, lowers the step, or loads an older checkpoint.
 
         Args:
             timeout: the maximum wait in seconds, or None to wait indefinitely.
@@ -110,14 +113,14 @@ class ReplicaWorker(AbstractReceiver):
                 try:
                     step = self._begin(deadline)
                 except GradientsLostError:
-                    self._wait_for = None  # The round may need the lost gradients again.
+                    self._wait_for = None  # The accumulator lost this worker's gradients, so the step may be repeated.
                 else:
                     turn.token = object()
                     return step
 
     def _begin(self, deadline: Deadline) -> int:
         published = None
-        # A forked child skips the wait, and `begin` raises below.
+        # A forked child cannot use this worker. It skips the wait, so that `self._worker.begin()` raises at once.
         if self._wait_for is not None and os.getpid() == self._process:
             published = self._wait(self._wait_for, deadline)
             self._wait_for = None
@@ -170,16 +173,16 @@ class ReplicaWorker(AbstractReceiver):
         """Apply a gradient that was computed from the parameters of `step`.
 
         Args:
-            gradient: for a group, a mapping as in `AccumulatorGroup.apply`. For a sparse accumulator, any form that
+            gradient: for an `AccumulatorGroup`, a mapping as in its `apply`. For a sparse accumulator, any form that
                 `SparseConditionalAccumulator.apply_indexed_slices_grad` accepts, such as ``(indices, values)``. For a
                 dense accumulator, an array.
             weight: the weight for ``"MEAN_BY_WEIGHT"``: a finite, non-negative number, or a 0-d array or tensor.
-            copy: if False, borrow the values (zero-copy).
+            copy: if False, the values may be used without a copy. Do not modify them until `ApplyReceipt.released`.
             timeout: the maximum wait in seconds if the accumulator is full and was created with ``on_full="block"``.
 
         Returns:
-            A receipt that says whether the gradient was accepted. A stale or skipped gradient is dropped, and you can
-            retry the batch after `begin`.
+            A receipt that says whether the gradient was accepted. If the gradient was dropped as stale, or for a NaN or
+            an infinity, you can retry the batch after `begin`.
 
         Raises:
             InvalidArgumentError: the gradient is invalid. Nothing has changed. Other errors are the same as for the
@@ -218,9 +221,9 @@ class ReplicaWorker(AbstractReceiver):
                 self._applied_step, self._num_applied = step, 0
             self._num_applied += 1
             return step + 1 if self._num_applied >= self._max_per_worker else None
-        # The worker has reached `max_per_worker`. A late gradient counts toward the limit of the gradients held for the
-        # next round, so the worker can still contribute to `step`. Otherwise it must wait for the next step.
         if status is ApplyStatus.REFUSED:
+            # The worker has reached `max_per_worker`, so it normally waits for the next step. But a gradient later than
+            # `max_lag` was meant for the next round. Only that round's limit was hit, so the worker can join `step`.
             return step if receipt.lag > self._spec.policy.max_lag else step + 1
         return None
 
@@ -234,7 +237,7 @@ class ReplicaWorker(AbstractReceiver):
             raise
 
     def leave(self) -> None:
-        """Leave training, so that `num_required` applies to the remaining workers. Leaving again is a no-op."""
+        """Leave training, so that the chief stops waiting for this worker. Leaving again is a no-op."""
         self._left, turn.token = True, None
         self._on_leave(self.name)
         with contextlib.suppress(ClosedError):

@@ -1,4 +1,8 @@
-"""The charts of the report, as inline SVG. Their colors come from CSS classes that the page defines."""
+"""The charts in the HTML report of a training run, as inline SVG. Their colors come from the page's CSS classes.
+
+A *take* is a `take_grad` call. The *chief* is the process that makes these calls. The *phases* of its step are waiting
+for a quorum, averaging the gradients, and updating the parameters.
+"""
 
 from __future__ import annotations
 
@@ -13,15 +17,16 @@ from gradquorum.core.rounds.stats import duration
 
 _WIDTH = 920
 _LANE, _BAR = 34, 18
-"""The heights of a lane and of its bars, in pixels."""
+"""The heights of a timeline row and of its bars, in pixels."""
 _CHARACTER = 9
 """An upper estimate of the width of one character in a label, in pixels."""
 _STEP_CHART_HEIGHT = 120
 _CLASSES = {"stale": "dropped", "skipped": "dropped", "refused": "dropped", "deferred": "accepted"}
+"""The CSS class for a gradient's status. Any other kind of interval is its own class name."""
 
 
 class Lane(NamedTuple):
-    """One row of the timeline."""
+    """One row of the timeline, which shows the chief or one worker."""
 
     label: str
     intervals: Sequence[Interval]
@@ -50,7 +55,7 @@ def timeline(lanes: Sequence[Lane], takes: Sequence[TakeTimes], start: float, en
     for i, lane in enumerate(lanes):
         if lane.is_slowest:
             parts.append(_rect(0, top + _LANE * i, _WIDTH, _LANE, "highlight"))
-    shown = [take for take in takes if start <= take.detached <= end]
+    shown = [take for take in takes if start <= take.detached <= end]  # `detached` is when the quorum was reached.
     free = 0.0  # This is the x position at which the last label ends.
     for take in shown:
         at, half = x(take.detached), 3.8 * len(str(take.step))

@@ -1,4 +1,7 @@
-"""The report's page: one self-contained HTML file without scripts. All text passes through `escape`."""
+"""The HTML page that an accumulator's `save_report` writes. It shows which workers are slow, and how long steps take.
+
+The page is one self-contained file without scripts. All text passes through `escape`.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +17,7 @@ from gradquorum.core.rounds.stats import HEADINGS, Stats, duration, short_label,
 from gradquorum.core.values.text import from_worker, printable
 
 _MAX_LANES = 32
+"""The most workers that the timeline shows. Each worker has one row, its *lane*."""
 _STYLE = """
 :root { color-scheme: light dark; --paper: #fff; --ink: #1b2430; --dim: #5a6675; --rule: #dde2e8; --wait: #b4bdc9;
   --accepted: #2f74c0; --computing: #c9dcf2; --dropped: #c8490f; --merge: #eab530; --update: #1d8a6b;
@@ -59,7 +63,7 @@ _PHASES = {"wait": "wait for the quorum", "merge": "merge", "update": "update", 
 
 
 def render(recording: Recording, title: str) -> str:
-    """Return the HTML report for a recording."""
+    """Return the HTML report for the counters and timestamps that an accumulator has recorded."""
     stats, title = summarize(recording), printable(title)
     headline = "No named worker has sent a gradient"
     if stats.slowest is not None:
@@ -107,6 +111,7 @@ def _timeline(recording: Recording, stats: Stats) -> Iterator[str]:
     start, end = window
     records, starts = {from_worker(worker.name): worker for worker in recording.workers}, sorted(recording.starts)
     slowest = None if stats.slowest is None else stats.slowest.name
+    # The chief is the process that calls `take_grad`, which merges (averages) the gradients.
     lanes = [charts.Lane("chief", [phase for take in recording.takes for phase in phases_of(take)])]
     for name in sort_workers([worker.name for worker in stats.ranking[:_MAX_LANES]]):
         lanes.append(charts.Lane(_lane_label(name), list(work_of(records[name], starts, end)), name == slowest))

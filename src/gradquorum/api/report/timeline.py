@@ -1,4 +1,8 @@
-"""Converts the last steps of a recording to the time intervals of the chief's and each worker's activities."""
+"""Computes the bars of a report's timeline from a `Recording`, the timestamps that an accumulator keeps.
+
+A *take* is a `take_grad` call. The *chief* is the process that calls it. Each step of the chief has up to three
+*phases*: "wait" for a quorum, "merge" (average) the gradients, and "update" the parameters.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ from gradquorum.core.rounds.stats import Stats, due_since, gradients_of, last_ac
 
 _MIN_STEPS = 12
 _SLOW_GRADIENTS = 2.5
-"""The timeline spans at least this many gradients of the slowest worker, if the recording is long enough."""
+"""The timeline is long enough for the slowest worker to compute this many gradients, if the recording allows."""
 
 
 class Interval(NamedTuple):
@@ -20,12 +24,12 @@ class Interval(NamedTuple):
     start: float
     end: float
     kind: str
-    """The activity: a phase for the chief. For a worker, it is the status of the gradient, or "computing"."""
+    """A phase of the chief, the status of a worker's gradient (such as "stale"), or "computing" if it is pending."""
 
 
 def phases_of(take: TakeTimes) -> list[Interval]:
     """Return the completed phases of a step."""
-    phases = [Interval(take.called, take.detached, "wait")]
+    phases = [Interval(take.called, take.detached, "wait")]  # `detached` is when the quorum was reached.
     if take.delivered is not None:
         phases.append(Interval(take.detached, take.delivered, "merge"))
         if take.published is not None and take.published > take.delivered:
@@ -43,7 +47,11 @@ def steps_of(takes: Sequence[TakeTimes]) -> list[list[Interval]]:
 
 
 def work_of(worker: WorkerRecord, starts: Sequence[float], until: float) -> Iterator[Interval]:
-    """Yield an interval per gradient. It starts with the step or the worker's previous gradient, whichever is later."""
+    """Yield an interval for each of a worker's gradients.
+
+    An interval begins when the gradient's step began or the previous gradient arrived, whichever is later. `starts` are
+    the sorted start times of the steps. If a gradient is still being computed, its interval ends at `until`.
+    """
     previous = float("-inf")
     for start, arrival, status in gradients_of(worker):
         yield Interval(max(start, previous), arrival, status)
@@ -66,7 +74,7 @@ def window_of(recording: Recording, stats: Stats) -> tuple[float, float] | None:
     start = takes[-_MIN_STEPS].called if len(takes) > _MIN_STEPS else first
     if stats.slowest is not None:
         start = min(start, end - _SLOW_GRADIENTS * (stats.slowest.median_delay or 0.0))
-    # A full history has dropped older entries, so a lane would wrongly look idle before its first entry.
+    # A history at its size limit has dropped its oldest entries. Start after that gap, which would look like idle time.
     complete = [worker.events[0][1] for worker in recording.workers if len(worker.events) == RECENT_GRADIENTS]
     if len(takes) == RECENT_STEPS:
         complete.append(takes[0].called)

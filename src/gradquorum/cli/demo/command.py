@@ -1,4 +1,4 @@
-"""`gradquorum demo`: trains word vectors on real text, with several workers that share one accumulator group."""
+"""`gradquorum demo`: trains word vectors on real text, with several workers that share one accumulator."""
 
 from __future__ import annotations
 
@@ -126,8 +126,8 @@ def demo(
 ) -> None:
     """Train word vectors on real text with several workers and a quorum.
 
-    Each worker computes gradients for its part of the text. When enough gradients have arrived, a chief takes their
-    mean, updates the vectors, and publishes the next step. Gradients that arrive too late are dropped as stale.
+    Each worker computes gradients for its part of the text. When enough gradients have arrived, their mean updates the
+    vectors, and the workers start the next step. Gradients that arrive too late are dropped as stale.
     """
     start = time.perf_counter()
     if study is not None and on_ray:
@@ -160,7 +160,8 @@ def demo(
         straggler=straggler / 1000,
         dim=dim,
         seed=seed,
-        # Naming the engine suppresses the library's warning. The demo prints the engine itself.
+        # The engine does the arithmetic, in C++ or in NumPy. Naming it suppresses the warning about falling back to
+        # NumPy. The demo prints the engine's name instead.
         engine=engine or cast("Engine", engine_name),
     )
     report = Report()
@@ -236,7 +237,7 @@ def _train(
     with Training(examples, settings, place) as training, report.training(training, num_pairs) as show:
 
         def on_step(progress: Progress) -> None:
-            # Save the report in the last step, because the group is closed afterwards.
+            # Save the report in the last step, because the accumulator (`training.group`) is closed afterwards.
             if page is not None and progress.pairs >= num_pairs:
                 with _output_errors("--report", page):
                     training.group.save_report(page, title=title)
@@ -256,7 +257,7 @@ def _train(
 
 
 def _compare_quorums(examples: Examples, settings: Settings, place: Place, seconds: int, report: Report) -> None:
-    """Train twice from scratch for the same time, waiting for all workers and for a quorum, and print both results."""
+    """Train for `seconds` while waiting for all workers, then from scratch with a quorum, and print both results."""
     fewer = min(settings.required, settings.workers - 1)
     rows: list[tuple[str, Progress, float]] = []
     for required in (settings.workers, fewer):

@@ -66,9 +66,9 @@ class Corpus:
         """Return shuffled `(center, context)` pairs of nearby words, `[num_pairs, 2]`.
 
         As in word2vec, frequent words are subsampled before pairing: a word with frequency f is kept with probability
-        sqrt(threshold / f). The threshold is at least the mean frequency, so that a text with a small vocabulary is not
-        dropped entirely. A pair at distance d is kept with probability (window - d + 1) / window, so that closer words
-        have more weight.
+        sqrt(threshold / f). In a small vocabulary all words are frequent, so most of the text would be dropped. To
+        prevent that, `threshold` is raised to at least the mean frequency. A pair at distance d is kept with
+        probability (window - d + 1) / window, so that closer words have more weight.
 
         Source: Mikolov et al. 2013, "Distributed Representations of Words and Phrases", section 2.3.
         """

@@ -59,7 +59,11 @@ class NegativeSampler:
 
 
 def loss(rows: Rows) -> float:
-    """Return the mean over a batch of -log sigmoid(true score) - sum of log sigmoid(-false score)."""
+    """Return the mean loss of a batch.
+
+    A score is the dot product of a center word's vector and a target word's vector. The loss of one example is
+    `-log(sigmoid(score))` for its true context word, plus `-log(sigmoid(-score))` for each negative sample.
+    """
     scores = _scores(rows)
     scores[:, 0] *= -1
     return float(np.logaddexp(0, scores).sum(axis=1, dtype=np.float64).mean())

@@ -1,4 +1,4 @@
-"""The demo's output: progress, nearest words and the comparison of quorums. It also works without a terminal."""
+"""The demo's output: progress, nearest words, and a table that compares quorum sizes. No terminal is required."""
 
 from __future__ import annotations
 

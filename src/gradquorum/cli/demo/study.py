@@ -63,7 +63,11 @@ class Stragglers:
 
 @dataclass(frozen=True)
 class StudySettings:
-    """Settings shared by all trials. `base`, `probability` and `straggler` are the arguments of `Stragglers`."""
+    """Settings shared by all trials.
+
+    `required` is the quorum, and `seconds` is the duration of a trial. `base`, `probability` and `straggler` are passed
+    to `Stragglers`, where `straggler` is called `more`. `engine` selects the C++ or the NumPy implementation.
+    """
 
     workers: int
     required: int
@@ -108,7 +112,7 @@ class Curve:
     Attributes:
         seconds: for each point, the time since the workers started.
         gradients: for each point, the number of gradients used so far.
-        losses: for each point, the loss on the held-out pairs.
+        losses: for each point, the loss on the held-out pairs of a word and its context word.
         steps: the total number of steps.
         stale: the total number of gradients that were dropped as stale.
         lag: the mean number of steps between reading the parameters and using the resulting gradient.
@@ -137,11 +141,12 @@ class Trial:
         if regime.required is not None:
             membership = {"expected_workers": settings.workers, "max_per_worker": 1}
         self._group = make_group(len(examples.corpus.words), settings.dim, engine=settings.engine, **membership)
+        """The accumulator for the gradients of both embedding tables."""
         self._params = make_parameters(self._group, settings.dim, settings.learning_rate, seed)
         self._snapshots: list[model.Rows] = []
-        self._used = 0
+        self._used = 0  # The number of gradients that updates have used.
         self._stale = [0] * settings.workers  # Each entry of `_stale` and `_lags` is written only by its own worker.
-        self._lags = [(0, 0)] * settings.workers
+        self._lags = [(0, 0)] * settings.workers  # For each worker: its number of used gradients, and their total lag.
         self._ended = threading.Event()
         self._start = 0.0
 
@@ -179,7 +184,7 @@ class Trial:
 
     def _work_asynchronously(self, index: int) -> None:
         """Run one asynchronous worker: it never waits, and no gradient is stale."""
-        with suppress(gq.ClosedError):  # The group is closed when the time is up.
+        with suppress(gq.ClosedError):  # The accumulator is closed when the time is up.
             for batch, delay in self._tasks(index):
                 step = self._group.published_step
                 gradients = model.gradients(batch, self._params.lookup(batch.ids))
@@ -232,7 +237,7 @@ class Trial:
 
     @contextmanager
     def _time_limit(self) -> Iterator[None]:
-        """Close the group and wake sleeping workers when the time is up or the context exits."""
+        """Close the accumulator and wake the sleeping workers, either when the time is up or when the context exits."""
 
         def end() -> None:
             self._ended.set()

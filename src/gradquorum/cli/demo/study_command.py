@@ -1,7 +1,7 @@
 """`gradquorum demo --study`: validates the options, runs the study, and writes its results.
 
 The study compares three *regimes*: waiting for all workers, waiting for a quorum, and asynchronous training. It runs
-each regime under each *delay model*, which says how the workers are slowed down.
+each regime under each *delay model* in `settings.stragglers`. A delay model says how the workers are slowed down.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from gradquorum.cli.demo.study import Curve, StudySettings, run_study
 from gradquorum.cli.demo.study_report import plot, show, write_json
 from gradquorum.cli.demo.training import Examples, Settings
 
-STUDY_STRAGGLER = 200  # The default of --straggler in a study, in milliseconds.
+STUDY_STRAGGLER = 200  # The default of --straggler in a study: the extra delay of a slow gradient, in milliseconds.
 
 
 def check_study(settings: Settings, folder: Path, num_seeds: int, seconds: int) -> StudySettings:

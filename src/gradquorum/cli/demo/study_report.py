@@ -31,7 +31,11 @@ class Row:
     """The results of one regime under one delay model, across seeds.
 
     Attributes:
-        seconds_to_target: the time to reach the target loss, which every run under this delay model reached.
+        stragglers: the name of the delay model.
+        stale_share: the fraction of gradients that were dropped because they arrived too late.
+        lag: the mean number of steps between reading the parameters and using the resulting gradient.
+        seconds_to_target: the time to reach the target loss. The target is the lowest loss that all runs under this
+            delay model reached.
         gradients_to_target: the number of gradients used to reach the target loss.
     """
 
@@ -90,7 +94,7 @@ def summarise(curves: Sequence[Curve], settings: StudySettings) -> list[Row]:
 
 
 def verdicts(curves: Sequence[Curve], settings: StudySettings) -> list[str]:
-    """Describe, per delay model, whether the quorum and asynchronous training were faster than waiting for all."""
+    """Return one line per delay model and regime, which says whether the regime beat waiting for all workers."""
     lines = []
     everybody, *others = (regime.name for regime in settings.regimes)
     for stragglers in settings.stragglers:

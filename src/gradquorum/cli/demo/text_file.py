@@ -11,11 +11,11 @@ from typing import NamedTuple
 
 from gradquorum.cli.demo.corpus import TextError
 
-MAX_BYTES = 4 * 2**20  # The demo trains on this much in about a minute. The limit also ends a read of /dev/zero.
+MAX_BYTES = 4 * 2**20  # The demo trains on this much in about a minute. The limit also stops endless input.
 _SAMPLE = 2**16  # The number of bytes or characters that are used to detect the file's type.
 
 _COMPRESSIONS = {"gzip": rb"\x1f\x8b", "bz2": rb"BZh[1-9]1AY&SY", "lzma": rb"\xfd7zXZ\0"}
-"""The magic bytes of a compressed file, by the name of the module that reads it."""
+"""Maps the name of each decompression module to a regex for the magic bytes of its format."""
 
 _UNPACK = "unpack it, and pass one of its text files"
 _EXPORT = "save it as plain text"
@@ -31,13 +31,13 @@ _OTHER_FORMATS = {
     rb"\{\\rtf": f"an RTF document; {_EXPORT}",
     rb"\xd0\xcf\x11\xe0": f"an office document; {_EXPORT}",
 }
-"""The name of each unsupported format and what to do about it, by its magic bytes."""
+"""Maps a regex for the magic bytes of each unsupported format to the format's name and advice for the user."""
 
 # UTF-32 comes first, because its byte order mark starts with that of UTF-16.
 _UNICODE = ("utf-32-le", "utf-32-be", "utf-16-le", "utf-16-be", "utf-8")
 _CONTROL = re.compile(r"[\x00-\x07\x0e-\x19\x1c-\x1f]")  # This excludes whitespace, backspace, Ctrl-Z and escape.
 _MAX_CONTROL_SHARE = 0.05  # Random bytes are 9 % control characters.
-_MIN_SPACE_SHARE = 0.02
+_MIN_SPACE_SHARE = 0.02  # Real text has a larger fraction of spaces and newlines than this.
 
 
 class Text(NamedTuple):
@@ -94,13 +94,16 @@ def _read_bytes(path: Path) -> bytes:
             except Exception as error:  # Each compression module has its own exception classes.
                 raise TextError(f"{path} is compressed, but damaged ({error}); get an intact copy") from None
     except OSError as error:
-        # Windows reports a permission error instead.
+        # For a directory, Windows reports a misleading permission error.
         reason = "Is a directory" if os.path.isdir(path) else error.strerror
         raise TextError(f"cannot read {path}: {reason}") from None
 
 
 def _reject_wide_or_binary(path: Path, sample: bytes) -> None:
-    """Reject binary data, and UTF-16 or UTF-32 without a byte order mark. Detect such text by its spaces."""
+    """Reject binary data, and UTF-16 or UTF-32 without a byte order mark.
+
+    The sample counts as UTF-16 or UTF-32 if decoding it that way yields text with enough spaces and newlines.
+    """
     for name in _UNICODE[:-1]:
         text = sample.decode(name, "replace")
         if text.count(" ") + text.count("\n") > _MIN_SPACE_SHARE * len(text) and not _is_binary(text):

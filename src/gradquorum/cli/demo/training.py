@@ -1,6 +1,9 @@
-"""Trains word vectors with many workers. A *chief* updates the vectors once a quorum of gradients has arrived.
+"""Trains word vectors with many workers. One thread, the *chief*, updates the vectors after a quorum of gradients.
 
 Read this part of the demo first: `Worker` is the whole worker, and `Training.run` is the whole chief.
+
+The model is word2vec's skip-gram. A training example is a *pair*: a center word and a nearby context word. The
+*group* is an `AccumulatorGroup`, which averages the gradients of both tables (center and context vectors).
 """
 
 from __future__ import annotations
@@ -34,7 +37,7 @@ class Settings:
         straggler: the seconds that the last worker sleeps before each of its gradients.
         dim: the size of a word vector.
         seed: the seed for all random numbers.
-        engine: the gradquorum engine; None for the fastest available.
+        engine: "native" computes the means in C++, and "reference" in NumPy. None picks the fastest available.
         batch_size: the number of pairs per gradient. It is reduced for a short text.
         learning_rate: the learning rate of Adagrad.
     """
@@ -56,7 +59,7 @@ class Examples:
     Attributes:
         corpus: the text.
         pairs: the training pairs `[num_pairs, 2]`.
-        sampler: samples the negatives.
+        sampler: samples the *negatives*, random words that serve as wrong context words.
         held_out: pairs that are never trained on. Their negatives are fixed, so losses on them are comparable.
     """
 
@@ -150,17 +153,17 @@ def make_parameters(group: gq.AccumulatorGroup, dim: int, learning_rate: float, 
 class Training:
     """Trains word vectors on `examples` with a chief and `settings.workers` workers.
 
-    `place` decides where the workers run. With None, they are threads. With a server, they are processes: the server
-    hosts the group in the chief's process, and the tables are in shared memory. With "ray", they are actors of a local
-    Ray cluster, and other actors hold the group and the tables. Leaving a `with` block frees the tables.
+    `place` decides where the workers run. With None, they are threads. With a `gq.Server`, they are processes: the
+    server hosts the group in the chief's process, and the tables are in shared memory. With "ray", they are actors of a
+    local Ray cluster, and other actors hold the group and the tables. Leaving a `with` block frees the tables.
 
-    One `AccumulatorGroup` collects the gradients of both tables (center and context vectors), so a worker's gradient is
-    accepted for both tables or for neither. A *round* is the set of gradients for one step.
+    The group accepts a worker's gradient for both tables or for neither. A *round* is the set of gradients for one
+    step.
 
     The reduction is MEAN_BY_COUNT, which divides each row's sum by the number of gradients in the round. That gives the
-    gradient of the mean loss over all pairs of the round, for any number of gradients. MEAN divides by the number of
-    gradients that touched *that row*, so a word seen by one of four workers would get the same weight as a word seen by
-    all four. Adagrad would cancel such a factor only if it were the same in every round.
+    gradient of the mean loss over all pairs of the round, for any number of gradients. The default, MEAN, divides by
+    the number of gradients that touched *that row*. A word seen by one of four workers would then get four times its
+    proper weight. Adagrad is insensitive to a constant factor on a row, but this factor varies from round to round.
 
     The chief updates the tables in place while slow workers may still be reading them. This is safe, because the step
     advances before the chief receives the gradients. A gradient computed from half-updated tables therefore has an
@@ -229,8 +232,8 @@ class Training:
 
     def _progress(self, seconds: float) -> Progress:
         stats = self._group.stats()
-        # Do not count gradients that have already arrived for the next step. If all workers are required, training then
-        # always stops at the same step.
+        # `num_takes` is the number of finished steps. Do not count gradients that have already arrived for the next
+        # step. Counting them would make the last step depend on timing, even if all workers are required.
         accepted = min(stats.accepted, stats.num_takes * self._settings.workers)
         pairs = accepted * self._settings.batch_size
         return Progress(stats.num_takes, pairs, pairs * self._examples.words_per_pair, accepted, stats.stale, seconds)

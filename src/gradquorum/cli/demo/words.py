@@ -9,11 +9,11 @@ from collections.abc import Mapping
 _APOSTROPHES = "\u2018\u2019\u02bc\u00b4\uff07"
 _JOINERS = "\u200c\u200d"  # These are part of the spelling in Persian and in Indic scripts.
 _ZERO_WIDTH_SPACE = "\u200b"
-# This matches color codes, and overstriking as in man pages.
+# This matches color codes, and a character followed by a backspace, which man pages use for bold and underlined text.
 _TERMINAL_CODE = re.compile(r"\x1b\[[0-9;]*[A-Za-z]|.\x08")
 
 _CLAUSE = re.compile(
-    # Chinese and Japanese. Katakana is not counted, because loanwords may be long.
+    # Five Chinese or hiragana characters. Katakana is not counted, because one loanword in it may be long.
     r"(?:[\u3040-\u309f\u3400-\u9fff][\u30a0-\u30ff]*){5}"
     r"|[\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff]{16}"  # Thai, Lao, Burmese and Khmer
 )
@@ -49,7 +49,8 @@ def _plain_form(character: str) -> str:
         return "'"
     category = unicodedata.category(character)
     if category.startswith("S") or category == "No" or character == _ZERO_WIDTH_SPACE:
-        return " "  # NFKC would make a trademark sign or a footnote number part of the word.
+        # Symbols (S) and footnote numbers (No) end a word. If they stayed, NFKC would turn "Acme™" into "AcmeTM".
+        return " "
     if (category == "Cf" and character not in _JOINERS) or "VARIATION SELECTOR" in unicodedata.name(character, ""):
         return ""  # Drop invisible characters, such as soft hyphens and direction marks.
     return character

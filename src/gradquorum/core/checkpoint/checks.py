@@ -1,9 +1,9 @@
 """Consistency checks of an accumulator's state, as read from a checkpoint.
 
-The gradients and workers must agree with each other and with the accumulator's configuration, its *spec*. A *log* lists
-the gradients of one step, or *round*. Each entry, or *contribution*, is one gradient or a *merged prefix*: the sum of
-the oldest gradients, added up early to save memory. A round is *undelivered* if it reached its quorum, but no
-`take_grad` call has returned it yet.
+The saved gradients and workers must agree with each other, and with the accumulator's configuration (`spec`).
+
+A *round* is the gradients of one step. Its *log* lists them, as `Contribution` entries. An entry is normally one
+gradient. To save memory, the oldest gradients may have been summed into a single entry, the *merged prefix*.
 """
 
 from __future__ import annotations
@@ -42,12 +42,16 @@ def check_contribution(where: str, header: ContributionHeader, spec: RoundSpec) 
         raise InvalidArgumentError(f"state: {where}: the gradient has no worker, but order='worker' requires one")
     if header.sequence is not None and header.worker is None:
         raise InvalidArgumentError(f"state: {where}: expected a worker for sequence {header.sequence}")
+    # `lag` is how many steps late the gradient was. It is 0 unless the staleness policy weights late gradients.
     if header.lag and not (policy.weighs and header.lag <= min(policy.max_lag, _MAX_LAG)):
         raise InvalidArgumentError(f"state: {where}: {policy!r} cannot weight a gradient with lag {header.lag}")
 
 
 def check_accepted(accepted: Mapping[Worker, int], log: Sequence[Contribution], spec: RoundSpec) -> None:
-    """Check the per-worker gradient counts against a log, whose merged prefix does not record its workers."""
+    """Check `accepted`, the number of gradients from each worker, against a log.
+
+    A merged prefix does not record its workers. If the log has one, the log gives only a lower bound for each worker.
+    """
     options, number = spec.options, num_gradients_of(log)
     named = dict(_by_worker(log))
     if _is_unmerged(log) and accepted != named:
@@ -79,7 +83,7 @@ def by_name(what: str, pairs: Sequence[tuple[Worker, V]]) -> dict[Worker, V]:
 
 
 def check_deferred(deferred: Sequence[Contribution], spec: RoundSpec) -> None:
-    """Check the gradients that are deferred to the next round."""
+    """Check the late gradients that the `Defer` staleness policy keeps for the next round."""
     most = spec.options.max_per_worker
     if deferred and not spec.policy.defers:
         raise InvalidArgumentError("state: there are deferred gradients, but the staleness policy is not Defer()")
@@ -90,7 +94,10 @@ def check_deferred(deferred: Sequence[Contribution], spec: RoundSpec) -> None:
 
 
 def check_workers(workers: Sequence[Worker], log: Sequence[Contribution], spec: RoundSpec) -> None:
-    """Check the list of workers of an undelivered round against its log."""
+    """Check an undelivered round's list of workers against the round's log.
+
+    A round is *undelivered* if it has reached its quorum, but no `take_grad` call has returned it yet.
+    """
     named, most = _by_worker(log), spec.options.max_per_worker
     fits = len(set(workers)) == len(workers) and named.keys() <= set(workers)
     fits = fits and len(workers) <= (len(named) if _is_unmerged(log) else num_gradients_of(log))

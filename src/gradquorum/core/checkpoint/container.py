@@ -1,9 +1,9 @@
 """A streaming reader and writer for the safetensors format, with an added checksum.
 
 The format is an 8-byte length, a JSON header of that length, and the concatenated arrays. Our header begins with
-`_OPENING` and eight hex digits. These digits are the CRC-32 of all bytes, including the length, computed while the
-digits are still zeros. The safetensors package can read the result. We do not use that package, because it can neither
-stream nor embed a checksum.
+the checksum, so that its eight hex digits are at a fixed offset. The checksum is the CRC-32 of the whole file, computed
+with those digits set to zeros. The safetensors package can read our files. We do not use that package, because it can
+neither stream nor embed a checksum.
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ def write_content(file: IO[bytes], header: bytes, arrays: Mapping[str, NDArray[A
 
 
 def read_content(file: IO[bytes], num_bytes: int) -> Content:
-    """Read the next `num_bytes` of a buffered file. Each array's size is checked against this limit before allocation.
+    """Read the next `num_bytes` of a buffered file. An array is allocated only if it fits in those bytes.
 
     Raises:
         DamageError: the bytes are malformed, or do not match their checksum.
@@ -137,7 +137,7 @@ def read_content(file: IO[bytes], num_bytes: int) -> Content:
 
 
 def _in_file_order(arrays: Mapping[str, NDArray[Any]]) -> list[tuple[str, NDArray[Any]]]:
-    """Put the widest dtypes first, so that each array is aligned for readers that map the file."""
+    """Put the widest dtypes first, so that each array is aligned for readers that memory-map the file."""
     for name, array in arrays.items():
         if not isinstance(array, np.ndarray):
             raise InvalidArgumentError(f"{name}: expected a NumPy array, got {type(array).__name__}")
@@ -152,7 +152,10 @@ def _code_of(name: str, dtype: np.dtype[Any]) -> str:
 
 
 def _chunks(array: NDArray[Any]) -> Iterator[bytes]:
-    """Yield the bytes in C order, little-endian. They are copies, so the checksum holds even if the array changes."""
+    """Yield an array's bytes in chunks, in C order and little-endian.
+
+    Each chunk is a copy, so the checksum matches the written bytes even if another thread changes the array.
+    """
     flat = np.asarray(array).reshape(-1) if array.flags.c_contiguous else array.flat
     step = _CHUNK_BYTES // array.itemsize
     for start in range(0, array.size, step):
@@ -161,7 +164,7 @@ def _chunks(array: NDArray[Any]) -> Iterator[bytes]:
 
 
 def _allocate(name: str, entry: _Entry, start: int, room: int) -> NDArray[Any]:
-    """Return an uninitialized array for an entry, after checking that it begins at `start` and ends within `room`."""
+    """Return an uninitialized array for an entry, after checking that it begins at `start` and ends by `room`."""
     dtype = as_dtype("bfloat16") if entry.dtype == _BFLOAT16 else _DTYPES.get(entry.dtype)
     if dtype is None:
         raise DamageError(f"{name!r} has the unknown dtype {entry.dtype!r}")

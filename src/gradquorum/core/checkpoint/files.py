@@ -2,9 +2,9 @@
 
 They are safetensors files (see `container.py`), which hold only arrays and text, so reading a file runs no code.
 
-A checkpoint is a *snapshot* file with the accumulator's whole state. A server may add a *journal*, a second file to
-which it appends later changes. A `Link` in the snapshot's metadata identifies the journal records that belong to it.
-The *spec* is the accumulator's configuration.
+A checkpoint is a *snapshot* file with the accumulator's whole state. A `gradquorum.Server` may append later
+changes to a second file, the *journal*. A `Link` in the snapshot's metadata identifies the journal records that belong
+to the snapshot. The metadata may also hold the *spec*, the accumulator's configuration.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from gradquorum.core.errors import InvalidArgumentError, ResourceExhaustedError
 from gradquorum.core.system.files import open_to_read, replace, sync_file, sync_folder
 
 HALF_WRITTEN = re.compile(r"\.[0-9a-f]{16}\.gradquorum\.tmp")
-"""The name pattern of a temporary file that is being written. Its length does not depend on the final name."""
+"""Matches the names of temporary files. They omit the final name, which could make them too long."""
 _FORMAT = "gradquorum.round"
 
 _logger = logging.getLogger("gradquorum")
@@ -57,7 +57,7 @@ def write_arrays(
         arrays: the arrays by name, with any strides: booleans, integers, float16 to float64, bfloat16 or complex64.
         metadata: text to store with the arrays. The key `CHECKSUM` is set to the checksum.
         mode: the file's permissions, before the umask is applied.
-        suffix: the suffix of the temporary file, by which each kind of writer recognizes its own leftover files.
+        suffix: the suffix of the temporary file. After a crash, the caller can find its leftover files by this suffix.
 
     Returns:
         The checksum of the file.
@@ -122,7 +122,7 @@ def write_checkpoint(
 
 
 def read_checkpoint(path: str | os.PathLike[str]) -> State:
-    """Read a state of any format version, and replay its journal if it has one. See `read_arrays` for errors."""
+    """Read an accumulator's state in any format version, and replay any journal. See `read_arrays` for errors."""
     return read_linked(path)[0]
 
 
@@ -159,9 +159,9 @@ def _read_snapshot(path: str | os.PathLike[str]) -> Content:
 
 
 def _is_format_1(content: Content) -> bool:
-    """Return whether the file has format 1, which had no checksum.
+    """Return whether the file has version 1 of the checkpoint format, which had no checksum.
 
-    Both the metadata and the state must indicate that, so that one corrupt byte cannot disable the checksum.
+    Both the metadata and the arrays must indicate version 1, so that one corrupt byte cannot disable the checksum.
     """
     try:
         return content.metadata.keys() <= {"format", "spec"} and version_of(content.arrays) == 1

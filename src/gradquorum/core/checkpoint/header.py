@@ -18,7 +18,7 @@ from gradquorum.core.rounds.membership import Worker
 HEADER = "header"
 """The name of the array that holds the header."""
 VERSION = 2
-"""The format version. Increase it if an older release would misread a change. All earlier versions stay readable."""
+"""The format version. Increase it if an older release would misread new files. All earlier versions stay readable."""
 
 Int64 = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
 Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
@@ -30,12 +30,16 @@ class ContributionHeader(msgspec.Struct, forbid_unknown_fields=True):
     """An entry of a log: one gradient, or the sum of several."""
 
     forms: tuple[RowShape, ...]
-    """The row shape of each of the accumulator's parameters."""
+    """For each parameter, the shape of one row, or the whole shape if the gradient is dense. None if it is unknown."""
     num_gradients: Annotated[int, msgspec.Meta(ge=1, le=2**63 - 1)] = 1
     worker: Worker | None = None
     sequence: Count | None = None
+    """The sequence number that the worker gave this gradient, so that duplicates can be detected."""
     lag: Annotated[int, msgspec.Meta(ge=0)] = 0
-    """How many steps late a weighted gradient was. It is a difference of two int64 values, so it can exceed int64."""
+    """How many steps late the gradient was. It is 0 unless late gradients are scaled down (`gq.Weighted`).
+
+    It is the difference of two int64 values, so it can exceed int64.
+    """
 
 
 class BatchHeader(msgspec.Struct, forbid_unknown_fields=True):
@@ -52,6 +56,7 @@ class MarksHeader(msgspec.Struct, forbid_unknown_fields=True):
     worker: Worker
     highest: Count
     window: bytes
+    """Byte `i` describes sequence number `highest - i`: 0 if it is unseen, else 1 + the index of its `ApplyStatus`."""
 
 
 class Header(msgspec.Struct, forbid_unknown_fields=True):
@@ -61,6 +66,7 @@ class Header(msgspec.Struct, forbid_unknown_fields=True):
     """The accumulator's configuration. Version 1 stores it as text."""
     step: Int64
     published_step: Int64
+    """The latest step whose parameters were announced to the workers as ready."""
     num_stale: Count
     log: list[ContributionHeader]
     accepted: list[tuple[Worker, Count]]

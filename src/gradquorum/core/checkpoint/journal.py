@@ -1,11 +1,10 @@
 """A checkpoint's journal, which saves new gradients without rewriting the whole checkpoint.
 
-A server writes the accumulator's whole state to a *snapshot* file, and then appends each change to the journal as a
-*record*. A *round* is the gradients of one step, and its *log* lists them. The *open* round is still collecting
-gradients. An *undelivered* round is complete, but no `take_grad` call has returned it yet.
+A server writes the accumulator's whole state to a *snapshot* file. It then appends each change to the journal as a
+*record*. A *round* is the gradients of one step. The *open* round is the one that is still collecting gradients.
 
 A record is an 8-byte length, the 4-byte CRC-32 of that length, and a payload in the format of `container.py`. The
-payload has the same layout as a snapshot, but only the new gradients and the worker entries that have changed.
+payload has the same layout as a snapshot, but lists only the new gradients and the workers whose state has changed.
 """
 
 from __future__ import annotations
@@ -29,13 +28,14 @@ from gradquorum.core.rounds.records import Contribution, Snapshot
 _FRAME = struct.Struct("<QI")
 
 State = dict[str, NDArray[Any]]
+"""A `Snapshot` encoded as named arrays."""
 V = TypeVar("V")
 
 _logger = logging.getLogger("gradquorum")
 
 
 class Link(NamedTuple):
-    """The identifier that ties a journal's records to their snapshot. Both store it in their metadata."""
+    """The identifier that ties a journal's records to their snapshot. It is stored in the metadata of each."""
 
     journal: str
     """A random id, shared by all successive snapshots that use the same journal."""
@@ -59,11 +59,15 @@ def journal_path(path: str) -> str:
 
 
 class Saved(NamedTuple):
-    """A summary of the state on disk, used to compute what is new. It keeps no gradient alive."""
+    """A summary of the state on disk, used to compute what is new. It holds no reference to a gradient."""
 
     serials: tuple[int, ...]
-    """The serial numbers of the undelivered and open rounds. While these stay the same, gradients are only added."""
+    """The serial numbers of the rounds that `take_grad` has not returned yet, ending with the open round.
+
+    As long as these numbers stay the same, no gradient has left the accumulator.
+    """
     num_deferred: int
+    """The number of saved gradients that arrived late and are waiting for the next round."""
     rest: Snapshot
     """The saved state without its gradients: steps, counts and workers."""
 
@@ -74,8 +78,9 @@ class Saved(NamedTuple):
         return cls(serials, len(snapshot.deferred), snapshot._replace(log=[], deferred=(), undelivered=[]))
 
     def num_covered(self, log: Sequence[Contribution]) -> int:
-        """Return how many entries at the start of the open round's log are already on disk."""
-        num_merged = log[0].num_gradients - 1 if log else 0  # Only the first entry can be a sum of gradients.
+        """Return how many leading entries of `log`, the open round's list of gradients, are already on disk."""
+        # To save memory, the oldest gradients may have been summed into the first entry. Other entries are never sums.
+        num_merged = log[0].num_gradients - 1 if log else 0
         return max(self.rest.num_gradients - num_merged, 0)
 
     def changes(self, snapshot: Snapshot, serial: int) -> Snapshot | None:
@@ -99,7 +104,7 @@ def _changed(before: Mapping[Worker, V], after: Mapping[Worker, V]) -> dict[Work
 
 
 def make_record(changes: State, link: Link, number: int) -> bytes:
-    """Return a record of encoded changes. The records of a generation are numbered from 0."""
+    """Return the bytes of a record. `number` counts the records since the last snapshot, starting at 0."""
     body = io.BytesIO()
     write_content(body, make_header(changes, {**link.to_metadata(), "record": str(number)}), changes)
     return _frame(body.seek(0, io.SEEK_END)) + body.getvalue()
@@ -142,7 +147,7 @@ def read_records(file: IO[bytes], num_bytes: int, link: Link) -> Iterator[State]
 
 
 def replay(state: State, records: Iterable[State]) -> State:
-    """Apply journal records to a state, and return the result. Consistency is checked later, in `state.decode`."""
+    """Apply journal records to a state, and return the result. `decode` in state.py later validates the result."""
     header, result = header_of(state), dict(state)
     accepted, members = dict(header.accepted), dict(header.members)
     marks = {one.worker: one for one in header.marks}

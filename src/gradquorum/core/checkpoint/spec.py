@@ -1,6 +1,7 @@
 """The accumulator's configuration, or *spec*, as a checkpoint stores it. The field names are part of the file format.
 
-Options and settings with default values are omitted, so adding a new option does not change any stored spec.
+In memory, a spec is a `RoundSpec`. Checkpoints store it as a `SavedSpec`, which omits default values, so adding a new
+option does not change any stored spec. *Format 1*, the file format of release 0.1.0, stores the spec as text instead.
 """
 
 from __future__ import annotations
@@ -38,12 +39,14 @@ class SavedMember(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True
     shape: tuple[int | None, ...] = ()
     reduction_type: str = "MEAN"
     keyed: bool = False
+    """Whether the member is a dynamic (hash) embedding table."""
 
 
 class SavedSpec(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
     """The stored form of a spec, with all settings that affect results."""
 
     kind: str
+    """The class name of the accumulator."""
     members: list[SavedMember]
     options: dict[str, Any] = {}
 
@@ -94,6 +97,7 @@ def _as_text(spec: SavedSpec) -> str:
 
 
 def _policy_as_text(settings: dict[str, Any]) -> str:
+    """Return the text that format 1 stores for the `staleness` option, the policy for late gradients."""
     policy = settings.get("policy")
     unnamed = {"function": "{}", "weight": "{!r}"} if policy == "Weighted" else {"max_lag": "{}"}
     parts = [

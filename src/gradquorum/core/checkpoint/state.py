@@ -1,13 +1,13 @@
 """Serialization of an accumulator's state to named arrays, and back.
 
-The array ``"header"`` is JSON as uint8 (see `header.py`). It has the format version, the accumulator's configuration
-(its *spec*), the steps, the counts, the sequence numbers, and the worker of each gradient.
+The array ``"header"`` is JSON as uint8 (see `header.py`). It holds the metadata, such as the format version, the global
+step and the *spec*, which is the accumulator's configuration.
 
-The other arrays hold the gradients. A *log* is a list of *contributions*, each of which is one gradient or the sum of
-several. A contribution has one *block* of arrays for each *member*, that is, each parameter of the accumulator. The
-name of an array says where it belongs:
+The other arrays hold the gradients. A *contribution* is one gradient or the sum of several. A *log* is a list of
+contributions. A *member* is one of the parameters whose gradients the accumulator collects. A contribution has one
+*block*, a set of arrays, for each member. The name of an array says where it belongs:
 
-* ``"log.3.0.rows"``: contribution 3 of the current step, member 0.
+* ``"log.3.0.rows"``: the array ``rows`` of member 0, in contribution 3 of the current step.
 * ``"deferred.3.0.rows"``: the same among the late gradients that are kept for the next step.
 * ``"undelivered.1.3.0.rows"``: the same in undelivered log 1. A log is *undelivered* if it reached its quorum, but
   `take_grad` has not returned it yet.
@@ -89,7 +89,9 @@ def encode(snapshot: Snapshot, spec: RoundSpec, reducers: Sequence[Any]) -> dict
 
 
 def decode(state: Mapping[str, Any], spec: RoundSpec, reducers: Sequence[Any]) -> Snapshot:
-    """Validate a state and deserialize it to a snapshot, whose blocks are built by the engine's `reducers`.
+    """Validate a state and deserialize it to a snapshot.
+
+    `reducers` has one object per member, which does that member's arithmetic and builds its blocks.
 
     Raises:
         InvalidArgumentError: the state is invalid, or has a different spec.
@@ -136,7 +138,7 @@ def _logs(log: Any, deferred: Any, undelivered: Sequence[Any]) -> Iterator[tuple
 
 
 def _grouped(state: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
-    """Return the arrays by block and then by the name of the part."""
+    """Group the arrays by block. For example, ``"log.3.0.rows"`` becomes ``result["log.3.0"]["rows"]``."""
     grouped: dict[str, dict[str, Any]] = {}
     for name, array in state.items():
         if name == HEADER:

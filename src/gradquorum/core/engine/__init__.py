@@ -31,13 +31,13 @@ engine_name: str = _NAMES[0]
 """The name of the default engine: ``"native"`` (C++) if it is installed, and otherwise ``"reference"`` (NumPy)."""
 
 coo_memory = _engines[engine_name].coo_memory
-"""See `AbstractEngine.coo_memory`."""
+"""Return zero-copy buffers of a sparse COO tensor's indices and values. See `AbstractEngine.coo_memory`."""
 
 coo_tensors = _engines[engine_name].coo_tensors
-"""See `AbstractEngine.coo_tensors`."""
+"""Wrap an engine's resulting ids and rows in tensors, without a copy. See `AbstractEngine.coo_tensors`."""
 
 share_openmp_threads = _engines[engine_name].share_openmp_threads
-"""See `AbstractEngine.share_openmp_threads`."""
+"""Let the engine use the threads of a loaded OpenMP runtime. See `AbstractEngine.share_openmp_threads`."""
 
 TENSOR_MEMORY: tuple[type, ...] = _engines[engine_name].tensor_memory
 """The types of the objects that `coo_memory` returns."""

@@ -1,9 +1,10 @@
 """Dense Adam in NumPy. The native kernels give bitwise identical results.
 
-Unlike a row optimizer, dense Adam updates every row in every step. The update of a row without a gradient can be
-deferred, and all its missed steps are later applied at once. This is lazy evaluation of dense Adam, not LazyAdam. To
-*catch up* is to apply those missed steps. Their sum is approximated by a power series, whose coefficients form a
-*plan*; ``docs/internals.md`` derives them. Rows that have missed equally many steps share a plan.
+Dense Adam updates every row in every step, as `torch.optim.Adam` does. We defer the update of a row that has no
+gradient. The row later *catches up*: all its missed steps are applied at once. Unlike LazyAdam, we skip no update.
+
+The sum of the missed steps is approximated by a power series in eps, which ``docs/internals.md`` derives. A *plan*
+holds the coefficients of that series. Rows that have missed equally many steps share a plan.
 """
 
 from __future__ import annotations
@@ -16,8 +17,10 @@ from numpy.typing import NDArray
 Floats = NDArray[np.floating]
 
 _KEEP, _DECAY1, _DECAY2, _CENTER, _SIZE, _ERROR, _TERMS = range(7)
-"""The columns of a plan: the factors by which the weight and its two moments have decayed, the center of the series,
-a lower bound on the update, an upper bound on its error, and the coefficients. See `Plan` in ``tasks.hpp``.
+"""The columns of a plan. The first three are the factors by which the weight and its two moments have decayed.
+
+`_CENTER` is the eps around which the series is expanded. `_SIZE` is a lower bound on the update, and `_ERROR` is an
+upper bound on the series' error. The coefficients start at `_TERMS`. See `Plan` in ``tasks.hpp``.
 """
 _NUM_TERMS = {4: 8, 8: 16}
 """The number of terms in a plan's series, by the item size of the table's dtype."""
@@ -49,16 +52,18 @@ class AdamTable(NamedTuple):
 
     weight: Floats
     mean: Floats
+    """The first moment, PyTorch's `exp_avg`."""
     square: Floats
+    """The second moment, PyTorch's `exp_avg_sq`."""
 
 
 class Backlog(NamedTuple):
-    """The deferred steps of a table since all its rows were last up to date. It starts as all zeros."""
+    """The steps that a table has taken since all its rows were last up to date. Both arrays start as zeros."""
 
     last: NDArray[np.int32]
     """The number of these steps already applied to each row, `[rows + 1]`. The extra last entry counts all steps."""
     plans: NDArray[np.float64]
-    """The plans, `[capacity, plan_width]`. A row that has had `i` steps catches up with plan `i`."""
+    """The plans, `[capacity, plan_width]`. A row whose `last` is `i` uses plan `i` to catch up."""
 
     @classmethod
     def empty(cls, weight: Floats, capacity: int) -> Backlog:
@@ -139,7 +144,7 @@ def defer(step: AdamStep, table: AdamTable, backlog: Backlog, ids: NDArray[np.in
         return False
     plans = backlog.plans[: now + 1].copy()
     plans[now] = 0
-    # Center the series above the current eps, because eps grows relative to the decaying sqrt(v).
+    # Each missed step shrinks sqrt(v), which acts like a growing eps. So center the series above the current eps.
     plans[now, :_SIZE] = 1, 1, 1, 1.1 * step.eps
     if not _extend(plans.T, step, table.weight.dtype):
         return False

@@ -1,19 +1,20 @@
 """The engine interface. An engine does the arithmetic on gradients and nothing else.
 
-There are two engines, in C++ and in NumPy. An engine makes one *reducer* for each *member*, that is, for each parameter
-whose gradients an accumulator collects. The reducer turns each gradient into a *block*: its sorted, unique ids and
-their rows. It then merges a *log*, which is a list of blocks. Sums are computed in the *accumulate dtype*, which may be
-wider than the gradients' dtype. An engine never waits, and knows nothing of steps, workers or locks. Blocks are
-immutable and opaque to the higher layers, so any number of threads may merge the same blocks. All ids and shapes have
-been validated before they reach the engine.
+An accumulator collects gradients for one or more parameters, its *members*. The engine makes one reducer per member.
+The reducer turns each gradient into a *block*: its sorted, unique ids and their rows. The accumulator keeps a member's
+blocks in a list, the *log*. The reducer's `merge` computes the sum or mean of a log.
 
-Both engines give bitwise identical results, except for NaN payloads. They compute as follows:
+An engine never waits, and knows nothing of steps, workers or locks. Blocks are opaque to the higher layers. They are
+immutable, so any number of threads may merge the same blocks. Ids and shapes are validated before they reach an engine.
+
+There are two engines, in C++ and in NumPy. They give bitwise identical results, except for NaN payloads. Both sum in
+the *accumulate dtype*, which may be wider than the gradients' dtype. They compute as follows:
 
 * Within one gradient, the rows of an id are summed in order of appearance, in the accumulate dtype. The sum starts from
   the first row and not from zero, so -0 stays -0.
 * Across a log, the rows of an id are summed in log order, again starting from the first row. With ``"MEAN_BY_WEIGHT"``,
   each row is first multiplied by its gradient's weight.
-* The reduction's denominator is converted to the accumulate dtype, and the sum is *divided* by it, never multiplied by
+* The denominator of a mean is converted to the accumulate dtype, and the sum is divided by it, never multiplied by
   a reciprocal. The quotient is then rounded once to the result dtype, to nearest even.
 * A complex row is treated as a real row of twice the width.
 """
@@ -144,15 +145,18 @@ class AbstractSparseReducer(ABC):
     def merge(
         self, blocks: Sequence[Block], row_shape: tuple[int, ...], num_gradients: int
     ) -> tuple[NDArray[np.int64], NDArray[Any], NDArray[np.int64]]:
-        """Return the reduced gradient of a log: ids `[r]`, ascending, values `[r, *row]`, counts `[r]`."""
+        """Return the sum or mean of a log: ascending ids `[r]`, values `[r, *row]`, and counts `[r]`.
+
+        A row's count is the number of gradients that touched the row.
+        """
 
     def consume(
         self, blocks: Sequence[Block], row_shape: tuple[int, ...], num_gradients: int, kept: list[Any]
     ) -> tuple[NDArray[np.int64], NDArray[Any], NDArray[np.int64]]:
         """Merge like `merge`, but possibly free the blocks' values to save memory. Nothing else may use the blocks.
 
-        The merged data is stored in `kept` at once. If the caller is interrupted, a second call with the same `kept`
-        returns the same result, although the blocks are gone. A failed call loses nothing.
+        The result is also stored in the list `kept`. If the caller is interrupted, a second call with the same `kept`
+        returns that result, although the blocks' values are gone. A failed call loses nothing.
         """
         return self.merge(blocks, row_shape, num_gradients)
 
@@ -191,7 +195,7 @@ class AbstractDenseReducer(ABC):
 
     @abstractmethod
     def merge(self, blocks: Sequence[Block], shape: tuple[int, ...], num_gradients: int) -> NDArray[Any]:
-        """Return the reduced gradient of a log, with the given shape. It is all zeros if no block has a value."""
+        """Return the sum or mean of a log, with the given shape. It is all zeros if no block has a value."""
 
     @abstractmethod
     def compact(self, blocks: Sequence[Block]) -> Block:
@@ -199,7 +203,7 @@ class AbstractDenseReducer(ABC):
 
     @abstractmethod
     def distinct_bytes(self, blocks: Sequence[Block]) -> int:
-        """Return the size in bytes of one gradient of a log, with the same element size as in the sparse reducer."""
+        """Return the size in bytes of a single gradient in the log. Count each element as the sparse reducer does."""
 
     @abstractmethod
     def export_block(self, block: Block) -> DenseParts:
@@ -272,7 +276,7 @@ class AbstractEngine(ABC):
         Args:
             update: the update rule and its coefficients.
             table: the weights, float32 or float64 `[rows, width]`.
-            state: the optimizer state: arrays of shape `[rows, width]`, or `[rows, 1]` for a row-wise rule.
+            state: the optimizer state: arrays of shape `[rows, width]`, or `[rows, 1]` for one scalar per row.
             indices: the ids, int64 `[n]`, in any order; repeats are summed first. None means all rows.
             values: the gradient's rows, `[n, width]`.
             num_threads: a thread count, None for all cores, or `IDLE_THREADS`. The result does not depend on it.
@@ -350,8 +354,10 @@ class AbstractEngine(ABC):
     ) -> bool:
         """Apply an Adam step to the rows `ids`, and defer it for all other rows by adding it to the backlog.
 
+        The *backlog* records a table's deferred steps. A row later gets all its missed steps at once, approximately.
+
         Returns:
-            False if the backlog is full, or if this step would exceed its error tolerance. Then nothing has changed.
+            False if the backlog is full, or if that approximation would become too inexact. Then nothing has changed.
         """
         return self.defer_adams([(step, table, backlog, ids, values)], num_threads)[0]
 
@@ -361,7 +367,7 @@ class AbstractEngine(ABC):
 
     @abstractmethod
     def catch_up_some(self, table: AdamTable, backlog: Backlog, ids: NDArray[np.int64]) -> None:
-        """Bring only the rows `ids` up to date, so that they can be written. Updates of other rows stay deferred."""
+        """Bring only the rows `ids` up to date, before the caller writes to them. Other rows' steps stay deferred."""
 
     @abstractmethod
     def current_rows(self, table: AdamTable, backlog: Backlog, ids: NDArray[np.int64], num_threads: int) -> Floats:
@@ -376,10 +382,11 @@ class AbstractEngine(ABC):
         Args:
             cells: the hash table, whose cells point into `entries`. Its length is a power of two from 2 to 2**32.
             salt: the table's hash salt, in `[0, 2**64)`.
-            entries: one entry per known id, `[m, 3]`. The columns are the id, the table's update count when the id was
-                last updated, and the id's *place*. A positive place is the id's row number (see ``keyed.hpp``).
+            entries: one entry per known id, `[m, 3]`. The columns are the id, the time of its last update, and its
+                *place*. Time is counted in updates of the table. A positive place is the id's row number. An id with a
+                negative place has no row yet.
             ids: the ids to look up, `[n]`.
-            oldest: the expiry limit. An id that was last updated before this update count has expired.
+            oldest: the expiry limit. An id that was last updated before this time has expired.
 
         Returns:
             Two arrays. The first holds the index of each id's entry, or -1 if the id is missing. The second holds each
@@ -398,7 +405,9 @@ class AbstractEngine(ABC):
     def draw_uniform(
         self, key: int, low: float, span: float, ids: NDArray[np.int64], table: NDArray[Any], slots: NDArray[np.int64]
     ) -> None:
-        """Fill the rows `slots` with uniform values in ``[low, low + span)``. A row depends only on `key` and its id.
+        """Fill the rows `slots` with uniform values in ``[low, low + span)``.
+
+        `ids` holds the id of each of those rows. A row's values depend only on its id and on the random seed `key`.
 
         Raises:
             IndexError: a slot is outside the table.
@@ -408,7 +417,7 @@ class AbstractEngine(ABC):
         """Issue a memory fence. Without the native engine this is a no-op, which is safe only on x86."""
 
     def share_openmp_threads(self) -> None:  # noqa: B027
-        """Let the main thread's kernels use the threads of a loaded OpenMP runtime while those threads busy-wait."""
+        """Let kernels that the main thread calls use OpenMP's threads, such as PyTorch's, while those busy-wait."""
 
     def trim_memory(self, from_bytes: int = 0) -> int:
         """Release cached buffers of at least `from_bytes` bytes to the system, and return the bytes released."""

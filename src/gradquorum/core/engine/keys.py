@@ -1,8 +1,9 @@
 """The hash index and the random row initialization of keyed tables, in NumPy.
 
-The index maps an id to its *entry*, a row of the array `entries`. It is a hash table with linear probing. Each of its
-*cells* is 0 if empty. Otherwise a cell holds the upper 32 bits of the id's hash, and the entry's index plus 1.
-``cpp/include/gradquorum/keyed.hpp`` describes the memory layout.
+A keyed table is an embedding table that adds a row for each new 64-bit id. Its index maps an id to its *entry*, a row
+of the array `entries`. The index is a hash table with linear probing, stored in the array `cells`. An empty cell is 0.
+A used cell holds the upper 32 bits of the id's salted hash in its upper half, and the entry's index plus 1 in its lower
+half. ``cpp/include/gradquorum/keyed.hpp`` describes the memory layout.
 """
 
 from __future__ import annotations
@@ -13,7 +14,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 ID, LAST, PLACE = range(3)
-"""The columns of `entries`: the id, the table's update count when it was last updated, and where its row is stored."""
+"""The columns of `entries`. `LAST` is the time of the id's latest update, counted in updates of the table.
+
+`PLACE` is the position of the id's row in the table. It is positive only if the id has a row.
+"""
 DRAWN_AT_ONCE = 1 << 14
 """The number of random elements generated at a time, chosen so that the temporaries stay in the CPU cache."""
 _GOLDEN = np.uint64(0x9E3779B97F4A7C15)
@@ -21,7 +25,7 @@ _HALF, _LOW = np.uint64(32), np.uint64(0xFFFFFFFF)
 
 
 def _mix(bits: NDArray[Any]) -> NDArray[np.uint64]:
-    """Scramble counters in place with the output function of SplitMix64 (Steele, Lea and Flood, 2014)."""
+    """Hash 64-bit integers in place with the output function of SplitMix64 (Steele, Lea and Flood, 2014)."""
     for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB)):
         bits ^= bits >> np.uint64(shift)
         bits *= np.uint64(factor)
@@ -30,7 +34,7 @@ def _mix(bits: NDArray[Any]) -> NDArray[np.uint64]:
 
 
 def random_bits(key: int, ids: NDArray[np.int64], width: int) -> NDArray[np.uint64]:
-    """Return 64 random bits for each id and column, `[len(ids), width]`. They depend only on key, id and column."""
+    """Return a `[len(ids), width]` array of random uint64. Each depends only on the seed `key`, its id and column."""
     rows = _mix(ids.astype(np.uint64) * _GOLDEN + np.uint64(key))
     return _mix(rows[:, None] + np.arange(1, width + 1, dtype=np.uint64) * _GOLDEN)
 
@@ -54,7 +58,10 @@ def _searches(cells: NDArray[np.int64], salt: int, ids: NDArray[np.int64]) -> tu
 def find_keys(
     cells: NDArray[np.int64], salt: int, entries: NDArray[np.int64], ids: NDArray[np.int64], oldest: int
 ) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-    """Return each id's entry index (-1 if absent) and its `PLACE` (0 if absent, or last updated before `oldest`)."""
+    """Return each id's entry index and its `PLACE`, or -1 and 0 if the id has no entry.
+
+    An id whose `LAST` is less than `oldest` counts as evicted, so its place is returned as 0.
+    """
     (tags, at), open_ = _searches(cells, salt, ids), np.arange(len(ids))
     numbers, places = np.full(len(ids), -1, np.int64), np.zeros(len(ids), np.int64)
     for _ in range(len(cells)):
@@ -74,7 +81,7 @@ def find_keys(
 
 
 def add_keys(cells: NDArray[np.int64], salt: int, ids: NDArray[np.int64], numbers: NDArray[np.int64]) -> None:
-    """Insert new ids with the entry indices `numbers`. Colliding ids may get other cells than in the native engine."""
+    """Insert new ids with the entry indices `numbers`. The C++ version may put colliding ids in different cells."""
     if len(numbers) and not 0 <= numbers.min() <= numbers.max() < _LOW:
         raise IndexError("an entry's number does not fit a cell")
     tags, at = _searches(cells, salt, ids)

@@ -1,7 +1,8 @@
-"""The native engine, which wraps the C++ kernels. Its results are bitwise identical to the reference engine's.
+"""The native engine, which wraps the C++ kernels. Its results are bitwise identical to those of the NumPy engine.
 
-`interface.py` documents the methods. A *reducer* sums and averages the gradients of one parameter. It holds each
-gradient as a *block*, a C++ object with sorted, unique ids and their rows.
+An *engine* does the arithmetic on gradients and tables. `interface.py` documents its methods. A *reducer* sums or
+averages the gradients of one parameter. The reducer turns each gradient into a *block*, a C++ object. A sparse block
+holds sorted, unique ids and their rows.
 """
 
 from __future__ import annotations
@@ -72,6 +73,7 @@ class _NativeReducer:
 
     def __init__(self, spec: ReducerSpec, native_type: Any) -> None:
         self._dtype = spec.dtype
+        # The dtypes of the gradients and of their sums. A complex dtype is replaced by the dtype of its real part.
         self._reals = real_dtype(spec.dtype), real_dtype(spec.accumulate_dtype)
         self._as_bits = is_bfloat16(spec.dtype)
         self._native = native_type(
@@ -79,7 +81,7 @@ class _NativeReducer:
         )
 
     def _as_native_input(self, values: NDArray[Any]) -> NDArray[Any]:
-        """Return the values contiguous and aligned. View bfloat16 as uint16, because the buffer protocol lacks it."""
+        """Return a contiguous, aligned array. View bfloat16 as uint16, because Python's buffers have no bfloat16."""
         flags = values.flags
         if not flags.c_contiguous or not flags.aligned:
             values = np.array(values, order="C")
@@ -121,7 +123,7 @@ class _SparseReducer(_NativeReducer, AbstractSparseReducer):
         return block
 
     def _plain_block_of_bits(self, indices: Any, values: Any, *options: Any) -> PlainBlock | None:
-        """Run `plain_block` on bfloat16 values, which C++ reads as uint16."""
+        """Run `plain_block`, the fast path of `block`, on bfloat16 values. C++ reads them as uint16."""
         if type(values) is not ndarray or values.dtype != self._dtype:
             return None
         block: PlainBlock | None = self._native.plain_block(indices, values.view(np.uint16), *options)
@@ -157,7 +159,7 @@ class _SparseReducer(_NativeReducer, AbstractSparseReducer):
     def consume(
         self, blocks: Sequence[Block], row_shape: tuple[int, ...], num_gradients: int, kept: list[Any]
     ) -> tuple[NDArray[np.int64], NDArray[Any], NDArray[np.int64]]:
-        if not kept:
+        if not kept:  # C++ stores the result in `kept`, so a retry after an interrupt finds the result there.
             self._native.consume(blocks, row_shape, num_gradients, kept)
         indices, values, counts = kept[0]
         num_rows = len(indices) // _INT64.itemsize
@@ -168,6 +170,7 @@ class _SparseReducer(_NativeReducer, AbstractSparseReducer):
         )
 
     def export_block(self, block: Block) -> SparseParts:
+        # `summed` is True if the rows have the dtype of the sums, and that dtype differs from the gradients' dtype.
         num_rows, width, summed, weight, indices, rows, counts = self._native.export_block(block)
         return SparseParts(
             ndarray((num_rows,), _INT64, indices),

@@ -1,6 +1,7 @@
 """Partitioning of ids over shards, and the packed layout in which the parts of a gradient are sent.
 
-A *part* is the ids and rows that belong to one shard. An id's *slot* is its row number within that shard.
+A table's rows can be divided among several processes, called *shards*. A *part* of a gradient is the ids and rows that
+belong to one shard. An id's *slot* is its row number within its shard.
 """
 
 from __future__ import annotations
@@ -40,15 +41,16 @@ def values_at(num_rows: int) -> int:
 
 
 def parts_of(indices: NDArray[np.int64], num_parts: int, bounds: tuple[int, ...] | None = None) -> NDArray[np.intp]:
-    """Return the part to which each id belongs.
+    """Return the index of the part (and shard) to which each id belongs.
 
-    Without bounds, an id's slot is ``id // num_parts``, and its part is ``(id + hash(slot)) % num_parts``. So every
-    part gets exactly one id for each slot, and the hash keeps the parts balanced even for strided ids.
+    Without bounds, an id's slot is ``id // num_parts``, and its part is ``(id + hash(slot)) % num_parts``. The
+    `num_parts` consecutive ids that share a slot thus go to different parts. The hash keeps the parts balanced even for
+    strided ids.
 
     Args:
         indices: the ids, `[n]`.
         num_parts: the number of parts.
-        bounds: the first id of each part except the first part, ascending; None to partition by hash.
+        bounds: the ascending ids at which parts 1, 2, ... begin, or None to partition by hash.
     """
     if bounds is not None:
         return np.searchsorted(np.array(bounds, np.int64), indices, side="right")
@@ -68,7 +70,7 @@ def _hashed(runs: NDArray[np.uint64]) -> NDArray[np.uint64]:
 def split(
     indices: NDArray[np.int64], values: NDArray[Any], num_parts: int, bounds: tuple[int, ...] | None
 ) -> list[PackedRows]:
-    """Partition a gradient's rows by `parts_of`, and pack each part into a buffer. This is the NumPy version."""
+    """Partition a gradient's rows by `parts_of`, and pack each part into a buffer. A C++ version also exists."""
     owners = parts_of(indices, num_parts, bounds)
     parts = []
     for part in range(num_parts):

@@ -1,12 +1,12 @@
-"""Records that both engines share: a reducer's settings, and the content of blocks as arrays for checkpoints.
+"""Records that the C++ kernels and their NumPy fallback share, and their conversion to arrays for checkpoints.
 
-A *reducer* sums and averages the gradients of one *member*, that is, one parameter of an accumulator. A *block* holds
-one gradient of a member, or the sum of several. Sums are computed in the *accumulate dtype*. A *late* gradient was
-computed at an earlier step; the `Weighted` policy gives it less weight.
+An accumulator collects gradients for one or more parameters, its *members*. A *block* holds one gradient of a member,
+or the sum of several. A *late* gradient was computed at an earlier step. An accumulator with the `Weighted` staleness
+policy can give a late gradient less weight instead of dropping it.
 
-Rows are never complex: a complex row is stored as a real row of twice the width. Rows have the gradients' dtype, or the
-accumulate dtype if anything was summed. When serialized, bfloat16 is viewed as uint16, so that every array has a plain
-NumPy dtype.
+Rows keep the gradients' dtype until they are summed. Sums have the `accumulate_dtype`, which may be wider. A complex
+row is stored as a real row of twice the width. When serialized, bfloat16 is viewed as uint16, so that every array has a
+plain NumPy dtype.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class ReducerSpec(NamedTuple):
         dtype: the dtype of the gradients and of the result.
         accumulate_dtype: the dtype of the sums.
         reduction_type: ``"MEAN"``, ``"SUM"``, ``"MEAN_BY_COUNT"`` or ``"MEAN_BY_WEIGHT"``.
-        num_threads: the number of threads that a merge may use; None for all cores of this process.
+        num_threads: the number of threads that may sum the gradients; None for all cores of this process.
     """
 
     dtype: np.dtype[Any]
@@ -55,7 +55,10 @@ class SparseParts(NamedTuple):
     weight: float
     """The gradient's weight. For a sum it is the total weight, and the rows are already weighted."""
     late: SparseParts | None = None
-    """The summed weights of late gradients for each row, float64 `[m, 1]`. Only the `Weighted` policy sets it."""
+    """A second block, which gives for each id the total weight of the late gradients that touched the id.
+
+    Its rows are float64 `[m, 1]`. Only the `Weighted` policy sets this field.
+    """
     is_late: bool = False
     """Whether the block contains a late gradient. Only the `Weighted` policy sets it."""
 
@@ -78,7 +81,7 @@ class SparseParts(NamedTuple):
 
         Args:
             arrays: the untrusted arrays, by name.
-            spec: the settings of the member's reducer.
+            spec: the member's settings.
             num_elements: the number of elements in a row, or None for an empty gradient of unknown row shape.
             num_gradients: the number of gradients in the block.
 

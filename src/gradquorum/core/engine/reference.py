@@ -1,12 +1,11 @@
-"""The reference engine: slow and simple NumPy code.
+"""The reference engine: all of the library's arithmetic, in slow and simple NumPy code.
 
-It is the oracle for the tests, the fallback if the native engine is missing, and the readable definition of the
-arithmetic.
+The native engine does the same arithmetic in C++. The tests compare it with this code, which is also the fallback if
+the C++ extension is missing.
 
-`interface.py` documents the methods. A *reducer* sums and averages the gradients of one *member*, that is, one
-parameter of an accumulator. A *block* holds one gradient, or the sum of several, and a *log* is a list of blocks. Sums
-are computed in the *accumulate dtype*, which may be wider than the gradients' dtype. Complex values are viewed as pairs
-of real values.
+`interface.py` documents the methods. A *reducer* sums and averages the gradients of one parameter. A *block* holds one
+gradient, or the sum of several. Sums are computed in the *accumulate dtype*, which may be wider than the gradients'
+dtype. Complex values are viewed as pairs of real values.
 """
 
 from __future__ import annotations
@@ -40,6 +39,7 @@ class _SparseBlock(NamedTuple):
     """The gradient's weight. For a sum it is the total weight, and the rows are already weighted."""
     lent: bool
     finite: bool
+    """False if `check_finite` was set and a value is NaN or infinite."""
 
     @property
     def num_bytes(self) -> int:
@@ -50,11 +50,12 @@ class _DenseBlock(NamedTuple):
     """One gradient, or the running sum of several."""
 
     total: NDArray[Any] | None
-    """The flattened values, `[n]`, in a real dtype; None if all gradients so far omit this member."""
+    """The flattened values, `[n]`, in a real dtype; None if no worker has sent a value for this parameter yet."""
     num_carriers: int
-    """The number of gradients that include this member."""
+    """The number of gradients in `total`. A worker that omitted this parameter does not count."""
     weight: float
     weighted: bool
+    """Whether the weights have already been applied to `total`."""
     lent: bool
     finite: bool
 
@@ -72,6 +73,7 @@ class _Arithmetic:
         self._result_dtype = spec.dtype
         self._reduction = spec.reduction_type
         self._element_bytes = max(self._dtype.itemsize, self._accumulate.itemsize // 2)
+        """The size of one value in the memory estimate of `distinct_bytes`."""
 
     def _weighted(self, rows: NDArray[Any], weight: float) -> NDArray[Any]:
         if self._reduction != "MEAN_BY_WEIGHT":
@@ -140,7 +142,7 @@ class _SparseReducer(_Arithmetic, AbstractSparseReducer):
         return _SparseBlock(parts.indices.copy(), parts.rows.copy(), counts, parts.weight, lent=False, finite=True)
 
     def _sum(self, blocks: Sequence[_SparseBlock]) -> tuple[NDArray[np.int64], NDArray[Any], NDArray[np.int64], float]:
-        """Sum the rows of each id in log order, starting from the first row."""
+        """Sum the rows of each id in the order of `blocks`. A sum starts from its first row, not 0, to preserve -0."""
         indices = np.unique(np.concatenate([block.indices for block in blocks]))
         width = _width(blocks)
         sums = np.empty((len(indices), width), self._accumulate)
@@ -359,7 +361,7 @@ def _ascends(indices: NDArray[np.int64]) -> bool:
 def _coalesce(
     indices: NDArray[np.int64], rows: NDArray[Any], accumulate: np.dtype[Any]
 ) -> tuple[NDArray[np.int64], NDArray[Any]]:
-    """Sort by id, and sum the rows of repeated ids in the accumulate dtype, in order, starting from the first row."""
+    """Sort by id, and sum the rows of repeated ids in the accumulate dtype. Each sum starts from its first row."""
     if _ascends(indices):
         return indices, rows.copy()
     unique, first, inverse = np.unique(indices, return_index=True, return_inverse=True)

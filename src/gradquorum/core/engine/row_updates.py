@@ -1,4 +1,4 @@
-"""The update rules of the row optimizers, in NumPy. The native kernels give bitwise identical results.
+"""The update rules of the row optimizers, in NumPy. The C++ kernels give bitwise identical results.
 
 A *row optimizer* updates only the rows that a gradient touches, like PyTorch's `SparseAdam`.
 """
@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 _NUM_SUMS = 8
-"""The number of partial sums over a row. It is fixed, so that results do not depend on the CPU's SIMD width."""
+"""The number of partial sums in `_sum_of_squares`. It is fixed, so results do not depend on the CPU's SIMD width."""
 
 
 class RowUpdate(NamedTuple):
@@ -23,7 +23,7 @@ class RowUpdate(NamedTuple):
     ================= ====== =========================================================================================
     sgd               none   w = keep * w - lr * g
     adagrad           s      s += g**2;  w = keep * w - lr * g / (sqrt(s) + eps)
-    rowwise_adagrad   s      the same with s += mean(g**2), one value for each row
+    rowwise_adagrad   s      like adagrad, but s is one number for each row:  s += mean(g**2)
     adam              m, v   m += rate1 * (g - m);  v += rate2 * (g**2 - v);  w = keep * w - lr * m / (sqrt(v) + eps)
     ================= ====== =========================================================================================
     """
@@ -34,7 +34,9 @@ class RowUpdate(NamedTuple):
     keep: float = 1.0
     """The factor by which weight decay multiplies a row."""
     rate1: float = 0.0
+    """Adam's ``1 - beta1``. The caller folds Adam's bias correction into `lr` and `eps`."""
     rate2: float = 0.0
+    """Adam's ``1 - beta2``."""
 
 
 def check_state(update: RowUpdate, table: NDArray[Any], state: Sequence[NDArray[Any]]) -> None:
@@ -68,7 +70,7 @@ def step_rows(
 
 
 def _sum_of_squares(gradient: NDArray[Any]) -> NDArray[Any]:
-    """Return each row's sum of squares, `[n, 1]`. Eight strided partial sums are computed, then added pairwise."""
+    """Return each row's sum of squares, `[n, 1]`. Column i goes to partial sum i % 8, and those are added pairwise."""
     sums = np.zeros((len(gradient), _NUM_SUMS), gradient.dtype)
     for begin in range(0, gradient.shape[1], _NUM_SUMS):
         columns = gradient[:, begin : begin + _NUM_SUMS]

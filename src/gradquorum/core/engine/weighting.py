@@ -1,20 +1,18 @@
-"""Reducers for the `Weighted` staleness policy, which gives less weight to gradients from earlier steps.
+"""Reducers for the `Weighted` policy, which gives stale gradients less weight instead of dropping them.
 
-A *reducer* sums and averages the gradients of one parameter, or *member*. It holds each gradient as a *block*. The
-reducers here wrap an engine's plain reducers, so they round as that engine does. A gradient from an earlier step is
-called *late*.
+A gradient from an earlier step is called *late* here. A *reducer* sums and averages the gradients of one parameter. A
+*block* holds one gradient, or the sum of several. The *engine* is the C++ or NumPy code that does the arithmetic. The
+reducers here wrap the engine's plain reducers, so their floating-point rounding is the same.
 
-The rows of a gradient are multiplied by its weight, as with ``"MEAN_BY_WEIGHT"``. The denominator depends on the
-reduction:
+The rows of each gradient are multiplied by its weight, and then summed. The denominator depends on `reduction_type`:
 
 * ``"SUM"`` has no denominator.
-* ``"MEAN"`` divides each row by the total weight of the gradients that touched it. That is the number of on-time
-  gradients plus the sum of the late gradients' weights. This total is computed in float64, in the order of the blocks,
-  and then converted to the dtype of the rows' sums.
-* ``"MEAN_BY_COUNT"`` divides by the total weight of all gradients, exactly like ``"MEAN_BY_WEIGHT"``.
-* ``"MEAN_BY_WEIGHT"`` works as usual, but each gradient's own weight is multiplied by its weight for being late.
+* ``"MEAN"`` divides each row by the total weight of the gradients that touched it. An on-time gradient has
+  weight 1. The total is computed in float64, in the order of the blocks, and then converted to the dtype of the sums.
+* ``"MEAN_BY_COUNT"`` divides by the total weight of all gradients.
+* ``"MEAN_BY_WEIGHT"`` does the same, but each weight is also multiplied by the ``weight=`` that the worker passed.
 
-If no gradient of a step is late, the plain reducer merges them.
+If a step has no late gradient, the plain reducer computes the result.
 """
 
 from __future__ import annotations
@@ -69,7 +67,7 @@ class _SparseBlock(NamedTuple):
 class _DenseBlock(NamedTuple):
     total: Block
     num_late: int
-    """The number of late gradients that include this member."""
+    """The number of late gradients that have a value for this parameter."""
     late_weight: float
     """The sum of the weights of those late gradients."""
 
@@ -159,6 +157,7 @@ class _SparseReducer(AbstractSparseReducer):
         """Return the total weight of the gradients that touched each row. An on-time gradient has weight 1."""
         weights = [block.weights for block in blocks if block.weights is not None]
         ids, sums, late = self._weights.merge(weights, (1,), len(blocks))
+        # `counts` is the number of gradients that touched each row. `late` is the number of late ones, for `ids` only.
         denominators = counts.astype(np.float64)
         at = np.searchsorted(indices, ids)
         denominators[at] = (counts[at] - late) + sums[:, 0]
@@ -186,6 +185,7 @@ class _DenseReducer(AbstractDenseReducer):
         assert summed.total is not None
         denominators = None
         if self._spec.reduction_type == "MEAN":
+            # `num_carriers` is the number of gradients that have a value for this parameter.
             denominators = np.array([(summed.num_carriers - summed.num_late) + summed.late_weight])
         return _divided(summed.total.reshape(1, -1), denominators, self._spec).reshape(shape)
 
@@ -211,7 +211,7 @@ class _DenseReducer(AbstractDenseReducer):
 
 @with_ieee_floats
 def _divided(sums: NDArray[Any], denominators: NDArray[np.float64] | None, spec: ReducerSpec) -> NDArray[Any]:
-    """Divide the sums `[n, width]` row by row in the accumulate dtype, and round them once to the result dtype."""
+    """Divide each row of `sums` by its denominator, in the dtype of `sums`. Then round once, to `spec.dtype`."""
     if denominators is not None:
         sums = sums / denominators.astype(sums.dtype).reshape(-1, 1)
     return convert(sums, real_dtype(spec.dtype)).view(spec.dtype)

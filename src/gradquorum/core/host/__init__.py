@@ -1,1 +1,1 @@
-"""`RoundHost`, which joins an accumulator's state machine (`Round`) to the engine that does its arithmetic."""
+"""`RoundHost`, which connects an accumulator's state machine (`Round`) to the code that sums its gradients."""

@@ -1,11 +1,10 @@
 """Compaction: summing an accumulator's gradients before the quorum is reached, to save memory.
 
-The accumulator's state machine, `Round`, collects the gradients of a step in a list, the *log*. If they touch the same
-rows, the log grows much larger than its *distinct rows*, which are one row for each id. `RoundHost` then has a
-`Compactor` replace the entries so far, the *prefix*, by their sum.
+The accumulator's state machine, `Round`, collects the gradients of a step in a list, the *log*. The log's *distinct
+size* is the size that it would have with only one row per id. If many gradients touch the same rows, the log grows far
+beyond that size. A `Compactor` then *merges* the log: it replaces the entries so far by their sum.
 
-Each entry, or *contribution*, has one *block* of data for each *member* (parameter) of the accumulator. A *reducer*
-does the arithmetic on one member's blocks.
+Each entry is a `Contribution`. It has one *block* of data for each parameter of the accumulator.
 """
 
 from __future__ import annotations
@@ -21,12 +20,13 @@ from gradquorum.core.rounds.round import Round
 _FROM_BYTES = 1 << 20
 """The log size above which compaction is considered."""
 _GROWTH = 2.5
-"""A log is merged when it is this many times as large as its distinct rows."""
+"""A log is merged when it is this many times as large as its distinct size."""
 _WORTHWHILE_GROWTH = 1.25
 """The lower ratio that `make_room` uses instead of `_GROWTH`."""
 _RECHECK_GROWTH = 1.1
 """Checking a log costs time, so a log that was not worth merging must grow by this factor before the next check."""
 _LARGE_BYTES = 1 << 22
+"""The smallest buffer that `trim_large` releases."""
 
 
 def trim_large() -> None:
@@ -45,22 +45,22 @@ class Compactor:
 
         Args:
             spec: the accumulator's configuration.
-            reducers: the reducer of each member.
-            merges_late: whether a log must exceed the allowed multiple of its distinct rows by another `from_bytes`
-                before it is merged. Logs of a few MiB are then merged less often.
+            reducers: for each parameter in `spec.members`, the object that sums its blocks.
+            merges_late: whether to raise the size at which a log is merged by `self.from_bytes`. Logs of a few MiB are
+                then merged less often.
         """
         only_dense = all(isinstance(member, DenseSpec) for member in spec.members.values())
         self.is_on = spec.options.compacts
         self.from_bytes = 0 if only_dense else _FROM_BYTES
-        """The size of a new log above which compaction is considered."""
+        """The size that a log must exceed before it is first checked for compaction."""
         self.is_low_memory = False
         """Whether saving memory has priority over speed."""
         self._reducers = reducers
         self._spare_bytes = self.from_bytes if merges_late else 0
-        self._growth = 1.0 if only_dense else _GROWTH  # Dense members keep a single running sum.
+        self._growth = 1.0 if only_dense else _GROWTH  # Dense gradients are kept as a single running sum.
 
     def low_memory(self, growth: float) -> None:
-        """Merge a log once it is `growth` times as large as its distinct rows, and stop caching large buffers."""
+        """Merge a log once it is `growth` times as large as its distinct size, and stop caching large buffers."""
         self._growth, self.is_low_memory = growth, True
 
     def look(self, round_: Round) -> None:
@@ -77,11 +77,11 @@ class Compactor:
         self.compact(round_, _WORTHWHILE_GROWTH, _FROM_BYTES)
 
     def compact(self, round_: Round, growth: float | None = None, above_bytes: int | None = None) -> bool:
-        """Merge the log's prefix for as long as the log is too large. Return whether anything was merged.
+        """Merge the log repeatedly, until it is no longer too large. Return whether anything was merged.
 
         Args:
             round_: the `Round` whose log is compacted.
-            growth: the log is too large if it exceeds this multiple of its distinct rows' size. None means the default.
+            growth: the log is too large if it exceeds this multiple of its distinct size. None means the default.
             above_bytes: a smaller log is not compacted. None means `Round.compact_above_bytes`.
         """
         if not self.is_on:
@@ -109,10 +109,11 @@ class Compactor:
                 trim_large()
 
     def _merged_prefix(self, prefix: Prefix, growth: float | None) -> tuple[Contribution | None, float]:
-        """Return the merged prefix, or None if it is not worth merging, and the log size for the next check.
+        """Sum `prefix`, the log's entries so far. Return the sum, and the log size at which to check again.
 
-        Callers pass `growth` only when they need to free memory. The sum is then dropped unless it is smaller than the
-        prefix. It can be larger, because it also stores counts and may have a wider dtype.
+        The sum is None if merging is not worthwhile. A `growth` other than None means that the caller needs to free
+        memory. In that case, the sum is also None unless it is smaller than `prefix`. A sum can be larger, because it
+        stores the number of gradients for each row and may have a wider dtype.
         """
         contributions, members = prefix.contributions, range(len(self._reducers))
         logs = [[contribution.blocks[i] for contribution in contributions] for i in members]
@@ -133,9 +134,9 @@ class Compactor:
     def _merged_logs(
         self, logs: Sequence[list[Any]], num_bytes: int, growth: float
     ) -> tuple[tuple[Any, ...] | None, int]:
-        """Return a block for each member that can replace its log, and the total bytes of the distinct rows.
+        """Sum each parameter's blocks in `logs`. Return the sums, and the total distinct size in bytes.
 
-        The blocks are None unless `num_bytes`, the size of all logs, exceeds `growth` times the distinct rows.
+        The sums are None unless `num_bytes`, the size of all logs, exceeds `growth` times the distinct size.
         """
         distinct = 0
         for i, log in enumerate(logs):

@@ -1,12 +1,14 @@
-"""The control operations: all short calls on an accumulator, other than applying and taking gradients.
+"""The control operations: all short calls on an accumulator, other than `apply_grad` and `take_grad`.
 
 An operation is a record of its arguments with a `run` method. `AbstractTarget.control` sends any operation to the
-process that hosts `Round`, the accumulator's state machine. A server validates a client's arguments against the field
-annotations, so give each field the narrowest type. Fields are numbers, flags, None or a worker. `run` never blocks, and
-a server's reply is decoded to its return annotation.
+process that hosts `Round`, the accumulator's state machine. `run` must never block.
+
+If that process is a server, the type annotations define the messages. The server validates a client's arguments against
+the field annotations, so give each field the narrowest type. A field holds a number, a bool, None or a worker's id. The
+client decodes the reply as the return type of `run`.
 
 The *open round* is the gradients collected for the current step. A *take* is a `take_grad` call. A *handle* identifies
-the accumulator object that makes the call.
+the accumulator object that makes the call. To *publish* a step is to tell the workers that its parameters are ready.
 """
 
 from __future__ import annotations
@@ -58,7 +60,7 @@ class NumAccepted(Operation[int], frozen=True):
 
 
 class NumDeferred(Operation[int], frozen=True):
-    """The number of late gradients that are deferred to the next round."""
+    """The number of stale gradients that are kept for the next round instead of being dropped."""
 
     def run(self, round_: Round, handle: Handle) -> int:
         return round_.num_deferred
@@ -87,7 +89,7 @@ class MostGradients(Operation[int], frozen=True):
 
 
 class LastSequence(Operation[int], frozen=True):
-    """The highest sequence number seen from a worker, or -1."""
+    """The highest `sequence` number that a worker has passed to `apply_grad`, or -1. These numbers identify retries."""
 
     worker: Worker
 
@@ -96,7 +98,7 @@ class LastSequence(Operation[int], frozen=True):
 
 
 class GlobalStep(Operation[int], frozen=True):
-    """The global step."""
+    """The global step: the number of the step whose gradients are being collected."""
 
     def run(self, round_: Round, handle: Handle) -> int:
         return round_.step
@@ -132,7 +134,7 @@ class Publish(Operation[int], frozen=True):
 
 
 class Discard(Operation[int], frozen=True):
-    """Drop the accumulated and the deferred gradients, and return how many there were."""
+    """Drop the gradients of the open round and those kept for the next round, and return how many there were."""
 
     mutates = True
     is_idempotent = False  # A retry would drop the gradients that have arrived since.
@@ -142,7 +144,10 @@ class Discard(Operation[int], frozen=True):
 
 
 class BindParameters(Operation[None], frozen=True):
-    """From now on, reject gradients with a future step, or with a row shape that the `Parameters` do not have."""
+    """Record that the accumulator feeds a `Parameters` object, which stores and updates the tables.
+
+    From now on, the accumulator rejects a gradient if its step is above the global step or its row shape is wrong.
+    """
 
     def run(self, round_: Round, handle: Handle) -> None:
         round_.bind_parameters(handle)

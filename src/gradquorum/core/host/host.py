@@ -1,12 +1,10 @@
-"""`RoundHost`, which joins an accumulator's state machine (`Round`) to the engine that does its arithmetic.
+"""`RoundHost`, which connects an accumulator's state machine (`Round`) to the C++ or NumPy code that sums gradients.
 
-Every accumulator runs in this class, whether it lives in this process, on a server or on Ray. A *member* is one of the
-parameters whose gradients it collects. Each member has a *reducer*, which turns a gradient into a *block* (a copy with
-sorted, unique ids) and merges blocks.
+Every accumulator runs in this class, whether it lives in this process, on a server or on Ray.
 
-An *apply* (an `apply_grad` call) appends the blocks of one gradient, as a *contribution*, to a list called the *log*.
-*Compacting* the log sums its entries early, to save memory. A *take* (a `take_grad` call) gets a *round*, the gradients
-of one step, and merges it.
+An accumulator collects the gradients of one or more parameters, its *members*. Each member has a *reducer*, the object
+that does the arithmetic. `apply_grad` has the reducer make a *block*, a copy of the gradient with sorted, unique ids.
+The blocks wait in a list, the *log*. `take_grad` then merges them into one result.
 """
 
 from __future__ import annotations
@@ -49,10 +47,12 @@ from gradquorum.core.values.receipts import ApplyReceipt
 
 
 class RoundHost:
-    """A `Round` with its reducers. It turns gradients into blocks, compacts the log, and merges complete rounds.
+    """A `Round` with its reducers.
 
-    Only the `Round` has a lock. After `__init__`, the only changes are `low_memory` and single, atomic
-    calls on the set `coroutines`.
+    The `Round` has a lock, but this class needs none. After `__init__`, only `low_memory` and the set `coroutines`
+    change its state, and each call on that set is atomic.
+
+    In the methods, `handle` identifies the caller's accumulator object, because several can share one `Round`.
     """
 
     def __init__(
@@ -62,8 +62,8 @@ class RoundHost:
 
         Args:
             spec: the accumulator's configuration.
-            reducers: the reducer of each member, if the arithmetic is not done by an engine in this process.
-            compactor: the compactor, if the log is not compacted by the same reducers.
+            reducers: the reducer of each member. By default, reducers are created in this process.
+            compactor: the object that sums the log early, to save memory. By default, it uses the same reducers.
         """
         options = spec.options
         self.spec = spec
@@ -71,11 +71,13 @@ class RoundHost:
         self._names = tuple(spec.members)
         self._specs = tuple(spec.members.values())
         self._policy = spec.policy
+        """The staleness policy, which decides whether a late gradient is dropped, weighted, or kept for later."""
         self._defers = self._policy.defers
         self._reducer_specs = spec.reducer_specs()
         self._reducers: list[Any] = list(reducers) if reducers is not None else make_reducers(spec)
         self._compactor = compactor or Compactor(spec, self._reducers)
         self._weight_dtypes = spec.weight_dtypes()
+        # Whether each member uses the caller's `weight`.
         self._has_weight = [dtype is not None for dtype in self._weight_dtypes]
         if self._policy.weighs:
             self._weight_dtypes = [real_dtype(reducer.accumulate_dtype) for reducer in self._reducer_specs]
@@ -85,7 +87,7 @@ class RoundHost:
         self._plain_block, self._row_shape, self._num_table_rows = fast_path(spec, self._reducers[0])
         self._packed_block: Any = None if self._plain_block is None else self._reducers[0].packed_block
         self.coroutines: set[Any] = set()
-        """The takes that coroutines are awaiting, so that they can be cleaned up if their event loop is closed."""
+        """The `take_grad` calls that coroutines are awaiting, kept for cleanup in case their event loop is closed."""
         self.round = Round(
             len(self._specs),
             declared_row_shapes=tuple(map(_known_row_shape, self._specs)),
@@ -99,19 +101,21 @@ class RoundHost:
         )
 
     def low_memory(self, growth: float) -> None:
-        """Prefer low memory to speed, and merge the log once it is `growth` times as large as its distinct rows.
+        """Prefer low memory to speed.
 
-        Large freed buffers are no longer cached, and a take frees the blocks of its round while it merges them. Call
-        this before any apply. The accumulator must then have a single user, who calls it from one thread at a time and
-        never requests its state.
+        The log is summed early, once it is `growth` times as large as it would be with one row per id. Large freed
+        buffers are no longer cached, and `merge` frees the blocks as it sums them.
+
+        Call this before the first gradient. Afterward, the accumulator must have a single user, who calls it from one
+        thread at a time and never calls `state`.
         """
         self._compactor.low_memory(growth)
 
     def make_room(self) -> None:
-        """Merge the log now if that frees a large part of its memory for upcoming allocations."""
+        """Sum the log now if that frees a large part of its memory. Call this before a large allocation."""
         self._compactor.make_room(self.round)
 
-    # Applies
+    # Applying gradients
 
     def apply(
         self,
@@ -154,13 +158,14 @@ class RoundHost:
     ) -> ApplyReceipt | None:
         """Run the fast path of `apply`. Return None, without side effects, if the input needs full validation.
 
-        The fast path needs a single sparse member, and a gradient that `AbstractSparseReducer.plain_block` accepts.
+        The fast path needs a single sparse member, and a gradient that `AbstractSparseReducer.plain_block` accepts. A
+        gradient may be *packed*, with its ids and rows in one buffer.
 
         Args:
             handle: the caller's handle.
             indices: the gradient's ids; or, with `packed_shape`, the buffer that `AbstractSparseReducer.pack` wrote.
             values: the gradient's rows; or, with `packed_shape`, the number of rows in that buffer.
-            options: the options of the apply.
+            options: the options of the `apply_grad` call.
             packed_shape: the row shape of a packed gradient, or None if the gradient is not packed.
         """
         make, row_shape = self._plain_block, self._row_shape
@@ -207,7 +212,7 @@ class RoundHost:
     def _offer(
         self, handle: Handle, contribution: Contribution, options: ApplyOptions, deadline: Deadline | None = None
     ) -> ApplyReceipt:
-        """Submit a contribution to the `Round`. If it exceeds the budget, compact or wait for memory, and retry."""
+        """Submit a gradient to the `Round`. If it exceeds `max_bytes`, sum the log or wait for memory, and retry."""
         has_waited = False
         while True:
             try:
@@ -225,7 +230,7 @@ class RoundHost:
                 deadline.check()
 
     def _contribution(self, gradients: CheckedGradient, options: ApplyOptions, lag: int) -> Contribution:
-        """Make the blocks of a gradient that is `lag` steps late, with its weight."""
+        """Return a gradient's log entry, with one weighted block per member. The gradient is `lag` steps late."""
         lateness = self._lag_weight(options, lag) if lag else 1.0
         blocks: list[Any] = []
         num_bytes, finite, lent, vanishes = 0, True, False, False
@@ -254,12 +259,15 @@ class RoundHost:
         try:
             return self._policy.weight(lag)
         except Exception:
-            if not self.round.was_judged(options.worker, options.sequence):  # A duplicate needs no weight.
+            if not self.round.was_judged(options.worker, options.sequence):  # A resent gradient needs no weight.
                 raise
             return 1.0
 
     def _raise_late_error(self, gradients: CheckedGradient, local_step: int | None) -> None:
-        """Raise a shape error that validation has postponed. A mismatch with the round's rows is reported first."""
+        """Raise a shape error that validation has postponed.
+
+        If the row shape also differs from that of the accumulated gradients, report that instead, as TensorFlow does.
+        """
         for member, gradient in enumerate(gradients):
             if gradient.late_error is not None:
                 expected = self.round.row_shapes_for(local_step)[member]
@@ -300,8 +308,8 @@ class RoundHost:
         """Replace the accumulator's state with a result of `state`. The accumulator must hold no gradients.
 
         By default, the current workers are kept. Pass `rejoin` when restoring into a new accumulator. The workers that
-        were live in the state must then join again, because they may have died since. Workers that had left stay marked
-        as having left. But if every worker had left, a new training run is starting, so all are forgotten.
+        were active in `state` must then join again, because they may have died since. Workers that had left stay marked
+        as having left. But if every worker had left, a new training run is starting, so all workers are forgotten.
 
         Raises:
             InvalidArgumentError: the state is invalid or has a different configuration, or the accumulator holds
@@ -321,10 +329,10 @@ class RoundHost:
             members = left if len(left) < len(snapshot.members) else {}
         self.round.restore(handle, snapshot, members)
 
-    # Takes
+    # Taking the result
 
     def merge(self, batch: Batch) -> Merged:
-        """Merge the gradients that a take has received. If the merge fails, none is lost, and it can be retried.
+        """Merge the gradients of one `take_grad` call. A failed merge loses no gradient, and can be retried.
 
         Raises:
             ResourceExhaustedError: there is no memory for the result.
@@ -354,14 +362,16 @@ class RoundHost:
                 f"no memory for the result: {describe_memory_error(error)}; the round is kept for the next "
                 "take_grad call"
             ) from error
-        if self._defers:  # Late gradients have moved into the new log. Compact now, in case no apply follows.
+        # Late gradients that were kept for the next step are now in the log. Sum them here if they are large, because
+        # `apply`, which normally does that, may not be called again.
+        if self._defers:
             self._compactor.look(self.round)
         workers = sort_workers(batch.workers) if batch.workers else ()
         return Merged(members, batch.num_gradients, batch.step, workers, left_out)
 
 
 def _worker_order(contribution: Contribution) -> tuple[tuple[bool, int, str], bool, int]:
-    """Sort by worker, then by sequence. Gradients without a sequence come last, in order of acceptance."""
+    """Sort by worker, then by sequence number. A worker's unnumbered gradients come last, in order of acceptance."""
     worker, sequence = contribution.worker, contribution.sequence
     assert worker is not None
     return worker_key(worker), sequence is None, sequence or 0

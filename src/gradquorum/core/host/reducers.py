@@ -1,4 +1,4 @@
-"""Construction of reducers, the engine's objects that sum and average gradients.
+"""Construction of *reducers*, the objects that sum and average gradients in C++ or in NumPy.
 
 An accumulator has one reducer for each *member*, that is, for each parameter whose gradients it collects. A client of a
 remote accumulator has reducers too: they sum a gradient's repeated ids before it is sent. A *spec* is the configuration
@@ -41,8 +41,10 @@ def _reducer(engine: AbstractEngine, member: SparseSpec | DenseSpec, spec: Reduc
 def make_mergers(spec: RoundSpec, *, num_threads: int | None = None) -> list[Any]:
     """Return each member's reducer for coalescing a gradient before sending, or None to send it unchanged.
 
-    A member that is summed in a wider dtype gets None, because its sums must not be rounded for transport; the receiver
-    sums its repeated ids instead. The thread count is the lower of `num_threads` and the spec's.
+    A member gets None if it is dense, or if it accumulates in a wider dtype than its gradients have. Gradients are sent
+    in their own dtype, which would round the wider sums, so the receiver sums the repeated ids instead.
+
+    The thread count is the lower of `num_threads` and the spec's.
     """
     engine = get_engine(spec.options.engine)
     num_threads = min(filter(None, (num_threads, spec.options.num_threads)), default=None)
@@ -57,14 +59,14 @@ def make_mergers(spec: RoundSpec, *, num_threads: int | None = None) -> list[Any
 def fast_path(spec: RoundSpec, reducer: Any) -> tuple[Callable[..., Any] | None, tuple[int, ...] | None, int]:
     """Return the settings for the fast path of `apply_grad`, given the first member's reducer.
 
-    The settings are the function that validates and copies a gradient (None if there is no fast path), the row shape
-    (None for any), and the number of rows in the table (-1 for a keyed table).
+    The fast path validates and copies a sparse gradient in a single function call. The settings are that function (None
+    if there is no fast path), the row shape (None for any), and the number of rows in the table (-1 for a keyed table).
     """
     member, *others = spec.members.values()
     rows, *row_shape = member.shape or (None,)
     if others or isinstance(member, DenseSpec) or (member.shape and None in row_shape):
         return None, None, 0
-    if spec.policy.weighs:  # A gradient's weight then depends on how late it is.
+    if spec.policy.weighs:  # The fast path cannot weight a gradient by how many steps late it is.
         return None, None, 0
     known = tuple(size for size in row_shape if size is not None)
     num_rows = -1 if member.keyed else MAX_INT64 if rows is None else rows

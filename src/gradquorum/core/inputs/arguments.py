@@ -56,7 +56,7 @@ def check_worker(worker: Any) -> int | str:
 
 
 def check_sequence(worker: int | str | None, sequence: Any) -> int:
-    """Validate a gradient's sequence number and return it as an int."""
+    """Validate a gradient's sequence number, which identifies duplicates from one worker. Return it as an int."""
     number = as_integer("sequence", sequence)
     if worker is None:
         raise InvalidArgumentError(f"sequence: got sequence={number} without a worker; pass worker= too")
@@ -66,7 +66,11 @@ def check_sequence(worker: int | str | None, sequence: Any) -> int:
 
 
 def check_weight(weight: Any, dtypes: Sequence[Any]) -> float:
-    """Validate a gradient's weight, which must fit each of `dtypes`. If `dtypes` is empty, only 1 is valid."""
+    """Validate a gradient's weight in a weighted mean, and return it as a float.
+
+    A nonzero weight must stay finite and positive when it is rounded to each of `dtypes`. If `dtypes` is empty, the
+    accumulator does not use weights, so only 1 is valid.
+    """
     weight = as_real("weight", weight)
     if not dtypes:
         if weight == 1:

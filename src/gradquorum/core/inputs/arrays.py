@@ -1,6 +1,8 @@
 """Conversion of lists and framework tensors to NumPy arrays.
 
-The parameters `what` and `where` start an error message: they name the argument, or the parameter whose gradient it is.
+`what` and `where` are prefixes for error messages. `what` names the argument that is being converted. `where` names the
+model parameter that a gradient belongs to, and may be empty.
+
 An array is *borrowed* if it shares the caller's memory.
 """
 
@@ -63,7 +65,9 @@ def as_values(
 
 
 def check_order(where: str, indices: Any, values: Any, dtype: np.dtype[Any]) -> None:
-    """Raise if the caller has swapped `indices` and `values`. Advising a cast would be misleading in that case.
+    """Raise if the caller has swapped `indices` and `values`.
+
+    Call this after a dtype error. That error suggests a cast, which is the wrong advice for swapped arguments.
 
     Raises:
         InvalidDTypeError: `indices` are not integers, but `values` are a vector of integers.
@@ -199,7 +203,10 @@ def _memory_of(values: Any) -> memoryview | None:
 
 
 def as_index_vector(indices: Any, *, keyed: bool = False) -> NDArray[np.int64]:
-    """Return a private int64 copy of ids of any rank. With `keyed`, ids of 2**63 or more wrap to negative.
+    """Return an int64 copy of ids of any shape.
+
+    `keyed` means that the ids are keys of a hash table. Such ids may use all 64 bits: from 2**63 on, they wrap around
+    to negative numbers.
 
     Raises:
         InvalidDTypeError: the ids are not integers.
@@ -283,7 +290,7 @@ def as_real(what: str, number: Any) -> int | float:
 
     Raises:
         InvalidDTypeError: the value is not a real number.
-        InvalidArgumentError: the value is not a scalar, or is symbolic.
+        InvalidArgumentError: the value is not a scalar, or is a JAX tracer or a symbolic TensorFlow tensor.
     """
     if isinstance(number, (int, float)) and not isinstance(number, bool):
         return number

@@ -33,7 +33,7 @@ def is_tensorflow(value: Any) -> bool:
 def from_torch(what: str, tensor: Any) -> tuple[NDArray[Any], bool]:
     """Return a PyTorch tensor as an array, and whether that array is the tensor's own memory.
 
-    A tensor on another device is copied once. A lazily conjugated or negated view is also copied.
+    A tensor that is not on the CPU is copied. So is a view for which `is_conj()` or `is_neg()` is True.
 
     Raises:
         InvalidArgumentError: the tensor is not dense, or has no data because it is a meta, traced or distributed tensor
@@ -72,7 +72,7 @@ def from_torch(what: str, tensor: Any) -> tuple[NDArray[Any], bool]:
 
 
 def _check_no_parameter(what: str, tensor: Any) -> None:
-    """Reject a parameter that was passed instead of its gradient. Its values would be accumulated as a gradient."""
+    """Reject a parameter that was passed instead of its gradient. Otherwise its values would be accumulated."""
     if type(tensor) is sys.modules["torch"].nn.Parameter or type(tensor).__name__ == "SparsifiedWeight":
         raise InvalidArgumentError(
             f"{what}: expected a gradient, got a parameter; pass its .grad, or its .detach() to use its values"

@@ -17,7 +17,7 @@ from gradquorum.core.inputs.validation import CheckedGradient, CheckedSparse
 
 
 def can_lend_all(gradients: CheckedGradient) -> bool:
-    """Return whether every part of a gradient that is in the caller's memory is safe to borrow."""
+    """Return whether a gradient's arrays are all safe to borrow. Skip arrays that are not in the caller's memory."""
     borrowed = (part for part in gradients if part.borrowed)
     return all(can_lend(part.values if isinstance(part, CheckedSparse) else part.value) for part in borrowed)
 
@@ -26,7 +26,8 @@ def can_lend(values: Any) -> bool:
     """Return whether `values` is an array whose memory stays valid for as long as the array is referenced.
 
     PyTorch moves a tensor's storage when the tensor is sent to another process. A memory mapping (`SharedMemory`,
-    `np.memmap`) can be closed and a bytearray can be resized, unless a memoryview pins it.
+    `np.memmap`) can be closed, and a bytearray can be resized. Both are safe only if the array refers to them through a
+    memoryview, which prevents closing and resizing.
     """
     if not isinstance(values, np.ndarray):
         return False

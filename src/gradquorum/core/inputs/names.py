@@ -11,7 +11,7 @@ _ANYWHERE = frozenset(
 )
 """Name components that only wrappers add. They can be anywhere in a name, because a single layer can be wrapped."""
 _LEADING = frozenset({"module", "_module"})
-"""Name components that a model may also use itself. They count as a wrapper only if every name starts with them."""
+"""Name components that a model may also use itself. One counts as a wrapper only if every name starts with it."""
 
 
 def renamed(given: Mapping[Any, Any], known: Mapping[Any, Any]) -> Mapping[Any, Any]:
@@ -23,7 +23,7 @@ def renamed(given: Mapping[Any, Any], known: Mapping[Any, Any]) -> Mapping[Any, 
 
 @functools.lru_cache(maxsize=32)
 def _matches(given: tuple[str, ...], known: tuple[str, ...]) -> tuple[str, ...]:
-    """Return the known name for each given name. Strip the fewest wrappers that give the most matches."""
+    """Return the known name for each given name. Maximize the matches, and on a tie strip fewer wrappers."""
     candidates = [given]
     for theirs in _unwrapped(known):
         by_path = dict(zip(theirs, known, strict=True))
@@ -34,7 +34,10 @@ def _matches(given: tuple[str, ...], known: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def _unwrapped(names: tuple[str, ...]) -> list[list[tuple[str, ...]]]:
-    """Split the names at dots. Return one list of paths for each number of leading wrappers removed, from 0 up."""
+    """Split each name at its dots into a path, without the components in `_ANYWHERE`.
+
+    Item `i` of the result lists all paths with `i` leading wrappers removed.
+    """
     levels = [[tuple(part for part in name.split(".") if part not in _ANYWHERE) for name in names]]
     while len(heads := {path[:1] for path in levels[-1]}) == 1 and _LEADING.intersection(*heads):
         levels.append([path[1:] for path in levels[-1]])

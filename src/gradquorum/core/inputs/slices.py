@@ -1,8 +1,8 @@
-"""Validation of composite gradients: slices, tuples, lists of parts, sparse tensors, and the mappings of groups.
+"""Validation of gradients that are passed as one object: `IndexedSlices`, a tuple, a sparse tensor, a list or a dict.
 
-A *member* is one named parameter of an `AccumulatorGroup`, and its *spec* declares its dtype and shape. A sparse
-gradient may be given as a list of *parts*, which are concatenated. The parameter `where` is a prefix for error
-messages.
+A list holds the *parts* of one sparse gradient, which are concatenated. A dict is the gradient of an
+`AccumulatorGroup`, an accumulator for several named parameters. Each of these parameters is a *member* of the group. A
+member's *spec* declares its dtype and shape. The argument `where` is a prefix for error messages.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def check_group(members: Mapping[str, SparseSpec | DenseSpec], gradients: Any) -
             checked.append(check_dense(spec, where, gradients[member]))
         else:
             part, _ = check_slices(spec, where, gradients[member], None)
-            # An empty gradient gets the declared row shape, so that its member does not count as omitted.
+            # A row shape of None marks an omitted member, so give an empty gradient the declared row shape.
             if part.row_shape is None and spec.shape and None not in spec.shape[1:]:
                 part, _ = check_sparse(
                     spec, where, part.indices, np.empty((0, *cast("tuple[int, ...]", spec.shape[1:])), spec.dtype)

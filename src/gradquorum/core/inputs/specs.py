@@ -1,7 +1,8 @@
 """Specs: the validated configuration of an accumulator or an accumulator group.
 
 A *member* is one parameter whose gradients are collected. A group has several named members, and a plain accumulator
-has one without a name. A *round* is the gradients that one `take_grad` call averages.
+has one without a name. A *round* is the gradients that one `take_grad` call averages. The *engine* is the code that
+does the arithmetic, in C++ or in NumPy.
 """
 
 from __future__ import annotations
@@ -58,11 +59,13 @@ class AbstractSpec:
     def _check_size(self, sizes: tuple[int | None, ...], dtype: np.dtype[Any]) -> None:
         if len(sizes) > MAX_DIMS:
             raise InvalidArgumentError(f"shape: expected at most {MAX_DIMS} dims, got {len(sizes)}")
-        known = [size for size in sizes[self._first_dim_of_rows :] if size]  # NumPy's size check also skips zeros.
+        # Skip sizes of 0 too: NumPy rejects even an empty array if its other sizes are too large.
+        known = [size for size in sizes[self._first_dim_of_rows :] if size]
         if math.prod(known) * dtype.itemsize > MAX_BYTES:
             raise InvalidArgumentError(f"shape: expected rows of less than 2**63 bytes, got {sizes}")
 
     _first_dim_of_rows = 0
+    """The index in `shape` at which the shape of a row begins."""
 
     @property
     def _row_shape(self) -> tuple[int | None, ...]:
@@ -99,12 +102,13 @@ class SparseSpec(AbstractSpec):
     Args:
         dtype: the dtype of the gradients: float16, bfloat16, float32, float64, complex64 or complex128. ``"SUM"`` also
             allows int32 and int64. Pass a name, or a dtype of NumPy or of an imported framework.
-        shape: the shape of the table, `[rows, *row]`; sizes may be None. None, `()` and `[]` mean no constraint.
+        shape: the shape of the table, `[rows, *row]`. An unknown size is None. To accept any shape, pass None, `()` or
+            `[]` as the whole shape.
         reduction_type: ``"SUM"``, or a mean. ``"MEAN"`` divides each row by the number of gradients that touched it,
-            ``"MEAN_BY_COUNT"`` by the number of gradients in the round, and ``"MEAN_BY_WEIGHT"`` by the sum of their
-            weights.
+            ``"MEAN_BY_COUNT"`` by the number of gradients in the round, and ``"MEAN_BY_WEIGHT"`` by the sum of the
+            `weight` arguments with which the round's gradients were submitted.
         keyed: whether any 64-bit value, such as a hash, is a valid id. A uint64 id is then reinterpreted as int64. The
-            number of rows must be None. `Parameters` store such a member in a dynamic (hash) embedding table.
+            number of rows must be None. `gradquorum.Parameters` stores a keyed member as a dynamic (hash) table.
 
     Raises:
         InvalidArgumentError: an argument is invalid.
@@ -168,7 +172,7 @@ class _Options(NamedTuple):
 
 
 class Options(_Options):
-    """The validated options that all accumulators and groups share."""
+    """The validated keyword options of an accumulator or group. `SparseConditionalAccumulator` documents them."""
 
     __slots__ = ()
 
@@ -256,7 +260,7 @@ class RoundSpec(_RoundSpec):
 
     @property
     def policy(self) -> AbstractStaleness:
-        """The staleness policy."""
+        """The policy for stale gradients, which were computed from the parameters of an earlier step."""
         return as_policy(self.options.staleness)
 
     def reducer_specs(self) -> list[ReducerSpec]:
@@ -272,7 +276,7 @@ class RoundSpec(_RoundSpec):
         ]
 
     def weight_dtypes(self) -> list[np.dtype[Any] | None]:
-        """Return the dtype to which each member rounds a weight, or None for a member that ignores weights."""
+        """Return, for each member, the dtype to which a gradient's `weight` is cast, or None if weights are ignored."""
         return [
             real_dtype(spec.accumulate_dtype) if spec.reduction_type == "MEAN_BY_WEIGHT" else None
             for spec in self.reducer_specs()
@@ -287,7 +291,7 @@ class RoundSpec(_RoundSpec):
         return self._words(self.options.describe(changed_only=True))
 
     def check_same(self, shared_name: str, other: RoundSpec) -> None:
-        """Raise unless `other` matches this spec, which belongs to the existing accumulator `shared_name`.
+        """Raise unless `other` matches this spec, which is that of the existing accumulator named `shared_name`.
 
         Raises:
             InvalidArgumentError: the specs differ. The message shows both, and lists the differences.

@@ -1,17 +1,17 @@
 """Staleness policies, which handle late gradients: gradients computed from the parameters of an earlier step.
 
-A gradient's *lag* is ``global_step - local_step``. A *round* is the gradients that one *take* (a `take_grad` call)
-averages. The policies are:
+A gradient's *lag* is the number of steps by which it is late: the accumulator's `global_step` minus the gradient's
+`local_step`. A *take* is a `take_grad` call. A *round* is the gradients that one take averages. The policies are:
 
 =====================  =====================================================================================
 ``"strict"``           Only lag 0 counts; all other gradients are dropped (`STALE`). This is TensorFlow's rule.
-`Window` ``(k)``       A gradient with a lag up to k counts in full; a later gradient is dropped.
+`Window` ``(k)``       A gradient with a lag up to k counts in full; an older gradient is dropped.
 `Weighted` ``(w)``     A late gradient has the weight `w(lag)`, in the sum and in the denominator of a mean.
 `Defer` ``()``         A late gradient is kept and counts in full in the next round (`DEFERRED`).
 =====================  =====================================================================================
 
-All other rules apply to late gradients as usual: row shapes, `on_nonfinite`, `max_per_worker`, `max_bytes` and
-duplicates.
+Late gradients still undergo the accumulator's usual checks: for row shapes, duplicates, NaN and infinity
+(`on_nonfinite`), the limit per worker (`max_per_worker`) and the memory limit (`max_bytes`).
 """
 
 import math
@@ -78,7 +78,7 @@ STRICT = _Strict()
 
 
 class Window(AbstractStaleness):
-    """A policy that accepts gradients up to `max_lag` steps late at full weight, and drops later gradients.
+    """A policy that accepts gradients up to `max_lag` steps late at full weight, and drops older gradients.
 
     Args:
         max_lag: 0 or more; 0 is the same as ``"strict"``.
@@ -98,7 +98,7 @@ class Window(AbstractStaleness):
     Source:
         The bound comes from stale synchronous parallel training (Ho et al., "More Effective Distributed ML via a Stale
             Synchronous Parallel Parameter Server", NIPS 2013). There, a fast worker waits until no worker is more than
-            k clocks behind. Here, no worker waits, and gradients that are further behind are dropped.
+            k steps behind. Here, no worker waits, and gradients that are further behind are dropped.
     """
 
     __slots__ = ()
@@ -111,29 +111,31 @@ class Window(AbstractStaleness):
 class Weighted(AbstractStaleness):
     """A policy that gives a late gradient a weight w(lag) in (0, 1]. A gradient that is on time has weight 1.
 
-    The weight is also in the denominator of a mean, so the rows of the result remain averages. With ``"MEAN"``, row i
-    is ``sum(w * g[i]) / sum(w)`` over the gradients that touched it. With ``"MEAN_BY_COUNT"``, the denominator is the
-    sum of w over all gradients of the round. With ``"MEAN_BY_WEIGHT"``, each gradient's own weight is first multiplied
-    by w. ``"SUM"`` has no denominator. If no gradient is late, the result is bitwise identical to that of ``"strict"``.
-    Integer gradients cannot be weighted. A result's `counts` and `num_gradients` count gradients, not weights.
+    The weight is also in the denominator of a mean, so the rows of the result remain averages. The details depend on
+    the accumulator's `reduction_type`. With ``"MEAN"``, row i is ``sum(w * g[i]) / sum(w)`` over the gradients that
+    touched it. With ``"MEAN_BY_COUNT"``, the denominator is the sum of w over all gradients of the round. With
+    ``"MEAN_BY_WEIGHT"``, the `weight` passed to `apply_grad` is first multiplied by w. ``"SUM"`` has no denominator.
+
+    If no gradient is late, the result is bitwise identical to that of ``"strict"``. Integer gradients cannot be
+    weighted. A result's `counts` and `num_gradients` count gradients, not weights.
 
     A weight is rounded to `accumulate_dtype`, the dtype of the sums. Denominators are summed in float64 and rounded
     once. The default ``"exponential"`` weights are powers of two, so they are exact. Weighted values below 1e-38 lose
     precision in float32 sums, but not with ``accumulate_dtype="float64"``. With ``"MEAN"``, a round holds 24 more bytes
-    for each row that late gradients touched. With very short rows, a round can then use up to 6 times the memory of one
-    row for each distinct id, instead of 3 times.
+    for each row that late gradients touched. A round normally uses at most 3 times the memory of its distinct rows. If
+    the rows are very short, the extra bytes can raise that factor to 6.
 
     A custom weight function is called again if the step advances during `apply_grad`. If the function raises,
-    `apply_grad` raises too, unless the gradient is a `DUPLICATE`. Code is never sent to other processes, so
-    accumulators on Ray or on a server reject a custom function.
+    `apply_grad` raises too, unless the gradient was already submitted (`DUPLICATE`). Code is never sent to other
+    processes, so accumulators on Ray or on a server reject a custom function.
 
     Args:
         weight: ``"inverse"`` for 1 / (1 + lag), ``"exponential"`` for ``decay ** lag``, or a function. The function
-            gets the lag, an int from 1 to `max_lag`, and returns a weight in (0, 1]. It is called in the applying
-            thread, outside all locks. Functions with the same module and qualified name count as the same policy.
+            gets the lag, an int from 1 to `max_lag`, and returns a weight in (0, 1]. It runs in the thread that calls
+            `apply_grad`, with no lock held. Functions with the same module and qualified name count as the same policy.
         decay: the base for ``"exponential"``, above 0 and below 1; None means 0.5. Other weights take no `decay`.
         max_lag: gradients with a larger lag are dropped; None means no limit. A gradient is also dropped if w(lag)
-            times its own weight rounds to 0 in `accumulate_dtype`.
+            times the `weight` passed to `apply_grad` rounds to 0 in `accumulate_dtype`.
 
     Raises:
         InvalidArgumentError: an argument is invalid. `apply_grad` raises this error if the function returns an invalid
@@ -231,16 +233,16 @@ class Weighted(AbstractStaleness):
 class Defer(AbstractStaleness):
     """A policy that keeps a late gradient for the next round, in which it counts in full.
 
-    The gradient's receipt has the status `DEFERRED` and is falsy. When a take ends the current round, the deferred
-    gradients join the next round in order of arrival, ahead of new gradients. They count toward that round's
-    `max_per_worker` and its quorum, so they can satisfy a take by themselves. Until then, they are stored unmerged and
-    count toward `max_bytes`. The accumulator's `num_deferred` counts them. `discard` and `close` drop them, and include
-    them in the returned count.
+    For such a gradient, `apply_grad` returns a falsy receipt with the status `DEFERRED`. When a take ends the current
+    round, the deferred gradients join the next round in order of arrival, ahead of new gradients. They count toward
+    that round's `max_per_worker` and its quorum, so they can satisfy a take by themselves. Until they join, they are
+    stored separately and count toward `max_bytes`. The accumulator's `num_deferred` counts them. The accumulator's
+    `discard` and `close` methods drop them, and include them in the returned count.
 
     * Every deferred gradient ends up in the result of exactly one take, or is counted by `discard` or `close`.
     * A late gradient that exceeds the next round's `max_per_worker` is `REFUSED`.
-    * A take with ``exact=True`` can leave gradients over, and these enter the next round first. If a worker then has
-      `max_per_worker` gradients there, its deferred gradient waits for one more round.
+    * A take with ``exact=True`` takes only as many gradients as it asked for. The others enter the next round first. If
+      a worker thereby reaches `max_per_worker`, its deferred gradient waits for one more round.
     * A take fails if too few workers remain to reach its quorum. That check counts deferred gradients toward the next
       round, even if their worker has left.
 

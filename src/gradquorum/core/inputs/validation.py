@@ -1,7 +1,10 @@
-"""Validation of a gradient, in TensorFlow's order and with its error messages. Later code assumes valid input.
+"""Validation of a gradient when a worker submits it. The rest of the accumulator assumes valid input.
 
-The checks are numbered as in the section "Checks" of docs/guarantees.md. A *member* is one parameter whose gradients an
-accumulator collects, and its *spec* declares its dtype and shape. A *round* is the gradients of one step.
+The checks run in TensorFlow's order, and use its error message where it has one. They are numbered as in the
+section "Checks" of docs/guarantees.md.
+
+A *member* is one parameter whose gradients an accumulator collects. Its *spec* declares its dtype and shape. A *round*
+is the gradients of one step. The argument `where` is a prefix for error messages: "" or the member's name.
 """
 
 from __future__ import annotations
@@ -31,9 +34,9 @@ _INT64 = np.dtype(np.int64)
 _SURELY_FITS = 2**55
 """An array with this many elements has fewer than 2**63 bytes, even in the widest dtype."""
 _MAX_EMPTY_ROW_DIMS = 2**24
-"""The largest product of the nonzero dims of a row that also has a dim of size 0.
+"""The limit on the product of a row's nonzero dims, if another dim is 0.
 
-NumPy counts the nonzero dims toward its size limit, and the merged result must stay within that limit.
+NumPy applies its size limit to the nonzero dims even of an empty array. The mean of many gradients must fit that limit.
 """
 
 _ONE_ELEMENT_PER_ROW = "; values needs one row per id, so for rows of one element, pass values[:, None]"
@@ -53,7 +56,10 @@ class CheckedSparse(NamedTuple):
     borrowed: bool
     """Whether `values` is the caller's memory."""
     late_error: str | None = None
-    """A shape error to raise later. TensorFlow first reports a mismatch with the gradients already accumulated."""
+    """A shape error for the accumulator to raise later.
+
+    The accumulator first checks for a mismatch with its earlier gradients, because TensorFlow reports that first.
+    """
 
 
 class CheckedDense(NamedTuple):
@@ -70,7 +76,7 @@ class CheckedDense(NamedTuple):
 
 
 CheckedGradient = Sequence[CheckedSparse | CheckedDense]
-"""A validated gradient, with one part for each member of the accumulator or group."""
+"""A validated gradient, with one part for each member."""
 
 
 def check_step(local_step: Any, remedy: str = "pass one step for the whole gradient") -> int | None:
@@ -84,9 +90,10 @@ def empty_sparse(spec: SparseSpec) -> CheckedSparse:
 
 
 def without_weighted(members: Iterable[SparseSpec | DenseSpec], gradients: CheckedGradient) -> CheckedGradient:
-    """Empty the ``"MEAN_BY_WEIGHT"`` parts of a gradient whose weight is 0.
+    """Given a gradient whose weight is 0, return it with an empty part for each member that uses a weighted mean.
 
-    Multiplying by 0 would keep NaNs, and a round with only such gradients would divide by 0.
+    Multiplying these parts by 0 instead would keep their NaNs. Also, if all weights in a round were 0, the mean would
+    divide by 0.
     """
     return [
         _emptied(part) if spec.reduction_type == "MEAN_BY_WEIGHT" and part.late_error is None else part
@@ -124,7 +131,7 @@ def check_sparse(
         check_order(where, indices, values, spec.dtype)
         raise
     if ids.ndim != 1:  # check 3
-        # A float array cannot be ids, but a list that was converted to floats can.
+        # Guess whether the caller passed the ids as `values`. A list of ids may have been converted to floats above.
         may_be_ids = spec.dtype.kind == "i" or not borrowed
         is_swapped = may_be_ids and ids.ndim > 1 and array.shape == ids.shape[:1] and len(spec.shape) != 1
         hint = _SWAPPED if is_swapped else _SEVERAL_DIMS if array.ndim >= ids.ndim > 1 else ""

@@ -5,7 +5,8 @@ be cheap, so recording only reads the clock and appends. `Round` changes its own
 Ctrl-C in between can lose one record, but never a gradient. All timestamps come from the monotonic clock of the process
 that hosts the accumulator.
 
-The chief *publishes* a step to tell the workers that the parameters of that step are ready.
+The *global step* is the accumulator's step counter. To *publish* a step is to tell the workers that the parameters of
+that step are ready.
 """
 
 from __future__ import annotations
@@ -22,7 +23,10 @@ from gradquorum.core.values.receipts import STATUSES, ApplyStatus
 from gradquorum.core.values.text import to_worker
 
 MAX_WORKERS = 4096
-"""The most workers tracked by name. At this limit, the least recently seen half is evicted, but stays in the totals."""
+"""The maximum number of workers that are tracked by name.
+
+At this limit, the least recently seen half of the workers is evicted. Their gradients still count in the totals.
+"""
 RECENT_GRADIENTS = 64
 """The number of recent gradients recorded for each worker."""
 RECENT_STEPS = 128
@@ -30,14 +34,14 @@ _MAX_TAKES = 2 * RECENT_STEPS
 _NO_COUNTS = {status.value: 0 for status in STATUSES}
 
 Event = tuple[float | None, float, str]
-"""The record of one gradient: when its step began (None if no longer known), when it arrived, and its status value."""
+"""One gradient's record: its step's start time (None if forgotten), its arrival time, and its `ApplyStatus` value."""
 
 
 class TakeTimes(Struct, array_like=True, gc=False):
     """The timestamps of one take.
 
     Attributes:
-        step: the global step that the take ended.
+        step: the global step before the take advanced it.
         called: when the take was called.
         detached: when its quorum was reached.
         delivered: when it returned its result.
@@ -52,7 +56,7 @@ class TakeTimes(Struct, array_like=True, gc=False):
 
 
 class Totals(Struct, array_like=True, frozen=True, gc=False):
-    """A count of takes, and the total seconds spent waiting for a quorum, merging, and updating the parameters."""
+    """A count of takes, and the total seconds spent waiting for a quorum, averaging, and updating the parameters."""
 
     num_takes: int = 0
     wait: float = 0.0
@@ -80,16 +84,17 @@ class WorkerRecord(Struct, array_like=True, gc=False):
     joined: float | None
     events: list[Event]
     is_live: bool
+    """Whether the worker has joined and has not left."""
 
 
 class Recording(Struct, array_like=True, gc=False):
-    """A copy of an `Activity`, in a form that every target can serialize."""
+    """A copy of an `Activity`, in a form that can be sent to another process."""
 
     now: float
     is_waiting: bool
     """Whether a take is waiting for gradients."""
     counts: dict[str, int]
-    """The gradient counts of unnamed and evicted workers, by status value."""
+    """The gradient counts of unnamed and evicted workers, by `ApplyStatus` value, such as "stale"."""
     workers: list[WorkerRecord]
     """The named workers, in order of first appearance."""
     starts: list[float]
@@ -118,8 +123,8 @@ class _History:
 class Activity:
     """The activity of one `Round`, recorded in bounded memory. It is guarded by that `Round`'s lock.
 
-    A step's start time is the time of its publication. A step that is not published starts when the global step
-    reaches it.
+    A step's start time is first set when the global step advances to that step. If the step is published later, the
+    time of publication becomes its start time.
     """
 
     __slots__ = (
@@ -129,7 +134,7 @@ class Activity:
 
     def __init__(self) -> None:
         self.arrivals: Arrivals | None = None
-        """The arrival times of recent rounds, or None unless `observe_arrivals` was called."""
+        """The arrival times of the gradients of recent steps. None unless the user has called `observe_arrivals`."""
         self._histories: dict[Worker | None, _History] = {}
         self._evicted_counts = _NO_COUNTS.copy()
         self._starts = [(0, monotonic())] * RECENT_STEPS
@@ -140,7 +145,7 @@ class Activity:
         self._older = Totals()
         """The totals of the older takes. Summing them in batches is cheaper than summing in each take."""
         self._expired_seconds = 0.0
-        """The seconds waited by takes that timed out since the last quorum. They count toward the current step."""
+        """The total wait of the takes that timed out in this step. It is added to the next successful take's wait."""
 
     # Workers
 
@@ -150,7 +155,11 @@ class Activity:
         history.joined = monotonic()
 
     def judged(self, worker: Worker | None, status: ApplyStatus, step: int, lag: int | None) -> None:
-        """Record a gradient's status at global step `step`. `lag` is None if the gradient had no `local_step`."""
+        """Record whether a gradient that arrived at global step `step` was accepted, stale, and so on.
+
+        `lag` is the number of steps by which the gradient is late. It is None if the worker did not pass `local_step`,
+        the step for which it computed the gradient.
+        """
         try:
             history = self._histories[worker]
         except KeyError:
@@ -182,7 +191,7 @@ class Activity:
         self._expired_seconds += monotonic() - called
 
     def detached(self, step: int, called: float, num_initial: int) -> TakeTimes:
-        """Record that a take got the gradients of `step`. The next step starts with `num_initial` gradients."""
+        """Record that a take got the gradients of `step`. `num_initial` gradients carry over to the next step."""
         now, takes, following = monotonic(), self._takes, step + 1
         times = TakeTimes(step, called - self._expired_seconds, now)
         self._expired_seconds = 0.0
@@ -215,7 +224,7 @@ class Activity:
             self.arrivals.restart(step, num_initial)
 
     def copy(self, members: dict[Worker, bool], is_waiting: bool) -> Recording:
-        """Return a copy of all records. `members` maps each worker to whether it is live."""
+        """Return a copy of all records. `members` maps each worker to True, or to False if the worker has left."""
         counts, workers = self._evicted_counts.copy(), []
         for name, history in self._histories.copy().items():
             if name is None:

@@ -1,14 +1,16 @@
 """Arrival times of gradients, and estimates of how other quorum sizes would have performed.
 
-A *round* is the gradients of one step. A stale gradient is recorded in the round of its `local_step`. Arrival times are
-measured from the moment when the previous round reached its quorum. So they include the time that the chief needs to
-average that round and update the parameters. A gradient that was carried over from an earlier round, by the `Defer`
-policy or by ``take_grad(exact=True)``, arrives at time 0.
+A *round* is the gradients of one step. A stale gradient is recorded in the round that it was computed for. Arrival
+times are measured from the moment when the previous round reached its quorum. So they include the time needed to
+average the previous round and update the parameters.
+
+A gradient that was carried over from an earlier round arrives at time 0. The `Defer` policy carries over late
+gradients, and ``take_grad(exact=True)`` carries over those beyond the quorum.
 
 For one recorded round, let ``T(1) <= T(2) <= ... <= T(m)`` be the arrival times of its m gradients. A quorum of N would
 have waited ``T(N)``, and all later gradients would have been late. This assumes that the workers would have behaved the
-same. In reality, a slow worker whose gradient is dropped also starts its next gradient late, and a different quorum
-would change that.
+same under any quorum. In reality, a slow worker whose gradient is dropped also starts its next gradient late, so
+the arrival times depend on the quorum.
 """
 
 from __future__ import annotations
@@ -46,7 +48,10 @@ class Arrivals:
             self._rounds.pop(next(iter(self._rounds)), None)
 
     def restart(self, step: int, num_initial: int) -> None:
-        """Drop the unfinished round's record. Start recording the round of `step`, unless it already has gradients."""
+        """Drop the unfinished round's record, and continue at `step`, for example after a checkpoint is restored.
+
+        The round of `step` already has `num_initial` gradients. It is recorded only if that number is 0.
+        """
         if self._open is not None:
             self._rounds.pop(self._open, None)
         self.begin(step, 0)
@@ -113,9 +118,9 @@ class ArrivalReport(NamedTuple):
         are considered, since the wait for the others is unknown. Ties go to the largest quorum.
 
         Args:
-            gain: how much a round benefits from more gradients, above 0 and at most 1. With 1, every gradient has the
-                same value in any round. With 0.5, what matters is the error of the mean, which falls with the square
-                root of N; this favors smaller quorums.
+            gain: how much a round benefits from more gradients, above 0 and at most 1. With 1, twice the gradients
+                give twice the progress. With 0.5, progress grows with the square root of N, like the precision of the
+                mean; this favors smaller quorums.
 
         Raises:
             InvalidArgumentError: nothing has been recorded, or `gain` is invalid.

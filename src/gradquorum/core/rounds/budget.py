@@ -1,8 +1,10 @@
 """The accumulator's memory budget (`max_bytes`), and the `apply_grad` calls that wait for memory.
 
-Gradients hold memory until a *take* (a `take_grad` call) has returned their mean. With ``on_full="block"``, an *apply*
-(an `apply_grad` call) whose gradient does not fit waits for that. A *handle* identifies the accumulator object on which
-a call was made, so that closing the object cancels the call.
+An *apply* is an `apply_grad` call, and a *take* is a `take_grad` call. Gradients hold memory until a take has returned
+their mean. With ``on_full="block"``, an apply whose gradient does not fit waits until a take frees enough memory.
+
+Several Python objects can refer to the same accumulator. A *handle* identifies one of these objects, so that closing
+the object cancels only its own calls.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from gradquorum.core.system.locks import AnyLock
 class Budget:
     """The memory budget of one accumulator. It shares the lock of `Round`, the accumulator's state machine.
 
-    Guarded by ``_lock``: ``_line``, the queue of waiting applies. The `Round` tracks the bytes held.
+    ``_line`` is the queue of waiting applies, and is guarded by ``_lock``. The `Round` counts the bytes in use.
     """
 
     def __init__(self, lock: AnyLock, max_bytes: int | None, *, block: bool) -> None:
@@ -44,7 +46,7 @@ class Budget:
         """Queue an apply that needs memory, and return its waiter. The caller holds the lock.
 
         Args:
-            handle: the handle that is applying.
+            handle: the handle of the object on which `apply_grad` was called.
             num_bytes: the bytes that the gradient needs.
             held_bytes: the bytes that the accumulator holds.
             deadline: the deadline of the apply.
@@ -65,7 +67,7 @@ class Budget:
         return join_queue(self._line, handle)
 
     def end_wait(self, deadline: Deadline) -> None:
-        """Expire a deadline now, and wake the apply that waits with it."""
+        """Make the apply that has this deadline time out now."""
         with self._lock:
             deadline.at = 0.0
             self.notify_waiters()

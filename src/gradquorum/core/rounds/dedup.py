@@ -2,6 +2,7 @@
 
 A worker may give each gradient a sequence number. The accumulator keeps one `Marks` record for each such worker, with
 the numbers that it has recently seen. A gradient that repeats a number is a duplicate, and does not count again.
+The *status* of a number says what happened to its gradient, such as accepted or dropped as stale.
 """
 
 from __future__ import annotations
@@ -18,11 +19,11 @@ _CODES = [bytes([1 + i]) for i in range(len(STATUSES))]
 
 
 class Marks(Struct, frozen=True, gc=False):
-    """A worker's highest sequence number, and the statuses of that number and the `WINDOW` below it. Immutable."""
+    """A worker's highest sequence number, and the statuses of that number and of the `WINDOW` numbers below it."""
 
     highest: int
     window: bytes
-    """Byte `i` describes sequence `highest - i`: 0 if it is unseen, else 1 + the index of its status."""
+    """Byte `i` describes sequence `highest - i`: 0 if it is unseen, else 1 + its status's index in `STATUSES`."""
 
     def status_of(self, sequence: int) -> ApplyStatus | None:
         """Return the status of a sequence number, or None if it has not been seen.

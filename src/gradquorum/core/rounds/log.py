@@ -1,8 +1,8 @@
 """`Log`, the list in which an accumulator collects the gradients of one step.
 
 The accumulator's state machine, `Round`, appends each accepted gradient to a log. Once a quorum has arrived, it hands
-the log to a `take_grad` call and starts a new log. Under the `Defer` policy, a second log keeps late gradients for the
-next step.
+the log to a `take_grad` call and starts a new log. With ``staleness=Defer()``, stale gradients are not dropped: a
+second log keeps them for the next step.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from gradquorum.core.rounds.records import Contribution, RowShapes, conflict, me
 
 
 class Log:
-    """Gradients in the order in which they will be summed. The `Round`'s lock guards the logs that it still fills.
+    """Gradients in the order in which they will be summed. While `Round` fills a log, `Round`'s lock guards it.
 
     Attributes:
         contributions: the entries. Each is one gradient, except that the first may be the sum of the oldest gradients,
@@ -21,9 +21,9 @@ class Log:
         num_gradients: the total number of gradients in the contributions.
         num_bytes: the memory that the contributions keep alive.
         row_shapes: the shape of a row for each parameter, or None while it is unknown. All contributions agree on it.
-        by_worker: the number of gradients from each named worker.
-        num_from_departed: the number of gradients from workers that have left. It is a cache that `membership.py`
-            maintains, and is None until first needed.
+        by_worker: the number of gradients from each worker that gave its name.
+        num_from_departed: the number of gradients from workers that have since closed or died. `membership.py` caches
+            the number here. It is None until first needed.
     """
 
     __slots__ = ("by_worker", "contributions", "num_bytes", "num_from_departed", "num_gradients", "row_shapes")
@@ -46,9 +46,9 @@ class Log:
         return log
 
     def append(self, gradient: Contribution) -> None:
-        """Append a gradient to a log that is still being built.
+        """Append a gradient to a new log that is not in use yet.
 
-        Ctrl-C can leave this method half done, so `Round` does not call it on a log that is in use.
+        Ctrl-C can leave this method half done. So `Round` does not call it when it appends to a log that is in use.
         """
         self.contributions.append(gradient)
         self.num_gradients += 1
@@ -65,7 +65,7 @@ class Log:
         """Return a copy of this log with the `late` gradients appended, and a log of those that do not fit.
 
         A late gradient does not fit if its worker has reached `max_per_worker`, or if its row shape differs from the
-        log's. It then waits for another step.
+        log's. Such a gradient waits for another step.
         """
         together, waiting = Log.of(self.contributions, unknown_shapes), Log(unknown_shapes)
         for gradient in late.contributions:

@@ -1,10 +1,14 @@
 """The accumulator's workers, and how many more gradients they can add.
 
-A worker is *live* from when it joins until it leaves. The state machine, `Round`, uses this module to fail a
-`take_grad` call whose quorum the live workers can no longer reach. In the arguments, `log` holds the gradients of the
-current step, and `deferred` holds late gradients that are kept for the next step.
+A worker is *live* from when it joins until it leaves. The accumulator's state machine, `Round`, uses this module to
+fail a `take_grad` call whose quorum the live workers can no longer reach.
 
-The statements after ``# Commit.`` call no function, so Ctrl-C cannot interrupt them halfway (see `round.py`).
+A `Log` is a list of gradients. The argument `log` holds those of the current step, and `deferred` holds late gradients
+that are kept for the next step. A log's `num_from_departed` caches how many of its gradients came from workers that
+have left. None means that they must be counted again.
+
+The statements after ``# Commit.`` call no function. In code without loops, Python handles Ctrl-C only at calls, so
+Ctrl-C cannot leave these statements half done.
 """
 
 from __future__ import annotations
@@ -20,7 +24,7 @@ Worker = int | str
 class Membership:
     """The workers that have joined, and which of them are still live.
 
-    Each join or leave also updates `Log.num_from_departed` in both logs, so that `max_gradients` need not count again.
+    Each join or leave updates `num_from_departed` in `log` and `deferred`, so that `max_gradients` need not recount.
     All state is guarded by the `Round`'s lock.
     """
 
@@ -93,7 +97,7 @@ class Membership:
         return ", ".join(words) or "nobody"
 
     def max_gradients(self, log: Log) -> int | None:
-        """Return how many gradients a log would hold if every live worker reached `max_per_worker`.
+        """Return how many gradients a log would hold if every live worker had `max_per_worker` gradients in it.
 
         Returns:
             None if there is no bound: an expected worker has not joined yet, or `expected_workers` or `max_per_worker`
@@ -104,7 +108,7 @@ class Membership:
         while log.num_from_departed is None:
             version, accepted = self._version, log.by_worker.copy()
             count = sum(number for worker, number in accepted.items() if not self._live.get(worker))
-            if version == self._version:
+            if version == self._version:  # A signal handler or finalizer may have changed the workers meanwhile.
                 log.num_from_departed = count
         return self._max_per_worker * self.num_live + log.num_from_departed
 

@@ -1,8 +1,10 @@
 """The published step, and the workers that wait for it to advance.
 
-The global step advances as soon as a quorum is reached, before the parameters are updated. So after the update, the
-chief *publishes* the step, which tells the workers that they can read its parameters. A *handle* identifies the
-accumulator object on which a call was made, so that closing the object cancels the call.
+The accumulator's step counter advances as soon as a quorum is reached, before the parameters are updated. So the
+counter cannot tell workers when the new parameters are ready. Instead, the process that updates the parameters
+*publishes* the step after the update, and workers wait for that.
+
+A *handle* identifies the accumulator object on which a call was made. Closing the object cancels the call.
 """
 
 from __future__ import annotations
@@ -84,7 +86,7 @@ class Publication:
         published = self.step
         if handle.closed and not has_waited:
             raise ClosedError("this handle has been closed")
-        if published >= step:  # The wait succeeds even if the handle was closed right after the publication.
+        if published >= step:  # A call that has waited succeeds even if its handle has been closed in the meantime.
             return True
         if handle.closed:
             raise CancelledError(_CANCELLED)

@@ -1,9 +1,10 @@
 """The arguments and results of `Round`, the accumulator's state machine.
 
-A *member* is one of the parameters whose gradients an accumulator group collects; a plain accumulator has one. A
-*block* is the engine's copy of one member's gradient. A *round* is the gradients of one step. The *open round* collects
-them in a list, the *log*. At the quorum, that log is *detached*: handed to a *take* (a `take_grad` call), which
-*delivers* the result to its caller. To save memory, *compaction* replaces the oldest entries of a log by their sum.
+A *round* is the gradients of one step. The current, or *open*, round collects them in a list, the *log*. At the quorum,
+the round is *detached*: it stops collecting, and a `take_grad` call merges its gradients into their mean or sum.
+
+A *member* is one of the parameters whose gradients are collected. An accumulator group can have several members, and a
+plain accumulator has one.
 """
 
 from __future__ import annotations
@@ -57,7 +58,10 @@ def check_row_shapes(row_shapes: RowShapes, offered: RowShapes) -> None:
 
 
 class LagConflict(Exception):
-    """The global step has changed since a late gradient was weighted. The caller weights it again and retries."""
+    """A gradient was scaled for its *lag*, the number of steps that it is late, but the global step has since changed.
+
+    The caller scales the gradient for the new `lag` and retries.
+    """
 
     def __init__(self, lag: int) -> None:
         super().__init__(lag)
@@ -84,10 +88,11 @@ class ApplyOptions(Struct, frozen=True, eq=False, gc=False):
 
 
 class Contribution(Struct, eq=False, weakref=True):
-    """An entry of a log: one accepted gradient, or a sum that compaction made. It has one block for each member.
+    """An entry of a log: one accepted gradient, or the sum of several.
 
-    With ``copy=False``, a block may borrow the caller's array. The receipt then holds a weak reference to the
-    contribution, to tell the caller when the array is no longer in use.
+    It has one *block* for each member, which holds that member's data. With ``copy=False``, a block may borrow the
+    caller's array. The receipt that `apply_grad` returns then holds a weak reference to the contribution, to tell the
+    caller when the array is no longer in use.
 
     Attributes:
         blocks: the block of each member.
@@ -98,7 +103,7 @@ class Contribution(Struct, eq=False, weakref=True):
         num_gradients: 1, or the number of gradients in the sum.
         worker: the worker that applied the gradient, or None if it is unnamed.
         sequence: the worker's sequence number for the gradient, or None.
-        lag: how many steps late the gradient was, if the `Weighted` policy weights it by that; else 0.
+        lag: how many steps late the gradient was. It is 0 unless late gradients are scaled down (`gq.Weighted`).
         vanishes: whether the weight of this late gradient has underflowed to 0, which makes the gradient stale.
     """
 
@@ -115,7 +120,7 @@ class Contribution(Struct, eq=False, weakref=True):
 
 
 class Batch(Struct, eq=False):
-    """A detached round: the gradients that one take delivers. It is immutable, except for `kept`.
+    """A detached round: the gradients for one `take_grad` call. It is immutable, except for `kept`.
 
     Attributes:
         contributions: the gradients, in order of acceptance.
@@ -125,8 +130,8 @@ class Batch(Struct, eq=False):
         step: the global step before the round was detached.
         serial: a number that increases from round to round. Lower numbers are delivered first.
         workers: the named workers that contributed, each listed once.
-        kept: the merged data by member index, after `RoundHost.low_memory`. A merge then destroys the blocks, so a
-            retry needs this data instead.
+        kept: in low-memory mode, the merged data by member index. In that mode a merge destroys its input, so the retry
+            of a failed merge needs this data.
     """
 
     contributions: list[Contribution]
@@ -162,7 +167,7 @@ class Merged(Struct, frozen=True, eq=False):
 
 
 class Prefix(Struct, eq=False, weakref=True):
-    """The oldest entries of a log, while one thread is compacting them.
+    """The oldest entries of a log, while one thread is *compacting* them: replacing them by their sum, to save memory.
 
     `Round` holds only a weak reference to this object. If an exception interrupts the thread, the object is freed, and
     another compaction can start.
@@ -171,11 +176,12 @@ class Prefix(Struct, eq=False, weakref=True):
     contributions: list[Contribution]
     num_bytes: int
     serial: int
+    """The serial number of the round that the entries belong to."""
     thread: int
 
 
 class WaitStats(NamedTuple):
-    """The values for the progress message that a take logs during a long wait. `have` counts the gradients so far."""
+    """The values for the progress message that `take_grad` logs in a long wait. `have` counts the gradients."""
 
     have: int
     step: int
@@ -187,21 +193,22 @@ class Overview(NamedTuple):
 
     step: int
     published_step: int
+    """The step of the parameters that workers can read now."""
     num_gradients: int
     """The number of gradients in the open round."""
     num_required: int | None
-    """The quorum of the oldest waiting take, or None if no take is waiting."""
+    """The quorum of the oldest waiting `take_grad` call, or None if no call is waiting."""
     num_stale: int
     """The number of gradients dropped as stale since the open round began."""
     num_stale_ever: int
     num_taken_ever: int
     """The total number of gradients in all taken rounds."""
     num_undelivered: int
-    """The number of detached rounds that wait for the next take to deliver them."""
+    """The number of detached rounds that are *undelivered*: they wait for a `take_grad` call to return them."""
     num_bytes: int
     """The memory of all undelivered gradients."""
     workers: tuple[int | str, ...]
-    """The live workers."""
+    """The *live* workers, which have joined and have not left."""
     missing: tuple[int | str, ...]
     """The live workers that have no gradient in the open round."""
 
@@ -219,9 +226,10 @@ class Snapshot(NamedTuple):
     accepted: dict[int | str, int]
     """The number of gradients in `log` from each named worker."""
     deferred: tuple[Contribution, ...]
+    """The late gradients that are kept for the next round."""
     undelivered: list[Batch]
     """The rounds that are detached but not delivered, oldest first."""
     marks: dict[int | str, Marks]
     """The sequence numbers recently seen from each worker, which identify duplicate gradients."""
     members: dict[int | str, bool]
-    """Each worker that ever joined, and whether it is live."""
+    """Each worker that ever joined, and whether it is live. These `members` are workers, not parameters."""

@@ -9,22 +9,23 @@ Terms in this file:
 * A *round* is the gradients of one step. The *open round* is still collecting them in a list, its *log*.
 * A *ticket* represents a take in the queue. The ticket is *abandoned* if an exception interrupts the take.
 * To *detach* the open round is to hand it to a take and start a new log. The call that completes a quorum does this
-  before it returns, so no later gradient can slip in. The take then merges the round and *delivers* the result.
+  before it returns, so no later gradient can slip in. The take then sums the round and *delivers* the result.
 * *Compaction* replaces the oldest entries of the log, its *prefix*, by their sum, to save memory.
-* A *handle* identifies one of the accumulator objects that share this state. Each can be closed separately.
-* A gradient's *lag* is the global step minus its `local_step`.
-* The chief *publishes* a step to tell the workers that the parameters of that step are ready.
+* A *handle* identifies one of the user's accumulator objects that share this `Round`. Each can be closed separately.
+* A gradient's `local_step` is the step of the parameters that it was computed from. Its *lag* is how far that is behind
+  the accumulator's own step, the *global step*.
+* The process that updates the parameters *publishes* a step to tell the workers that the update is done.
 
 No interruption leaves a state transition half done. In the main thread, a signal handler can run and raise (Ctrl-C)
 after any call of a C function and on entry to any Python function, even inside ``with self._lock``. A finalizer can run
 at the same points in any thread. So each transition first prepares everything, and then *commits*: it changes the state
-with statements that nothing can interrupt. These follow the line ``# Commit.`` and call no function. They also create
-no tuple, list, dict or slice, because on CPython 3.11 such an allocation may start the garbage collector and run
-finalizers. Calls such as ``wake()`` come only after the state has changed.
+with statements that nothing can interrupt. These statements follow the line ``# Commit.`` and call no function. They
+also create no tuple, list, dict or slice, because on CPython 3.11 such an allocation may start the garbage collector
+and run finalizers. Calls such as ``wake()`` come only after the state has changed.
 
 * An exception can leave two things undone: serving a take whose quorum is complete, and passing the round of an
   abandoned ticket on to the next take. Calls begin with `_recover`, which does both.
-* If the handler or finalizer calls the same `Round`, the reentrant lock admits it, because it runs in the same thread.
+* A signal handler or finalizer may call the same `Round`. It runs in the same thread, so the reentrant lock admits it.
   Each commit changes ``_version``, so the interrupted call notices and restarts its preparation.
 
 Ctrl-C in some kinds of loop would leave the lock held. `gradquorum.core.system.locks` lists the loops to avoid.
@@ -79,7 +80,7 @@ _ACCEPTED, _STALE, _DEFERRED = ApplyStatus.ACCEPTED, ApplyStatus.STALE, ApplySta
 
 
 class Round:
-    """The state machine of one accumulator or group. All methods may be called from any thread.
+    """The state machine of one accumulator or `AccumulatorGroup`. All methods may be called from any thread.
 
     Guarded by ``_lock``: every attribute that is assigned outside ``__init__``. Public attributes may be read without
     the lock, and ``abandoned`` may be appended to without the lock.
@@ -114,13 +115,14 @@ class Round:
         """The row shapes of an empty log: None for each member (parameter) of the accumulator group."""
         self._declared_row_shapes = declared_row_shapes or self._unknown_shapes
         self._has_parameters = False
-        """Whether `Parameters` are updated from this accumulator; see `bind_parameters`."""
+        """Whether this accumulator feeds a `Parameters` object, our parameter server; see `bind_parameters`."""
         self._max_per_worker = max_per_worker
         self._is_bounded = max_bytes is not None
         """Whether there is a memory budget."""
         self._compact_from_bytes = compact_from_bytes
         self._staleness = staleness
         self._weighs = staleness.weighs
+        """Whether late gradients are weighted by their lag."""
         self._raises_nonfinite = raise_nonfinite
 
         self.step = 0
@@ -146,12 +148,13 @@ class Round:
         self.compact_above_bytes = compact_from_bytes
         """The log size above which an apply checks whether to compact."""
         self._compaction: weakref.ref[Prefix] | None = None
+        """The prefix being compacted. If the compaction is interrupted, this weak reference dies."""
 
         # Takes
         self._queue: deque[Ticket] = deque()
         """The waiting takes, oldest first. The oldest is served as soon as its quorum is complete."""
         self._undelivered: list[Batch] = []
-        """The detached rounds whose take was interrupted, oldest first."""
+        """The detached rounds whose take was interrupted, oldest first. A `Batch` is one detached round."""
         self._in_flight: dict[Ticket, Batch] = {}
         """The rounds that a take is about to deliver."""
         self.abandoned: deque[Ticket] = deque()
@@ -197,7 +200,7 @@ class Round:
             count, dropped = self._clear()
             undelivered, self._undelivered = self._undelivered, []
             count += sum(batch.num_gradients for batch in undelivered)
-        del dropped, undelivered  # Free them outside the lock, because a borrowed array's finalizer may run.
+        del dropped, undelivered  # Free them outside the lock, because a user's array may have a finalizer.
         return count
 
     def close_others(self, handle: Handle) -> None:
@@ -218,13 +221,15 @@ class Round:
     # Applies
 
     def offer(self, handle: Handle, contribution: Contribution, local_step: int | None) -> ApplyReceipt | None:
-        """Accept or reject one gradient and return its receipt. Return None if the gradient exceeds the budget.
+        """Accept or reject one gradient and return the outcome. Return None if the gradient exceeds the memory budget.
+
+        A `Contribution` is an entry of the log: one gradient, or a sum that compaction made.
 
         Raises:
             RowShapeConflict: the gradient's row shape differs from the round's.
-            LagConflict: the gradient was weighted for a different lag.
+            LagConflict: the global step has changed since the caller weighted the gradient by its lag.
             NotFinite: the gradient would count but is not finite, and ``on_nonfinite="raise"``.
-            InvalidArgumentError: the sequence number is below the worker's deduplication window.
+            InvalidArgumentError: the sequence number is too old to be checked for a duplicate.
             ClosedError: the handle has been closed.
         """
         worker, sequence = contribution.worker, contribution.sequence
@@ -245,14 +250,14 @@ class Round:
                         count = log.num_gradients
                         receipt = ApplyReceipt(ApplyStatus.DUPLICATE, step, self.lag_of(local_step), count, first)
                         self.activity.judged(worker, ApplyStatus.DUPLICATE, step, 0)
-                        self._serve()  # The last expected worker may have joined, which bounds the quorum.
+                        self._serve()  # If all expected workers have now joined, a quorum may prove unreachable.
                         return receipt
                 status, lag = _ACCEPTED, 0
                 if local_step is not None and local_step < step:
                     lag = step - local_step
                 if self._weighs and lag != contribution.lag:
                     raise LagConflict(lag)
-                # Check whether the gradient is too late for the open round.
+                # Check whether the gradient is too late. `vanishes` means that its weight has decayed to 0.
                 if lag and (lag > self._staleness.max_lag or contribution.vanishes):
                     status = _STALE
                     if self._staleness.defers:
@@ -303,7 +308,7 @@ class Round:
             self.activity.judged(worker, status, step, None if local_step is None else lag)
             if self._queue:
                 self._serve()
-        borrower = None
+        borrower = None  # With `copy=False`, this tells the caller whether the log still uses the caller's array.
         if contribution.lent and (status is _ACCEPTED or status is _DEFERRED):
             borrower = weakref.ref(contribution)
         return ApplyReceipt(status, step, lag, count, None, borrower)
@@ -320,14 +325,14 @@ class Round:
         return 0 if local_step is None else max(self.step - local_step, 0)
 
     def _is_ahead(self, local_step: int | None) -> bool:
-        """Return whether a gradient was computed on parameters that a rollback has undone."""
+        """Return whether a gradient was computed on parameters that have since been rolled back to an earlier step."""
         return self._has_parameters and local_step is not None and local_step > self.step
 
     def was_judged(self, worker: Worker | None, sequence: int | None) -> bool:
         """Return whether a gradient is a duplicate: its worker's sequence number has already been seen.
 
         Raises:
-            InvalidArgumentError: the sequence number is below the worker's deduplication window.
+            InvalidArgumentError: the sequence number is too old to be checked for a duplicate.
         """
         if worker is None or sequence is None:
             return False
@@ -338,7 +343,7 @@ class Round:
         """Return whether a gradient would be dropped as a duplicate or as stale, and therefore needs no memory.
 
         Raises:
-            InvalidArgumentError: the sequence number is below the worker's deduplication window.
+            InvalidArgumentError: the sequence number is too old to be checked for a duplicate.
         """
         is_late = self.lag_of(local_step) > self._staleness.max_lag and not self._staleness.defers
         return is_late or self._is_ahead(local_step) or self.was_judged(worker, sequence)
@@ -356,8 +361,8 @@ class Round:
             if self.drops(local_step, contribution.worker, contribution.sequence):
                 return
             compaction = None if self._compaction is None else self._compaction()
-            # Another thread's compaction may free memory, and wakes us when it ends. We must not wait for this
-            # thread's own compaction: we are then a signal handler that interrupted it, so it cannot continue.
+            # Another thread's compaction may free memory, and wakes us when it ends. Never wait for a compaction in
+            # this thread: we are a signal handler that interrupted it, so it cannot continue until we return.
             is_elsewhere = compaction is not None and compaction.thread != threading.get_ident()
             del compaction  # An interrupted compaction counts as abandoned only once nothing references it.
             if is_elsewhere and not deadline.passed:
@@ -403,7 +408,7 @@ class Round:
             if self._queue:
                 if ticket.wake is None and not ticket.decided:
                     ticket.prepare_to_wait()
-                self.budget.notify_waiters()  # If this take needs more gradients than fit, waiting applies must fail.
+                self.budget.notify_waiters()  # Waiting applies must fail if this quorum exceeds the budget.
 
     def expire(self, ticket: Ticket) -> None:
         """Fail a take that has timed out, unless it has already been served or failed."""
@@ -453,7 +458,7 @@ class Round:
 
     @property
     def is_entered(self) -> bool:
-        """Whether this thread holds the lock, as in a signal handler or finalizer that interrupted a call here."""
+        """Whether this thread holds the lock, as in a signal handler or finalizer that interrupted a method."""
         return bool(self._lock._is_owned())
 
     def check_may_wait(self) -> None:
@@ -461,7 +466,7 @@ class Round:
         check_may_wait(self._lock)
 
     def reclaim_abandoned(self) -> int:
-        """Reclaim the rounds of abandoned tickets. Return how many gradients were lost because of a close."""
+        """Keep the rounds of abandoned tickets for later takes. Return how many gradients were lost to `close`."""
         with self._lock:
             self._recover()
             orphaned = self._num_orphaned
@@ -570,8 +575,9 @@ class Round:
             self.budget.notify_waiters()  # A waiting apply may now be stale, and then it needs no memory.
 
     def _fail_unsatisfiable(self) -> bool:
-        """Fail the takes that the live workers cannot satisfy. Return whether there were any."""
+        """Fail the takes whose quorum the remaining workers cannot reach. Return whether there were any."""
         ended = False
+        # These are the most gradients that the open round and a later round can collect.
         now, later = self._membership.max_gradients(self._open), self._membership.max_gradients(self._deferred)
         if now is None or later is None:
             return False
@@ -670,10 +676,10 @@ class Round:
             return step
 
     def bind_parameters(self, handle: Handle) -> None:
-        """Record that `Parameters` are updated from this accumulator.
+        """Record that this accumulator feeds a `Parameters` object, which stores and updates the tables.
 
         From now on, rows must have the declared shapes. A gradient whose `local_step` is above the global step is
-        stale, because it was computed before a rollback.
+        stale, because the parameters that it was computed from have since been rolled back.
         """
         with self._lock:
             self._check_open(handle)
@@ -690,19 +696,19 @@ class Round:
             self.set_step(handle, step)
             self.publish(handle, step)
             self._serve()  # The gradients of departed workers are gone, so a take may now be unsatisfiable.
-        del dropped  # Free them outside the lock, because a borrowed array's finalizer may run.
+        del dropped  # Free them outside the lock, because a user's array may have a finalizer.
 
     # Workers
 
     def join(self, handle: Handle, worker: Worker) -> None:
-        """Mark a worker as live."""
+        """Mark a worker as *live*: it has joined and has not left."""
         with self._lock:
             self._recover()
             self._check_open(handle)
             self._version += 1
             self._membership.join(worker, self._open, self._deferred)
             self.activity.joined(worker)
-            self._serve()  # The last expected worker may have joined, which bounds the quorum.
+            self._serve()  # If all expected workers have now joined, a quorum may prove unreachable.
 
     def leave(self, worker: Worker, why: str | None = None) -> None:
         """Mark a worker as having left. Takes that fail as a result include the reason `why` in their error."""
@@ -899,7 +905,7 @@ class Round:
             # Commit.
             self._version += 1
             self.step = snapshot.step
-            self._num_stale_before += self._num_stale - snapshot.num_stale  # The total must never decrease.
+            self._num_stale_before += self._num_stale - snapshot.num_stale  # Keep the overall total unchanged.
             self._num_stale = snapshot.num_stale
             self._open, self._deferred, self._undelivered = log, deferred, undelivered
             self._marks, self._serial = marks, after
@@ -918,7 +924,7 @@ class Round:
             count, dropped = self._clear()
             self.activity.restarted(self.step, self._open.num_gradients)
             self._serve()  # The gradients of departed workers are gone, so a take may now be unsatisfiable.
-        del dropped  # Free them outside the lock, because a borrowed array's finalizer may run.
+        del dropped  # Free them outside the lock, because a user's array may have a finalizer.
         return count
 
     def _clear(self) -> tuple[int, object]:

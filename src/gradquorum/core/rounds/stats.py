@@ -1,8 +1,8 @@
 """The statistics of an accumulator and its workers.
 
 The process that asks for statistics computes them from a `Recording`, which is a copy of the accumulator's counters and
-timestamps. A *take* is a `take_grad` call. The chief *publishes* a step to tell the workers that the parameters of that
-step are ready.
+timestamps. A *take* is a `take_grad` call. To *publish* a step is to tell the workers that the parameters of that step
+are ready.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from gradquorum.core.rounds.activity import Recording, WorkerRecord
 from gradquorum.core.values.text import from_worker, worker_label
 
 _SILENT_SECONDS = 1.0
-"""A worker never counts as silent if it is overdue by less than this, because every worker has short pauses."""
+"""A worker must be overdue by more than this to count as hung (`is_silent`), because every worker has short pauses."""
 _MAX_NAME = 40
 """The most characters of a worker's name that a table shows."""
 
@@ -27,21 +27,22 @@ _MAX_NAME = 40
 class WorkerStats:
     """The statistics of one named worker.
 
-    The *delay* of a gradient is the time from the publication of its `local_step` to its arrival. If that step was
-    never published, the delay starts when the global step reached it. If the step is more than 128 steps old, the delay
-    starts at the worker's previous gradient. With ``local_step=None``, the delay starts with the first step that began
-    after the worker's previous gradient.
+    The *delay* of a gradient is the time from the start of its step to its arrival. A step starts when it is published.
+    A step that is never published starts when the accumulator advances to it.
+
+    A gradient's step is the `local_step` passed to `apply_grad`. The default is the first step that began after the
+    worker's previous gradient. For a step more than 128 steps old, the delay is measured from that previous gradient.
 
     Attributes:
         name: the worker's name.
         accepted: the number of its gradients that were accepted.
         stale: the number that were dropped as stale.
-        other: the number with the status `DEFERRED`, `SKIPPED`, `REFUSED` or `DUPLICATE`.
+        other: the number whose `ApplyStatus` was `DEFERRED`, `SKIPPED`, `REFUSED` or `DUPLICATE`.
         median_delay: the median delay of its last 64 gradients, in seconds; None if there are no gradients.
         p95_delay: the 95th percentile of the same delays.
         last_heard: the seconds since its last gradient; None if it has sent none.
-        overdue: the seconds for which it has sent nothing although a newer step has begun; 0 if it has left. This clock
-            pauses while no take is waiting and no other worker is sending.
+        overdue: the seconds since its next gradient became due; 0 if it has left. A gradient is due once a newer step
+            has begun. The value grows only while a take is waiting or other workers are sending.
         is_live: False if the worker has left.
     """
 
@@ -67,18 +68,18 @@ class Stats:
 
     Attributes:
         accepted: the number of accepted gradients. Like the next five counts, it includes unnamed workers.
-        stale: the number of gradients with the status `STALE`.
-        duplicate: the number of gradients with the status `DUPLICATE`.
-        skipped: the number of gradients with the status `SKIPPED`.
-        refused: the number of gradients with the status `REFUSED`.
-        deferred: the number of gradients with the status `DEFERRED`.
+        stale: the number of gradients that were dropped as stale.
+        duplicate: the number of gradients that were ignored because they had already been received.
+        skipped: the number of gradients that were dropped because they contained a NaN or an infinity.
+        refused: the number of gradients that were dropped because their worker had reached `max_per_worker`.
+        deferred: the number of late gradients that were kept for the next step.
         num_takes: the number of takes that reached their quorum.
         wait_seconds: the total time that these takes waited for their quorum.
-        merge_seconds: the total time from the quorum to the delivery of the result, including its transport.
-        update_seconds: the total time from a delivery to the publication of the next step; 0 if nothing is published.
+        merge_seconds: the total time from reaching a quorum to returning the result, including its transfer.
+        update_seconds: the total time from returning a result to publishing the next step; 0 if nothing is published.
         steps_per_second: the rate over the last 128 takes. It falls while no take reaches its quorum.
-        ranking: the named workers, slowest first. Workers are ranked by median delay, and silent workers by how long
-            they are overdue. Last come the workers that have left, and those with nothing to rank by.
+        ranking: the named workers, slowest first. A worker is ranked by `median_delay`, or by `overdue` if it seems to
+            hang (`is_silent`). Workers that have left or have no measurement come last.
     """
 
     accepted: int
@@ -128,7 +129,7 @@ class Gradient(NamedTuple):
 
 
 def gradients_of(worker: WorkerRecord) -> Iterator[Gradient]:
-    """Yield a worker's recent gradients whose delay is known, oldest first. Time before it joined does not count."""
+    """Yield a worker's recent gradients whose delay is known, oldest first. Delays exclude time before it joined."""
     previous = worker.joined if sum(worker.counts.values()) == len(worker.events) else None
     for start, arrival, status in worker.events:
         start = previous if start is None else start
@@ -147,7 +148,7 @@ def due_since(worker: WorkerRecord, starts: Sequence[float]) -> float | None:
         return worker.joined
     last = worker.events[-1][1]
     place = bisect_right(starts, last)
-    if place == 0 or worker.events[-1][2] == "stale":  # A newer step was already available to the worker.
+    if place == 0 or worker.events[-1][2] == "stale":  # A newer step had begun before that gradient arrived.
         return last
     return starts[place] if place < len(starts) else None
 

@@ -1,8 +1,9 @@
-"""Blocking for the accumulator's calls.
+"""The queues in which calls to an accumulator wait.
 
-Each blocked call puts its own `Waiter` into a queue. Another call later *decides* the waiter: it stores the result or
-the error there, and wakes the blocked call. "The lock" is the lock of `Round`, the accumulator's state machine. A
-*take* is a `take_grad` call, and a *round* is the gradients of one step.
+Each blocked call puts its own `Waiter` into a queue. Another call later stores a result or an error in the waiter, and
+wakes the blocked call. A *take* is a `take_grad` call.
+
+The class `Round` holds an accumulator's state. "The lock" below is the lock that guards this state.
 
 The statements after ``# Commit.`` change state without calling a function, so Ctrl-C cannot interrupt them halfway.
 """
@@ -84,19 +85,20 @@ class Waiter(Struct, eq=False):
 
 
 class Ticket(Waiter, eq=False, kw_only=True):
-    """The waiter of one take. Most takes are served at once, so `prepare_to_wait` is called only if needed."""
+    """The waiter of one take. Most takes get their gradients at once, so `prepare_to_wait` is called only if needed."""
 
     num_required: int
     exact: bool
+    """Whether to take only `num_required` gradients, even if more have arrived."""
     batch: Batch | None = None
-    """The round that the take will deliver. Guarded by the `Round`'s lock until the waiter is woken."""
+    """The gradients that the take will average. Guarded by the `Round`'s lock until the waiter is woken."""
     called: float = field(default_factory=monotonic)
     times: TakeTimes | None = None
-    """The take's timestamps, if the take ended a step. Guarded by the `Round`'s lock."""
+    """The take's timestamps, if the take advanced the global step. Guarded by the `Round`'s lock."""
 
     @property
     def decided(self) -> bool:
-        """Whether the take has been served or has failed."""
+        """Whether the take has received its gradients or has failed."""
         return self.batch is not None or self.error is not None
 
 
@@ -153,7 +155,7 @@ def cancel_closed(queue: deque[Any], message: str) -> None:
 
 
 def check_may_wait(lock: AnyLock) -> None:
-    """Raise if this thread holds the lock, because no other thread could then end its wait.
+    """Raise if this thread holds the lock, because no other thread could then acquire the lock to wake it.
 
     Raises:
         GradQuorumError: the caller is a signal handler or finalizer that interrupted a call on the same accumulator.

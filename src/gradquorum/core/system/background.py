@@ -1,4 +1,4 @@
-"""The library's background threads: one timer thread, and a thread pool that merges gradients for asynchronous calls.
+"""The library's background threads: a timer thread, and a pool for jobs such as asynchronous gradient averaging.
 
 They are daemon threads, started on first use. A forked child starts its own threads.
 """
@@ -22,6 +22,7 @@ from gradquorum.core.system.threads import Daemon
 _MAX_THREADS = 32
 _MAX_IDLE = 2
 _MAX_CANCELLED = 64
+"""The heap of timers is rebuilt without its canceled timers once they exceed both this number and half the heap."""
 
 
 class Timer:
@@ -43,9 +44,9 @@ class Background:
     def reset(self) -> None:
         """Reset to the initial state, with no threads."""
         self.jobs: SimpleQueue[Callable[[], Any]] = SimpleQueue()
-        """The job queue. `put` is a single C call, so it is safe under a lock and no signal handler intervenes."""
+        """The job queue. `put` is safe to call while holding a lock, and no signal handler can interrupt it."""
         self._lock = Condition()
-        """The lock, notified when a timer is added. It is reentrant, because a signal handler may re-enter."""
+        """The lock, notified when a timer is added. It is reentrant, because signal handlers may use this class."""
         self._num_threads = 0
         """The number of job threads. This field and all below are guarded by `_lock`."""
         self._num_idle = 0
@@ -67,7 +68,7 @@ class Background:
             Daemon(self._run_timers, "timers").start()
 
     def _add_thread(self) -> None:
-        """Keep one thread idle if the limit allows, because a job may run user callbacks that block."""
+        """Start a thread if none is idle, up to the limit. Busy threads may be blocked in user callbacks."""
         if self._num_idle == 0 and self._num_threads < _MAX_THREADS:
             Daemon(self._run_jobs, "merge").start()
 

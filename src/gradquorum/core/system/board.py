@@ -26,7 +26,7 @@ class Board:
     """A seqlock with a small payload, shared with forked children.
 
     One thread at a time writes, inside a ``with`` block, and never waits. A child retries any read that overlapped a
-    write.
+    write. `fence` is a function that issues a memory fence.
     """
 
     def __init__(self, fence: Callable[[], None]) -> None:
@@ -40,8 +40,8 @@ class Board:
         self._fence()
 
     def __exit__(self, *_: object) -> None:
-        # Nesting is deliberately not counted: if Ctrl-C left the version odd, the next `with` makes it even again.
-        # As a result, leaving an inner `with` also ends the outer one.
+        # Every exit makes the version even, so the next `with` repairs a version that Ctrl-C left odd.
+        # The drawback is that blocks do not nest: leaving an inner `with` also ends the outer one.
         self._fence()
         self._words[_VERSION] = (self._words[_VERSION] | 1) + 1
 

@@ -25,7 +25,7 @@ while question := os.read(0, 1):
         question = bytes(1)
     os.write(1, question)
 """
-"""The observer's program. It answers each signal number with 0 if it also got that signal, and otherwise echoes it."""
+"""The observer's program. It reads a signal number. It replies 0 if that signal is pending, or else the number."""
 
 
 def wait_for(command: list[str], environment: dict[str, str]) -> int:
@@ -63,9 +63,11 @@ def wait_for(command: list[str], environment: dict[str, str]) -> int:
 def _observer(numbers: list[signal.Signals]) -> Iterator[Callable[[int], int]]:
     """Yield a function that maps a received signal to 0 if the whole process group got it, or else to its number.
 
-    A signal does not say whether it was sent to a process or to its group. So an idle observer process in our group
-    blocks the signals in `numbers`, and we ask it whether the signal is pending. The answer is the signal's number and
-    not a flag, because nested handlers may read each other's answers. Each handler forwards the signal that it read.
+    A signal does not say whether it was sent to a process or to its group. So we start an idle observer process in
+    our group, which blocks the signals in `numbers`. If a signal is pending in the observer, the whole group got it.
+
+    A signal handler can interrupt another handler, and then read the answer that was meant for that handler. So the
+    answer is not a flag, but the number of the signal to forward. Each handler forwards whichever signal it reads.
     """
     import subprocess
 
@@ -107,4 +109,4 @@ def end_like(status: int) -> int:
     if number != signal.SIGKILL:
         signal.signal(number, signal.SIG_DFL)
     signal.raise_signal(number)
-    return 128 + number  # A container's PID 1 survives its own signals.
+    return 128 + number  # This is reached if we are a container's PID 1, which survives its own signals.

@@ -9,10 +9,10 @@ import time
 from gradquorum.core.system.support import is_windows
 
 monotonic = functools.partial(time.perf_counter if is_windows() else time.monotonic)
-"""The monotonic clock. The wrapper hides it from `freezegun`, because no deadline would pass on a frozen clock.
+"""The monotonic clock. The `partial` keeps `freezegun` from patching it: on a frozen clock, no deadline would pass.
 
-Windows uses `perf_counter`, because its `time.monotonic` ticks only every 16 ms before Python 3.13. That is too coarse
-to order the events of a round.
+On Windows we use `perf_counter`, because `time.monotonic` ticks only every 16 ms there before Python 3.13. That is too
+coarse to order the events of a training step.
 """
 
 
@@ -31,7 +31,7 @@ class Deadline:
         return monotonic() >= self.at
 
     def check(self) -> None:
-        """Do nothing. A server overrides this hook to raise if its client has canceled the call."""
+        """Do nothing. The server's subclass overrides this hook to raise if the client has canceled the call."""
 
     def left(self, at_most: float = threading.TIMEOUT_MAX) -> float:
         """Return the remaining seconds, clamped to `[0, at_most]`."""

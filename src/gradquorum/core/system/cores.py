@@ -22,7 +22,7 @@ def num_cores() -> int:
 
 @contextlib.contextmanager
 def unbound() -> Iterator[None]:
-    """Temporarily undo OpenMP's pinning of this thread, so that new threads and processes do not inherit one core."""
+    """Temporarily undo OpenMP's pinning of this thread, so that new threads and processes do not inherit it."""
     with contextlib.ExitStack() as stack:
         if is_linux() and any(name in os.environ for name in BINDING_VARIABLES):
             bound = os.sched_getaffinity(0)
@@ -32,7 +32,10 @@ def unbound() -> Iterator[None]:
 
 
 def _cores_of_places() -> Iterator[int]:
-    """Yield the cores on which the loaded OpenMP runtimes pin threads. These respect `taskset` and job schedulers."""
+    """Yield the cores on which the loaded OpenMP runtimes pin threads.
+
+    OpenMP groups these cores into *places*, which respect the limits that `taskset` and job schedulers set.
+    """
     with open("/proc/self/maps", errors="surrogateescape") as maps:
         paths = set(re.findall(r"/.*/lib[gi]?omp[^/\n]*$", maps.read(), re.MULTILINE))
     for path in paths:

@@ -13,7 +13,7 @@ if sys.platform == "win32":
     import tempfile
     import zlib
 
-    _AT_ONCE, _EXCLUSIVE = 1, 2
+    _AT_ONCE, _EXCLUSIVE = 1, 2  # LOCKFILE_FAIL_IMMEDIATELY and LOCKFILE_EXCLUSIVE_LOCK
     _ERROR_LOCK_VIOLATION = 33
     _kernel32 = ctypes.WinDLL("kernel32", use_last_error=True)
 
@@ -24,6 +24,7 @@ if sys.platform == "win32":
         Windows cannot lock folders, so lock one byte of a temporary file instead, at an offset derived from the folder.
         """
         status = os.stat(folder)
+        # This is Windows' OVERLAPPED structure. Its third field is the offset of the byte to lock.
         overlapped = (ctypes.c_uint64 * 4)(0, 0, zlib.crc32(f"{status.st_dev} {status.st_ino}".encode()), 0)
         with contextlib.ExitStack() as stack:
             is_free = True

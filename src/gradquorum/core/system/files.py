@@ -1,7 +1,7 @@
 """Reading, syncing and replacing files, with the same results on every system.
 
-Windows cannot replace a file that is open, or open a file that is being replaced. The other program, such as a
-checkpoint reader or a virus scanner, usually finishes quickly, so on Windows we retry for a while.
+Windows cannot replace a file that is open, or open a file that is being replaced. The program that is using the
+file, such as a checkpoint reader or a virus scanner, usually finishes quickly, so on Windows we retry for a while.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ def sync_file(file: IO[bytes]) -> None:
     """Flush a file to disk, so that its content survives a power failure."""
     file.flush()
     os.fsync(file.fileno())
-    if not is_windows() and hasattr(fcntl, "F_FULLFSYNC"):  # On macOS the data is still in the drive's cache.
+    if not is_windows() and hasattr(fcntl, "F_FULLFSYNC"):  # macOS's `fsync` leaves data in the drive's cache.
         with contextlib.suppress(OSError):  # Not all file systems support it.
             fcntl.fcntl(file, fcntl.F_FULLFSYNC)
 

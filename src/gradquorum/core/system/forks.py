@@ -1,7 +1,8 @@
 """Fork hooks, and detection of how this process was forked.
 
-A forked child normally gets its own copy of this library's shared memory (see `segments.py`). That is too slow for
-callers that fork often, such as PyTorch's `DataLoader`, so this module recognizes those callers by the call stack.
+A fork does not make shared memory copy-on-write, so `segments.py` normally copies this library's shared memory for the
+child. Copying is too slow for callers that fork often, such as PyTorch's `DataLoader`. This module recognizes those
+callers by inspecting the call stack.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from collections.abc import Callable
 from types import FrameType
 
 _LOADERS = "torch.utils.data.", "torchdata."
-_PF_FORKNOEXEC = 0x40
+_PF_FORKNOEXEC = 0x40  # The Linux process flag for "forked, but has not called exec".
 
 _is_loaders_worker = False
 

@@ -1,7 +1,8 @@
 """Shared-memory arrays that grow without a copy, so that rows never move while another process reads them.
 
-The arrays are placed far apart in one sparse in-memory file (a memfd). Only the used part of each array consumes
-memory. Keyed tables keep their rows and their index in these arrays.
+The arrays are placed far apart in one huge in-memory file (a memfd). Each array has its own *region* of 16 TiB, but
+only the used part consumes memory. Keyed tables, our hash embedding tables, keep their rows and their hash index in
+these arrays.
 """
 
 from __future__ import annotations
@@ -24,13 +25,13 @@ from gradquorum.core.system.support import require_keyed_tables
 _REGION_BYTES = 1 << 44
 _NUM_REGIONS = 16
 _STEP_BYTES = 1 << 20
-"""The most bytes that a small array reserves beyond the requested size."""
+"""A small array allocates at most this many bytes beyond the requested size."""
 _HUGE_FROM_BYTES = 3 * pages.HUGE_PAGE_BYTES
-"""Larger arrays grow by huge pages, which are several times cheaper to allocate and faster for random reads."""
+"""Arrays above this size use huge pages, which are several times cheaper to allocate and faster for random reads."""
 
 
 class GrowingFile:
-    """A sparse memory file with one header page, and numbered regions that each hold one array.
+    """An in-memory file with one header page, and numbered regions that each hold one array.
 
     Attributes:
         words: the header page as an int64 array, initially zeros.
@@ -54,13 +55,14 @@ class GrowingFile:
         self._descriptor = self._file.handle().descriptor
         self._arrays: dict[int, NDArray[Any]] = {}
         self._reserved: dict[int, int] = {}
+        """The number of bytes that `reserve` has allocated in each region."""
         self._outgrown: dict[int, pages.Bytes] = {}
         """Each region's old, smaller mapping. It is unmapped gradually, to avoid stalling a training step."""
         self._allowance = 4 * _STEP_BYTES
         """The bytes that may be reserved before the next call of `available_bytes`, which is slow."""
 
     def array(self, region: int, dtype: Any, row: tuple[int, ...], length: int) -> NDArray[Any]:
-        """Return the first `length` rows of a region's array. Previously returned arrays stay valid.
+        """Return a region's array with the shape `[length, *row]`. Previously returned arrays stay valid.
 
         Raises:
             ResourceExhaustedError: there is no address space.
@@ -119,7 +121,7 @@ class GrowingFile:
         offset = (region + 1) * _REGION_BYTES
         memory = _bytes_of(self._arrays[region])
         if end > _HUGE_FROM_BYTES and pages.are_huge_pages_allowed():
-            if start <= _HUGE_FROM_BYTES:  # Include the first rows: frequent ids tend to arrive first.
+            if start <= _HUGE_FROM_BYTES:  # Move the first rows to huge pages too: they tend to hold frequent ids.
                 start = 0
             for page in range(start, end, pages.HUGE_PAGE_BYTES):
                 # Linux makes a huge page only where at least one small page is already allocated.
@@ -129,7 +131,7 @@ class GrowingFile:
         pages.populate(memory[start:end])
 
     def _unmap_outgrown(self, region: int, num_bytes: int) -> None:
-        """Unmap the next `num_bytes` of a region's old mapping, unless no more than that remains."""
+        """Unmap the next `num_bytes` of a region's old mapping. If no more than that remains, drop the mapping."""
         rest = self._outgrown.pop(region, None)
         if rest is not None and len(rest) > num_bytes:
             pages.unpopulate(rest[:num_bytes])
@@ -152,7 +154,7 @@ class GrowingFile:
             pages.punch_hole(self._descriptor, (region + 1) * _REGION_BYTES + end, _REGION_BYTES - end)
 
     def release(self, region: int) -> None:
-        """Free a region's memory, without allocating any. The region then reads as zeros in all processes."""
+        """Free a region's memory. The region then reads as zeros in all processes. This call allocates no memory."""
         self._arrays.pop(region, None)
         self._outgrown.pop(region, None)
         if self._reserved.pop(region, 0):

@@ -1,4 +1,7 @@
-"""Linux's setting for transparent huge pages. `gradquorum run` reads it, so this module imports nothing."""
+"""Linux's setting for transparent huge pages.
+
+`gradquorum run` reads the setting before it starts the program. This module imports nothing, to keep that start fast.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,7 @@ _SETTING = "/sys/kernel/mm/transparent_hugepage/enabled"
 
 
 def mode() -> str:
-    """Return the mode: "always", "madvise" (only on request) or "never". Other systems give "never"."""
+    """Return the mode: "always", "madvise" (only on request) or "never". Return "never" on other systems."""
     try:
         with open(_SETTING, encoding="ascii") as file:
             return file.read().partition("[")[2].partition("]")[0]

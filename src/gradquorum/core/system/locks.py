@@ -1,16 +1,16 @@
 """Locks that Ctrl-C never leaves held. Use them instead of the locks in `threading`.
 
-A signal handler can raise after any call of a C function, on entry to any Python function, and where a loop jumps back.
-Three of these points would leak a lock:
+A signal handler, such as the one for Ctrl-C, can raise after any call of a C function, on entry to any Python function,
+and where a loop jumps back. An exception at any of these three points would leave a lock held:
 
 * Right after the lock is acquired, before the block that releases it has begun. This affects `acquire` and
   `threading.Condition` on every CPython, and ``with lock`` from 3.14 on (python/cpython#148874). CPython does not check
-  for signals right after it advances an iterator, so this module calls `acquire` through one.
+  for signals right after it advances an iterator, so this module makes an iterator call `acquire`.
 * On entry to an `__exit__` that is written in Python. This module uses the lock's own C function as `__exit__`.
 * At a conditional jump back to the start of a loop, which CPython 3.12 to 3.14 treat as outside the enclosing ``with``
   (python/cpython#130279). No lock class can fix that. So a lock's ``with`` block must contain no ``while condition``,
   no loop that ends in an ``if``, no comprehension with an ``if``, and no `all` or `any` of a generator expression. Move
-  such a loop into a function or a generator expression. A test checks this rule.
+  such code into a function. A generator expression can also replace the comprehension. A test checks this rule.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ AnyLock = Any
 
 
 class _GuardedLock:
-    """A lock wrapper that leaves no point for a signal handler between acquiring and entering the ``with`` block."""
+    """A lock wrapper. No signal handler can run between acquiring the lock and entering the ``with`` block."""
 
     __slots__ = ("__exit__", "__weakref__", "_acquisitions", "_lock", "release")
 
@@ -33,7 +33,7 @@ class _GuardedLock:
         self._lock = lock
         self._acquisitions = iter(lock.acquire, None)
         self.__exit__: Callable[..., None] = lock.__exit__
-        self.release = lock.release  # Bypass `__getattr__`, because a signal handler can run on entry to it.
+        self.release = lock.release  # Bypass `__getattr__`, a Python function that Ctrl-C could interrupt.
 
     def __enter__(self) -> None:
         for _ in self._acquisitions:
@@ -74,7 +74,10 @@ def try_acquire(lock: AnyLock, seconds: float = 0.0) -> Iterator[bool]:
 
 
 class Condition(_GuardedLock):
-    """A condition variable with a reentrant lock, like `threading.Condition`. Do not wait in a nested ``with``."""
+    """A condition variable with a reentrant lock, like `threading.Condition`.
+
+    Do not call `wait` while holding the lock more than once. An interrupted `wait` may reacquire the lock only once.
+    """
 
     __slots__ = ("_condition",)
 

@@ -11,9 +11,9 @@ _ZIP = b"PK\x03\x04"
 def is_loaded_checkpoint(address: int) -> bool:
     """Return whether an address is in a copy-on-write mapping made by safetensors or ``torch.load(mmap=True)``.
 
-    Memory that PyTorch did not allocate may have references that PyTorch cannot count, such as a NumPy array. These
-    mappings are an exception: only tensors refer to them, so a storage's use count shows whether it is shared. Outside
-    Linux, the result is always False.
+    The caller needs to know who else can read a table's memory. If PyTorch did not allocate the memory, a reader such
+    as a NumPy array may exist without PyTorch's knowledge. Checkpoint mappings are an exception: only tensors refer to
+    them, so the storage's reference count includes all readers. Outside Linux, the result is always False.
     """
     with contextlib.suppress(OSError):
         for line in Path("/proc/self/maps").read_bytes().splitlines():

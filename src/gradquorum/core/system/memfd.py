@@ -1,15 +1,15 @@
-"""Anonymous shared memory that is freed with its last process, and handles by which other processes find it.
+"""Anonymous shared memory that is freed once no process uses it, and handles by which other processes find it.
 
-The memory is a memfd, or *memory file*. It has no name in any file system, so nothing is left behind when its last
-process exits, even after a crash. In contrast, `multiprocessing.shared_memory` creates a file that must be unlinked,
+The memory is a Linux memfd, or *memory file*. It has no path in any file system, so nothing is left behind when the
+processes exit, even after a crash. In contrast, `multiprocessing.shared_memory` creates a file that must be unlinked,
 and its resource tracker unlinks that file as soon as any attached process exits. The memfd is *sealed*: its size cannot
 change. So another process that maps it can write wrong values, but can never cause a memory fault in this process.
 
 A *handle* consists of a process id, a file descriptor in that process, and the memfd's unique name. Another process
 opens the descriptor through /proc, and verifies the name. So a handle can be unpickled any number of times, for as long
-as the first process has the memory. That works in a child of any start method, and in an unrelated process of the same
-user. In contrast, `multiprocessing.reduction.DupFd` works directly only while a child is being started. Otherwise it
-needs a thread and a socket in the sender, and its handle can be used only once.
+as the handle's process keeps the memfd open. A handle works in a forked or spawned child, and in an unrelated process
+of the same user. In contrast, `multiprocessing.reduction.DupFd` is simple only while a child is being started. At any
+other time, `DupFd` needs a thread and a socket in the sender, and its handle can be used only once.
 """
 
 from __future__ import annotations
@@ -39,12 +39,12 @@ _F_ADD_SEALS = 1033
 _SEALS = 0x1 | 0x2 | 0x4  # F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_GROW
 
 _entered: dict[tuple[str, int], int] = {}
-"""The locked descriptor of each call that is inside `MemoryFile.exclusively`, by memfd name and thread id."""
+"""The descriptor that each running `MemoryFile.exclusively` call uses as its lock, by memfd name and thread id."""
 
 
 def _after_fork() -> None:
     for descriptor in _entered.values():
-        os.close(descriptor)  # Otherwise the lock would stay held if the parent were killed now.
+        os.close(descriptor)  # The child's copy would keep the lock held if the parent were killed.
     _entered.clear()  # New threads in the child may reuse the ids of the parent's threads.
 
 
@@ -135,14 +135,14 @@ class MemoryFile:
 
     @classmethod
     def create(cls, num_bytes: int, *, mapped_bytes: int | None = None) -> MemoryFile:
-        """Create zero-filled memory of at least one byte. With `mapped_bytes`, `map` covers only that prefix.
+        """Create zero-filled memory of at least one byte. If `mapped_bytes` is given, map only that many bytes.
 
         Raises:
             ResourceExhaustedError: memory of that size is not available.
             UnsupportedSystemError: this is not Linux.
         """
         require_processes("shared_table", "let threads share a NumPy array")
-        # Compare with the limit and not with the free memory, because unwritten pages cost nothing.
+        # Compare with the process's memory limit, not with the free memory, because unwritten pages cost nothing.
         if num_bytes >= LARGE_BYTES and num_bytes > (limit := limit_bytes()):
             raise ResourceExhaustedError(
                 f"shape: the table needs {num_bytes} bytes, but this process may use at most {limit} bytes of memory; "

@@ -1,7 +1,7 @@
 """The memory that this process may still use.
 
-Linux overcommits: an allocation succeeds even if memory is short, and the OOM killer later kills a process. So large
-allocations check here first. Windows does not overcommit, so we set no limit there.
+Linux overcommits: an allocation succeeds even if memory is short, and the OOM killer later kills a process. So we call
+`available_bytes` before a large allocation. Windows does not overcommit, so we set no limit there.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ _USUAL_MOUNTS = {1: "/sys/fs/cgroup/memory", 2: "/sys/fs/cgroup"}
 
 
 def available_bytes() -> int:
-    """Return how many more bytes this process can write to before the OOM killer acts.
+    """Return how many more bytes of memory this process can fill before the OOM killer acts.
 
-    This is the minimum of the machine's available memory and the headroom below the limits of this process's cgroup and
-    its ancestors (v1 or v2). The page cache counts as available, and swap does not. Memory that is allocated but not
-    yet written is not subtracted. A limit that cannot be read is ignored.
+    This is the machine's available memory, or less if a cgroup (v1 or v2) has less room below its limit. The process's
+    own cgroup and all its ancestors count. A limit that cannot be read is ignored. The page cache counts as available,
+    and so does memory that is allocated but not yet written. Swap does not.
     """
     return max(min([_available_on_machine(), *(limit - used for limit, used in _cgroup_limits())]), 0)
 
@@ -68,6 +68,7 @@ def _folders(version: int, group: PurePosixPath) -> Iterator[PurePosixPath]:
             below = group.relative_to(root)  # A container mounts its own cgroup, not the machine's root.
             for path in (below, *below.parents):
                 folder = mount_point / path
+                # If `use_hierarchy` is 0, an ancestor's limit does not apply to its descendants.
                 if path == below or _read(folder / "memory.use_hierarchy").strip() != "0":
                     yield folder
         elif set(PurePosixPath(root).parts) == {"/", ".."}:  # The mount is an ancestor outside our cgroup namespace.

@@ -1,4 +1,7 @@
-"""Memory mappings as byte arrays. Unlike `mmap.mmap`, they hold no descriptor and can be remapped in place."""
+"""Memory mappings as byte arrays, and control over their pages.
+
+Unlike `mmap.mmap`, these mappings keep no file descriptor open, and their pages can be replaced at the same addresses.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +57,7 @@ def _checked(start: int) -> int:
 
 
 def _array_at(start: int, num_bytes: int) -> Bytes:
-    """Return an array over a range of addresses. It is the base of all its views, so they keep it alive."""
+    """Return an array over a range of addresses. Every view has this array as its `base`, and keeps it alive."""
     return np.frombuffer(memoryview((ctypes.c_char * num_bytes).from_address(start)), np.uint8)
 
 
@@ -85,7 +88,7 @@ def map_file(descriptor: int, offset: int, num_bytes: int) -> Bytes:
 
 
 def punch_hole(descriptor: int, offset: int, num_bytes: int) -> None:
-    """Free a part of a memory file. It reads as zeros from now on, in all processes."""
+    """Free a part of an in-memory file (memfd). That part reads as zeros from now on, in all processes."""
     _libc().fallocate(descriptor, _PUNCH_HOLE, offset, num_bytes)
 
 
@@ -133,8 +136,8 @@ def prefer_huge(start: int, num_bytes: int) -> None:
 def reuse_freed_blocks() -> None:
     """Make glibc cache freed blocks of up to 32 MiB for reuse, unless the user has tuned malloc.
 
-    Otherwise glibc returns them to Linux, which must zero them again. With huge pages, that can take half of a
-    training step.
+    By default, glibc returns large blocks to Linux, which must zero their pages at the next allocation. With huge
+    pages, the zeroing can take half of a training step.
     """
     is_tuned = any(name.startswith(("MALLOC_", "GLIBC_TUNABLES")) for name in os.environ)
     if not is_tuned and hasattr(_libc(), "mallopt"):
@@ -156,7 +159,10 @@ def copy_on_write(memory: Bytes, descriptor: int) -> None:
 
 
 class Replacement:
-    """Private memory that replaces a mapping in place, from front to back. The mapping's addresses stay valid."""
+    """A private copy of a mapping, which can take the mapping's place at the same addresses.
+
+    Fill the copy with `copy`. Then move its pages into place with `install`, all at once or from front to back.
+    """
 
     def __init__(self, original: Bytes) -> None:
         self._original = original
@@ -168,13 +174,14 @@ class Replacement:
         self._unmap.atexit = False
 
     def copy(self, piece: slice) -> None:
-        """Copy a piece of the original if it differs. A needless write would duplicate pages shared with children."""
+        """Copy a piece of the original, unless this copy already has the same content."""
+        # Forked children may share this copy's pages, so a needless write would make Linux duplicate them.
         if not np.array_equal(self._memory[piece].view(np.int64), self._original[piece].view(np.int64)):
             self._memory[piece] = self._original[piece]
 
     def install(self, end: int) -> None:
         """Replace the original's pages up to offset `end`. Threads can keep reading them meanwhile."""
-        # Never unmap our old addresses from now on: once the pages have moved, another mapping may reuse them.
+        # Cancel the finalizer. Moving the pages frees the copy's addresses, and another mapping may then reuse them.
         self._unmap.detach()
         if length := end - self._num_installed:
             target = self._original.ctypes.data + self._num_installed

@@ -1,9 +1,12 @@
-"""Shared memory that behaves like ordinary memory: a forked child cannot change it, and it can be made private.
+"""Shared memory that a forked child cannot change, and that can be converted to private memory in place.
 
-A worker pool keeps parameters here, so that its workers can read them. A fork does not make shared pages copy-on-write.
-So the parent copies these pages before a fork, and the child maps the copy in their place. If a copy would cost too
-much, the child becomes a *follower* instead: it reads the parent's live pages, and copies only the pages that it
-writes. A follower's mapping holds a lock on the file, which tells the parent not to free these pages.
+A worker pool keeps parameters here, so that its workers can read them. A fork does not make shared pages copy-on-write,
+so a child's writes would change the parent's parameters. To prevent that, the parent copies the pages before a fork,
+and the child maps the copy in their place.
+
+If a copy would cost too much, the child becomes a *follower* instead: it keeps reading the parent's pages, and copies
+only the pages that it writes. A follower holds a lock on the shared-memory file, which tells the parent not to free the
+pages.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ class Segment:
     Attributes:
         memory: the whole file, as a byte array.
         handle: the handle by which other processes find the file, valid until `close_file`.
-        is_following: whether this process is a forked child that got no copy.
+        is_following: whether this process is a follower.
     """
 
     def __init__(self, num_bytes: int) -> None:
@@ -38,7 +41,7 @@ class Segment:
         self.memory = pages.map_file(self.handle.descriptor, 0, num_bytes)
         self.is_following = False
         self._extents: dict[int, int] = {}
-        """The size of each live extent, by ascending offset. A finalizer may remove an entry at any time."""
+        """The size of each extent in use, by ascending offset. A finalizer may remove an entry at any time."""
         self._end = 0
         self._followed_end = 0
         """Followers may be reading the extents below this offset."""
@@ -155,6 +158,7 @@ class Segment:
 _lock = new_rlock()
 """The lock that is held during a fork, and while a segment is added to or removed from `_shared`."""
 _shared = weakref.WeakSet[Segment]()
+"""The segments that are still shared memory in this process."""
 _copies: dict[Segment, pages.Replacement] = {}
 """The copies for the fork in progress. Either all segments have a copy, or none has."""
 _locked: dict[Segment, int] = {}
@@ -165,7 +169,7 @@ def _can_afford_copies() -> bool:
     sizes = {segment: sum(segment._extents.copy().values()) for segment in _shared}
     if sum(sizes.values()) <= LARGE_BYTES:
         return True
-    if forks.must_be_cheap():
+    if forks.must_be_cheap():  # A data loader or `subprocess` is forking.
         return False
     return sum(size for segment, size in sizes.items() if segment._snapshot is None) <= available_bytes() // 2
 
@@ -180,7 +184,7 @@ def _before_fork() -> None:
     closed = [segment for segment in segments if segment._file is None]
     for segment in set(segments).difference(closed):
         segment._admit_follower()
-    for segment in closed:  # A child cannot remap a segment without a descriptor, so make it private.
+    for segment in closed:  # A follower needs the file, which is closed. So make the segment private instead.
         segment.make_private()
 
 

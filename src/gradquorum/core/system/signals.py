@@ -16,8 +16,8 @@ _SIGNALS = [getattr(signal, name) for name in _NAMES if hasattr(signal, name)]
 class HeldSignals:
     """A context manager that defers signal handlers from the call of `hold` to the end of the ``with`` block.
 
-    The handlers of the signals that arrived then run, and may raise. Python runs handlers only in the main thread, so
-    this is a no-op in any other thread.
+    At the end of the block, the deferred handlers run, and may raise. Python runs handlers only in the main thread, so
+    this class is a no-op in any other thread.
     """
 
     def __init__(self) -> None:
@@ -33,7 +33,7 @@ class HeldSignals:
         for number in _SIGNALS:
             handler = signal.getsignal(number)
             if callable(handler):
-                # Register the restore first, because a signal may interrupt us between these two lines.
+                # Arrange to restore the handler before replacing it, because a signal may raise between these lines.
                 self._exit.callback(signal.signal, number, handler)
                 signal.signal(number, lambda number, frame, handler=handler: self._defer(number, handler, frame))  # type: ignore[misc]
 

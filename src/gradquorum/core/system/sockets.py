@@ -1,4 +1,4 @@
-"""Linux-only socket operations, used by servers and pools."""
+"""Linux-only socket operations, used by accumulator servers and worker pools."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def has_unread(descriptor: int) -> bool:
 
 
 def kill_group_on_event(descriptor: int) -> None:
-    """Have the kernel kill this process's group as soon as a socket gets data or loses its peer."""
+    """Make the kernel kill our process group as soon as the socket receives data or its peer disconnects."""
     fcntl.fcntl(descriptor, fcntl.F_SETOWN, -os.getpgrp())
     fcntl.fcntl(descriptor, _F_SETSIG, signal.SIGKILL)
     fcntl.fcntl(descriptor, fcntl.F_SETFL, os.O_ASYNC)

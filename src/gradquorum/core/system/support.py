@@ -1,4 +1,4 @@
-"""Checks of which features this operating system supports. Each feature checks before it changes anything."""
+"""Checks of which features this operating system supports. Call a check before any side effect of the feature."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def require_processes(where: str, instead: str) -> None:
 
 
 def require_keyed_tables() -> None:
-    """Raise unless tables can grow in place here."""
+    """Raise unless this system supports keyed tables, whose memory must grow in place."""
     if not is_linux():
         raise _needs_linux("keyed tables need", "use a table with a fixed number of rows")
 
@@ -36,7 +36,7 @@ def require_ray() -> None:
 
 
 def how_to_compile() -> str:
-    """Return the instructions for building the native engine on this system."""
+    """Return the instructions for building our C++ extension on this system."""
     again = "run this in gradquorum's source folder: pip install --force-reinstall --no-deps --no-cache-dir ."
     if is_windows():
         return f"install MinGW-w64's g++ (MSVC cannot build it), put it on the PATH, set CXX=g++, and {again}"

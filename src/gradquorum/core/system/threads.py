@@ -31,14 +31,14 @@ class Daemon(threading.Thread):
         try:
             super().start()
         except RuntimeError as error:
-            # `Thread.start` waits for the thread to run. If that wait is interrupted while it reacquires a lock,
-            # releasing the lock fails, and the resulting RuntimeError masks the handler's exception.
+            # `Thread.start` waits on an event. A signal handler can raise before that wait has reacquired the event's
+            # lock. Releasing the lock then raises a RuntimeError, which masks the handler's exception.
             interrupt = error.__context__
-            if interrupt is None or interrupt is handled:
+            if interrupt is None or interrupt is handled:  # `handled` predates this call, so it is no interrupt.
                 raise
             raise interrupt from None
         finally:
-            # Ctrl-C can leave this lock held on CPython 3.14 (see `locks.py`), and then no thread could start or exit.
+            # On CPython 3.14, Ctrl-C can leave `registry_lock` held (see `locks.py`), so no thread can start or exit.
             if not was_held and registry_lock._is_owned():
                 registry_lock.release()
 
@@ -48,9 +48,10 @@ class _LastThread(threading.Thread):
 
 
 def after_other_threads(work: Callable[[], object]) -> None:
-    """Run `work` at process exit, after all other non-daemon threads have finished.
+    """Run `work` after all other non-daemon threads have finished. Call this from a finalizer at process exit.
 
-    A `multiprocessing` child may run its finalizers as soon as its target returns, before it joins its threads.
+    The finalizer cannot just run `work` itself. A `multiprocessing` child may run its finalizers as soon as its target
+    function returns, while its other threads are still running.
     """
 
     def wait_and_work() -> None:
@@ -58,7 +59,8 @@ def after_other_threads(work: Callable[[], object]) -> None:
             threads[0].join()
         work()
 
-    if threading.main_thread().is_alive() and _program_threads():  # Otherwise the interpreter has already joined them.
+    # If the main thread has ended, the interpreter has already joined the other threads.
+    if threading.main_thread().is_alive() and _program_threads():
         _LastThread(target=wait_and_work, name="gradquorum-exit").start()
     else:
         work()
@@ -72,7 +74,7 @@ def _program_threads() -> list[threading.Thread]:
 class KeyLocks:
     """A reentrant lock for each key, `locks[key]`. A lock exists for as long as it is referenced.
 
-    A slow operation for one key, such as connecting to a server that hangs, then does not block other keys.
+    With separate locks, a slow operation for one key, such as connecting to a hung server, does not block other keys.
     """
 
     def __init__(self) -> None:
@@ -81,7 +83,8 @@ class KeyLocks:
 
     def __getitem__(self, key: str) -> Any:
         with self._lock:
-            # Store the bare lock. A ``with`` block does not keep the wrapper alive, so the weak dict would drop it.
+            # Store the lock itself, not the wrapper that `guard` may return. A ``with`` block does not keep the wrapper
+            # alive, so the weak dict would drop the wrapper while the lock is held.
             return guard(self._locks.setdefault(key, threading.RLock()))  # noqa: TID251
 
 

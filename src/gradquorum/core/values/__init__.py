@@ -1,1 +1,1 @@
-"""The values that calls return: receipts and gradients."""
+"""The result types of `apply_grad` and `take_grad`, and helpers for norms and strings."""

@@ -1,7 +1,7 @@
-"""Gradient types: the slices that workers apply, and the results of `take_grad`.
+"""Gradient types: the rows that workers submit, and the results of `take_grad`.
 
-A *round* is the gradients that one `take_grad` call averages. A *member* is one named parameter of an
-`AccumulatorGroup`.
+A *round* is the gradients that one `take_grad` call averages or sums. The *global step* is the accumulator's step
+counter. An `AccumulatorGroup` accumulates the gradients of several named parameters, which are its *members*.
 """
 
 from __future__ import annotations
@@ -40,17 +40,17 @@ class IndexedSlices(NamedTuple):
 
 
 class SparseGradient:
-    """The reduced sparse gradient of one round. It unpacks as `(indices, values, shape)`.
+    """The mean or sum of one round's sparse gradients. It unpacks as `(indices, values, shape)`.
 
-    The caller owns the arrays and may modify them. Below, `r` is the number of distinct rows, and `row` is their shape.
+    The caller owns the arrays and may modify them. Below, `r` is the number of rows, and `row` is the shape of a row.
 
     Attributes:
         indices: the row ids, int64 `[r]`, ascending and unique.
         values: the rows, `[r, *row]`, in the accumulator's dtype.
         num_gradients: the number of gradients in the round.
-        step: the global step before `take_grad` advanced it. The receipts of these gradients show the same step.
+        step: the global step before `take_grad` advanced it. `apply_grad` reported this step for these gradients.
         counts: the number of gradients that touched each row, int64 `[r]`.
-        workers: the named workers that contributed, sorted with integers before strings.
+        workers: the `worker=` names that came with the gradients, sorted with integers before strings.
 
     Example:
         >>> import gradquorum as gq
@@ -87,11 +87,11 @@ class SparseGradient:
     def shape(self) -> NDArray[np.int64]:
         """The shape of the table, as an int64 vector. The first entry is -1 if the row count is unknown."""
         shape = self._shape
-        # The tuple is (rows, values.shape). Few callers need the array, so it is built lazily.
+        # Few callers need the array, so it is built lazily from the tuple `(rows in the table, values.shape)`.
         if isinstance(shape, tuple):
             rows, (_, *row_shape) = shape
             array = np.array((rows, *row_shape), np.int64)
-            # The next two lines make no call, so no thread switch separates them: all threads get the same array.
+            # All threads get the same array: the next two lines contain no call, so Python runs them atomically.
             if self._shape is shape:
                 self._shape = array
         return self._shape  # type: ignore[return-value]
@@ -121,7 +121,7 @@ class SparseGradient:
         """Return the Euclidean norm of all values. A complex value counts as two real values.
 
         The norm is computed in float64 without intermediate overflow or underflow. It is infinite only if a value is
-        infinite or the norm itself exceeds float64. It is NaN if a value is NaN. Missing rows count as zeros.
+        infinite or the norm itself exceeds float64. It is NaN if a value is NaN. Untouched rows count as zeros.
 
         Example:
             >>> import gradquorum as gq
@@ -148,9 +148,9 @@ class SparseGradient:
     def clip_by_norm(self, max_norm: float) -> SparseGradient:
         """Return the gradient, scaled down if necessary so that its norm is at most `max_norm`.
 
-        All values are multiplied by `max_norm / norm()` in float64 and rounded once. A gradient within the bound stays
-        bitwise identical. If any value is not finite, all values of the result are NaN, so that the problem cannot go
-        unnoticed; check `is_finite()` first.
+        All values are multiplied by `max_norm / norm()` in float64, and then rounded to their own dtype. A gradient
+        within the bound stays bitwise identical. If any value is not finite, all values of the result are NaN, so that
+        the problem cannot go unnoticed; check `is_finite()` first.
 
         Args:
             max_norm: 0 or more; infinity never clips.
@@ -206,12 +206,14 @@ class SparseGradient:
 
 
 class GroupGradient(Mapping[str, Any]):
-    """The reduced gradients of one round by member name: a `SparseGradient`, or an array for a dense member.
+    """The mean or sum of one round's gradients, as a mapping from member names to gradients.
+
+    The gradient of a sparse member is a `SparseGradient`. The gradient of a dense member is an array.
 
     Attributes:
         num_gradients: the number of gradients in the round, which is the same for all members.
         step: the global step at which the gradients were collected.
-        workers: the named workers that contributed, sorted with integers before strings.
+        workers: the `worker=` names that came with the gradients, sorted with integers before strings.
         untouched: the members that every gradient omitted. Such a member has no rows if it is sparse, and is all zeros
             if it is dense. An optimizer with momentum or weight decay should skip these members.
     """

@@ -15,7 +15,7 @@ from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
 _PIECE = 1 << 16
 """The number of elements processed at a time, chosen so that the float64 copies stay in the CPU cache."""
 _NUMPY_BUFFER = 8192
-"""NumPy before 2.3 sums pairwise only within runs of this many elements."""
+"""NumPy before 2.3 uses pairwise summation only within chunks of this many elements."""
 _SAFE = (1e-280, 1e280)
 """A sum of squares in this range has neither overflowed nor lost digits to underflow."""
 
@@ -23,6 +23,7 @@ _SAFE = (1e-280, 1e280)
 class Norm:
     """A norm stored as `scale * root`. Both factors stay finite even if their product overflows.
 
+    `root` is the norm of `values / scale`. The scale is chosen so that squaring neither overflows nor underflows.
     The norm is NaN if any value is NaN. Otherwise it is infinite if any value is infinite.
     """
 
@@ -139,7 +140,7 @@ def _pairwise_sum(values: NDArray[np.float64]) -> NDArray[np.float64]:
     if length <= _NUMPY_BUFFER:
         sums: NDArray[np.float64] = values.sum(axis=-1)
         return sums
-    half = length // 16 * 8
+    half = length // 16 * 8  # NumPy rounds the half down to a multiple of 8.
     return _pairwise_sum(values[..., :half]) + _pairwise_sum(values[..., half:])
 
 

@@ -1,6 +1,8 @@
 """The receipt that `apply_grad` returns, which tells a worker what happened to its gradient.
 
-A *round* is the gradients that one `take_grad` call averages.
+A *round* is the gradients that one `take_grad` call averages. The *global step* is the accumulator's step counter. A
+gradient is *late* if it was computed at an earlier step. The accumulator's *staleness policy*, such as `Weighted` or
+`Defer`, decides what happens to a late gradient.
 """
 
 import copy
@@ -14,17 +16,17 @@ class ApplyStatus(enum.Enum):
     """The outcome of an `apply_grad` call."""
 
     ACCEPTED = "accepted"
-    """The gradient is in the round and counts once. Under the `Weighted` policy, a late one has less weight."""
+    """The gradient was added to the round. Under the `Weighted` policy, a late gradient has less weight."""
     STALE = "stale"
-    """The gradient was dropped: its `local_step` is further behind the global step than the staleness policy allows."""
+    """The gradient was dropped: it is older than the staleness policy allows."""
     DUPLICATE = "duplicate"
-    """The call was a no-op: the accumulator has already seen this `(worker, sequence)`."""
+    """The call was a no-op: this worker has already sent a gradient with the same `sequence` number."""
     SKIPPED = "skipped"
     """The gradient was dropped: it contains a NaN or an infinity, and `on_nonfinite` is `"skip"`."""
     REFUSED = "refused"
     """The gradient was dropped: its worker already has `max_per_worker` gradients in this round."""
     DEFERRED = "deferred"
-    """The gradient is late, and the `Defer` policy keeps it for the next round, in which it counts once."""
+    """The gradient is late, and the `Defer` policy keeps it for the next round."""
 
 
 STATUSES = tuple(ApplyStatus)
@@ -56,6 +58,7 @@ class ApplyReceipt(Struct, eq=False, gc=False):
     num_accumulated: int
     first_status: ApplyStatus | None = None
     _borrower: Callable[[], object] | None = None
+    """A weak reference to the stored gradient that borrows the caller's array, or None if nothing was borrowed."""
 
     @property
     def lent(self) -> bool:
@@ -66,8 +69,9 @@ class ApplyReceipt(Struct, eq=False, gc=False):
     def released(self) -> bool:
         """Whether the caller may write to its arrays again.
 
-        This is always True unless `lent` is True. A borrowed array is released when nothing reads it anymore: after
-        `take_grad` has returned its round, or after its gradient was added to a partial sum or discarded.
+        This is always True unless `lent` is True. A borrowed array is released when nothing reads it anymore. That
+        happens when `take_grad` has returned the round's mean, or earlier if the accumulator sums or discards the
+        gradient before then.
         """
         return self._borrower is None or self._borrower() is None
 

@@ -1,13 +1,14 @@
 """Encoding of strings and worker names as bytes, and as text that is safe to print.
 
-Both are sent as bytes, because msgpack supports neither lone surrogates nor integers beyond 64 bits.
+A worker's name is any string or integer. Strings and names are sent between processes as bytes, because msgpack cannot
+encode all of them. It rejects integers beyond 64 bits, and strings with unpaired Unicode surrogates.
 """
 
 from __future__ import annotations
 
 
 def to_text(text: str) -> bytes:
-    """Encode a string as UTF-8, lone surrogates included."""
+    """Encode a string as UTF-8, even if it has unpaired surrogates."""
     return text.encode("utf-8", "surrogatepass")
 
 

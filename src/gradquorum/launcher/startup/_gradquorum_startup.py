@@ -1,8 +1,11 @@
-"""Calls `gradquorum.torch.enable` as soon as the program has imported PyTorch.
+"""Turns on gradquorum's speedups, with `gradquorum.torch.enable`, as soon as the program has imported PyTorch.
 
 This module runs in every Python process under `gradquorum run`, so it must work on Python 3.7 and later, even without
 gradquorum installed. It imports as little as possible, because the program may have modules that shadow the standard
 library's.
+
+Each process records what happened in a temporary *status file*, through the module `notes`. If no process reports what
+was sped up, `gradquorum run` uses that file to print a *final message* that says why.
 """
 
 from __future__ import annotations
@@ -44,7 +47,8 @@ class _TorchFinder:
         finally:
             self._is_asking = False
         if spec is not None and spec.loader is not None:
-            spec.loader = _TorchLoader(spec, spec.loader)  # type: ignore[assignment] # It forwards all other calls.
+            # `_TorchLoader` is not a `Loader` subclass, but it forwards the methods that it lacks to the original.
+            spec.loader = _TorchLoader(spec, spec.loader)  # type: ignore[assignment]
         return spec
 
 
@@ -72,7 +76,7 @@ def _switch_on() -> None:
 
     try:
         spec = importlib.util.find_spec("gradquorum")
-        if spec is None or spec.origin is None:  # A plain folder of that name has no origin.
+        if spec is None or spec.origin is None:  # A folder "gradquorum" without `__init__.py` has no origin.
             notes.add(notes.OTHER_PYTHON, sys.executable)
             return
         switch = importlib.import_module("gradquorum.torch.automatic.switch")
@@ -89,10 +93,13 @@ def _switch_on() -> None:
 def _conclude(first_process: str | None) -> None:
     """Print the final message if this is the process in which `gradquorum run` started.
 
-    The command may replace itself with the program through `exec`. No parent process is then left to print the message.
+    `first_process` is the id of that process. If `gradquorum run` has replaced itself with the program through `exec`,
+    no parent process is left to print the message, so the program must print it.
     """
     if first_process == str(os.getpid()):
-        lacks_module = sys.argv[:1] == ["-m"]  # Python replaces this argument once it has found the module.
+        # Stay quiet if the program failed. `sys.argv[0]` remains "-m" if `python -m` did not find its module, and an
+        # uncaught exception sets `sys.last_value`.
+        lacks_module = sys.argv[:1] == ["-m"]
         quiet = "--quiet" in _OPTIONS or lacks_module or hasattr(sys, "last_value")
         notes.conclude(notes.PATH, quiet=quiet, huge_pages=notes.HUGE_PAGES in _OPTIONS)
 

@@ -1,4 +1,7 @@
-"""Python imports this module at startup under `gradquorum run`. Every Python version must be able to parse it."""
+"""Python imports this module at startup under `gradquorum run`.
+
+The program may start any other Python interpreter, which imports it too. So its syntax must be valid in every version.
+"""
 
 import os
 import sys
@@ -10,6 +13,6 @@ finally:
     _folder = os.path.dirname(__file__)
     sys.path[:] = [entry for entry in sys.path if entry != _folder]
 
-    # Chain to the user's own `sitecustomize`. If there is none, Python ignores the ImportError, as it always does.
+    # Import the user's own `sitecustomize`, which this module hid. If there is none, Python ignores the ImportError.
     _this_module = sys.modules.pop("sitecustomize")
     __import__("sitecustomize")

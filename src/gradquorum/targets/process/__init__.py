@@ -1,4 +1,5 @@
-"""The process target: accumulators that live in one server and are shared by the processes of one machine.
+"""Accumulators that live in a server and are shared by the processes of one machine.
 
-`client` and `server` share only `protocol`. `protocol/messages.py` describes the wire format.
+The packages `client` and `server` do not import each other. Both use the package `protocol`, whose `messages.py`
+describes the wire format.
 """

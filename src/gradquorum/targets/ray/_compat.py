@@ -49,7 +49,10 @@ def _optional(path: str, consequence: str) -> Any:
 
 
 def implicit_resources() -> dict[str, float]:
-    """Return a request for a tiny amount of a resource that every node has and no other program needs."""
+    """Return a request for a tiny amount of a resource that every node has and no other program needs.
+
+    Ray ignores the scheduling strategy of an actor that requests no resources.
+    """
     prefix = _optional("ray._raylet:IMPLICIT_RESOURCE_PREFIX", "actors are placed on random nodes")
     if prefix is None:
         return {}
@@ -75,7 +78,7 @@ def actor_id(actor: Any) -> str | None:
 
 
 def may_be_running(actor: Any) -> bool:
-    """Return False if an actor is known not to be running. Ray's public API for this would need its dashboard."""
+    """Return False if an actor is known not to be running. Ray's public API for this requires the dashboard."""
     describe = _optional("ray._private.state:actors", "shards that were never placed are not removed")
     return describe is None or describe(actor_id(actor)).get("State") == "ALIVE"
 
@@ -94,7 +97,7 @@ def held_unpickling_lock() -> Any:
 
 
 def wrap_disconnect(wrapper: Callable[[Callable[[], None]], None]) -> None:
-    """Wrap the first step of every `ray.shutdown` with `wrapper`. Ray has no hook for this."""
+    """Make `ray.shutdown` call `wrapper(disconnect)` instead of its own `disconnect`. Ray has no hook for this."""
     disconnect = _optional("ray._private.worker:disconnect", _UNSAFE_SHUTDOWN)
     if disconnect is None:
         return

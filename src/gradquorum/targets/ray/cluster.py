@@ -14,7 +14,7 @@ from gradquorum.targets.ray.shutdown import guard_shutdown, while_connected
 PREFIX = "gradquorum:"
 """The prefix of our actors' names and namespaces."""
 _MAX_CONCURRENCY = 100_000
-"""The limit on an actor's pending calls. It is high because each client and each waiting `take_grad` has one."""
+"""The limit on an actor's pending calls. It is high because every client and waiting `take_grad` keeps a call open."""
 ACTOR_OPTIONS = {
     "num_cpus": 0,
     "lifetime": "detached",
@@ -43,7 +43,7 @@ def connected_ray() -> Any:
 
     Raises:
         GradQuorumError: Ray is not installed.
-        UnavailableError: there is no such cluster.
+        UnavailableError: `ray.init` could not connect to a cluster or start one.
     """
     require_ray()
     try:
@@ -67,7 +67,10 @@ def runtime_context() -> Any:
 
 
 def connection() -> tuple[str, str] | None:
-    """Return an id for this process's Ray connection, or None. The job id alone can repeat across clusters."""
+    """Return the job id and node id that identify this process's Ray connection, or None if it is not connected.
+
+    The job id alone is not enough, because it can repeat across clusters.
+    """
     try:
         return _job_and_node()
     except UnavailableError:
@@ -98,7 +101,10 @@ def actor_name(name: str) -> dict[str, str]:
 
 
 def shard_name(shared_name: str, index: int, coordinator_id: str | None) -> str:
-    """Return the name of a shard."""
+    """Return the name of a shard, an actor that holds a part of an accumulator's rows.
+
+    `shared_name` is the accumulator's name. `coordinator_id` is the id of the actor that manages the accumulator.
+    """
     return f"{shared_name}:shard:{index}:{coordinator_id}"
 
 

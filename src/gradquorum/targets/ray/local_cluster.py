@@ -36,7 +36,7 @@ def local_cluster(**options: Any) -> Iterator[Any]:
     import ray
 
     try:
-        with confined(), unbound():
+        with confined(), unbound():  # `unbound` keeps Ray from inheriting OpenMP's pinning to one core.
             ray.init(address="local", include_dashboard=False, log_to_driver=False, **options)
         yield ray
     finally:
@@ -45,10 +45,10 @@ def local_cluster(**options: Any) -> Iterator[Any]:
 
 @contextlib.contextmanager
 def confined() -> Iterator[None]:
-    """Confine to this machine the Ray nodes that start inside the ``with`` block. They inherit our environment."""
+    """Set up the environment so that Ray nodes started inside the ``with`` block are confined to this machine."""
     environment = {
         "HOME": _home(),
-        "PYTHONUSERBASE": site.getuserbase(),  # Packages installed with --user are in the real home.
+        "PYTHONUSERBASE": site.getuserbase(),  # Keep finding `pip install --user` packages after HOME changes.
         "RAY_USAGE_STATS_ENABLED": "0",
         "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # Despite its name, this also selects loopback on Linux.
     }

@@ -16,20 +16,21 @@ _START_SECONDS = 60.0
 class Target:
     """The options for creating an accumulator on a Ray cluster. A `Target` can be pickled.
 
-    The first accumulator with a given `shared_name` creates a *coordinator* actor, and `num_shards` *shard* actors that
-    hold the gradients. Later accumulators with that name in the same Ray namespace attach to these actors, and ignore
-    all of their own `Target` options except `start_timeout`.
+    The first accumulator with a given `shared_name` creates the Ray actors. One actor, the *coordinator*, accepts
+    gradients and answers `take_grad` calls. The others, the *shards*, hold the gradients' rows. Later accumulators with
+    that name in the same Ray namespace attach to these actors. They ignore their own `Target` options, except
+    `start_timeout`.
 
     Args:
-        num_shards: the number of actors across which the ids are partitioned.
+        num_shards: the number of shards, across which the row ids are partitioned.
         resources: the resources that each shard requires, as for `ray.remote`: ``{"num_cpus": 1, "memory": 2**30}``.
             Other names are custom resources. With None, a shard requires no resources.
         lifetime: with None, the accumulator closes when no process that used it is left. With ``"detached"``, it stays
             open until ``close(for_all=True)``.
-        durability: with None, an actor's death can lose the gradients that have not been taken yet. With
+        durability: with None, an actor's death can lose the gradients that `take_grad` has not returned yet. With
             ``"checkpoint"``, no gradient is lost. Every call that changes the accumulator then waits until the whole
             state is written to a file, so the cost of a call grows with the state.
-        folder: where ``"checkpoint"`` keeps its files. All nodes must share this folder.
+        folder: where ``durability="checkpoint"`` keeps its files. All nodes must share this folder.
         bounds: None partitions ids by hash. To partition by range, pass ``num_shards - 1`` increasing ids. Shard i then
             holds the ids from ``bounds[i - 1]`` up to but excluding ``bounds[i]``.
         start_timeout: the seconds to wait for the actors when creating, attaching to or unpickling an accumulator, or
@@ -42,24 +43,26 @@ class Target:
         If the folder is unusable, Ray rejects the resources, or an actor fails to start, the error is raised without
         waiting for `start_timeout`. A start that fails or is interrupted removes its actors and frees the name, unless
         another process is using or waiting for the accumulator. A new accumulator never reuses the actors of an earlier
-        one. Shards that hold `Parameters` stay alive until the process that created the parameters closes them or dies,
-        so that this process can still save them.
+        one.
+
+        The shards can also store a model's weights, for `gradquorum.Parameters`. They then stay alive until the process
+        that created the `Parameters` object closes that object or dies. Until then, it can still save the weights.
 
     Limits:
         * Ctrl-C cancels an `apply_grad` call. If the gradient has already been processed, or if that is unknown, a note
           on the `KeyboardInterrupt` says so.
         * If a `take_grad` call is interrupted or canceled after it has received its result, the next `take_grad` call
-          returns that result. If the same process has started another such call in the meantime, or an actor has died,
-          only the same accumulator object can still return the result.
+          returns that result. That next call must be on the same accumulator object if, in the meantime, an actor has
+          died or the same process has started another `take_grad` call.
         * `take_grad_async` blocks its event loop for one call to the coordinator when it starts, and for another if it
           fails or is canceled. While an actor restarts, such a call takes seconds.
-        * A ``__del__`` method may run in the thread in which Ray delivers replies. On Linux, such a method may call
-          `leave` or `close`. The call then finishes in the background, and `close` returns 0. Any other call could
-          block forever, as `ray.get` would.
+        * A ``__del__`` method may run in the thread in which Ray delivers replies. On Linux, such a method may call the
+          accumulator's `close` or a worker handle's `leave`. The call then finishes in the background, and `close`
+          reports 0 discarded gradients. Any other call could block forever, as `ray.get` would.
         * When Ray unpickles an accumulator, it waits up to two seconds for the accumulator to attach to its actors. If
-          attaching takes longer, the accumulator's first method call waits for it, and raises if it has failed.
+          attaching takes longer, the accumulator's first method call waits, and raises if attaching has failed.
         * Pass an accumulator as an argument, or get it with `ray.get` or `gradquorum.attach`. Receiving it through
-          ``await reference`` or ``reference.future()`` stalls the process's calls for those two seconds.
+          ``await reference`` or ``reference.future()`` blocks all of Ray's replies to that process for two seconds.
     """
 
     __slots__ = ("bounds", "durability", "folder", "lifetime", "num_shards", "resources", "start_timeout")

@@ -1,11 +1,11 @@
-"""The shard actor. It holds the gradient rows for its ids, merges them, and hosts its part of the `Parameters` tables.
+"""The shard, a Ray actor that stores the gradient rows for a subset of the ids, and sums or averages (*merges*) them.
 
-A *member* is one named array of an accumulator group, such as a table; a plain accumulator has one member. A *block* is
-one member's rows from one gradient, or from several gradients that were merged early ("compacted") to save memory. The
-coordinator sends a `Plan` for each member, which lists the blocks to merge. A *round* is the gradients of one step.
+A gradient has one *member* for each table or dense parameter. A *block* holds one member's rows from one gradient, or
+from several gradients that were merged early to save memory. The *coordinator* is the actor that tracks the gradients.
+For each member, it sends a `Plan` that lists the blocks to merge.
 
-An *incarnation* is the period between two actor failures. A call that names any incarnation but the shard's gets
-the reply `Void`.
+When any actor dies, the accumulator rolls back to a recorded state. An *incarnation* is the numbered period between two
+rollbacks. If a call is for a different incarnation, the shard aborts it and replies with `Void`.
 """
 
 from __future__ import annotations
@@ -45,12 +45,13 @@ _RETRY_SECONDS = 0.2
 
 
 class Shard:
-    """The actor that stores rows by gradient key and member. Its methods run in one event loop, and merge in threads.
+    """The shard actor. Its methods run in one event loop, and use threads for merging.
 
-    Gradient rows stay in Ray's shared memory while the shard holds them. Each new incarnation drops them all.
+    Gradient rows stay in Ray's shared memory while the shard holds them. Each new incarnation drops them all. If the
+    user creates `Parameters`, our parameter server, the shard also stores and updates its part of their tables.
 
-    `owner` is the accumulator's shared name and the coordinator's actor id. The shard exits when the coordinator is
-    permanently dead and no `Parameters` need the shard any more.
+    `owner` holds the accumulator's `shared_name` and the coordinator's actor id. The shard exits when the coordinator
+    is permanently dead and no `Parameters` need the shard any more.
     """
 
     def __init__(self, spec: RoundSpec, index: int, num_shards: int, owner: tuple[str, str] | None = None) -> None:
@@ -68,9 +69,9 @@ class Shard:
         self._recorded: RollbackPoint | None = None
         """The state that the accumulator would roll back to. The shards store it in case the coordinator dies."""
         self._held: dict[Key, dict[int, Any]] = {}
-        """The stored data by key and member. Each value is a `Rows`, or a block that was compacted or loaded here."""
+        """The data by gradient key and member. Each is a `Rows` from `put`, or a block from `compact` or `hold`."""
         self._ended_sessions: set[bytes] = set()
-        """The tokens of the client processes that have died."""
+        """The session ids of the client processes that have died. A `Key` starts with its sender's session id."""
         self._tables = ShardTables(spec, index)
         self._ending = None if owner is None else asyncio.ensure_future(_exit_when_unneeded(*owner, self._tables))
 
@@ -79,8 +80,8 @@ class Shard:
     async def keepalive(self) -> None:
         """Never return, so that the call fails when either side dies.
 
-        The coordinator waits on this call to detect the shard's death. A process that creates `Parameters` passes its
-        call to `ShardTables.join`, so that the shard can detect the death of that process.
+        The coordinator waits on this call to detect the shard's death. A process that creates `Parameters` also calls
+        this method, and passes the `ObjectRef` to `ShardTables.join`. The shard awaits it to detect the caller's death.
         """
         await asyncio.Event().wait()
 
@@ -108,7 +109,7 @@ class Shard:
     # Rows
 
     async def put(self, incarnation: int, session: bytes, rows: bytes, buffers: Sequence[Any]) -> Failure | Void | None:
-        """Store rows packed by `pack_rows`. The coordinator hears of their gradient only after this call returns."""
+        """Store rows packed by `pack_rows`. The client notifies the coordinator only after this call returns."""
         if incarnation != self._incarnation:
             return Void("a shard was restarted")
         if session in self._ended_sessions:
@@ -137,7 +138,7 @@ class Shard:
         return await self.on_tables(ShardTables.lookup, request, stamp, timeout, waits_for_chief)
 
     async def update(self, order: Order, freed: Sequence[Key]) -> Failure | Void | None:
-        """Merge a round, update the tables with it, and free its rows. No other call can run in between."""
+        """Merge one step's gradients, update the tables, and free the `freed` rows. No other call runs in between."""
         if order.stamp[0] != self._incarnation:
             return Void("a shard was restarted")
         if order.recorded is not None:
@@ -151,7 +152,7 @@ class Shard:
         return None
 
     async def reserve(self, incarnation: int, plans: Sequence[Plan]) -> Failure | Void | None:
-        """Reserve the memory that keyed tables may need for a round, before any shard writes a row."""
+        """Reserve the memory that keyed tables may need for an update, before any shard writes a row."""
         if incarnation != self._incarnation:
             return Void("a shard was restarted")
         counts = {}
@@ -161,11 +162,11 @@ class Shard:
         return await self.on_tables(ShardTables.reserve, counts)
 
     async def norm(self, incarnation: int, plans: Sequence[Plan]) -> Norm | Failure | Void:
-        """Return the norm of this shard's part of a merged round."""
+        """Return the norm of this shard's part of the merged gradient."""
         return await self._run_on_blocks(incarnation, plans, lambda logs: norm_of(self._merged(logs)))
 
     async def norms(self, incarnation: int, plans: Sequence[Plan], order: float) -> dict[str, float] | Failure | Void:
-        """Return the p-norm of this shard's part of each member of a merged round."""
+        """Return the p-norm of this shard's part of each member of the merged gradient."""
 
         def norms(logs: Logs) -> dict[str, float]:
             return {name: p_norm(split(gradient)[1], order) for name, gradient in self._merged(logs)}
@@ -191,7 +192,7 @@ class Shard:
     async def merge_remotely(
         self, incarnation: int, plans: Sequence[Plan]
     ) -> tuple[Failure | Void | None, list[Any] | None]:
-        """Merge as `merge` does, but return the error and the results separately, so the results can stay here."""
+        """Call `merge`, and return two Ray objects, so a client can fetch the error without fetching the results."""
         results = await self.merge(incarnation, plans)
         return (None, results) if isinstance(results, list) else (results, None)
 
@@ -286,7 +287,7 @@ class Shard:
         return self._held[entry.key][member]  # A KeyError here is a bug.
 
     def _block(self, plan: Plan, entry: Entry, found: Any) -> Any:
-        """Return an entry as a block. An entry without rows here becomes an empty block, so that its weight counts."""
+        """Return an entry as a block. An entry with no rows here gets an empty block, to keep its averaging weight."""
         reducer, spec = self._reducers[plan.member], self._specs[plan.member]
         if not isinstance(spec, SparseSpec):
             if found is None or isinstance(found, Rows):

@@ -1,7 +1,8 @@
-"""Makes `ray.shutdown` safe while other threads use Ray. Our threads use Ray to resolve futures and close handles.
+"""Makes `ray.shutdown` safe while other threads use Ray, as gradquorum's background threads do.
 
-Ray terminates the process if a thread makes a call, or even drops a reference, while Ray is destroying its native
-client (https://github.com/ray-project/ray/pull/19115). A call that comes slightly later starts a new cluster.
+During a shutdown, Ray destroys its native client. If another thread calls Ray or drops a Ray reference at that moment,
+Ray terminates the process (https://github.com/ray-project/ray/pull/19115). If the thread calls Ray just after the
+shutdown, Ray initializes itself again and starts a new cluster.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 _WAIT_SECONDS = 5.0
-"""How long a shutdown waits for other threads. Their calls may hang if the cluster does."""
+"""How long a shutdown waits for other threads. The wait is limited, because calls to a stuck cluster may hang."""
 
 # A call adds itself to `_calls` before it reads `_is_shutting_down`, and a shutdown sets that flag before it reads
 # `_calls`. So at least one of the two sees the other. We avoid a lock, because Ctrl-C could leave it held.
@@ -57,7 +58,7 @@ def while_connected(function: Callable[P, T]) -> Callable[P, T]:
         except (AssertionError, AttributeError, RuntimeError, ray.exceptions.RaySystemError) as error:
             if isinstance(error, UnavailableError) or ray.is_initialized():
                 raise
-            raise shut_down_error() from error  # The shutdown's wait for this call has timed out.
+            raise shut_down_error() from error  # The shutdown timed out waiting for this call, and went ahead.
         finally:
             _calls.pop(call, None)
 

@@ -1,8 +1,10 @@
-"""A shard's part of the tables of `Parameters`: its rows and their optimizer state.
+"""The table rows and optimizer state that one shard stores.
 
-Workers look up rows, and the coordinator sends updates. A *chief*, which is a process that has created the
-`Parameters`, initializes, saves and loads the tables. Each update has an increasing *stamp*, so that a lookup can wait
-for a given update. An *incarnation* is the period between two actor failures.
+`Parameters` is our parameter server. On Ray, it divides each table's rows among actors called *shards*. Workers look up
+rows in the shards. The *coordinator* is the actor that counts the gradients and tells the shards when to update. A
+*chief* is a process that has created the `Parameters`. Chiefs initialize, save and load the tables.
+
+After an actor failure, the tables may be *lost*: they are unusable until a chief fills them again.
 """
 
 from __future__ import annotations
@@ -31,13 +33,14 @@ R = TypeVar("R")
 
 
 class ShardTables:
-    """The tables of one shard. Only the shard's event loop calls this, so a lookup never sees a partial update.
+    """A shard's tables. All methods are called on one event loop, so a lookup never sees a partial update.
 
     Initializing, saving and loading are slow, so they run in a thread, one at a time. The chief first asks the
     coordinator to pause updates.
 
     Attributes:
-        status: the tables' status, which the coordinator requests after a failure.
+        status: the tables' status, which the coordinator requests after a failure. `status.version` is None while the
+            tables are unusable. `status.is_bound` says whether a chief has created them, even if they were then lost.
     """
 
     def __init__(self, spec: RoundSpec, index: int) -> None:
@@ -45,14 +48,15 @@ class ShardTables:
         self.status = TableStatus()
         self._tables: TableSet | None = None
         self._stamp: Stamp = (0, 0)
+        """The id of the latest update. These ids increase, so a lookup can wait for a given update."""
         self._is_coordinator_gone = False
         self._chiefs: dict[bytes, asyncio.Future[None]] = {}
-        """An asyncio task for each chief, by the chief's token. The task waits for the chief's process to die."""
+        """An asyncio task for each chief, by the chief's id. The task waits for the chief's process to die."""
         self._changed = asyncio.Event()
         """An event that is set and replaced whenever waiters should recheck their condition."""
         self._working = asyncio.Lock()
         self._parts: Iterator[Part] = iter(())
-        """The remaining parts of the table that a chief is reading."""
+        """The remaining batches of rows of the table that a chief is reading."""
 
     def _set(self, **fields: Any) -> None:
         """Change the status, and wake all waiters."""
@@ -83,7 +87,9 @@ class ShardTables:
     async def lookup(
         self, request: tuple[Any, ...], stamp: Stamp, timeout: float | None, waits_for_chief: bool
     ) -> tuple[Version, Any]:
-        """Wait for the update with `stamp`, and then run `request`: a read-only `TableSet` method and its arguments.
+        """Wait for the update whose id is `stamp`, and then run `request`.
+
+        `request` is a read-only `TableSet` method, followed by its arguments.
 
         With `waits_for_chief`, also wait while the tables are being loaded, or are lost and will be restored.
         """
@@ -110,13 +116,20 @@ class ShardTables:
     # Calls from the coordinator
 
     def begin(self, incarnation: int) -> TableStatus:
-        """End all waits for updates from earlier incarnations, because those updates will never arrive."""
+        """Start a new *incarnation*, the period between two actor failures.
+
+        Lookups stop waiting for updates from earlier incarnations, because those updates will never arrive.
+        """
         self._stamp = (incarnation, 0)
         self._set()
         return self.status
 
     def update(self, order: Order, gradients: Iterable[tuple[str, Any]]) -> None:
-        """Update the tables with the merged gradients of an `Order`. A failure leaves the tables marked as lost."""
+        """Update the tables. A failure leaves the tables marked as lost.
+
+        `order` is the coordinator's command, with each table's optimizer settings. `gradients` holds each table's name
+        and the combined gradient of all workers.
+        """
         version, tables, self._stamp = self._valid_version(), self._allocated(), order.stamp
         self._set(version=None)
         for name, gradient in gradients:
@@ -152,7 +165,7 @@ class ShardTables:
         self._set(is_bound=True, is_closed=False, is_recoverable=is_recoverable, version=None)
 
     async def wait_for_chiefs(self) -> None:
-        """Wait until no chief is left. Call this once the coordinator is gone, as chiefs may still read and save."""
+        """Wait until no chief is left. Chiefs may still read and save the tables after the coordinator is gone."""
         self._is_coordinator_gone = True
         self._set()
         while self._chiefs:
@@ -167,8 +180,8 @@ class ShardTables:
     async def join(self, chief: bytes, keepalive: list[Any], layout: Layout, is_recoverable: bool) -> None:
         """Register a chief and its settings. If the tables are not valid, allocate zeroed tables for the chief to fill.
 
-        `keepalive` holds a Ray reference to a call that the chief has made and that never returns. Awaiting the
-        reference raises when the chief dies.
+        `keepalive` holds the Ray reference to one of the chief's calls. That call never returns, but awaiting the
+        reference raises when the chief dies. `is_recoverable` says whether the chief has a checkpoint to roll back to.
         """
         if self.status.version is None:
             self._tables = None
@@ -195,7 +208,7 @@ class ShardTables:
         self._set()
 
     async def leave(self, chief: bytes, closes: bool) -> None:
-        """Unregister a chief. Free the tables if `closes` is set and no chief is left, and keep them otherwise."""
+        """Unregister a chief. Free the tables only if `closes` is set and no chief is left."""
         if chief in self._chiefs:
             self._chiefs.pop(chief).cancel()
         if closes and not self._chiefs:
@@ -226,7 +239,7 @@ class ShardTables:
         return part and {column: array.copy() for column, array in part.items()}
 
     async def read_keying(self, name: str) -> tuple[Keying, int]:
-        """Return the settings of a keyed table, and its clock, which counts its updates."""
+        """Return the settings of a keyed (hash) table, and the table's *clock*, which is its number of updates."""
         self._valid_version()
         table = self._allocated().keyed(name)
         return table.keying, table.clock
@@ -248,7 +261,7 @@ class ShardTables:
         await self.work(checkpoint.load_tables, folder, manifest)
 
     async def commit(self, version: Version, history: History) -> None:
-        """Mark the tables as valid, with the given version."""
+        """Mark the tables as valid. `history` identifies the checkpoints that belong to this training run."""
         self._allocated()
         self._set(is_bound=True, version=version, history=history)
 

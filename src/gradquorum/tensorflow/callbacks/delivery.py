@@ -1,8 +1,8 @@
 """Operations that pass the result of a `take_grad` call from Python to the rest of the graph.
 
-The run (a `Session.run` or `tf.function` call) may be cancelled while Python computes that result. So `deliver` checks
-that the run is still alive, and then sets a flag in the *run token*, a small array that Python can read (see
-`run_finalizers.py`). If the flag is never set, the gradients are kept for the next `take_grad` call.
+A *run* is one `Session.run` or `tf.function` call. It may be canceled while Python computes the result. So `deliver`
+checks that the run is still alive, and then sets a flag in a small array, the *run token*. Python reads that flag later
+(see `run_finalizers.py`). If the flag was never set, the gradients are kept for the next `take_grad` call.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import tensorflow as tf
 from gradquorum.tensorflow.callbacks.run_finalizers import mark
 
 _CANCELLED = "TakeGrad operation was cancelled"
-"""The name of a queue that we close, so that TensorFlow's error about the closed queue contains this text."""
+"""The error text of `cancel_if`. It is used as a queue's name, because TensorFlow's error quotes that name."""
 
 
 def check_running() -> tf.Tensor:
@@ -30,7 +30,7 @@ def check_running() -> tf.Tensor:
 def cancel_if(is_cancelled: tf.Tensor) -> tf.Tensor:
     """Return an operation that raises CancelledError if `is_cancelled`.
 
-    A Python function could only raise UnknownError, so the operation enqueues to a closed queue instead.
+    A Python function cannot raise that error in a graph. Enqueuing to a closed queue does, so the operation does that.
     """
 
     def cancel() -> tf.Tensor:

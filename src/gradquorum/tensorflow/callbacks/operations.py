@@ -17,7 +17,7 @@ from gradquorum.tensorflow.callbacks.pending_takes import AbstractListener, Pend
 
 
 class AbstractWait(AbstractListener):
-    """A strategy by which `take_grad` waits for gradients without blocking threads that other operations need."""
+    """A way for `take_grad` to wait for gradients. It must not block threads that other operations need."""
 
     @abstractmethod
     def build(
@@ -25,7 +25,8 @@ class AbstractWait(AbstractListener):
     ) -> list[tf.Tensor]:
         """Build the operations of `take_grad` under `name`, and return the result's tensors.
 
-        `empty` holds an empty array for each tensor. These arrays give the dtypes, and stand in for a missing result.
+        `takes` tracks the unfinished `take_grad` calls. `empty` holds one empty array for each tensor of the result.
+        These arrays give the dtypes, and serve as placeholders when there is no result.
         """
 
 
@@ -36,7 +37,10 @@ class OperationsBackend(AbstractBackend):
         self.reference = accumulator
         self._takes = PendingTakes(accumulator, wait)
         self.after_cleanup = self._takes.after_cleanup
-        """Returns the accumulator, after the `take_grad` calls of cancelled runs have been rolled back."""
+        """A function that waits for pending cleanup, and then returns the accumulator.
+
+        TensorFlow may cancel a graph's execution during `take_grad`. The cleanup then puts that call's gradients back.
+        """
         self._wait = wait
         self._sparse = sparse
         self._kind = "Sparse" if sparse else "Resource"

@@ -1,8 +1,11 @@
 """Tracking of the `take_grad` requests that TensorFlow operations have queued in a gradquorum accumulator.
 
-A *take* is one such request, and its *round* is the merged gradients that it receives. A *run* is one `Session.run` or
-`tf.function` call, which may end early. Each take has a *run token*, an array that TensorFlow frees when the run no
-longer needs it. An operation *marks* the token, by setting a flag in it, once the round has reached the graph.
+A *take* is one such request. Its result, the mean gradient of one step, is called a *round*. A *run* is one
+`Session.run` or `tf.function` call. A run may end early, before it has received its round. The round is then rolled
+back: the accumulator keeps the gradients for the next take.
+
+Each take has a *run token*, an array that TensorFlow frees when the run no longer needs it. Once the run has received
+the round, an operation marks the token by setting a flag in it. The round then counts as delivered.
 """
 
 from __future__ import annotations
@@ -27,9 +30,9 @@ from gradquorum.tensorflow.callbacks.run_finalizers import run_token
 
 _logger = logging.getLogger("gradquorum")
 _POLL_SECONDS = 0.001
-"""The interval at which a run token is polled. Marking a token only writes to memory, and wakes no thread."""
+"""How often to check whether a run token is marked. Polling is needed because marking a token wakes no thread."""
 _RESOLVE_SECONDS = 1.0
-"""The longest wait for the rounds of ended runs to be confirmed as delivered, or rolled back."""
+"""How long to wait, after a run has ended, for the accumulator to confirm or roll back the run's round."""
 
 
 class _Undelivered(CancelledError):
@@ -37,7 +40,7 @@ class _Undelivered(CancelledError):
 
 
 class AbstractListener(ABC):
-    """Receives the events of `PendingTakes`, in any thread and in this order."""
+    """Receives the events of `PendingTakes`, in any thread and in the order below. `number` identifies the take."""
 
     @abstractmethod
     def ended(self, number: int) -> None:
@@ -45,7 +48,7 @@ class AbstractListener(ABC):
 
     @abstractmethod
     def delivered(self, number: int) -> None:
-        """Handle a round that has reached the graph. Called at most once.
+        """Handle a round that its run has received. Called at most once.
 
         By then, the delivery has been confirmed to the accumulator, or the confirmation has failed.
         """
@@ -87,7 +90,7 @@ class _Take:
             self._announce()
 
     def offer(self, result: Any) -> None:
-        """Store the round for `read`, and wait until it has reached the graph. Runs in the take's thread.
+        """Store the round for `read`, and wait until the run has received it. Runs in the take's thread.
 
         Raises:
             _Undelivered: the run ended first.
@@ -104,7 +107,7 @@ class _Take:
 
 
 _open: set[_Take] = set()
-"""The unresolved takes of all accumulators."""
+"""The takes whose futures have not completed, across all accumulators."""
 
 
 def _wait(takes: Iterable[_Take]) -> None:
@@ -117,7 +120,7 @@ def _wait(takes: Iterable[_Take]) -> None:
 
 @atexit.register
 def _finish() -> None:
-    """Wait until the servers know which rounds were delivered. Otherwise they would deliver those rounds again."""
+    """Wait until the accumulators know which rounds were delivered, so that they do not deliver them again."""
     _wait([take for take in tuple(_open) if take.is_marked()])
 
 
@@ -129,8 +132,8 @@ class PendingTakes:
     frees the token while it is unmarked, the take is withdrawn, and any round that it received goes back to the
     accumulator. So a run that ends early neither loses a round nor blocks other takes.
 
-    This cleanup runs in our own threads, because Python would swallow a KeyboardInterrupt at the point where TensorFlow
-    releases a token. The next call on the accumulator waits for the cleanup.
+    This cleanup runs in our own threads. In the main thread it would run inside a weak reference's callback, where
+    Python would swallow a KeyboardInterrupt. The next call on the accumulator waits for the cleanup.
 
     Takes can end in any thread at any time, so this class has no lock. Each change to a set or dict is one atomic call.
     """
@@ -141,7 +144,7 @@ class PendingTakes:
         self._takes: dict[int, _Take] = {}
 
     def after_cleanup(self) -> Any:
-        """Return the accumulator, after the takes of ended runs have been withdrawn and their rounds rolled back."""
+        """Wait until the takes of runs that ended early are withdrawn or rolled back. Then return the accumulator."""
         if self._takes:
             _wait([take for take in tuple(self._takes.values()) if take.is_abandoned])
         return self._acc
@@ -180,7 +183,8 @@ class PendingTakes:
                         "a later call may return the same gradients again"
                     )
                 self._listener.delivered(number)
-        finally:  # Resolve last: the listener calls TensorFlow, which must not be running when the program exits.
+        finally:
+            # This lets `_finish` return. Do it last, because the listener must not be calling TensorFlow at exit.
             _open.discard(take)
             take.resolved.set()
         take.is_done = True

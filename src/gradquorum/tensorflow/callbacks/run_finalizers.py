@@ -1,9 +1,9 @@
 """Callbacks for the end of a TensorFlow run, which is one `Session.run` or `tf.function` call.
 
-TensorFlow does not tell Python functions when their run ends. So one operation returns a *run token*, an array that
-TensorFlow holds until a later operation has used it or the run has ended. When TensorFlow releases the array, a weak
-reference triggers the callback. An operation can also *mark* the token, by overwriting its value in place, to record
-that the run reached that operation.
+TensorFlow does not tell Python functions when their run ends. To find out, one of our operations returns a small array,
+the *run token*. TensorFlow holds the array until a later operation has used it or the run has ended. When TensorFlow
+releases the array, a weak reference triggers the callback. An operation can also *mark* the token, by overwriting its
+value in place. The mark tells the callback that the run got as far as that operation.
 """
 
 from __future__ import annotations
@@ -93,8 +93,8 @@ def run_token(callback: Callable[[bool], object]) -> RunToken:
     """Create a run token, which is an array that records how far a run has progressed.
 
     After TensorFlow releases the array, the finalizer thread calls `callback(is_marked)`. A run that ends early also
-    releases the array. An array that was passed to TensorFlow by DLPack is released at once. Any other array is
-    released when the session's `run` returns, or at the next call into TensorFlow.
+    releases the array. If the array was passed by DLPack, TensorFlow releases it as soon as it is no longer needed.
+    Without DLPack, the release is delayed until the session's `run` returns, or until the next call into TensorFlow.
     """
     memory = np.zeros(_ALIGNMENT + 8, np.uint8)
     start = -memory.ctypes.data % _ALIGNMENT
@@ -111,7 +111,7 @@ def run_token(callback: Callable[[bool], object]) -> RunToken:
 def wait_for_finalizers() -> None:
     """Wait until the callbacks of all released tokens have run."""
     done: SimpleQueue[bool] = SimpleQueue()  # safe under Ctrl-C, unlike a threading.Event
-    run_token(done.put)  # this token is released at once, and queued behind all earlier ones
+    run_token(done.put)  # Nothing holds this token, so its callback is queued now, behind all earlier ones.
     done.get()
 
 

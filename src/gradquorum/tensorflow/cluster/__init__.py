@@ -7,7 +7,7 @@ installed, and a graph can be exported.
 * `kernels`: TensorFlow's own accumulators.
 * `backends`: our sparse and dense accumulators, which wrap TensorFlow's.
 * `staging`, `protocol`: the graph of `SyncReplicasOptimizer`.
-* `chief`: the chief's threads, which run the updates.
+* `chief`: the background threads of the *chief*, the worker that updates the variables.
 * `chief_monitor`: lets a blocked worker find out whether the chief is alive.
 * `replica`: combines the optimizer's parts, and defines its session hooks.
 """

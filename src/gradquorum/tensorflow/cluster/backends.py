@@ -1,7 +1,7 @@
-"""The backends of accumulators on parameter servers.
+"""The backends that implement our TensorFlow accumulators on a cluster with parameter servers.
 
 The state is in a stock TensorFlow accumulator, the *kernel*. The kernel's means are correct only if the ids are sorted
-and unique. So each gradient is validated and coalesced on the device that computed it, and is then applied to the
+and unique. So each gradient is validated and coalesced on the device that computed it, and is then submitted to the
 kernel in a single operation.
 """
 
@@ -23,9 +23,9 @@ from gradquorum.tensorflow.placement import host_of, on_device
 
 _DTYPES = ("float16", "bfloat16", "float32", "float64")
 _BY_COUNT = ("MEAN_BY_COUNT", "MEAN_BY_WEIGHT")
-"""The reductions that divide by the count. They are equivalent here, because every gradient has the weight 1."""
+"""The reductions that divide all rows by the total number of gradients. Each gradient has weight 1, so both agree."""
 _COUNTER_ID = -1
-"""The id of a row of ones that "MEAN_BY_COUNT" adds to each gradient. That row sums to the number of gradients."""
+"""The id of an extra row of ones that is added to each gradient for `_BY_COUNT`. Its sum counts the gradients."""
 
 
 class AbstractClusterBackend(AbstractBackend):
@@ -56,7 +56,7 @@ class AbstractClusterBackend(AbstractBackend):
 
     @contextlib.contextmanager
     def _on_server(self) -> Iterator[None]:
-        """Build operations on the parameter server. They run after the check of the shared name's arguments."""
+        """Place new operations on the parameter server. They run after `_attach` has checked `spec`."""
         with on_device(self.reference.device), tf.control_dependencies(self._attached):
             yield
 
@@ -137,7 +137,7 @@ class ClusterDenseBackend(AbstractClusterBackend):
     ) -> None:
         self._dtype = tf.as_dtype(dtype).base_dtype
         _check_supported(self._dtype, reduction_type)
-        if reduction_type in _BY_COUNT:  # a dense gradient touches every row
+        if reduction_type in _BY_COUNT:  # A dense gradient touches every row, so all means are equal.
             reduction_type = "MEAN"
         wide = accumulate_dtype(self._dtype)
         kernel = DenseKernel(wide, shape, shared_name, name, reduction_type)

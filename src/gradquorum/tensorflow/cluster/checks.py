@@ -23,7 +23,7 @@ class Checks:
         where: the prefix of each message.
 
     Attributes:
-        passed: the control dependencies of an operation that needs valid input.
+        passed: the operations that succeed only if all checks pass. Use them as control dependencies.
     """
 
     def __init__(self, where: str = "") -> None:
@@ -42,7 +42,7 @@ class Checks:
 
     def scalar(self, what: str, number: tf.Tensor) -> tf.Tensor:
         """Require that `number` is a scalar, and return it. `what` is its name in the error message."""
-        if number.shape.rank is not None:  # the consuming operation rejects a wrong static rank
+        if number.shape.rank is not None:  # The operation that uses `number` rejects a wrong static rank.
             return number
         self.require(tf.equal(tf.rank(number), 0), what + " must be scalar, got shape {}", tf.shape(number))
         with tf.control_dependencies(self.passed):
@@ -66,8 +66,9 @@ class Checks:
         self._forbid(ids < 0, "index of slice {} is negative: {}", ids)
 
     def sparse(self, gradient: GradientTensors, declared: Sequence[int]) -> None:
-        """Add the checks of a sparse gradient, given the table's declared shape.
+        """Add the checks of a sparse gradient. `declared` is the table shape that the accumulator was given.
 
+        The gradient may have a table shape of its own, `gradient.shape`, which the user passes as `grad_shape`.
         TensorFlow's kernel checks the row shape itself, because that check depends on the gradients accumulated so far.
         """
         ids = tf.reshape(gradient.indices, [-1])
@@ -88,9 +89,10 @@ class Checks:
         given = self._grad_shape(gradient.shape, declared)
         self.ids_in_range(ids, tf.maximum(num_rows, _resized(given, 1)[0]))
         expected = _resized(tf.concat([[UNKNOWN], given[1:]], 0), tf.size(dims))
-        is_wrong = _differ(expected, dims) & has_declared_rows(gradient.values, declared)  # else the kernel raises
-        # `grad_shape` and the values may differ in rank. But if a size differs too, the rank is the likely cause, so it
-        # is reported first.
+        # If the rows do not fit the declared shape, leave the error to the kernel.
+        is_wrong = _differ(expected, dims) & has_declared_rows(gradient.values, declared)
+        # A rank mismatch between `grad_shape` and the values is an error only if a size differs too. The rank is then
+        # the likely cause, so report the rank first.
         ranks = tf.size(given), tf.size(dims)
         self.require(
             tf.equal(*ranks) | ~tf.reduce_any(is_wrong), "Shape mismatch: expected values rank {}, got {}", *ranks

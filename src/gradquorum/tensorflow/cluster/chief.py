@@ -1,8 +1,9 @@
 """The background threads of the *chief*, the worker that applies `SyncReplicasOptimizer`'s updates in a cluster.
 
 The updater thread waits for a full *round*, the gradients of one update. It then updates the variables and enqueues
-*tokens*, each of which lets one worker start its next step. The watcher thread sends heartbeats, pings the parameter
-servers and reports a round that does not fill. `protocol.py` builds the operations that these threads run.
+*tokens*, each of which lets one worker start its next step. The watcher thread sends heartbeats to the workers, and
+pings the parameter servers. It also warns if a round stays incomplete for long. The *coordinator* is the
+`tf.train.Coordinator` that stops both threads. `protocol.py` builds the operations that the threads run.
 """
 
 from __future__ import annotations
@@ -27,8 +28,8 @@ FIRST_REPORT_SECONDS = 60.0
 NEXT_REPORT_SECONDS = 600.0
 
 _NO_TIMEOUT = tf.compat.v1.RunOptions(timeout_in_ms=10 * 365 * 86_400_000)
-"""Overrides the session's timeout, which could lose a round or interrupt an update. It is ten years, because a timeout
-of 0 means "use the session's timeout".
+"""Disables the session's timeout, because a timeout could lose a round or interrupt an update. The value is ten years,
+because 0 would mean "use the session's timeout".
 """
 _logger = logging.getLogger("gradquorum")
 
@@ -44,15 +45,18 @@ _REPLACED = (
 
 
 class _Operations(NamedTuple):
-    """The operations that the threads run. They are built early, as the graph is finalized before the threads start."""
+    """The operations that the threads run. They must be built before the graph is finalized."""
 
     update: tf.Operation
     status: Status
     heartbeat: tf.Operation
     ping: list[tf.Tensor]
     replace_tokens: tf.Operation
+    """Refills the token queue to one token for each gradient that the round lacks."""
     release: tf.Operation
+    """Refills the token queue, so that waiting training steps return."""
     interrupt: tf.Operation
+    """Makes a waiting `update` raise `tf.errors.OutOfRangeError`."""
     end: tf.Operation
 
 
@@ -107,8 +111,9 @@ class ChiefRunner(tf.compat.v1.train.QueueRunner):  # type: ignore[misc]
             coord: stops the threads, and gets their errors.
             daemon: whether they are daemons.
             start: whether to start them.
-            ends_at_stop: whether a stop of the coordinator ends the training. If False, the caller must call `end`. The
-                hook passes False, because a monitored session also stops its coordinator to recover from an error.
+            ends_at_stop: whether the training ends when the coordinator stops. If False, the caller must call `end`.
+                Our `SessionRunHook` passes False, because a `MonitoredSession` also stops its coordinator when it
+                recovers from an error.
         """
         if sess in self._started and not self._started[sess].is_stopping.is_set():
             return []
@@ -148,7 +153,7 @@ class ChiefRunner(tf.compat.v1.train.QueueRunner):  # type: ignore[misc]
         """Interrupt the updater thread's wait for gradients, and join that thread."""
         updater = self._started[session]
         updater.is_stopping.set()
-        while updater.thread.is_alive():  # Repeat, because the interruption may reach another chief instead.
+        while updater.thread.is_alive():  # Repeat, because a second chief, if any, may receive the interruption.
             session.run(self._operations.interrupt, options=_NO_TIMEOUT)
             updater.thread.join(WATCH_SECONDS)
 
@@ -160,7 +165,7 @@ class ChiefRunner(tf.compat.v1.train.QueueRunner):  # type: ignore[misc]
             self._watch(session, coord)
         has_ended = self._started[session].is_stopping.is_set()
         error = _error_of(coord)
-        # These runs fail if the server is lost or the session is closed. In both cases, nothing is waiting anymore.
+        # `session.run` fails if a parameter server is lost or the session is closed. Then nothing is waiting anymore.
         with contextlib.suppress(tf.errors.OpError, RuntimeError):
             if isinstance(error, _ReplacedError):
                 # Do not interrupt: that could hit the new chief. Our updater stops after its next round.
@@ -170,10 +175,10 @@ class ChiefRunner(tf.compat.v1.train.QueueRunner):  # type: ignore[misc]
             if error is not None:
                 Daemon(lambda: self._release(session, coord), "release").start()
             elif ends_at_stop:
-                session.run(self._operations.ping, options=_NO_TIMEOUT)  # A lost server raises, and skips `end`.
+                session.run(self._operations.ping, options=_NO_TIMEOUT)  # If a server is lost, raise and skip `end`.
                 self.end(session)
                 return
-            # A monitored session does not give the error of its `with` block to the coordinator.
+            # A `MonitoredSession` does not tell the coordinator of an error in its `with` block, so look for one.
             cause = error or _exception_handled_by(main_thread)
             if cause is not None and not has_ended and not isinstance(cause, _ReplacedError):
                 message = f"The chief has failed with {type(cause).__name__}: {cause}"
@@ -198,7 +203,7 @@ class ChiefRunner(tf.compat.v1.train.QueueRunner):  # type: ignore[misc]
         while not coord.wait_for_stop(WATCH_SECONDS) and not self._started[session].is_stopping.is_set():
             status = session.run(checks, options=_NO_TIMEOUT)[0]
             now = time.monotonic()
-            if status.first_round != first.first_round:
+            if status.first_round != first.first_round:  # Each chief sets `first_round` when it starts.
                 raise _ReplacedError(_REPLACED)
             if status.round != last.round:
                 last = status
@@ -206,7 +211,7 @@ class ChiefRunner(tf.compat.v1.train.QueueRunner):  # type: ignore[misc]
                 report_at = now + FIRST_REPORT_SECONDS
             elif now >= report_at:
                 report_at = now + NEXT_REPORT_SECONDS
-                if status.num_gradients:  # Otherwise the program may not be training with this optimizer.
+                if status.num_gradients:  # With no gradients, the program may not be using this optimizer at all.
                     self._report(status, now - since)
                 if self.replaces_tokens:
                     session.run(self._operations.replace_tokens, options=_NO_TIMEOUT)

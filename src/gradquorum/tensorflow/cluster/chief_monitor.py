@@ -19,11 +19,13 @@ SILENCE_SECONDS = 10.0
 
 
 class ChiefMonitor:
-    """Follows the chief's heartbeat. Only the watchdog's thread uses it.
+    """A monitor of the chief's *heartbeat*, a counter that the chief increments every second.
+
+    Only the watchdog thread uses this object.
 
     Args:
-        round_: builds the operations.
-        timeout: seconds without a running chief after which all waiting steps raise, or None to wait forever.
+        round_: builds the TensorFlow operations that read the shared training state and abort the waiting steps.
+        timeout: all waiting steps raise after this many seconds without a heartbeat. None waits forever.
     """
 
     def __init__(self, round_: ClusterRound, timeout: float | None) -> None:

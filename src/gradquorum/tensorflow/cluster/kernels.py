@@ -1,6 +1,7 @@
 """TensorFlow's own accumulators, built from raw operations.
 
-TensorFlow's Python classes cannot be used here, because they fail once a program has monkey-patched them with ours.
+A program may monkey-patch TensorFlow to replace its Python accumulator classes with ours. The original classes then
+fail, so this module does not use them.
 """
 
 from __future__ import annotations
@@ -8,7 +9,7 @@ from __future__ import annotations
 import tensorflow as tf
 
 NEVER_STALE = 2**63 - 1
-"""A local step that is never stale."""
+"""A `local_step` that is never stale. An accumulator drops a gradient whose `local_step` is below its global step."""
 
 
 class SparseKernel:

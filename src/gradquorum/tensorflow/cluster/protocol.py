@@ -1,9 +1,9 @@
 """The graph of a `SyncReplicasOptimizer` whose workers are processes, any of which may die at any moment.
 
-A *round* is the set of gradients for one update, and the *chief* is the worker that runs the updates. A worker's step
-goes like this:
+A *round* is the set of gradients for one update. The *chief* is the worker that runs the updates. A worker's step goes
+like this:
 
-1. It draws a *ticket*, a unique id. It *stages* (stores) its gradients under that id on their variables' servers.
+1. It draws a unique id, the *ticket*. It stages each gradient under that id on its variable's parameter server.
 2. When all gradients are staged, it submits the ticket to the *gate*, a TensorFlow accumulator that drops tickets of
    earlier rounds. This one operation decides for all variables whether the step counts.
 3. It dequeues a *token*, `[round, global step]`, which says which round its next gradients belong to.
@@ -15,13 +15,14 @@ step, and two optimizers may share it.
 Failures are handled as follows:
 
 * A worker dies before step 2. Its ticket is never taken, and the next update frees what it staged.
-* A worker dies after step 2. Its gradients are complete, and still count. Its token is lost, but with backup workers
-  there are more tokens than a round needs.
-* A worker starts. It reads the current round number without dequeuing a token. A worker that leaves enqueues a token.
+* A worker dies after step 2. Its gradients are complete, and still count. Its token is lost. If there are more
+  workers than a round needs, there are also spare tokens.
+* A worker starts. It reads the current round number without dequeuing a token.
+* A worker exits normally. It enqueues a token, to replace the one that it will not use.
 * A new chief starts. It skips to a new round, empties the gate and refills the token queue. Tokens that the old chief
   left in the queue count as tokens for the new round.
-* A server dies while the chief waits. The chief pings each server every second, and passes the error to TensorFlow's
-  coordinator.
+* A server dies while the chief waits. The chief pings each server every second, and passes the error to the
+  session's `tf.train.Coordinator`.
 * The chief fails. It records its error on the server if it can, and its heartbeat stops. Workers log the error or the
   missing heartbeat.
 * The training ends. The chief enqueues special end tokens, and a worker that gets one puts it back and raises. The
@@ -51,7 +52,7 @@ _END = -1
 """The round number in the tokens that end the training."""
 _END_QUEUE = "the_chief_has_ended_the_training"
 """The name of a queue, which TensorFlow quotes in the error that ends the training."""
-_COLLECTION = ("gradquorum/cluster rounds",)  # It is not a string, so that it stays out of exported graphs.
+_COLLECTION = ("gradquorum/cluster rounds",)  # Graph exports skip a collection whose key is not a string.
 
 
 class _Field(enum.IntEnum):
@@ -90,12 +91,12 @@ class ClusterRound:
         global_step: the variable that each update increments.
         worker: this worker's device.
         num_required: number of gradients in an update.
-        num_tokens: number of tokens after an update.
+        num_tokens: number of tokens that the chief enqueues after an update.
 
     Attributes:
         local_step: the global step of this worker's last token.
         tokens: the token queue.
-        chosen: a tensor that waits for a full round and closes it. Its value is the tickets that the update uses.
+        chosen: the tickets that the update uses. Evaluating this tensor waits for a full round, and closes that round.
         failure: a placeholder for the message that `fail` records.
         fail: an operation that records the chief's failure. The record lasts until a new chief starts.
     """
@@ -124,7 +125,8 @@ class ClusterRound:
             current_round = tf.stack(self._read(_Field.ROUND))
         with on_device(self._worker), tf.compat.v1.name_scope(""):
             self.local_step = local_variable("sync_rep_local_step", 0, global_step.dtype.base_dtype)
-            # tf_slim runs this variable's initializer concurrently with `join`, so the two must assign the same value.
+            # The tf_slim library runs this variable's initializer concurrently with `join`. So the initializer must
+            # assign the same value as `join`.
             self._local_round = local_variable("sync_rep_local_round", current_round, tf.int64)
 
     # Workers
@@ -138,8 +140,8 @@ class ClusterRound:
 
     def replica_step(self, pairs: Pairs, worker: str) -> tf.Tensor:
         """Build one step of a worker, and return the global step of its token."""
-        # Read the round without waiting for the gradients. Threads that run this same step may advance the variable
-        # meanwhile, and a stale gradient would then look current.
+        # Read the round number without waiting for the gradients. Other threads may run this operation too, and
+        # advance `_local_round` while the gradients are computed. A later read would make stale gradients look current.
         with on_device(self._worker), tf.control_dependencies(None):
             round_ = self._local_round.read_value()[0]
         with on_device(host_of(worker)):
@@ -197,7 +199,8 @@ class ClusterRound:
             (round_,) = self._read(_Field.ROUND)
             with tf.control_dependencies([area.cleared for area in self._areas]):
                 opened = self._write({_Field.ROUND: round_ + 1})
-                # The gate's `take_grad` has set this step already, unless a new chief has started during the update.
+                # The gate's global step must equal the round number. The gate's `take_grad` has advanced it already,
+                # unless a new chief has started during the update.
                 aligned = self._gate.set_global_step(round_ + 1)
             with tf.control_dependencies([opened, aligned]):
                 return self.add_tokens(self.num_tokens)
@@ -228,13 +231,13 @@ class ClusterRound:
         return _END_QUEUE in error.message
 
     def end(self) -> tf.Operation:
-        """Build the end of the training: a step that would wait for a token raises `tf.errors.OutOfRangeError`."""
+        """Build an operation that ends the training. Steps that wait for a token then raise `OutOfRangeError`."""
         with on_device(self._server):
             ended = [self._end.close(cancel_pending_enqueues=True), self._write({_Field.HAS_ENDED: 1})]
             with tf.control_dependencies(ended):
                 return self._enqueue(tf.constant([_END, 0], tf.int64), self.num_tokens)
 
-    # Helpers, which build on the caller's device
+    # Helpers, whose operations are placed on the caller's device
 
     def _restart(self) -> tf.Operation:
         """Drop the gradients that were submitted to an earlier chief, and unblock the workers that waited for it."""
@@ -277,8 +280,8 @@ class ClusterRound:
                 return self._end.dequeue()
 
         with tf.control_dependencies([only_if(tf.equal(token[0], _END) & (has_ended + has_failed > 0), stop)]):
-            # A queue cannot be emptied while workers dequeue from it. So an earlier chief's token stays in the queue,
-            # and is replaced here by the current chief's first round and step.
+            # A queue cannot be emptied while workers dequeue from it, so this token may come from an earlier chief.
+            # In that case, use the current chief's first round and step instead.
             return tf.where(token[0] < first_round, tf.stack([first_round, first_step]), token)
 
     def _submit(self, ticket: tf.Tensor | int, round_: tf.Tensor | int) -> tf.Operation:
@@ -341,7 +344,7 @@ def _new_ticket(worker: str) -> tf.Tensor:
     """Build a unique id for one step.
 
     Gradients are summed in ticket order, so the worker's rank in the high bits makes the sum reproducible.
-    The low bits come from an operation that ignores the graph's seed, and that deterministic mode permits.
+    The low bits are random. Their operation ignores the graph's seed, and works in TensorFlow's deterministic mode.
     """
     device = tf.DeviceSpec.from_string(worker)
     rank = 2 * (device.task or 0) + (device.job == "worker")  # An Estimator's chief is task 0 of another job.

@@ -1,7 +1,8 @@
-"""The cluster implementation of a `SyncReplicasOptimizer` replica, which is a worker with its own session.
+"""One *replica* (worker) of a `SyncReplicasOptimizer` in a cluster, where each worker has its own session.
 
 Each step submits the worker's gradients, and then waits for a *token* from a shared queue. One worker, the *chief*,
-updates the variables once it has a full *round* of gradients, and then enqueues new tokens.
+updates the variables once enough gradients have arrived, and then enqueues new tokens. The gradients of one update are
+a *round*.
 """
 
 from __future__ import annotations
@@ -48,11 +49,11 @@ class ClusterReplica(AbstractReplica):
             return self._round.replica_step(pairs, current_device())
 
     def declare_chief(self) -> None:
-        """Do nothing, because the other workers cannot see this graph."""
+        """Do nothing. Recording that this replica is the chief is useless, because no other worker sees this graph."""
 
     def first_tokens(self, number: int) -> tf.Operation:
-        # If the program uses initial tokens, one worker can already contribute several gradients to a round. Only then
-        # may the chief add tokens to a stalled round, which has the same effect.
+        # The chief can add tokens when a round stalls, but one worker may then contribute several gradients to that
+        # round. Initial tokens have the same effect, so allow extra tokens only if the program uses initial tokens.
         self.runner.replaces_tokens = number > 0
         with self._spec.own_scope():
             return self._round.add_tokens(number)
@@ -69,8 +70,8 @@ class ClusterReplica(AbstractReplica):
 def _ping_servers(trained: list[tf.Variable], worker: str) -> list[tf.Tensor]:
     """Build a cheap operation on each parameter server. It fails if that server is down or has been restarted.
 
-    Workers may hold global variables, too. But a worker is pinged only if it holds a trained variable, so that the
-    chief survives the loss of a backup worker.
+    Workers may hold global variables, too. But a worker is pinged only if it holds a variable in `trained`. A failed
+    ping stops the chief, and the chief should survive the loss of a spare worker.
     """
     jobs = {_job_of(variable.device) for variable in trained} - {_job_of(worker)}
     others = [variable for variable in tf.compat.v1.global_variables() if _job_of(variable.device) in jobs]
@@ -86,7 +87,10 @@ def _job_of(device: str) -> str:
 
 
 class _ChiefHook(tf.compat.v1.train.SessionRunHook):  # type: ignore[misc]
-    """Starts the updates, and ends the training. After an error, the workers wait for a new chief instead."""
+    """Starts the chief's update threads, and ends the training for all workers when the session ends normally.
+
+    After an error, the training does not end, and the workers wait for a new chief.
+    """
 
     def __init__(self, runner: ChiefRunner) -> None:
         self._runner = runner

@@ -1,4 +1,4 @@
-"""Arithmetic on sparse gradients. Ids are non-negative int64 `[n]`, and values are `[n, *row]`."""
+"""Arithmetic on sparse gradients. `ids` is a non-negative int64 vector, and `values` holds one row for each id."""
 
 from __future__ import annotations
 
@@ -29,14 +29,15 @@ def average_repeats(ids: tf.Tensor, values: tf.Tensor) -> tuple[tf.Tensor, tf.Te
 def coalesce(ids: tf.Tensor, values: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:
     """Return the distinct ids in ascending order, and the sum of each id's rows.
 
-    A row whose id is not repeated stays bitwise identical. The sums start at -0.0 for that reason: adding to +0.0 would
-    turn an element -0.0 into +0.0.
+    A row whose id is not repeated stays bitwise identical.
     """
     distinct, places = tf.unique(ids)
     negated, order = tf.math.top_k(-distinct, tf.size(distinct))
     places = tf.gather(tf.math.invert_permutation(order), places)
+    # Start the sums at -0.0. Starting at +0.0 would turn an element that is -0.0 into +0.0.
     zeros = tf.fill(with_num_rows(values, tf.size(distinct)), tf.constant(-0.0, values.dtype))
-    length = tf.minimum(tf.size(ids, tf.int64), tf.size(values, tf.int64))  # the kernel rejects zero-size rows
+    # `tensor_scatter_nd_add` rejects rows that have no elements. For such rows `length` is 0, so none are passed.
+    length = tf.minimum(tf.size(ids, tf.int64), tf.size(values, tf.int64))
     return -negated, tf.tensor_scatter_nd_add(zeros, places[:length][:, None], values[:length])
 
 
@@ -49,6 +50,6 @@ def _sum_into(values: tf.Tensor, places: tf.Tensor, num_rows: tf.Tensor) -> tf.T
     """Add row `i` of `values` to row `places[i]` of a result with `num_rows` rows."""
     if not values.dtype.is_floating:
         return tf.math.unsorted_segment_sum(values, places, num_rows)
-    # This kernel gives the same result in half the CPU time, but supports only floats.
+    # `SparseSegmentSumGrad` gives the same result in half the CPU time, but supports only floats.
     every_row = tf.range(tf.size(places))
     return tf.raw_ops.SparseSegmentSumGrad(grad=values, indices=places, segment_ids=every_row, output_dim0=num_rows)

@@ -1,7 +1,8 @@
 """Holds the gradients of a `SyncReplicasOptimizer` on their variables' parameter servers until the update.
 
 A worker *stages* (stores) the gradients of one step under a *ticket*, which is a unique id for that step. The worker
-that runs the update then averages the gradients of the tickets that were accepted (see `protocol.py`).
+that runs the update gets the tickets of the steps that arrived in time (see `protocol.py`). It then averages the
+gradients of those tickets.
 """
 
 from __future__ import annotations
@@ -38,19 +39,19 @@ class StagingArea:
         self._map = {"dtypes": dtypes, "shared_name": shared_name}
 
     def put(self, header: tf.Tensor, pairs: Pairs) -> tf.Operation:
-        """Build the operation that stores this server's share of the gradients under the ticket `header[0]`."""
+        """Build the operation that stages the gradients of this server's variables. `header[0]` is the ticket."""
         gradients = {variable.name: gradient for gradient, variable in pairs}
         tensors = tf.nest.flatten([_prepare(gradients[variable.name], variable) for _, variable in self._pairs])
         with on_device(self._device):
-            # A gradient may share memory with a reference variable or a fed array, which may change before the update.
-            # `Snapshot` copies a shared buffer, and forwards an unshared one without a copy.
+            # A gradient may share memory with a variable or a `feed_dict` array, which may change before the update.
+            # `Snapshot` copies a tensor only if its memory is shared.
             values = [tf.raw_ops.Snapshot(input=tensor) for tensor in tensors]
             return tf.raw_ops.MapStage(key=tf.unstack(header)[0], indices=self._indices, values=values, **self._map)
 
     def take(self, tickets: tf.Tensor) -> Means:
-        """Build the means of these tickets' gradients, by the names of their variables.
+        """Build the operations that average these tickets' gradients. Return the means by variable name.
 
-        Each ticket must have been staged. Otherwise `MapUnstage` waits for the ticket, and cannot be cancelled.
+        Each ticket must have been staged. Otherwise `MapUnstage` waits for the ticket, and cannot be canceled.
         """
         with on_device(self._device):
             runs = [tf.raw_ops.MapUnstage(key=key, indices=self._indices, **self._map) for key in tf.unstack(tickets)]
@@ -72,7 +73,7 @@ def _staged_dtypes(gradient: Gradient) -> list[tf.DType]:
 
 
 def _prepare(gradient: Gradient, variable: tf.Variable) -> Sequence[tf.Tensor]:
-    """Validate a gradient where it was computed. Return the tensors to send: `(ids, values)` or `(value,)`."""
+    """Validate a gradient on its worker. Return the tensors to stage: `(ids, values)` if sparse, else `(value,)`."""
     checks = Checks(f"gradient of {variable.name}: ")
     with on_device(host_of(gradient.device)):
         shape = _shape_of(variable)

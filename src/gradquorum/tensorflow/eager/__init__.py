@@ -1,5 +1,5 @@
-"""The accumulators for eager mode and `tf.function`. Their state is in a gradquorum accumulator.
+"""The TensorFlow accumulators for eager mode and `tf.function`. Each wraps an ordinary gradquorum accumulator.
 
 * `function_wait`: lets `take_grad` in a `tf.function` wait without blocking a thread.
-* `backend`: calls the accumulator directly, or builds operations while a function is traced.
+* `backend`: calls the wrapped accumulator directly, or builds operations while a `tf.function` is traced.
 """

@@ -1,4 +1,8 @@
-"""The backend of accumulators created in eager mode, for eager calls and `tf.function`."""
+"""The implementation of a TensorFlow accumulator that was created in eager mode. It also works in `tf.function`.
+
+`after_cleanup()` returns the underlying gradquorum accumulator. It first waits until any `take_grad` call of an aborted
+`tf.function` run has been undone.
+"""
 
 from __future__ import annotations
 
@@ -17,9 +21,10 @@ from gradquorum.tensorflow.eager.function_wait import FunctionWait
 
 
 class EagerBackend(AbstractBackend):
-    """Runs each operation when it is called or, while a `tf.function` is traced, when the function runs.
+    """Runs each accumulator call immediately, except while a `tf.function` is being traced.
 
-    A function's operations are stateful, so TensorFlow runs them in program order.
+    During tracing, a call adds an operation to the function's graph. These operations are stateful, so TensorFlow runs
+    them in program order.
     """
 
     def __init__(self, accumulator: Any, *, sparse: bool, dtype: tf.DType) -> None:
@@ -45,7 +50,7 @@ class EagerBackend(AbstractBackend):
         return result
 
     def _as_tensors(self, merged: Merged) -> list[tf.Tensor]:
-        """Convert the accumulator's merged gradients to tensors."""
+        """Convert the mean or sum of the gradients to tensors."""
         return [as_tensor(array) for array in as_list(build_result(self._acc, merged))]
 
     def num_accumulated(self, name: str) -> tf.Tensor:

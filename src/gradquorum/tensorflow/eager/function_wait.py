@@ -1,7 +1,8 @@
 """Lets `take_grad` wait for gradients inside a `tf.function`.
 
-A *take* is one `take_grad` request, identified by a number. Its *run token* is an array whose release tells Python that
-the function call no longer needs the take (see `callbacks/run_finalizers.py`).
+A *take* is one `take_grad` request, identified by a number. Each take has a *run token*, a small array that TensorFlow
+holds while the function call needs the take. Python is notified when TensorFlow releases the array (see
+`callbacks/run_finalizers.py`).
 """
 
 from __future__ import annotations
@@ -24,24 +25,24 @@ from gradquorum.tensorflow.callbacks.pending_takes import PendingTakes
 _numbers = itertools.count()
 _names = itertools.count()
 _free_names: list[int] = []
-"""The numeric names of destroyed queues. They are reused, because TensorFlow keeps about 35 kB per name."""
+"""The numbers in the `shared_name` of destroyed queues. We reuse them, as TensorFlow keeps about 35 kB per name."""
 
 
 class FunctionWait(AbstractWait):
     """Waits on a TensorFlow queue, which receives an element when the take has a result or an error.
 
     A blocking `tf.py_function` would hold one of the few threads that run all operations, so a handful of waiting takes
-    could block every apply. Waiting on a queue holds no thread.
+    could block every `apply_grad`. Waiting on a queue holds no thread.
 
-    At the end, the run token is put into the same queue, so that our own thread releases it by destroying the queue.
-    Releasing a token needs Python, and would otherwise delay the result.
+    Releasing a run token calls Python, which would delay the result. So the graph does not release the token, but puts
+    it into the same queue. A background thread later destroys the queue, which releases the token.
     """
 
     def __init__(self) -> None:
         self._queues: dict[int, tuple[tf.Tensor, int]] = {}
         """The queue of each take, and its name."""
         self._dead: list[tuple[tf.Tensor, int | None]] = []
-        """The queues to destroy, each with its name, or None if the name must not be reused. It needs no lock."""
+        """The queues to destroy, each with its name, or None if the name must not be reused. No lock is needed."""
 
     def build(
         self, takes: PendingTakes, num_required: tf.Tensor, empty: list[NDArray[Any]], name: str
@@ -57,16 +58,19 @@ class FunctionWait(AbstractWait):
             return deliver(token, result, name, hold)
 
     def ended(self, number: int) -> None:
+        """Wake the waiting operation, because the take has a result or an error."""
         queue, _ = self._queues[number]
         tf.raw_ops.QueueEnqueueV2(handle=queue, components=[tf.constant([0], tf.int64)])
 
     def delivered(self, number: int) -> None:
+        """Destroy the take's queue, because the function call has received the result."""
         found = self._queues.pop(number, None)
         if found is not None:
             self._dead.append(found)  # every operation on the queue has finished
         self._destroy_dead()
 
     def gone(self, number: int) -> None:
+        """Schedule the take's queue for destruction, because both the take and the function call have ended."""
         found = self._queues.pop(number, None)
         if found is not None:
             queue, _ = found  # the name is not reused, because a late wakeup may still refer to it
@@ -89,7 +93,7 @@ class FunctionWait(AbstractWait):
             raise
 
     def _read(self, takes: PendingTakes, empty: list[NDArray[Any]], number: np.int64) -> list[bool | NDArray[Any]]:
-        """Return whether the take was cancelled, followed by its result, or by `empty` if it was cancelled."""
+        """Return whether the take was cancelled, and then its result. A cancelled take gets the `empty` arrays."""
         self._destroy_dead()
         try:
             return [False, *as_list(takes.read(int(number)))]

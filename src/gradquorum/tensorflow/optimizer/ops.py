@@ -8,15 +8,19 @@ import tensorflow as tf
 
 
 def local_variable(name: str, value: object, dtype: tf.DType) -> tf.Variable:
-    """Create a variable that stays out of checkpoints. It is a resource variable, so a read is a snapshot."""
+    """Create a variable that stays out of checkpoints. A value that was read is unaffected by later writes."""
     local = [tf.compat.v1.GraphKeys.LOCAL_VARIABLES]
     return tf.compat.v1.Variable(value, trainable=False, collections=local, name=name, dtype=dtype, use_resource=True)
 
 
 def only_if(condition: tf.Tensor, build: Callable[[], tf.Operation | tf.Tensor]) -> tf.Tensor:
-    """Build operations that run only if a condition holds. Unlike `tf.cond`, this accepts reference tensors."""
+    """Build operations that run only if a condition holds.
+
+    Unlike with `tf.cond`, the operations may use TensorFlow 1's reference (non-resource) variables.
+    """
     skipped, entered = tf.raw_ops.Switch(data=condition, pred=condition)
-    with tf.control_dependencies([tf.identity(entered)]):  # Depend on this output, not on the whole Switch.
+    # A direct dependency on `entered` would mean the whole Switch, which also runs if the condition is false.
+    with tf.control_dependencies([tf.identity(entered)]):
         built = build()
     with tf.control_dependencies([built]):
         done = tf.identity(entered)

@@ -1,7 +1,8 @@
 """The interface between `SyncReplicasOptimizer` and its single-session and cluster implementations.
 
-A *replica* computes gradients, submits them, and then waits for a *token* from a shared queue. One replica, the
-*chief*, updates the variables once it has a full *round* of gradients, and then enqueues new tokens.
+A *replica* is one worker's part of the optimizer. It submits gradients, and then waits for a *token* from a shared
+queue. A token holds a global step, and lets a replica continue. A *round* is the set of gradients for one update.
+One replica, the *chief*, updates the variables once a round has `num_required` gradients, and then enqueues new tokens.
 """
 
 from __future__ import annotations
@@ -40,13 +41,13 @@ class ReplicaSpec(NamedTuple):
     """The number of tokens that the chief enqueues after each update."""
     chief_timeout: float | None
     build_update: Callable[[Means, tf.Tensor], tf.Operation]
-    """Builds the update from the mean gradients, and from a tensor that blocks until the round is full."""
+    """Builds the update. It receives the mean gradients, and a tensor that is ready once the round is complete."""
 
     @contextlib.contextmanager
     def own_scope(self) -> Iterator[None]:
         """Build operations without the caller's device and control dependencies.
 
-        Those dependencies may need a replica's `feed_dict`, which the chief's background runs do not have.
+        Those dependencies may need a `feed_dict`, but the chief runs the updates in a background thread without one.
         """
         graph = self.global_step.graph
         with graph.as_default(), tf.control_dependencies(None), tf.device(None), tf.compat.v1.name_scope(self.name):
@@ -86,8 +87,11 @@ class AbstractReplica(ABC):
 
     @abstractmethod
     def hook(self, is_chief: bool) -> tf.compat.v1.train.SessionRunHook:
-        """Return this replica's hook. It starts after the initializers have run and the first tokens are enqueued."""
+        """Return this replica's session hook.
+
+        Its `after_create_session` is called after the initializers have run and the first tokens have been enqueued.
+        """
 
     @abstractmethod
     def diagnose(self, session: tf.compat.v1.Session, seconds: float) -> Diagnosis:
-        """Explain why a step has been blocked for `seconds`. The sampling in `watchdog.py` triggers this call."""
+        """Explain why a step has been blocked for `seconds`. `watchdog.py` detects such steps."""

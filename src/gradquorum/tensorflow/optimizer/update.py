@@ -1,10 +1,12 @@
 """Builds the wrapped optimizer's update for `SyncReplicasOptimizer`, delayed until enough gradients have arrived.
 
-The *chief*, the replica that runs the updates, starts each update before the gradients have arrived. Some parts of an
-update need no gradient, such as the decay of Adam's moments, and these must not run early. A control dependency around
-the wrapped optimizer would delay them. But it would also block everything else that the optimizer builds, such as the
-initializers of its variables, or a learning rate that the program fetches. So the optimizer builds its operations
-without the dependency. We then copy the update's operations and add the dependency to the copy, which the chief runs.
+The *chief* is the replica that runs the updates. It starts each update before the gradients have arrived. Some parts of
+an update need no gradient, such as the decay of Adam's moments, and these must not run early.
+
+A control dependency around the wrapped optimizer would delay those parts. But it would also block everything else that
+the optimizer builds, such as the initializers of its variables, or a learning rate that the program fetches. So the
+optimizer builds its operations without the dependency. We then copy the update's operations, and add the dependency to
+the copy. The chief runs the copy.
 """
 
 from __future__ import annotations
@@ -23,8 +25,9 @@ from gradquorum.tensorflow.placement import on_device
 def build_delayed(build: Callable[[Means], tf.Operation | tf.Tensor], means: Means, is_full: tf.Tensor) -> tf.Operation:
     """Call `build`, and return a copy of its update in which nothing runs before `is_full`.
 
-    `build` gets placeholders for the means. So a program that fetches one of the original operations cannot consume the
-    gradients that the chief is waiting for.
+    `is_full` is a tensor whose evaluation waits for a quorum of gradients. `means` are the mean gradients by variable
+    name, and evaluating them empties the accumulators. So `build` gets placeholders, and only the copy uses `means`. A
+    program that fetches an original operation then cannot consume the gradients that the chief is waiting for.
     """
     graph = is_full.graph
     replacements: dict[tf.Operation, tf.Tensor] = {}
@@ -41,7 +44,7 @@ def build_delayed(build: Callable[[Means], tf.Operation | tf.Tensor], means: Mea
         placeholders = tf.nest.map_structure(as_placeholder, means, expand_composites=True)
         num_old = len(graph.get_operations())
         update = tf.group(build(placeholders))
-        # An operation without inputs is a constant or a handle. It reads no state, and the copy must share it.
+        # An operation without inputs is a constant or a resource handle. It reads no state, and must not be copied.
         copyable = {op for op in graph.get_operations()[num_old:] if _predecessors(op)}
         copies = _copy(ancestors([update], copyable), replacements, is_full)
         with tf.control_dependencies([is_full]):
@@ -65,14 +68,14 @@ def _predecessors(op: tf.Operation) -> list[tf.Operation]:
 
 
 def _closes_loop(op: tf.Operation) -> bool:
-    """Return whether an operation is the back edge of a TensorFlow 1 while loop."""
+    """Return whether an operation is a *back edge*, which feeds the next iteration of a TensorFlow 1 while loop."""
     return op.type in ("NextIteration", "RefNextIteration")
 
 
 def _copy(
     ops: list[tf.Operation], replacements: dict[tf.Operation, tf.Tensor], first: tf.Tensor
 ) -> dict[tf.Operation, tf.Operation]:
-    """Copy operations so that they run after `first`, and replace placeholders. Return the copy of each."""
+    """Copy operations so that they run after `first`, and replace placeholders. Return each operation's copy."""
     members = set(ops)
     parents = {op: [each for each in _predecessors(op) if each in members and not _closes_loop(each)] for op in ops}
     copies: dict[tf.Operation, tf.Operation] = {}
@@ -83,7 +86,7 @@ def _copy(
         return replacements.get(tensor.op, tensor)
 
     for op in graphlib.TopologicalSorter(parents).static_order():
-        # A back edge has no copy yet. The loop's initial value stands in for it, as when TensorFlow builds a loop.
+        # A loop's back edge has no copy yet. Use the loop's initial value for now, and connect the back edge below.
         inputs = [copy_of(op.inputs[0] if _closes_loop(tensor.op) else tensor) for tensor in op.inputs]
         dependencies = [copies.get(each, replacements.get(each, each)) for each in op.control_inputs]
         if not parents[op]:
@@ -114,10 +117,10 @@ def apply_averages(averages: tf.train.ExponentialMovingAverage, variables: Itera
 
 @contextlib.contextmanager
 def without_deduplication(optimizer: tf.compat.v1.train.Optimizer) -> Iterator[None]:
-    """Skip the pass in which TensorFlow's base class sums duplicate ids, because a mean has none."""
+    """Stop TensorFlow's `Optimizer` from summing the rows of duplicate ids. The ids of a mean are already unique."""
     base = tf.compat.v1.train.Optimizer
     with contextlib.ExitStack() as undo:
-        # Skip the pass only for the base class's `apply_gradients`, as an override could add duplicate ids.
+        # Keep the summing if a subclass overrides `apply_gradients`, because the override could add duplicate ids.
         if getattr(optimizer.apply_gradients, "__func__", None) is base.apply_gradients:
             for name in "_apply_sparse", "_resource_apply_sparse":
                 summing = f"{name}_duplicate_indices"

@@ -1,9 +1,12 @@
 """A thread that logs why a training step of `SyncReplicasOptimizer` is blocked.
 
 A step that waits for the next update is blocked on a queue inside `Session.run`, and TensorFlow's queues have no
-timeout. A session hook could watch the step, but a forgotten hook is the most common reason for the wait. So the
-watchdog samples the stacks of all threads once a second, as a profiler does. This adds nothing to the graph or to a
-step. To get a *diagnosis*, the likely reason for the wait, it calls `AbstractReplica.diagnose`.
+timeout. We cannot watch the step from the optimizer's session hook, because the most common reason for the wait is that
+the user forgot to install that hook. So the watchdog samples the stacks of all threads once a second, as a profiler
+does. Sampling adds no operation to the graph or to a step.
+
+A *replica* is the object that holds one worker's operations of the optimizer. The watchdog asks it for a *diagnosis*,
+the likely reason for the wait.
 """
 
 from __future__ import annotations
@@ -32,14 +35,14 @@ _EXIT_SECONDS = 2.0
 """The longest wait for a diagnosis when the interpreter exits."""
 _NO_ANSWER = "The server that holds the global step does not answer."
 
-# These keys are not strings, so that the collections stay out of exported graphs.
-_STEPS = ("gradquorum/steps",)
-_FETCHES = ("gradquorum/fetches",)
+# The keys of two graph collections. They are not strings, so that the collections stay out of exported graphs.
+_STEPS = ("gradquorum/steps",)  # Holds a (training step, replica) pair for each call of `watch`.
+_FETCHES = ("gradquorum/fetches",)  # Holds one dict, the cache of `_replicas_of`.
 _logger = logging.getLogger("gradquorum")
 
 
 class _BlockedRun:
-    """A call of `Session.run` that an earlier sample has seen.
+    """A running call of `Session.run`. It counts as blocked once it appears in two consecutive stack samples.
 
     Each diagnosis runs in its own thread, because a hanging server can block the diagnosis despite the timeout.
     """
@@ -48,6 +51,7 @@ class _BlockedRun:
         self._query: Daemon | None = None
         self._start = self._last_report = time.monotonic()
         self._urgent_reasons: set[str] = set()
+        """The urgent reasons logged so far. An urgent reason is first logged without waiting for `REPORT_SECONDS`."""
 
     def check(self, frame: FrameType) -> None:
         """Start a diagnosis of the call's training steps, unless the previous diagnosis is still running."""
@@ -132,7 +136,7 @@ def watch(step: tf.Tensor, replica: AbstractReplica) -> None:
 
 def _session_runs() -> Iterator[FrameType]:
     """Yield the frame of each call of `Session.run` that is under way."""
-    for innermost in sys._current_frames().values():  # noqa: SLF001  # It is documented.
+    for innermost in sys._current_frames().values():  # noqa: SLF001  # Python documents this function.
         frame: FrameType | None = innermost
         while frame is not None and frame.f_code is not tf.compat.v1.Session.run.__code__:
             frame = frame.f_back
@@ -141,7 +145,7 @@ def _session_runs() -> Iterator[FrameType]:
 
 
 def _replicas_of(graph: tf.Graph, fetches: object) -> set[AbstractReplica]:
-    """Return the replicas whose steps the fetches depend on. The graph caches the answer for each fetch."""
+    """Return the replicas whose training steps must run to compute `fetches`. The result is cached per fetch."""
     steps = graph.get_collection(_STEPS)
     if not steps:
         return set()

@@ -1,13 +1,16 @@
 """The accumulators and the optimizer for a TensorFlow 1 graph that runs in this process.
 
-A `tf.numpy_function` cannot be cancelled, and cannot raise most of TensorFlow's errors. So a sparse accumulator uses a
-small TensorFlow accumulator, the *gate*, to count gradients, to drop stale ones and to wait. For each gradient, the
-gate receives only a unique row id, the *ticket*. The values stay in Python. The gate's `take_grad` returns the accepted
-tickets, and we merge the gradients that belong to them.
+We average sparse gradients in Python, in a `tf.numpy_function`. Such a function cannot be cancelled, and cannot raise
+most of TensorFlow's errors. We therefore leave the waiting to a small built-in TensorFlow accumulator, the *gate*. The
+gate also counts gradients and drops stale ones.
+
+Each gradient stays in Python, and the gate receives only a unique number for it, the *ticket*. The gate's `take_grad`
+returns the accepted tickets, and we average or sum their gradients.
 
 * `tracking`: identifies the session that runs an operation.
-* `gates`, `tickets`: hold the values of the gradients until they are taken or dropped.
-* `sparse`, `dense`: the two accumulators.
-* `server_wait`: lets `take_grad` wait for an accumulator on a `gradquorum.Server`, which needs no gate.
-* `protocol`, `replica`: `SyncReplicasOptimizer` for replicas that share one session.
+* `tickets`: stores each gradient in Python until `take_grad` uses it or the gate drops it.
+* `gates`: tracks each session's gate, to infer which gradients it has dropped.
+* `sparse`, `dense`: implement the sparse and the dense accumulator.
+* `server_wait`: lets `take_grad` wait for an accumulator on a `gradquorum.Server`. This case needs no gate.
+* `protocol`, `replica`: `SyncReplicasOptimizer` for workers that are threads and share one session.
 """

@@ -1,4 +1,7 @@
-"""The backend of dense accumulators in TensorFlow 1 graphs: TensorFlow's own accumulator, which needs no fix."""
+"""The implementation of our `ConditionalAccumulator`, for dense gradients, in TensorFlow 1 graphs.
+
+It wraps TensorFlow's own dense accumulator. Only TensorFlow's sparse accumulator computes wrong means.
+"""
 
 from __future__ import annotations
 

@@ -1,9 +1,11 @@
-"""The per-session records that `TicketStore` in `tickets.py` keeps for a sparse accumulator.
+"""The records that a sparse accumulator in a TensorFlow 1 graph keeps for each `Session`. `tickets.py` uses them.
 
-A *gate* is a small TensorFlow accumulator that counts gradients and drops stale ones. It receives only a *ticket*, a
-unique id, for each gradient, while the values are held here. A *take* is one `take_grad` call, and takes are numbered
-in the order in which they begin. The gate gives each take the tickets of one *round*, the gradients to merge. The gate
-does not report which gradients it drops, so these records are used to infer when a gradient can be freed.
+A *gate* is a small TensorFlow accumulator that counts gradients and drops stale ones. For each gradient, the gate
+receives only a unique id, the *ticket*. The gradient's values are held here.
+
+A *take* is one `take_grad` call. Takes are numbered in the order in which they begin. The gate gives each take the
+tickets of one *round*, the gradients to average. The gate does not report which gradients it drops, so these records
+are used to infer when a gradient can be freed.
 """
 
 from __future__ import annotations
@@ -29,13 +31,13 @@ class HeldGradient:
         """The gradient's sorted ids and rows."""
         self.row_shape = row_shape
         self.begun = gate.begun
-        """The gate's `begun` when this gradient was submitted. It is updated when the gradient has passed the gate."""
+        """The value of `Gate.begun` when this gradient was submitted. It is read again when `has_arrived` is set."""
         self.is_quiet = not gate.waiting
         """Whether no take was waiting when this gradient was submitted."""
         self.has_arrived = self.seems_counted = False
-        """`has_arrived`: the gate is done with the ticket. `seems_counted`: the gate's count rose during the apply."""
+        """`has_arrived`: the gate has processed the ticket. `seems_counted`: the gate's count rose while it did so."""
         self.gone_after: int | None = None
-        """A take number, set once the gate no longer has this gradient. It is freed once no earlier take is waiting."""
+        """Free this gradient once no take numbered below this value is waiting. None if the gate may still hold it."""
 
 
 class Round:
@@ -57,7 +59,7 @@ class Gate:
         self.begun = 0
         """One more than the number of the latest take that has begun on this gate, or 0 before the first take."""
         self.waiting: set[int] = set()
-        """The takes whose tickets have not arrived yet. The gate may already have served them."""
+        """The numbers of the takes whose tickets have not reached Python yet. The gate may already have sent them."""
         self.rounds: dict[int, Round | None] = {}
         """The round of each unfinished take, by the take's number. It is None while the take waits."""
         self.undelivered: list[Round] = []
@@ -70,10 +72,10 @@ class Gate:
     def end_wait(self, number: int, *, is_served: bool) -> None:
         """Record that a take has stopped waiting, and free the gradients that no take can return anymore.
 
-        `is_served` is True if the take got tickets from the gate. Consider a gradient that passed the gate before this
-        take began, and is not in this take's round. Either it was stale, or it belongs to another take whose tickets
-        have not arrived yet. That take has already begun, so the gradient can be freed once all takes begun so far have
-        stopped waiting.
+        `is_served` is True if the take got tickets from the gate. Suppose that a gradient reached the gate before this
+        take began, but is not in this take's round. Either the gradient was stale, or the gate gave it to another take
+        that is still in `waiting`. That other take has already begun. So the gradient can be freed once all takes that
+        have begun by now have stopped waiting.
         """
         self.waiting.discard(number)
         if is_served:

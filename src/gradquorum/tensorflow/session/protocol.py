@@ -1,13 +1,13 @@
 """The graph of a `SyncReplicasOptimizer` whose replicas are threads that share one session.
 
-A *round* is the set of gradients for one update. Rounds are numbered from 0 in each session. A replica's step goes like
-this:
+A *replica* computes gradients. A *round* is the set of gradients for one update. Rounds are numbered from 0 in each
+session. A replica's step goes like this:
 
 1. It reads its *local round*, the number of the round for which it computes gradients.
-2. It locks a mutex. If that round is still open, the replica applies its gradients to the accumulators, one for each
-   variable, and adds an element to the *arrivals* queue. The round closes as soon as it has enough gradients. Because
-   of the mutex, all variables get their gradients from the same steps.
-3. It dequeues a *token*, which holds its next local round.
+2. It locks a mutex. If that round is not full yet, the replica applies its gradients to the accumulators, one for each
+   variable, and adds an element to the *arrivals* queue. Because of the mutex, all variables get their gradients from
+   the same steps.
+3. It waits for an element of a second queue. That element, the *token*, holds the replica's next local round.
 
 One replica, the *chief*, also runs the updates: it waits for the arrivals, takes the means, updates the variables and
 enqueues tokens. All waiting happens on queues, so closing the queues unblocks every thread.
@@ -27,7 +27,7 @@ from gradquorum.tensorflow.optimizer.replica import Gradient, Means, Pairs, sign
 from gradquorum.tensorflow.session.dense import SessionDenseBackend
 from gradquorum.tensorflow.session.sparse import SessionSparseBackend
 
-_COLLECTION = ("gradquorum/replica rounds",)  # It is not a string, so that it stays out of exported graphs.
+_COLLECTION = ("gradquorum/replica rounds",)  # Graph exports skip a collection whose key is not a string.
 
 
 class SessionRound:
@@ -35,9 +35,10 @@ class SessionRound:
 
     Attributes:
         key: `num_required` and a description of the variables. Replicas with equal keys share this object.
-        has_chief: whether the program has asked for a chief's hook or queue runner.
-        sessions_with_chief: the sessions in which a queue runner has been started.
-        tokens: the queue of `(round, global step)`.
+        has_chief: whether the program has asked the optimizer for the chief's session hook or `QueueRunner`. Either one
+            runs the updates in a background thread.
+        sessions_with_chief: the sessions in which the chief's `QueueRunner` has been started.
+        tokens: the queue of tokens. Each is a round number and the *global step*, TensorFlow's count of updates.
         initializer: resets the counters and the accumulators' steps.
     """
 
@@ -56,9 +57,9 @@ class SessionRound:
         self.initializer = tf.group(self._num_accepted.initializer, self._num_updates.initializer, *resets)
 
     def replica_step(self, pairs: Pairs, local_round: tf.Variable) -> tf.Tensor:
-        """Build one step of a replica, and return the global step of its token."""
-        # Read the round without waiting for the gradients. Threads that run this same step may advance the variable
-        # meanwhile, and a stale gradient would then look current.
+        """Build one step of a replica, and return the global step in the token that it dequeues."""
+        # Read the round without waiting for the gradients. Other threads may run this operation too, and advance
+        # `local_round` while the gradients are computed. A later read would make stale gradients look current.
         with tf.control_dependencies(None):
             round_ = local_round.read_value()
         gradients = tf.nest.flatten([gradient for gradient, _ in pairs], expand_composites=True)
@@ -80,7 +81,7 @@ class SessionRound:
         return self._arrivals.dequeue_many(self._num_required)
 
     def take(self) -> Means:
-        """Build the means of a full round."""
+        """Build the operations that average a full round, and return the means by variable name."""
         return {name: accumulator.take(self._num_required) for name, accumulator in self._accumulators.items()}
 
     def publish(self, num_tokens: int, global_step: tf.Variable) -> tf.Operation:
@@ -94,7 +95,7 @@ class SessionRound:
         return self.tokens.enqueue_many([tf.fill([number], step) for step in steps])
 
     def queue_runner(self, update: tf.Operation) -> tf.compat.v1.train.QueueRunner:
-        """Return a runner that repeats `update`. When it stops, it ends the waits of the chief and the replicas."""
+        """Return a runner that repeats `update`. On stopping, it closes the queues, which unblocks all threads."""
         with tf.control_dependencies([self.tokens.close(cancel_pending_enqueues=True)]):
             close = self._arrivals.close(cancel_pending_enqueues=True)
         return _Runner(self._arrivals, update, close, self.sessions_with_chief)

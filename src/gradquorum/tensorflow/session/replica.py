@@ -1,7 +1,8 @@
-"""The single-session implementation of a `SyncReplicasOptimizer` replica, which is a thread, and its hooks.
+"""The replicas (workers) of a `SyncReplicasOptimizer` that are threads sharing one session, and their hooks.
 
-Each step submits the replica's gradients, and then waits for a *token* from a shared queue. One replica, the *chief*,
-updates the variables once it has a full *round* of gradients, and then enqueues new tokens.
+In each step, a replica submits its gradients. It then waits for a *token* from a shared queue, which lets it continue.
+A *round* is the gradients for one update. One replica, the *chief*, updates the variables once the round is full, and
+then enqueues new tokens.
 """
 
 from __future__ import annotations
@@ -35,9 +36,11 @@ class SessionReplica(AbstractReplica):
             self._round = open_round(spec.pairs, spec.num_required)
             self.tokens = self._round.tokens
             self._local_round = local_variable("local_round", 0, tf.int64)
+            """The number of the round for which this replica computes gradients."""
             with tf.compat.v1.name_scope(""):
                 self.local_step = local_variable("sync_rep_local_step", 0, spec.global_step.dtype.base_dtype)
-            with tf.control_dependencies([self.local_step.initializer]):  # The same run may initialize the global step.
+            # The `Session.run` call that initializes `local_step` may also be initializing the global step.
+            with tf.control_dependencies([self.local_step.initializer]):
                 has_step = tf.compat.v1.is_variable_initialized(spec.global_step)
             first_step = only_if(has_step, lambda: self.local_step.assign(spec.global_step.read_value()))
             self.initializer = tf.group(self._local_round.initializer, first_step)
@@ -94,14 +97,17 @@ class SessionReplica(AbstractReplica):
 
 
 class _ProcessProbe:
-    """Finds out whether a session can run the `tf.numpy_function` operations of a sparse accumulator."""
+    """Finds out whether a session can run the `tf.numpy_function` operations of a sparse accumulator.
+
+    Such operations call Python functions of this process, so they fail if another process executes the graph.
+    """
 
     def __init__(self) -> None:
         self._secret = secret = uuid.uuid4().hex.encode()
         self._answer = tf.numpy_function(lambda: secret, [], tf.string)
 
     def check(self, session: tf.compat.v1.Session) -> None:
-        """Raise unless the session's master runs in this process, for example from `create_local_server`."""
+        """Raise unless this process executes the session's graph, directly or in a `create_local_server` server."""
         with contextlib.suppress(tf.errors.OpError):
             if not session.sess_str or session.run(self._answer) == self._secret:
                 return
@@ -139,9 +145,9 @@ class _ChiefHook(tf.compat.v1.train.SessionRunHook):  # type: ignore[misc]
         self._updater.join()
 
     def _release_at_stop(self, session: tf.compat.v1.Session, coord: tf.train.Coordinator) -> None:
-        """Enqueue tokens once a hook has asked to stop, because the open round will never fill.
+        """Enqueue tokens once a hook has asked to stop, so that no replica waits for a round that will never fill.
 
-        This thread polls, because a session does not notify a hook when a later hook requests a stop.
+        This method runs in its own thread. It polls, because a hook is not notified when a later hook requests a stop.
         """
         with coord.stop_on_exception(), contextlib.suppress(tf.errors.CancelledError):  # The queue may be closed.
             while not coord.wait_for_stop(_POLL_SECONDS):

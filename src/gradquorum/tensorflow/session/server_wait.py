@@ -1,6 +1,7 @@
 """Lets `take_grad` wait for gradients in a TensorFlow 1 session, when the accumulator is on a `gradquorum.Server`.
 
-A *take* is one `take_grad` request, identified by a number. `callbacks/pending_takes.py` tracks these requests.
+A `Server` hosts accumulators that several processes share. A *take* is one `take_grad` request, identified by a number.
+`PendingTakes` tracks the takes, and reports their progress by calling `ended`, `delivered` and `gone`.
 """
 
 from __future__ import annotations
@@ -31,10 +32,12 @@ _ended: set[int] = set()
 class ServerWait(AbstractWait):
     """Polls for the result of a take that is queued in its accumulator.
 
-    A `tf.numpy_function` cannot be cancelled, so it waits only briefly, in a loop. While it waits, it holds one of the
-    session's threads, which `apply_grad` operations need. So a mutex lets only one take of a session poll at a time.
-    Waiting for the mutex holds no thread, and stops when the `Session.run` call ends. A poll returns as soon as any
-    take has a result, so that the finished take can get the mutex.
+    A `tf.numpy_function` cannot be cancelled, so the graph calls one in a loop, and each call waits only briefly. Such
+    a poll blocks one of the session's threads, which `apply_grad` operations also need. So a mutex lets only one take
+    of a session poll at a time. The other takes block no thread while they wait for the mutex, and they stop waiting
+    when their `Session.run` call ends.
+
+    A poll returns as soon as any take has a result. This releases the mutex, which the finished take needs.
     """
 
     def build(
@@ -42,6 +45,7 @@ class ServerWait(AbstractWait):
     ) -> list[tf.Tensor]:
         turn = tf.raw_ops.MutexV2(shared_name="gradquorum/turn")
         begin = functools.partial(self._begin, takes)
+        # `deliver` sets a flag in `token` to tell Python that the result has reached the graph.
         number, token = tf.numpy_function(begin, [num_required], [tf.int64, tf.int64])
 
         def try_to_fetch(*_: tf.Tensor) -> list[tf.Tensor]:
@@ -94,10 +98,13 @@ class ServerWait(AbstractWait):
     def _read(
         self, takes: PendingTakes, empty: list[NDArray[Any]], has_ended: np.bool_, number: np.int64
     ) -> list[bool | NDArray[Any]]:
-        """Return whether the take is done and whether it was cancelled, followed by its result or by `empty`."""
+        """Return whether the take is done and whether it was cancelled, followed by its arrays.
+
+        If there is no result, the arrays are the placeholders in `empty`.
+        """
         if not has_ended:
             return [False, False, *empty]
-        self.gone(int(number))  # otherwise this take would keep ending the polls of other takes early
+        self.gone(int(number))  # While this take is in `_ended`, the polls of all other takes return at once.
         try:
             return [True, False, *as_list(takes.read(int(number)))]
         except CancelledError:

@@ -1,10 +1,12 @@
-"""The backend of sparse accumulators in TensorFlow 1 graphs.
+"""The implementation of sparse accumulators in TensorFlow 1 graphs.
 
 A Python function in a session cannot be cancelled, and cannot raise most of TensorFlow's errors. So a built-in
 TensorFlow accumulator, the *gate*, does the waiting and drops stale gradients. `apply_grad` stores the gradient in a
 Python `TicketStore`, and gives the gate only a unique row id, the *ticket*. `take_grad` gets the accepted tickets from
-the gate, and merges their gradients in Python. A `token` is an array whose release tells the store that a `Session.run`
-call is done with the operation (see `callbacks/run_finalizers.py`).
+the gate, and averages or sums their gradients in Python.
+
+A `Session.run` call may end between any two operations. To detect that, the operations pass along a small array, the
+*token*. When TensorFlow frees the token, a callback notifies the store (see `callbacks/run_finalizers.py`).
 """
 
 from __future__ import annotations
@@ -48,7 +50,7 @@ class SessionSparseBackend(AbstractBackend):
             name=name,
         )
         self._gate = session_number(self.reference)
-        """A tensor with the session's number, by which the store tells the gates of different sessions apart."""
+        """A tensor with a unique number for each session. The store uses this number to identify the session's gate."""
 
     def apply(self, gradient: Sequence[object], local_step: TensorLike | None, name: str | None) -> tf.Operation:
         tensors = GradientTensors.of(gradient, self._dtype)
@@ -78,6 +80,8 @@ class SessionSparseBackend(AbstractBackend):
         with tf.compat.v1.name_scope(name or "SparseAccumulatorTakeGradient") as scope:
             begin = [self._gate, _as_number(num_required)]
             number, has_round, token = tf.numpy_function(self._begin_take, begin, [tf.int64, tf.bool, tf.int64])
+            # `has_round` means that an interrupted `take_grad` has left its gradients for this call. If so, skip the
+            # gate. `Switch` and `Merge` are the low-level operations behind `tf.cond`.
             waits, none = tf.raw_ops.Switch(data=tf.zeros([0], tf.int64), pred=tf.reshape(has_round, []))
             with tf.control_dependencies([tf.identity(waits)]):  # depend on this output, not on the whole Switch
                 tickets, _, _ = tf.raw_ops.SparseAccumulatorTakeGradient(
@@ -112,7 +116,7 @@ class SessionSparseBackend(AbstractBackend):
         return [np.int64(offered.ticket), offered.row, offered.token]
 
     def _arrive(self, gate: np.int64, ticket: np.int64, counted: np.bool_, _token: NDArray[np.int64]) -> None:
-        """Tell the store that the gate has counted or dropped a ticket. The unused token is kept alive until here."""
+        """Tell the store that the gate has counted or dropped a ticket. `_token` is passed only to keep it alive."""
         self._store.arrive(int(gate), int(ticket), seems_counted=bool(counted))
 
     def _begin_take(self, gate: np.int64, num_required: np.int32) -> list[np.generic | NDArray[np.int64]]:

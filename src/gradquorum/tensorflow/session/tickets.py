@@ -1,12 +1,12 @@
 """Stores the gradients of a sparse accumulator in a TensorFlow 1 graph (see `sparse.py`), and merges them.
 
-A *gate* is a small built-in TensorFlow accumulator, one per session. It drops stale gradients, counts the others,
-blocks `take_grad` calls (*takes*) and handles cancellation. For each gradient, the gate receives only a unique row id,
-the *ticket*. A take on the gate therefore returns the tickets of exactly the gradients to merge, which form a *round*.
-The values are stored here as *blocks*, each of which holds one gradient's sorted ids and rows.
+Each `Session` has a *gate*, a small built-in TensorFlow accumulator. The gate drops stale gradients, counts the others,
+waits for the quorum and handles cancellation. In place of each gradient, the gate receives a dummy row with a unique
+id, the *ticket*. A *take* is a `take_grad` call. The gate gives each take the tickets of one *round*, the gradients to
+merge into one result.
 
-A *run token* is an array whose release tells us that a `Session.run` call is done with an operation. The graph *marks*
-a take's token, by setting a flag in it, once the result has arrived (see `callbacks/run_finalizers.py`).
+TensorFlow does not tell us when a `Session.run` call ends. So we give it a small array, the *run token*, and get a
+callback when TensorFlow frees that array (see `callbacks/run_finalizers.py`).
 """
 
 from __future__ import annotations
@@ -43,8 +43,9 @@ class Offered(NamedTuple):
 
     ticket: int
     row: NDArray[np.float16]
+    """The dummy row to submit to the gate."""
     token: NDArray[np.int64]
-    """The apply's run token. TensorFlow holds it until the ticket has passed the gate."""
+    """The run token of the `apply_grad` call. TensorFlow holds it until the gate has counted or dropped the ticket."""
 
 
 class StartedTake(NamedTuple):
@@ -54,14 +55,16 @@ class StartedTake(NamedTuple):
     has_round: bool
     """Whether the take gets the round of an earlier, interrupted take. Otherwise it must wait on the gate."""
     token: NDArray[np.int64]
-    """The take's run token. The round counts as delivered once this token is marked."""
+    """The take's run token. The graph *marks* it, by setting a flag in it, once the result has been delivered."""
 
 
 class TicketStore(AbstractSessionObserver):
-    """Stores the blocks of one accumulator by ticket. It has one `Gate` per session, keyed by the session's number.
+    """Stores the gradients of one accumulator by ticket.
 
-    A `Session.run` call may end between any two operations. The run tokens' callbacks report that from their own
-    thread. So a method that depends on which runs have ended first waits for those callbacks, without holding the lock.
+    Each session has a unique number and its own `Gate` record. In all methods, `gate` is the session's number.
+
+    A `Session.run` call may end between any two operations. The run tokens' callbacks, or *finalizers*, report its end
+    from another thread. A method that needs to know which runs have ended waits for them before it takes the lock.
 
     Guarded by ``_lock``: ``_gates`` and their contents.
     """
@@ -88,12 +91,12 @@ class TicketStore(AbstractSessionObserver):
         with self._lock:
             return sum(len(gate.waiting) for gate in self._gates.values())
 
-    # Applies
+    # Submitting gradients
 
     def offer(
         self, gate: int, indices: ArrayLike, values: ArrayLike, shape: ArrayLike | None, local_step: np.int64
     ) -> Offered:
-        """Validate, coalesce and store a gradient. Return its ticket and the row to apply to the gate.
+        """Validate, coalesce and store a gradient. Return its ticket and the dummy row to submit to the gate.
 
         That row is all zeros. The gate uses only its shape, to check that all rows of a round match.
 
@@ -119,30 +122,30 @@ class TicketStore(AbstractSessionObserver):
         return Offered(ticket, np.zeros((1, *seen), np.float16), token)
 
     def arrive(self, gate: int, ticket: int, *, seems_counted: bool) -> None:
-        """Record that a ticket has passed the gate, which either counted it or dropped it as stale.
+        """Record that the gate has either counted a ticket or dropped it as stale.
 
         Args:
             gate: the session's number.
             ticket: the gradient's ticket.
-            seems_counted: whether the gate's count was higher after the apply. Other gradients may have raised the
-                count, and takes may have lowered it. So False proves that the gradient was dropped only if no take ran
-                in the meantime.
+            seems_counted: whether the gate's count rose while the ticket was submitted. Other gradients may have raised
+                the count, and takes may have lowered it. If no take ran in the meantime, False proves that the gradient
+                was dropped.
         """
         with self._lock:
             state = self._gates[gate]
             held = state.held.get(ticket)
             if held is None or held.has_arrived:
                 return
-            if not seems_counted and held.is_quiet and held.begun == state.begun:
+            if not seems_counted and held.is_quiet and held.begun == state.begun:  # No take ran in the meantime.
                 del state.held[ticket]
                 return
             held.has_arrived, held.seems_counted, held.begun = True, seems_counted, state.begun
 
     def _finalize_apply(self, gate: int, ticket: int, _is_marked: bool) -> None:
-        """Handle the release of an apply's run token, in case `arrive` was never called."""
+        """Handle the release of an `apply_grad` call's run token, in case `arrive` was never called."""
         state = self._gates.get(gate)
         held = state and state.held.get(ticket)
-        if state and held and not held.has_arrived:  # the gate rejected it, or the run ended just after the gate
+        if state and held and not held.has_arrived:  # The gate raised an error, or the run ended before `arrive`.
             held.has_arrived, held.begun = True, state.begun
 
     # Takes
@@ -231,7 +234,7 @@ class TicketStore(AbstractSessionObserver):
         return run_token(on_release).array
 
     def _row_shape_of_round(self, gate: int) -> tuple[int, ...] | None:
-        """Return the row shape of the open round, as far as it is known without asking the gate."""
+        """Return the row shape of the gradients that the gate seems to have counted, or None if it is unknown."""
         with self._lock:
             shapes = list(held.row_shape for held in self._gates[gate].held.values() if held.seems_counted)
         return next((shape for shape in reversed(shapes) if shape is not None), None)

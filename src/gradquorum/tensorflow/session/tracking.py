@@ -1,8 +1,8 @@
 """Tracking of TensorFlow 1 sessions: which session runs an operation, and when a session is deleted.
 
-A sparse accumulator keeps Python state for each session, but TensorFlow does not tell a Python function which session
-calls it. So each session gets a number, which is stored in the session and passed to those functions. The *gate* is the
-built-in TensorFlow accumulator that the Python state belongs to (see `tickets.py`).
+Our sparse accumulator has two parts in each session. A built-in TensorFlow accumulator, the *gate*, counts the
+gradients. Python functions store their values (see `tickets.py`). TensorFlow does not tell a Python function which
+session is calling. So each session gets a number, which is stored in the session and passed to the Python functions.
 """
 
 from __future__ import annotations
@@ -42,7 +42,8 @@ def observe_sessions(observer: AbstractSessionObserver) -> None:
 def session_number(gate: tf.Tensor) -> tf.Tensor:
     """Return a tensor of the default graph whose value identifies the session and the gate's device.
 
-    The same shared name refers to a different gate on each device, and the device is known only at run time.
+    The device matters because gates with the same `shared_name` have separate state on different devices. The device is
+    known only at run time.
     """
     op = gate.op
     others = [group for group in op.colocation_groups() if group != f"loc:@{op.name}".encode()]
@@ -61,9 +62,9 @@ def _once_in_graph(what: str, build: Callable[[], tf.Tensor]) -> tf.Tensor:
 
 
 def _build_number(gate: tf.Operation) -> tf.Tensor:
-    """Build operations that look up the session's number on the gate's device, or assign one under a mutex.
+    """Build operations on the gate's device that return the session's number. The first run assigns it, under a mutex.
 
-    The operations also store a small array, a *run token*, in the session. TensorFlow frees that array when the session
+    The first run also stores a small array, a *run token*, in the session. TensorFlow frees that array when the session
     is deleted, which triggers `_notify_observers`.
     """
     with tf.compat.v1.get_default_graph().colocate_with(gate, ignore_existing=True):
@@ -76,6 +77,7 @@ def _build_number(gate: tf.Operation) -> tf.Tensor:
             return tf.raw_ops.LookupTableFindV2(table_handle=table, keys=key, default_value=key)
 
         found = find()
+        # Switch and Merge form a conditional. The operations between them run only if there is no number yet.
         old, absent = tf.raw_ops.Switch(data=found, pred=tf.equal(found, 0))
         with tf.control_dependencies([tf.identity(absent)]):  # depend on this output, not on the whole Switch
             lock = tf.raw_ops.MutexLock(mutex=tf.raw_ops.MutexV2(shared_name="gradquorum/opening", name="opening"))
@@ -92,7 +94,7 @@ def _build_number(gate: tf.Operation) -> tf.Tensor:
 
 
 def _open(found: np.int64) -> tuple[np.int64, NDArray[np.int64]]:
-    """Return the session's number and a run token. A new number is assigned only if `found` is 0."""
+    """Return the session's number and a run token. `found` is the stored number, or 0 if one must be assigned."""
     if found:
         return found, np.zeros(1, np.int64)
     number = next(_numbers)

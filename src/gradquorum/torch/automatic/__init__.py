@@ -1,1 +1,1 @@
-"""The implementation of `enable`: faster optimizer steps for unmodified programs."""
+"""The implementation of `gradquorum.torch.enable`: faster optimizer steps for unmodified programs."""

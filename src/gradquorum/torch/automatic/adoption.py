@@ -1,4 +1,8 @@
-"""The tables that `enable` has sparsified (*adopted*), and the events that *release* them as plain parameters again."""
+"""Adopts and releases embedding tables for `gradquorum.torch.enable`, the function behind ``gradquorum run``.
+
+To *adopt* a table is to sparsify it: its weight becomes a `SparsifiedWeight`, a tensor subclass that gets sparse
+gradients and can defer updates. To *release* a table is to turn its weight back into a plain `nn.Parameter`.
+"""
 
 from __future__ import annotations
 
@@ -32,10 +36,10 @@ from gradquorum.torch.weights.watched import Attributes
 class AdoptedTables:
     """Sparsifies tables, and releases them before an operation that does not support them, such as compiling.
 
-    The next step may sparsify a released table again.
+    The next optimizer step may sparsify a released table again.
 
     Args:
-        patches: the PyTorch patches of `enable`. Closing them also releases all tables.
+        patches: the monkey patches that `enable` applies to PyTorch. Undoing them also releases all tables.
         defers: whether updates may be deferred.
     """
 
@@ -57,13 +61,16 @@ class AdoptedTables:
         self._release_all()
 
     def patch_pytorch(self) -> None:
-        """Install the `_lasting` patches. Tables from `sparsify` need them too, once `enable` runs their steps."""
+        """Install the `_lasting` patches.
+
+        A table that the user passed to `sparsify` is never adopted, but needs these patches once `enable` updates it.
+        """
         if self._lasting is None:
             with self._lock:
                 self._lasting = self._lasting or _make_lasting_patches()
 
     def _make_release_patches(self) -> Patches:
-        # Tell `gradquorum run` now that a table was sparsified, in case this process is killed before its report.
+        # Tell `gradquorum run` now that a table was sparsified, in case this process dies before its exit report.
         notes.add(notes.TAKEN_OVER)
         patches = Patches()
         patches.wrap(nn.Module, _compat.CONVERT_METHOD, self._convert)
@@ -95,7 +102,8 @@ class AdoptedTables:
         weight.policy.defers = self._defers
         weight.policy.release_if_idle = self._try_release
         if type(weight.grad) is Tensor and not (weight.grad.requires_grad or weight.grad.is_sparse):
-            weight.grad = TableGradient.around(weight.grad)  # After it is zeroed in place, the gradient is row-sparse.
+            # Wrap the dense gradient, so that `zero_grad(set_to_none=False)` makes it sparse.
+            weight.grad = TableGradient.around(weight.grad)
         self._weights[id(weight)] = weight
         return None
 
@@ -109,7 +117,7 @@ class AdoptedTables:
             unpatch_if_unused()
 
     def release(self, weight: Tensor) -> None:
-        """Make an adopted table a plain parameter. If its class cannot change now, only stop deferring updates."""
+        """Make an adopted table a plain parameter. If that is not possible now, only stop deferring its updates."""
         with self._lock:
             if type(weight) is not SparsifiedWeight or not weight.policy.is_automatic:
                 self._weights.pop(id(weight), None)
@@ -121,13 +129,15 @@ class AdoptedTables:
     def pause(self, weight: SparsifiedWeight, *, is_dense: bool) -> None:
         """Release a table that gains nothing from being sparsified.
 
-        Under `DistributedDataParallel`, release it only if its gradient is dense on all ranks anyway.
+        `DistributedDataParallel` *pins* the tables whose rows it exchanges. Release a pinned table only if its gradient
+        is dense, and the ranks have not agreed on a sparse update (`lockstep`).
         """
         if not weight.policy.pinned_by or (is_dense and weight.deferred.lockstep is None):
             self.release(weight)
 
     def _try_release(self, weight: SparsifiedWeight) -> None:
-        """Make a table plain if possible. Callers may hold the table's lock, so taking `_lock` could deadlock."""
+        """Make a table plain if possible. Do not take `_lock`: callers may hold the table's lock, risking deadlock."""
+        # Changing the weight's class would lose the hooks of an `AccumulateGrad` node that the program holds.
         if not is_accumulator_kept(weight) and make_plain(weight):
             self._weights.pop(id(weight), None)
 
@@ -156,7 +166,10 @@ def _make_lasting_patches() -> Patches:
 
 
 def _with_plain_state(original: Function, optimizer: Optimizer) -> object:
-    """Call an optimizer's `state_dict` or `__getstate__`, and return up-to-date moments in plain tensors."""
+    """Call an optimizer's `state_dict` or `__getstate__`, and return its result with plain tensors.
+
+    Deferred updates are applied first, so that Adam's moments are up to date.
+    """
     states = [item for item in list(vars(optimizer).get("state", {}).items()) if isinstance(item[1], dict)]
     saved = {id(state): other for parameter, state in states if (other := state_to_save(parameter, state)) is not state}
     result = original(optimizer)

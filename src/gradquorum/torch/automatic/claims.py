@@ -1,6 +1,7 @@
-"""Tracking which threads update a table, so that `enable` does not sparsify a table that several threads train.
+"""Tracks which threads update each embedding table, so that a table that several threads train is not sparsified.
 
-Plain tensors tolerate unsynchronized (Hogwild) updates, but sparsified tables do not.
+To *sparsify* a table is to keep its gradients sparse and defer the updates of its rows. Ordinary tensors tolerate
+unsynchronized (Hogwild) updates, but sparsified tables do not.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from torch.optim import Optimizer
 from gradquorum.core.system.locks import new_rlock
 
 _STEPS_ALONE = 8
-"""A non-main thread sparsifies a table only after this many steps, so other training threads have time to appear."""
+"""The number of steps before a non-main thread may sparsify a table. The delay lets other training threads start."""
 
 
 class _Claim:
@@ -24,7 +25,7 @@ class _Claim:
 
     def __init__(self) -> None:
         self.lock = new_rlock()
-        """Held during a step on the table. It guards the other fields."""
+        """Held during an optimizer step on the table. It guards the other fields."""
         self.threads: set[threading.Thread] = set()
         self.num_steps = 0
 
@@ -34,13 +35,14 @@ class Claims:
 
     def __init__(self) -> None:
         self._lock = new_rlock()
-        """Guards the creation of claims."""
+        """Guards the creation of `_Claim` objects."""
         self._by_id: weakref.WeakValueDictionary[int, _Claim] = weakref.WeakValueDictionary()
+        """The claim of each table, by the `id` of the table's weight."""
         self._kept: weakref.WeakKeyDictionary[Optimizer, list[_Claim]] = weakref.WeakKeyDictionary()
         """Keeps each claim alive as long as an optimizer of its table lives.
 
-        The claims are not keyed by a weak reference to the table, because PyTorch could then not change the table's
-        class.
+        A weak reference to the weight cannot serve as the key. Sparsifying changes the weight's class, and that
+        change fails while a weak reference to the weight exists.
         """
 
     def run(self, optimizer: Optimizer, weights: Iterable[Tensor], step: Callable[[], bool]) -> bool:
@@ -61,7 +63,7 @@ class Claims:
             return step()
 
     def why_stay_plain(self, weight: Tensor) -> str | None:
-        """Return why a table should not be sparsified yet, or None. Call this inside the `step` passed to `run`."""
+        """Return a reason not to sparsify a table yet, or None. Call this from the `step` function passed to `run`."""
         claim = self._by_id.get(id(weight))
         if claim is None or threading.active_count() == 1:
             return None

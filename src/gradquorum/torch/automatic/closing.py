@@ -1,6 +1,7 @@
 """The report that a process writes to standard error at exit, if it has trained.
 
-Under ``gradquorum run``, each process also adds *notes* to a file, from which the command chooses its final message.
+Under ``gradquorum run``, each process also records its outcome in a shared status file (see `launcher/notes.py`). If no
+process has written a report, the command uses that file to explain why.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from gradquorum.launcher import notes
 from gradquorum.torch.report import explain, ledger
 
 _reported_by: int | None = None
-"""The id of the process that has written its report. In a spawned child, both of our exit hooks run."""
+"""The id of the process that has reported. A spawned child runs both of our exit hooks, but must report only once."""
 
 
 @functools.cache
@@ -44,9 +45,9 @@ def _report() -> None:
     if ledger.is_reporting_rank is False:  # One rank reports for all ranks, and it may be on another host.
         if has_news:
             notes.add(notes.REPORTED)
-    elif has_news or not notes.is_kept():
+    elif has_news or not notes.is_kept():  # Without a status file, the command cannot report for this process.
         notes.say(str(explanation))
         notes.add(notes.REPORTED)
     else:
-        # The command prints this once at the end, unless another process has reported tables.
+        # No table was sped up. The command prints the reason once at the end, unless another process handled tables.
         notes.add(notes.NO_TABLE, str(explanation))

@@ -23,16 +23,20 @@ def call(
     *args: Any,
     **kwargs: Any,
 ) -> object:
-    """Call the method of `Wrapping` named `method`, in place of `original`, the method of `DistributedDataParallel`."""
+    """Run our version of a `DistributedDataParallel` (DDP) method.
+
+    `original` is PyTorch's version. `method` is the name of our version in the class `Wrapping`. `adopted` tracks the
+    tables whose tensor class we have changed in order to defer their updates.
+    """
 
     def adopt(name: str, weight: Tensor) -> None:
         adopted.adopt(weight, TableLog(name))
 
-    # All methods but `sync_final_model` create DDP's reducer. To defer a table's updates we change its tensor class,
-    # and the reducer would miss the table's gradients after such a change. So the tables become plain parameters first.
+    # The other methods, `init` and `setstate`, create DDP's reducer. The reducer would miss a table's gradients if the
+    # table's tensor class changed later. So turn the tables back into plain parameters before the reducer is created.
     if method != "sync_final_model":
         for parameter in module.parameters():
             adopted.release(parameter)
-    if isinstance(ddp, DistributedDataParallel):  # Our subclass has already gone through its own `Wrapping`.
+    if isinstance(ddp, DistributedDataParallel):  # Our subclass of DDP calls `Wrapping` itself.
         return original(ddp, *args, **kwargs)
     return getattr(Wrapping(adopt, adopted.release, is_explicit=False), method)(original, ddp, *args, **kwargs)

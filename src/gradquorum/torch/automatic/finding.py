@@ -1,4 +1,4 @@
-"""Finding the tables among an optimizer's parameters, and their names.
+"""Finds the embedding tables among an optimizer's parameters, and their names.
 
 An optimizer does not know its model, so the modules are found by scanning all live Python objects (a *heap scan*).
 """
@@ -52,9 +52,10 @@ class TableFinder:
         """Maps the shapes of an optimizer's parameters to their roles."""
 
     def find(self, optimizer: Optimizer, matrices: Sequence[Tensor], *, may_search: bool) -> dict[int, str | None]:
-        """Classify parameters that have a gradient. Map each `id` to the table's name, or to None for a non-table.
+        """Decide which of `matrices`, the parameters to examine, are tables. `may_search` allows a heap scan.
 
-        An all-zero gradient gives no information, so its parameter is omitted. `may_search` allows a heap scan.
+        The result maps `id(matrix)` to the matrix's name if it is a table, and to None if it is not. A matrix whose
+        gradient is all zeros cannot be judged yet, so it is omitted.
         """
         names: dict[int, str | None] = {}
         shares: dict[int, float] = {}
@@ -74,7 +75,10 @@ class TableFinder:
         return names
 
     def _find_roles(self, parameters: list[Tensor], needed: Set[int], may_search: bool) -> list[_Role] | None:
-        """Return the role of each parameter, or None if that needs a heap scan and `may_search` is false."""
+        """Return the role of each parameter, or None if that needs a heap scan and `may_search` is false.
+
+        `needed` holds the `id` of each possible table. No scan is necessary if the known modules hold all of them.
+        """
         shapes = tuple(torch.Size() if nn.parameter.is_lazy(one) else one.shape for one in parameters)
         owners = self._known_owners()
         if not needed <= owners.keys():
@@ -111,7 +115,7 @@ def _may_be_table(weight: Tensor, touched_share: float) -> bool:
 
 def _is_table(weight: Tensor, touched_share: float, role: _Role | None) -> bool:
     if role is not None:
-        return role.is_embedding or not role.is_in_layer
+        return role.is_embedding or not role.is_in_layer  # A bare parameter of a custom module counts too.
     is_sparse = weight.grad is not None and weight.grad.is_sparse
     return is_sparse or (touched_share < 0.5 and _is_tall(weight))
 
@@ -135,7 +139,10 @@ def _touched_share(weight: Tensor) -> float | None:
 
 
 def _is_other_layer(module: nn.Module) -> bool:
-    """Return whether a module is a layer such as `Linear`, where dead units also cause zero rows in the gradient."""
+    """Return whether a module is one of PyTorch's layers, such as `Linear`, and not an embedding or a container.
+
+    Zero rows in such a layer's gradient come from dead units, so they do not indicate a table.
+    """
     kinds = [kind for kind in type(module).__mro__ if kind.__module__.startswith("torch.nn.modules.")]
     return kinds[0] not in (*_CONTAINERS, *EMBEDDINGS)
 
@@ -157,7 +164,7 @@ def _all_modules() -> list[nn.Module]:
     pick = itertools.compress(objects, map(nn.Module.__subclasscheck__, map(type, objects)))
     # `objects` contains itself. Unless it is cleared, that cycle keeps all tensors alive until a garbage collection.
     empty = map(list.clear, [objects])
-    # These lazy iterators run entirely in C, so no other thread runs while `objects` is full. A thread that is building
-    # a tuple would fail if `objects` held a second reference to that tuple.
+    # These lazy iterators run entirely in C, so no other thread runs while `objects` is full. That matters because
+    # `objects` may refer to a tuple that another thread is still building, and CPython fails to resize a shared tuple.
     found = list(itertools.chain(fill, pick, empty))
     return [module for module in found if module is not None]

@@ -1,4 +1,7 @@
-"""The positions of an optimizer's matrices that may be tables. `enable` needs them every step, so they are cached."""
+"""Caches which of an optimizer's parameters are CPU matrices, and so may be embedding tables.
+
+`gradquorum.torch.enable` speeds up PyTorch's optimizers. Once it is called, every optimizer step needs this list.
+"""
 
 from __future__ import annotations
 
@@ -19,9 +22,10 @@ class Matrices:
     """The positions of one optimizer's CPU matrices. This object references no parameter, so it keeps none alive.
 
     Attributes:
-        places: the positions, or an empty list if no matrix is large. Each rescan creates a new list.
-        streak: a step counter for the report, which is set if no matrix can be sped up. Until the next rescan, steps
-            then go straight to PyTorch.
+        places: the positions, or an empty list if no matrix has at least `min_size` elements. Each rescan creates a new
+            list, so callers can detect a rescan with `is`.
+        streak: None, or a counter of the steps that were not sped up, for the report at exit. The caller sets it if no
+            matrix can be sped up. `may_gain` then returns False until the next rescan, or until the report is cleared.
     """
 
     def __init__(self) -> None:
@@ -47,7 +51,7 @@ class Matrices:
         for number, group in enumerate(optimizer.param_groups):
             for index, parameter in enumerate(group["params"]):
                 if torch.nn.parameter.is_lazy(parameter):
-                    self._steps_left = 0
+                    self._steps_left = 0  # The shape is not known yet, so rescan at the next step.
                 elif parameter.ndim == 2 and parameter.is_cpu:
                     matrices[number, index] = parameter
         has_large = any(one.numel() >= min_size for one in matrices.values())

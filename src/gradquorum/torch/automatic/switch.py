@@ -1,7 +1,10 @@
 """`enable` and `disable`, which patch and restore the `step` of PyTorch's optimizers.
 
-The patched `step` passes an optimizer with a large matrix to `Takeover`, which finds its tables and runs our kernels.
-`Takeover` is imported only when it is first needed. The `ledger` collects the data for the report of `explain`.
+If an optimizer has a large matrix, the patched `step` calls `Takeover`, which sparsifies the embedding tables and runs
+our kernels. To *sparsify* a table is to make its weight a tensor subclass whose gradient stores only the touched rows.
+
+`Takeover` is imported only when it is first needed. `ledger` records what was sped up, for the report that
+`gradquorum.torch.explain` gives.
 """
 
 from __future__ import annotations
@@ -66,8 +69,8 @@ class _Switch:
         ledger.is_enabled = defers is not None
         if defers is None:
             return
-        # These functions are patched only once a table is sparsified. Install their wrappers now, before the program
-        # imports the functions by name.
+        # Replace these functions now, before the program stores references to the originals. The wrappers just call the
+        # originals until a table is sparsified.
         self._patches.rebind(TO_DLPACK, SWAP_TENSORS)
         for kind in Adam, AdamW, Adagrad, SGD, SparseAdam:
             if not self._wrap_step(kind):
@@ -104,7 +107,7 @@ class _Switch:
         optimizer: Optimizer,
         closure: Callable[[], object] | None = None,
     ) -> object:
-        # Our own optimizers get here when they fall back to PyTorch for some parameters.
+        # Only our own optimizers have `_stepper_class`. They call PyTorch's step for parameters that they leave to it.
         if torch.compiler.is_compiling() or hasattr(type(optimizer), "_stepper_class"):
             return original(optimizer, closure)
         if (matrices := self._find_matrices(optimizer)) and (takeover := self._load()):
@@ -112,7 +115,7 @@ class _Switch:
         return original(optimizer, closure)
 
     def find_tables(self, stepper: AbstractStepper) -> None:
-        """Sparsify the tables of one of our own optimizers, if `enable` is active."""
+        """Sparsify the tables of `stepper.optimizer`, which is from `gradquorum.torch.optim`, if `enable` is active."""
         if (
             self.defers is not None
             and (matrices := self._find_matrices(stepper.optimizer))
@@ -167,16 +170,17 @@ def enable(*, defer: bool = True, quiet: bool = False) -> AbstractContextManager
     `DistributedDataParallel` that is created afterward sends only the touched rows. `explain` reports what was sped up.
     Calling `enable` again is harmless.
 
-    In rare cases a program can observe the difference, here and under ``gradquorum run``:
+    In rare cases, a program behaves differently under `enable` or ``gradquorum run``:
 
     * While a table is being trained, its weight and its gradient are tensor subclasses, which `type` shows.
     * `to_dlpack` can export out-of-date rows if you saved a reference to that function before calling `enable`. A
       reference in a module's globals, as from an import, is safe.
-    * Compiling, scripting or `disable` can raise while another thread uses a table. So can a second thread that starts
-      to train a table that is already sparsified.
-    * A table cannot become a plain parameter for full-graph compilation while a profiler, or a hook on its
-      `AccumulateGrad` node, holds it.
-    * In a graph recorded before `disable`, `autograd.grad` and ``backward(inputs=...)`` do not reach the table.
+    * `torch.compile`, TorchScript or `disable` can raise while another thread uses a table. A second thread can also
+      get an error when it starts to train a table that is already sped up.
+    * Full-graph compilation needs to turn a table back into a plain parameter. That fails while a profiler, or a hook
+      on the table's `AccumulateGrad` node, holds a reference to the table.
+    * In an autograd graph recorded before `disable`, `autograd.grad` and ``backward(inputs=...)`` do not reach the
+      table.
 
     Args:
         defer: whether updates of untouched rows may be deferred. Pass False if code reads a table's memory directly,
@@ -211,6 +215,7 @@ def enable(*, defer: bool = True, quiet: bool = False) -> AbstractContextManager
 def disable() -> None:
     """Undo `enable`: remove its patches from PyTorch, and make its tables plain, up-to-date parameters.
 
-    Existing optimizers keep working, and tables from `sparsify` stay sparsified. Calling `disable` again is harmless.
+    Existing optimizers keep working, and an explicit `sparsify` call stays in effect. Calling `disable` again is
+    harmless.
     """
     _switch.set(None)

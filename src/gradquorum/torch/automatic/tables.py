@@ -1,4 +1,9 @@
-"""The state that `enable` keeps for each table, and the record of which matrices are tables."""
+"""Tracks which of an optimizer's matrices are embedding tables, and how each table has been updated.
+
+This is part of `gradquorum.torch.enable`, which speeds up PyTorch's optimizers in an unmodified program. A table is
+*sparsified* by changing its class to `SparsifiedWeight`, which keeps its gradients sparse. A *full update* processes
+all rows of a table.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +25,7 @@ from gradquorum.torch.tensors import COVERED_DTYPES
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
 _FULL_UPDATES = 8
-"""A table is paused after this many consecutive full updates."""
+"""A table is paused after more than this many consecutive full updates."""
 _PAUSE_STEPS = 256
 """A paused table is sparsified again after this many steps."""
 
@@ -39,8 +44,8 @@ class Table:
     def __init__(self, log: TableLog) -> None:
         self.log = log
         self.why_paused: str | None = None
-        self._num_full = 0
-        self._steps_left = 0
+        self._num_full = 0  # The number of consecutive full updates.
+        self._steps_left = 0  # The number of steps until the pause ends.
 
     def note_sparse_gradient(self) -> None:
         """Count a step in which being sparsified saved work."""
@@ -94,17 +99,20 @@ class _Classification:
 
 
 class Tables:
-    """Tracks each optimizer's tables. A table has at least `min_size` elements, unless its gradient is sparse."""
+    """Tracks each optimizer's tables.
+
+    A matrix with fewer than `min_size` elements is ignored, unless it is already sparsified or has a sparse gradient.
+    """
 
     def __init__(self, min_size: int) -> None:
         self._min_size = min_size
         self._finder = TableFinder()
         self._classifications: weakref.WeakKeyDictionary[Optimizer, _Classification] = weakref.WeakKeyDictionary()
         self._by_id: weakref.WeakValueDictionary[int, Table] = weakref.WeakValueDictionary()
-        """Maps the `id` of a weight to its history. A weak reference to the weight would prevent changing its class."""
+        """Maps a weight's `id` to its history. The key is not a weakref, because a weakref prevents sparsifying."""
 
     def of(self, optimizer: Optimizer, places: list[Place], can_help: Callable[[Group, Tensor], bool]) -> list[Entry]:
-        """Return the tables among the given matrices. `can_help` says whether we could speed up a given table."""
+        """Return the tables among the matrices at `places`. `can_help` says whether we could speed up a given table."""
         groups = optimizer.param_groups
         known = self._classifications.get(optimizer) or self._classifications.setdefault(optimizer, _Classification())
         if known.places is not places:

@@ -1,8 +1,10 @@
-"""An optimizer step under `enable`: it finds the optimizer's tables, sparsifies them, and runs our kernels.
+"""Replaces the step of PyTorch's optimizers under `gradquorum run` or `gradquorum.torch.enable`.
 
-Anything that our optimizers would reject or cannot speed up falls back to PyTorch. A *stepper* is our implementation of
-one optimizer's step. To *adopt* a table is to sparsify it. A table that gains nothing is *paused*: it becomes a plain
-parameter for a while.
+The step finds the optimizer's embedding tables, sparsifies them, and runs our kernels. To *sparsify* (or *adopt*) a
+table is to turn its weight into a `SparsifiedWeight`, which keeps its gradients sparse. A table that gains nothing from
+this is *paused*: it becomes a plain parameter for a while. A *stepper* is our implementation of one optimizer's step.
+
+Anything that a stepper would reject or cannot speed up falls back to PyTorch.
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ _STEPPERS: dict[str, type[AbstractStepper]] = {
     "SparseAdam": SparseAdamStepper,
 }
 _NEEDS_SPARSE = {"Adam": False, "AdamW": False, "SparseAdam": True}
-"""Whether an optimizer requires sparse or dense gradients. A step with the wrong layout goes to PyTorch, to raise."""
+"""Whether an optimizer requires sparse or dense gradients. On a mismatch, PyTorch runs the step and raises."""
 _FEW_ROWS = 1024
 """For a sparse gradient with fewer rows, PyTorch's SGD takes less time than our Python overhead."""
 
@@ -48,7 +50,7 @@ _SMALL = "it is too small for sparse updates to pay off"
 
 
 class Takeover:
-    """Finds the tables with at least `min_size` elements, and runs the steps of the optimizers that have one."""
+    """Finds the tables with at least `min_size` elements, and runs the step of any optimizer with such a table."""
 
     def __init__(self, patches: Patches, min_size: int, *, defers: bool) -> None:
         self.adopted = AdoptedTables(patches, defers)
@@ -64,7 +66,11 @@ class Takeover:
         closure: Callable[[], object] | None,
         matrices: Matrices,
     ) -> object:
-        """Run the equivalent of ``original(optimizer, closure)``. `original` is the undecorated `step` of `kind`."""
+        """Run the equivalent of ``original(optimizer, closure)``.
+
+        `original` is the undecorated `step` of the class `kind`. `matrices` caches which of the optimizer's parameters
+        may be tables.
+        """
         loss = None
         if closure is not None:
             with torch.enable_grad():
@@ -99,7 +105,7 @@ class Takeover:
     def _choose(
         self, optimizer: Optimizer, matrices: Matrices, why_no_gain: Callable[[Group, Tensor], str | None]
     ) -> list[Entry]:
-        """Return the tables that our step speeds up, and count the others for the report."""
+        """Return the tables that our step speeds up, and record the others for the report printed at exit."""
         entries = self._tables.of(optimizer, matrices.places, lambda *table: not why_no_gain(*table))
         chosen, declined = [], []
         for entry in entries:
@@ -109,7 +115,8 @@ class Takeover:
                     declined.append((entry.table.log, reason))
             else:
                 chosen.append(entry)
-        if len(declined) == self._tables.num_candidates(optimizer):  # Nothing can gain, so later steps skip this check.
+        if len(declined) == self._tables.num_candidates(optimizer):
+            # No table can gain. While `streak` is set, steps go straight to PyTorch, and `streak` counts them.
             matrices.streak = Streak()
             for log, reason in declined:
                 log.join(matrices.streak, reason)
@@ -131,10 +138,10 @@ class Takeover:
         if not self._prepare_all(stepper, entries):
             return False
         groups, others = stepper.optimizer.param_groups, list[Group]()
-        # `AdamStepper` itself passes the other parameters to PyTorch's fused kernel.
+        # Parameters other than the tables go to PyTorch. `AdamStepper` handles them itself, so it needs no split.
         if not isinstance(stepper, AdamStepper):
             groups, others = _split(groups, {id(entry.weight) for entry in entries})
-        if kind == "SparseAdam":  # Only our SparseAdam has `weight_decay`.
+        if kind == "SparseAdam":  # Our stepper reads `weight_decay`, which PyTorch's SparseAdam lacks.
             groups = [{**group, "weight_decay": 0} for group in groups]
         try:
             actions = stepper.prepare(groups, others)
@@ -145,7 +152,7 @@ class Takeover:
         return True
 
     def _prepare_all(self, stepper: AbstractStepper, entries: list[Entry]) -> bool:
-        """Prepare tables for a step. Return whether the kernels support at least one of them."""
+        """Call `_prepare` for each table. Return whether the kernels support at least one of them."""
         are_supported = [self._prepare(stepper, entry) for entry in entries]
         return any(are_supported)
 
@@ -196,9 +203,9 @@ def _why_no_gain(stepper: AbstractStepper, group: Group, weight: Tensor) -> str 
 
 
 def _why_not_sparse(weight: SparsifiedWeight) -> str | None:
-    """Return why being sparsified has saved no work in this step, or None if the gradient has few rows."""
+    """Return why sparsifying the table saved no work in this step, or None if it did save work."""
     grad = weight.grad
-    if has_rows(grad):
+    if has_rows(grad):  # The gradient is still stored as ids and rows.
         return TOUCHES_MOST if 2 * len(grad.ids) > len(grad) else None
     return None if grad is None or grad.is_sparse else why_dense(weight)
 
@@ -215,7 +222,7 @@ def _steps_like(kind: type[Optimizer], subclass: type[Optimizer]) -> bool:
     if subclass is kind:
         return True
     own, inherited = (getattr(one, _compat.GROUP_METHOD, kind.step) for one in (subclass, kind))
-    # The compiler wraps the method in each class.
+    # `torch.compile` wraps the method separately in each class, so also compare the unwrapped methods.
     return own is inherited or inspect.unwrap(own) is inspect.unwrap(inherited)
 
 

@@ -36,16 +36,16 @@ _logger = logging.getLogger("gradquorum")
 
 @contextlib.contextmanager
 def backed_up(folder: str, model: nn.Module, optimizers: Sequence[Optimizer], states: object) -> Iterator[None]:
-    """Restore a model, its optimizers and the tensors in `states` if the block raises.
+    """Restore a model, its optimizers and the tensors in `states` if the ``with`` block raises.
 
-    The shards of a Ray pool back up their tables under `folder`, the checkpoint's folder, because it may be the only
-    folder that they can access.
+    `states` holds their current state dicts. A worker pool on Ray stores its tables in *shards*, which are Ray actors.
+    The shards write their backups under the checkpoint's `folder`, because they may have access to no other folder.
     """
     with contextlib.ExitStack() as files, contextlib.ExitStack() as undo:
         try:
             backup = _Backup(files.enter_context(tempfile.TemporaryFile(buffering=0)), undo)
             backup.add([*model.parameters(), *model.buffers(), *optimizers, states], with_values=True)
-            # A load does not change the model's other tensors, such as a dataset.
+            # The model may hold other tensors, such as a dataset. A load does not change their values, so skip those.
             backup.add(model, with_values=False)
             for module in filter(custom.has_extra_state, model.modules()):
                 backup.add_extra_state(module)
@@ -71,7 +71,10 @@ class _Backup:
         self._saved_views: set[object] = set()
 
     def add(self, thing: object, *, with_values: bool) -> None:
-        """Back up the attributes of modules and optimizers, recursing into dicts, lists and tuples."""
+        """Back up the attributes of modules and optimizers, recursing into dicts, lists and tuples.
+
+        Without `with_values`, keep only references to ordinary tensors, and do not copy their values.
+        """
         if not isinstance(thing, (Tensor, nn.Module, Optimizer, dict, list, tuple)) or id(thing) in self._seen:
             return
         self._seen[id(thing)] = thing
@@ -79,6 +82,7 @@ class _Backup:
         if isinstance(thing, KeyedWeight):
             self._add_keyed_table(thing.own.table)
         elif isinstance(thing, Tensor):
+            # The values of a `MemberWeight` are stored outside the tensor, for example on the shards.
             if with_values and not isinstance(thing, MemberWeight) and not nn.parameter.is_lazy(thing):
                 self._add_tensor(thing)
         elif isinstance(thing, dict):
@@ -101,12 +105,12 @@ class _Backup:
             with contextlib.suppress(Exception):  # `set_extra_state` may be the method that raised.
                 module.set_extra_state(state)
 
-        # Skip a module that has no `get_extra_state`, or whose state has non-leaf tensors, which cannot be copied.
+        # Skip the module if it does not define `get_extra_state`, or if `deepcopy` rejects a non-leaf tensor.
         with contextlib.suppress(RuntimeError):
             self._undo.callback(restore, copy.deepcopy(module.get_extra_state()))
 
     def add_shards(self, weight: ShardedWeight, folder: str) -> None:
-        """Back up all tables of the Ray pool that a sharded weight belongs to."""
+        """Back up all tables of the worker pool that owns `weight`."""
 
         def restore() -> None:
             with weight.current() as params:

@@ -1,6 +1,7 @@
 """Detection of custom loading code in modules and optimizers, such as hooks and overridden methods.
 
-Such code may modify the loaded state or raise. `load_checkpoint` then validates less in advance, and keeps a backup.
+Such code may modify the loaded state or raise, so `load_checkpoint` cannot fully validate a checkpoint in advance. It
+therefore backs up the model and the optimizers first, in case loading fails halfway.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ def converts_state(module: nn.Module) -> bool:
 def may_accept_other_keys(module: nn.Module) -> bool:
     """Return whether a module may accept keys that differ from those of its own `state_dict`."""
     if isinstance(module, AbstractKeyedEmbedding) and type(module) not in (KeyedEmbedding, KeyedEmbeddingBag):
-        return True  # Checkpoints from gradquorum 0.4.0 and earlier lack the tensors that a subclass adds.
+        return True  # A user's subclass may add tensors, which gradquorum 0.4.0 and earlier did not save.
     return converts_state(module) or bool(_compat.hooks_after_load(module))
 
 
@@ -37,7 +38,7 @@ def has_extra_state(module: nn.Module) -> bool:
 
 
 def supports_hooks(optimizer: Optimizer) -> bool:
-    """Return whether an optimizer supports hooks. Most wrappers skip the constructor that creates the hook dicts."""
+    """Return whether an optimizer supports hooks. Most wrappers do not, because they skip `Optimizer.__init__`."""
     return _compat.OPTIMIZER_LOAD_HOOKS[0] in vars(optimizer)
 
 

@@ -1,7 +1,8 @@
 """`save_checkpoint` and `load_checkpoint`, for a model in this process or in a `WorkerPool` on Ray.
 
-On Ray, the embedding tables are spread over actors called *shards*. Sharded tables, keyed tables and most tables with
-sparse gradients are stored in files of their own, and are called *members*. Everything else is stored as `state_dict`s.
+On Ray, the embedding tables are spread over actors called *shards*. A *member* is a table that is stored in files of
+its own. Sharded tables, keyed tables and most tables with sparse gradients are members. Everything else is stored as
+`state_dict`s.
 """
 
 from __future__ import annotations
@@ -89,18 +90,20 @@ def load_checkpoint(
     """Load a checkpoint from `save_checkpoint` in chunks, and return its `extra`.
 
     All files are verified first, so the model and the optimizer are unchanged after any of the errors below. This
-    function calls `load_state_dict` once, so hooks and `set_extra_state` run as usual. If they raise, the model and the
-    optimizer are restored from a backup in ``TMPDIR``. Ray shards keep their backup in the checkpoint folder.
+    function calls `load_state_dict` once, so hooks and `set_extra_state` run as usual. If one of those raises, the
+    model and the optimizer are restored from a backup that was made before the load. The backup is in ``TMPDIR``.
+    On Ray, the shards write their backup to the checkpoint folder instead.
 
-    A module with a pre-hook or its own ``_load_from_state_dict`` needs twice its memory during the load. Keyed tables,
-    and most tables with ``sparse=True``, are loaded before any hook runs, so a hook cannot rename or skip them.
+    A module needs twice its memory during the load if it has a `load_state_dict` pre-hook or overrides
+    ``_load_from_state_dict``. Keyed tables, and most tables with ``sparse=True``, are loaded before any hook runs, so a
+    hook cannot rename or skip them.
 
     Args:
         folder: a checkpoint that was saved by a single process, or by a pool with any number of shards.
-        model: a model with the same structure as the saved one. If it has tables on ``meta``, its Ray pool must be
-            open.
-        optimizer: optimizers that match the saved ones, or None to load only the model. Shards always load their
-            optimizer state.
+        model: a model with the same structure as the saved one. If its tables exist only on the shards (device
+            ``meta``), its `WorkerPool` must be open.
+        optimizer: optimizers that match the saved ones, or None to load only the model. Even with None, the shards
+            load the optimizer state of their tables.
 
     Raises:
         FileNotFoundError: the folder has no complete checkpoint.
@@ -136,7 +139,7 @@ def _save(folder: str, model: nn.Module, optimizers: list[Optimizer], extra: obj
             cast(ShardStore, store_of(params)).save(folder, is_automatic=False, rest=content)
     else:
         with HeldSignals() as signals:
-            signals.hold()  # Delay signals: a handler that also saves would deadlock on this save's lock.
+            signals.hold()  # Delay signals: a signal handler that also saves would deadlock on this save's lock.
             folders.save(folder, write, folders.History.new(), is_automatic=False, rest=content)
 
 
@@ -156,7 +159,7 @@ def _load(folder: str, model: nn.Module, optimizers: list[Optimizer]) -> object:
             checkpoint.check_layouts(folder, manifest, {name: table.layout for name, table in local.items()}, remedy)
         members = [*sharded, *(table.weight for table in local.values())]
         stack.enter_context(_hidden_from_state_dict(members))
-        stack.enter_context(metadata_only())
+        stack.enter_context(metadata_only())  # Allow `state_dict` even if a table was lost when a shard died.
 
         unshare_states(optimizers, members)
         decoder = Decoder(folder, manifest)
@@ -186,7 +189,7 @@ def _load(folder: str, model: nn.Module, optimizers: list[Optimizer]) -> object:
 
 @contextlib.contextmanager
 def _hidden_from_state_dict(members: Iterable[Tensor]) -> Iterator[None]:
-    """Make `state_dict` return ``meta`` tensors for the separately stored tables, instead of copying or raising."""
+    """Make `state_dict` return ``meta`` tensors for keyed and sharded tables, instead of copying them or raising."""
     with contextlib.ExitStack() as undo:
         for weight in members:
             if isinstance(weight, (KeyedWeight, ShardedWeight)):
@@ -201,7 +204,11 @@ def _local_tables(usages: Iterable[Usage], optimizers: list[Optimizer]) -> dict[
 
 
 def _sharded_tables(usages: list[Usage]) -> list[ShardedWeight]:
-    """Return the tables on a pool's shards. Raise for a parameter that is on ``meta`` or stored in `Parameters`."""
+    """Return the tables on a pool's shards.
+
+    Raise if any other parameter has no values in the model, because it is on ``meta`` or because a
+    `gradquorum.Parameters` object stores its values.
+    """
     sharded = {}
     for name, weight, _ in usages:
         if isinstance(weight, ShardedWeight):

@@ -1,7 +1,9 @@
 """The model's part of `save_checkpoint` and `load_checkpoint`: its `state_dict`.
 
-Some embedding tables are stored in files of their own, and are left out here. They are called *members*. A load has two
-phases: `read` validates without changing the model, and `apply` changes it.
+A *member* is an embedding table that other code saves and loads, in files of its own. This module leaves members out.
+
+A load has two phases: `read` validates without changing the model, and `apply` changes it. The data of large tensors is
+loaded between the two, by `Decoder.fill`. To save memory, `fill` overwrites the model's tensors in place if it can.
 """
 
 from __future__ import annotations
@@ -49,7 +51,7 @@ class ModelState:
         return {"model": self._rest, "versions": versions}
 
     def tables(self, usages: Iterable[Usage]) -> dict[str, Tensor]:
-        """Return the embedding weights that are not members. They are saved by name, for `gradquorum.load_tables`."""
+        """Return the embedding weights that are not members. `gradquorum.load_tables` can read them by name."""
         tables = {}
         for usage in usages:
             is_table = usage.embeddings or isinstance(usage.weight, SparsifiedWeight)
@@ -71,7 +73,7 @@ class ModelState:
             is_extra_state = key in saved and key in self._rest and key.endswith("_extra_state")
             if expected != got and not key.startswith(unchecked) and not is_extra_state:
                 raise InvalidArgumentError(f"{folder}: {key}: expected {expected}, got {got}; {_WRONG_MODEL}")
-        self._saved = copy.copy(self.current)  # The copy has the metadata, too.
+        self._saved = copy.copy(self.current)  # Copy and clear, to get an empty dict that keeps the `_metadata`.
         self._saved.clear()
         self._saved.update(self._members | saved)
         for name, version in (versions or {}).items():
@@ -82,7 +84,7 @@ class ModelState:
         return any(custom.may_accept_other_keys(one) or custom.has_extra_state(one) for one in self._model.modules())
 
     def apply(self, folder: str) -> None:
-        """Load the state from `read`. The members and the large tensors must already hold their new values."""
+        """Load the state that `read` has read. Load the members and call `Decoder.fill` first."""
         try:
             # Use `strict=False`, because a model may leave parameters out of its own `state_dict`.
             result = self._model.load_state_dict(self._saved, strict=False)

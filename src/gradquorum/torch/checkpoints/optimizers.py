@@ -1,8 +1,10 @@
 """The optimizers' part of `save_checkpoint` and `load_checkpoint`: their `state_dict`s.
 
-A *wrapper* is an optimizer that holds another one in its `optimizer` attribute. A *member* is an embedding table that
-is stored in files of its own. Those files also hold the table's per-row optimizer state, its *columns*. So this module
-removes the columns from a `state_dict` when saving, and adds them back when loading.
+A *wrapper* is an optimizer that holds another one in its `optimizer` attribute.
+
+A checkpoint stores some embedding tables in separate files. These tables are called *members*. A member's files also
+hold its *columns*, the per-row optimizer state such as Adam's moments. So this module removes the columns from a
+`state_dict` when saving, and adds them back when loading.
 """
 
 from __future__ import annotations
@@ -47,7 +49,7 @@ def _inner_of(optimizer: Optimizer) -> Optimizer:
 def unshare_states(optimizers: Sequence[Optimizer], members: Iterable[Tensor]) -> None:
     """Give the optimizers their own copy of each large state tensor that the program also references.
 
-    A load overwrites these tensors in place, which must not change, for example, a `state_dict` that the program kept.
+    Loading overwrites large tensors in place. Without the copy, it could change a `state_dict` that the program kept.
     """
     skipped = set(map(id, members))
     for optimizer in _with_hooks(optimizers):
@@ -56,7 +58,8 @@ def unshare_states(optimizers: Sequence[Optimizer], members: Iterable[Tensor]) -
             if id(parameter) in skipped or type(state) is not dict:
                 continue
             flush_moments(state)
-            # Once the optimizer has new tensor objects, the old ones stay alive only if other code references them.
+            # Replace each tensor with its `.data`, a new object on the same storage. The old object is then freed
+            # unless other code references it. So a storage that still has several users is shared with other code.
             large = {name: one.data for name, one in state.items() if _is_large(one)}
             if large:
                 state = optimizer.state[parameter] = state | large
@@ -68,10 +71,10 @@ def _is_large(value: object) -> bool:
 
 
 class OptimizerStates:
-    """Saves or loads optimizers. An inner optimizer is saved separately, so it also loads without its wrapper.
+    """Saves or loads optimizers. A wrapped optimizer is saved separately, so it can be loaded without its wrapper.
 
     Attributes:
-        current: the `state_dict`s before the load, under their keys in the file.
+        current: the `state_dict`s from when this object was created, without the columns. The keys match the file's.
     """
 
     def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer], members: Iterable[Tensor]) -> None:
@@ -129,7 +132,7 @@ class OptimizerStates:
         return bool(self._wrappers) or any(map(custom.has_own_loading, self._inner))
 
     def apply(self, columns: Mapping[int, StateDict]) -> None:
-        """Load the states from `read`. `columns` maps the `id` of each member's weight to its optimizer state."""
+        """Load the states that `read` found. `columns` maps the `id` of each member's weight to its optimizer state."""
         wrappers = self._saved.get("wrappers") or {}
         with contextlib.ExitStack() as stack:
             for optimizer in _with_hooks(self._inner):
@@ -138,7 +141,8 @@ class OptimizerStates:
                 before = getattr(innermost_of(inner), "state", None)
                 if at in wrappers and at in self._wrappers:
                     self._wrappers[at].load_state_dict(wrappers[at])
-                if getattr(innermost_of(inner), "state", None) is before:  # No wrapper has loaded the inner optimizer.
+                # Loading replaces the `state` object. If it is still the same, no wrapper has loaded `inner`.
+                if getattr(innermost_of(inner), "state", None) is before:
                     inner.load_state_dict(self._saved["optimizers"][at])
 
     @contextlib.contextmanager
@@ -148,14 +152,14 @@ class OptimizerStates:
                 undo.enter_context(optimizer.register_state_dict_post_hook(self._drop_columns))
                 for weight in self._members.values():
                     if state := optimizer.state.get(weight):
-                        # A keyed table would copy its columns into a `state_dict` that contains this dict object. Swap
-                        # in a shallow copy of the dict to avoid that cost.
+                        # A keyed table recognizes its own state dict by identity, and copies its columns into any
+                        # `state_dict` that contains it. Swap in a shallow copy of the dict to avoid that cost.
                         undo.callback(optimizer.state.update, {weight: state})
                         optimizer.state[weight] = dict(state)
             yield
 
     def _drop_columns(self, optimizer: Optimizer, saved: StateDict) -> None:
-        """Remove the state entries that a member's own files hold. Others, such as those of a subclass, remain."""
+        """Remove the state entries that a member's files hold. Keep the rest, such as those that a subclass adds."""
         for group, parameter, key in _keys_in(optimizer, saved):
             if id(parameter) in self._members and (rule := state_rule(optimizer, group)):
                 stored = {"ids", *rule.state_names}
@@ -186,7 +190,7 @@ def _has_own_state(optimizer: Optimizer) -> bool:
 
 
 def _with_hooks(optimizers: Iterable[Optimizer]) -> list[Optimizer]:
-    """Return the optimizers that support hooks, among the given ones and all that they wrap."""
+    """Return the given optimizers and all optimizers nested in them, except those that do not support hooks."""
     found = list(optimizers)
     for optimizer in found:
         found.extend(one for one in vars(optimizer).values() if isinstance(one, Optimizer) and one not in found)
@@ -202,7 +206,7 @@ def _keys_in(optimizer: Optimizer, saved: StateDict) -> Iterator[tuple[dict[str,
 
 @contextlib.contextmanager
 def _adding_columns(optimizer: Optimizer, columns: Mapping[int, StateDict]) -> Iterator[None]:
-    """Add the members' states to the `state_dict` that an optimizer loads, even if a wrapper makes that call."""
+    """Add the members' states to the `state_dict` that an optimizer loads, even if a wrapper does the loading."""
 
     def add(_: Optimizer, saved: StateDict) -> None:
         for _group, parameter, key in _keys_in(optimizer, saved):

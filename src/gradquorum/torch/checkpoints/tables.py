@@ -1,8 +1,8 @@
-"""Saving and loading the tables that have their own files in a checkpoint folder, for tables in this process.
+"""Saving and loading embedding tables that are stored in this process. Each gets its own files in a checkpoint.
 
 A table's files hold its *columns*: the matrix of weights, and each per-row array of optimizer state, such as Adagrad's
-sums. A *rule* is the gradquorum `RowOptimizer` that has the same state as the user's PyTorch optimizer. Here it only
-describes which columns exist.
+sums. A `rule` is the gradquorum optimizer that keeps the same state as the user's PyTorch optimizer. This module never
+runs a rule, and uses it only to describe the columns.
 """
 
 from __future__ import annotations
@@ -28,11 +28,12 @@ from gradquorum.torch.weights.keyed import KeyedWeight
 
 
 class LocalTable:
-    """A keyed table, or the weight of an ordinary embedding.
+    """A keyed table (a hash embedding table), or the weight of an ordinary embedding.
 
     Attributes:
         weight: the parameter.
-        layout: the table's layout. Its `optimizer` is None if none of the given optimizers updates the table.
+        layout: the table's shape, dtype and rule. `layout.optimizer` is the rule, or None if no optimizer updates the
+            table.
     """
 
     def __init__(self, usage: Usage, optimizer: Optimizer | None, rule: RowOptimizer | None) -> None:
@@ -47,7 +48,7 @@ class LocalTable:
 
     @classmethod
     def of(cls, usage: Usage, optimizers: Sequence[Optimizer]) -> LocalTable | None:
-        """Return a parameter as a table, or None if it or its optimizer state cannot be stored as columns."""
+        """Wrap the parameter `usage.weight`. Return None if it or its optimizer state cannot be stored as columns."""
         weight = usage.weight
         is_keyed = isinstance(weight, KeyedWeight)
         if not is_keyed and not (usage.is_table and weight.is_cpu and weight.dtype in COVERED_DTYPES):
@@ -74,7 +75,7 @@ class LocalTable:
         return state
 
     def write(self, folder: str) -> checkpoint.SavedTable:
-        """Write the row files, and return the table's manifest entry."""
+        """Write the table's files, and return the table's entry for the checkpoint's index file."""
         table: checkpoint.Storable
         if isinstance(self.weight, KeyedWeight):
             if self._rule.state_names:
@@ -87,7 +88,7 @@ class LocalTable:
         return saved
 
     def destination(self) -> checkpoint.Storable:
-        """Return the storage into which rows and optimizer state are loaded. This has no user-visible effect."""
+        """Return the storage to load the rows and optimizer state into. This call changes no value that users see."""
         if isinstance(self.weight, KeyedWeight):
             self.weight.own.attach_optimizer_state(self._state(), self._rule)
             if not self._rule.state_names:
@@ -97,15 +98,18 @@ class LocalTable:
         return _Columns(self.layout, {name: np.require(array, requirements="W") for name, array in columns.items()})
 
     def loaded_state(self, loaded: checkpoint.Storable) -> dict[str, Any]:
-        """Return PyTorch's optimizer state for the table. It shares memory with `loaded`, the filled `destination`."""
+        """Return the table's optimizer state in PyTorch's format, without copying.
+
+        `loaded` is the result of `destination`, after the checkpoint has been read into it.
+        """
         if isinstance(loaded, _Columns):
             columns = loaded.columns
-        else:
+        else:  # A keyed table stores the state itself, so the optimizer gets empty tensors.
             columns = {name: np.empty((0, width), self.layout.spec.dtype) for name, width in self.layout.widths.items()}
         return state_of(columns, loaded.num_updates, self._rule)
 
     def finish_load(self) -> None:
-        """Attach the new optimizer state to a keyed table, or increment the version counter of a plain table."""
+        """Link a keyed table to the optimizer's new state dict, or tell autograd that an ordinary weight changed."""
         if isinstance(self.weight, KeyedWeight):
             self.weight.own.set_state_owner(self._state())
         else:

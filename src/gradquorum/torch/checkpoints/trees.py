@@ -1,7 +1,7 @@
 """Serialization of nested values as arrays, without pickle. ``docs/formats.md`` describes the format.
 
-`save_checkpoint` uses this for `state_dict`s. The nesting is stored as JSON, the *tree*, which refers to arrays by
-name. A large array is *split* over several files, so that it can be loaded one file at a time.
+`save_checkpoint` uses this for `state_dict`s. The *tree* is a JSON document that stores the nesting, and refers to the
+arrays by name. A large array is *split* over several files, so that it can be loaded one file at a time.
 """
 
 from __future__ import annotations
@@ -64,9 +64,10 @@ class Encoder:
     """
 
     def __init__(self, tables: Mapping[str, Tensor]) -> None:
-        """Add the matrices in `tables` under their names, so that `gradquorum.load_tables` can find them."""
+        """Store the embedding weights in `tables` by name, so that `gradquorum.load_tables` can find them."""
         self._arrays: Arrays = {}
         self._names: dict[object, str] = {}
+        """The name of each stored tensor's array, by the tensor's `_view_key`."""
         for name, rows in tables.items():
             self._names[_view_key(rows)] = checkpoint.TABLE_PREFIX + name
             self._arrays[checkpoint.TABLE_PREFIX + name] = np.from_dlpack(rows.detach().cpu())
@@ -141,7 +142,11 @@ class Encoder:
 
 
 class Decoder:
-    """Decodes the output of an `Encoder`. Large tensors are filled last, in the memory of the tensors they replace."""
+    """Decodes the output of an `Encoder`.
+
+    `read` returns the values, but does not load the data of large tensors. `fill` loads that data later. To save
+    memory, it overwrites the program's existing tensors where possible.
+    """
 
     def __init__(self, folder: str, manifest: checkpoint.Manifest) -> None:
         self._folder = folder
@@ -149,21 +154,24 @@ class Decoder:
         self._arrays = checkpoint.read_rest(folder, manifest)
         self._tree = msgspec.json.decode(self._array("tree").tobytes())
         self._unfilled: list[tuple[checkpoint.SplitArray, Tensor]] = []
-        # There is one tensor for each occurrence of a split array.
         self._tensors: defaultdict[str, list[Tensor]] = defaultdict(list)
+        """For each split array, the tensor to return for its first occurrence in a value, its second, and so on."""
         self._num_occurrences: Counter[str] = Counter()
+        """How often each split array has occurred so far in the value that is being decoded."""
         self._reused_addresses: set[int] = set()
 
     def read(self, **current: object) -> dict[str, Any]:
         """Return the saved values by name, with their tensors on the CPU. A name that was not saved gives None.
 
-        A tensor that occurs twice in a value is loaded as two tensors, unless the current value also shares it, as with
-        a tied weight. Different values of one call do share their large tensors, because the state of an optimizer
-        wrapper repeats the state of the optimizer inside it.
+        A tensor that occurs twice in one value is loaded as two tensors. The exception is a large tensor that the
+        program still shares between both places, such as a tied weight.
+
+        A large tensor that occurs in two values of the same call is loaded only once. This saves memory for an
+        optimizer wrapper, whose state repeats the state of its inner optimizer.
 
         Args:
-            current: the names to read, each with its current value or None. `fill` may overwrite the large tensors of a
-                current value, to save memory.
+            current: the names to read, each with the value that the program has now, or None. `fill` may overwrite the
+                large tensors in these values.
         """
         self._tensors.clear()
         values = {}
@@ -180,7 +188,7 @@ class Decoder:
         return values
 
     def verify(self) -> None:
-        """Check the files that `fill` will read."""
+        """Raise `InvalidArgumentError` if a file that `fill` will read is damaged."""
         for saved, _ in self._unfilled:
             deque(checkpoint.read_split(self._folder, saved), maxlen=0)
 

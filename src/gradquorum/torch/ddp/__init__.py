@@ -1,10 +1,12 @@
-"""Sparse gradient exchange under `DistributedDataParallel` (DDP). The modules are listed from the lowest layer up.
+"""Averaging of embedding gradients under `DistributedDataParallel` (DDP). The ranks send only the touched rows.
 
-tables.py      finds the parameters that we synchronize, and converts their gradients to rows
+The modules are listed from the lowest layer up.
+
+tables.py      finds the embedding tables, and converts their gradients to ids and rows
 exchange.py    runs the collectives of one backward pass, and computes the mean
-keyed.py       broadcasts keyed tables
-agreement.py   finds out whether all ranks take part
+keyed.py       broadcasts keyed (hash) tables, which DDP cannot broadcast
+agreement.py   finds out whether all ranks run gradquorum and have the same tables
 readiness.py   detects when a backward pass has produced all gradients
-reducer.py     wraps DDP's reducer, which keeps all other parameters
-wrapping.py    constructs a DDP wrapper, for our subclass and for PyTorch's class under `enable`
+reducer.py     wraps DDP's reducer, which still averages the gradients of all other parameters
+wrapping.py    constructs a DDP wrapper, for our DDP subclass and for PyTorch's own class under `gradquorum run`
 """

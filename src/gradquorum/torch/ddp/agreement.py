@@ -1,8 +1,10 @@
 """The handshake that finds out whether all DDP ranks can exchange sparse rows. A rank on plain DDP never responds.
 
 Before DDP's first collective, each rank that runs gradquorum writes an *offer* to the process group's store. The offer
-holds a protocol version and a hash of the names, shapes and dtypes of the rank's tables. No rank finishes that
-collective before all ranks have entered it, so a missing offer is then detected without a timeout.
+holds a protocol version and a hash of the names, shapes and dtypes of the rank's embedding tables.
+
+No rank finishes the collective before all ranks have entered it. So after the collective, every offer is in the store,
+and a missing offer is detected without a timeout.
 """
 
 from __future__ import annotations
@@ -24,15 +26,16 @@ _unmatched_models: weakref.WeakValueDictionary[int, torch.nn.Module] = weakref.W
 
 
 def needs_pytorchs_update(weight: torch.Tensor) -> bool:
-    """Return whether this rank must use PyTorch's optimizer step for a parameter, because another rank may do so.
+    """Return whether this rank must use PyTorch's optimizer step for a parameter.
 
-    Our step rounds differently from PyTorch's, so mixing the two would let the ranks' parameters drift apart.
+    If the ranks' offers differ, another rank may be using PyTorch's step. Our step rounds differently, so mixing the
+    two would let the ranks' parameters drift apart.
     """
     return any(weight is parameter for model in _unmatched_models.values() for parameter in model.parameters())
 
 
 class Offer:
-    """This rank's offer to exchange some tables. Create it before the wrapper's first collective."""
+    """This rank's offer to exchange some tables. Create it before the DDP wrapper's first collective."""
 
     def __init__(self, group: dist.ProcessGroup, model: torch.nn.Module, tables: Sequence[Table]) -> None:
         self._model = model
@@ -53,7 +56,7 @@ class Offer:
         """Return why the ranks must use plain DDP, or None. Call this after the collective; all ranks then agree.
 
         Args:
-            own_reason: the reason, found after the offer was made, why this rank cannot take part, or None.
+            own_reason: why this rank cannot take part even though it has made an offer, or None.
         """
         for rank in range(self._group.size()):
             if reason := self._why_not(rank):

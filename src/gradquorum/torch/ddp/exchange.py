@@ -1,10 +1,11 @@
 """Averaging the gradients of embedding tables over the ranks of `DistributedDataParallel`, after a backward pass.
 
-Each rank first gathers a header from every rank. For each table, the header gives the number of rows in that rank's
-gradient and whether the rank can defer the optimizer's updates of untouched rows. Deferring changes the rounding, so
-either all ranks defer or none does. The headers alone determine the remaining collectives, so all ranks run the same
-ones. Each rank then broadcasts its ids and rows as one message, and an accumulator averages the messages in rank order.
-A table is all-reduced instead if that sends fewer bytes.
+The ranks first all-gather a header, which gives the number of rows in the rank's gradient of each table. The headers
+alone determine the remaining collectives, so all ranks run the same ones. Each rank then broadcasts its ids and rows as
+one message, and averages all messages in rank order. A table is all-reduced instead if that sends fewer bytes.
+
+For each table, the header also says whether the rank can defer the optimizer's updates of untouched rows. Deferring
+changes the rounding, so either all ranks defer or none does.
 """
 
 from __future__ import annotations
@@ -47,14 +48,17 @@ class _Count(enum.IntEnum):
 
 
 class Exchange:
-    """Averages the gradients of some tables, once for each synchronized backward pass."""
+    """Averages the gradients of some tables, once for each backward pass outside DDP's `no_sync`."""
 
     def __init__(self, tables: Sequence[Table]) -> None:
         self._tables = tables
         specs = {table.name: sparse_spec(table.weight, table.dtype, "MEAN_BY_COUNT") for table in tables}
         self._accumulator = AccumulatorGroup(specs, compact=False, num_threads=torch.get_num_threads())
         self._works: list[dist.Work] = []
-        """The last collectives' handles. We keep them, as Python aborts if a Gloo thread frees a tensor at exit."""
+        """The handles of the latest collectives.
+
+        Keeping them stops a Gloo thread from freeing their tensors, which aborts Python if it happens at exit.
+        """
 
     def average(self, group: dist.ProcessGroup, *, include_joined: bool) -> None:
         """Replace each table's `.grad` by the mean over the ranks. It stays None if it is None on every rank.
@@ -132,7 +136,7 @@ class Exchange:
         return messages, means
 
     def _count_bytes(self, num_ranks: int, message_bytes: int, as_rows: list[int], as_dense: list[int]) -> None:
-        """Record for `explain` how many bytes this rank sent, and how many plain DDP would have sent."""
+        """Record how many bytes this rank sent, and how many plain DDP would have sent, for the speedup report."""
         reduced, spared = (sum(self._tables[index].dense_bytes for index in part) for part in (as_dense, as_rows))
         ring = 2 * (num_ranks - 1) / num_ranks  # In an all-reduce, each rank sends this multiple of the tensor's size.
         ledger.count_exchange(num_ranks, (num_ranks - 1) * message_bytes + ring * reduced, ring * (reduced + spared))
@@ -198,7 +202,7 @@ def _count(gradient: Gradient) -> int:
 
 
 def _deferral(table: Table) -> Deferral:
-    """Return whether this rank cannot defer the table's updates, could start to, or is already deferring them."""
+    """Return whether deferring the table's updates is impossible, possible or ongoing on this rank."""
     weight = table.weight
     return weight.policy.deferral(weight) if type(weight) is SparsifiedWeight else Deferral.IMPOSSIBLE
 
@@ -214,7 +218,7 @@ def _check_counts(table: Table, counts: Sequence[int]) -> None:
 
 
 def _needs_all_reduce(table: Table, counts: Sequence[int]) -> bool:
-    """Return whether a gradient is dense on some rank, or whether sending all ranks' rows would take more bytes."""
+    """Return True if the gradient is dense on some rank, or if an all-reduce sends fewer bytes than the rows would."""
     if _Count.DENSE in counts:
         return True
     if table.layout is not Layout.DENSE:  # A sparse optimizer needs the touched ids, which an all-reduce would lose.

@@ -1,7 +1,8 @@
 """Support for keyed (hash) tables under `DistributedDataParallel` (DDP).
 
-DDP broadcasts all parameters in its constructor and at the end of `join`. That cannot work for a keyed table, whose
-rows are not in its parameter tensor. So we hide those tables from DDP with `stand_ins`, and broadcast them ourselves.
+DDP broadcasts all parameters in its constructor and at the end of `join`. That cannot work for a keyed table. Its
+parameter, a `KeyedWeight`, is an empty placeholder, and the rows are in the parameter's `own` attribute. So we hide
+keyed tables from DDP with `stand_ins`, and broadcast them ourselves.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Detection of the end of a backward pass that DDP synchronizes. The rules match those of DDP's own reducer."""
+"""Detects when a backward pass under DistributedDataParallel (DDP) has ended, so that its gradients can be averaged.
+
+The rules match those of DDP's own reducer, the object that all-reduces the dense gradients.
+"""
 
 from __future__ import annotations
 
@@ -14,20 +17,20 @@ from torch.utils.hooks import RemovableHandle
 from gradquorum.torch import _compat
 
 _Hook = tuple[Node, RemovableHandle]
-"""A parameter's `AccumulateGrad` node, which lives only while it is referenced, and our hook on that node."""
+"""A parameter's `AccumulateGrad` node, and our hook on it. Without this reference, the node would be freed."""
 
 
 class Readiness:
     """Runs a callback once all parameters have gradients, and all backward passes that produced them have ended.
 
-    By then DDP's reducer has started its own collectives, so all ranks run DDP's collectives and ours in the same
-    order.
+    By then DDP's reducer has started its own collectives, so on every rank the callback's collectives come after
+    DDP's.
 
     Args:
-        tables: the embedding tables, whose gradients the callback averages. They have a hook only while a gradient is
-            expected, because the hook's node references the tensor, and so prevents it from being sparsified or made
-            plain in place.
-        others: the parameters of DDP's reducer.
+        tables: the embedding tables, whose gradients the callback averages. A table has a hook only while its gradient
+            is expected. The hook's node holds a reference to the table. That reference would prevent converting the
+            table in place to our tensor subclass for sparse updates, or back.
+        others: the remaining parameters, whose gradients DDP's reducer averages.
         on_ready: the callback, a bound method. Its object is referenced weakly.
     """
 
@@ -71,10 +74,11 @@ class Readiness:
         return node, node.register_hook(functools.partial(_mark_ready, weakref.ref(self), index))
 
     def mark_ready(self, index: int) -> None:
-        """Record that a parameter has its gradient. With reentrant checkpointing, backward passes can be nested."""
+        """Record that a parameter has its gradient. `index` is its position in `[*tables, *others]`."""
         if not self._is_expecting:
             return
         self._ready.add(index)
+        # Several backward passes can be running, because reentrant checkpointing nests them.
         if (current := _compat.backward_id()) not in self._running_passes:
             self._running_passes.add(current)
             _compat.after_backward(functools.partial(self._end_pass, current))

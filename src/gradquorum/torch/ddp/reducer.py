@@ -33,7 +33,7 @@ class SparseReducer:
     Args:
         ddp: a wrapper that has just been constructed.
         tables: the parameters that the ranks have agreed to exchange.
-        release: called for each table before the table is returned to DDP's reducer.
+        release: a callback that `fall_back_to_ddp` runs on each table's weight before DDP's reducer gets it back.
     """
 
     def __init__(
@@ -78,14 +78,17 @@ class SparseReducer:
         self.pin_tables()
 
     def pin_tables(self) -> None:
-        """Keep `enable` from undoing `sparsify` on these tables, because that would force a dense exchange."""
+        """Keep the gradients of these tables sparse, so that the ranks need not send whole tables.
+
+        Without the pin, `gradquorum run` may turn a table back into a plain parameter, for example during evaluation.
+        """
         for table in self._trained:
             if type(table.weight) is SparsifiedWeight:
                 table.weight.policy.pinned_by.add(self)
 
     def _average(self) -> None:
         ddp = self._ddp
-        # Make DDP's reducer run its usual collectives, because ranks that wait in `join` expect them.
+        # Make DDP's reducer run its usual collectives, because ranks that wait in DDP's `join()` expect them.
         if self._anchor is not None:
             self._anchor.backward(torch.zeros_like(self._anchor))
         if self._exchange is not None:
@@ -106,7 +109,7 @@ class SparseReducer:
     def _push_all_rebuilt_params(self) -> None:
         """Take part in the exchange, and call DDP's method.
 
-        Under `join`, a rank that has run out of inputs calls this in each step, after it has run DDP's own collectives.
+        Under DDP's `join()`, a rank that has run out of inputs calls this in each step, after DDP's own collectives.
         """
         if self._exchange is not None:
             self._exchange.shadow(self._ddp.process_group)
@@ -156,7 +159,7 @@ def _tiny_parameter() -> nn.Parameter:
 
 
 def reject_keyed(tables: Sequence[Table], reason: str) -> None:
-    """Raise if a keyed table is being trained, because plain DDP cannot synchronize it."""
+    """Raise if a keyed (hash) embedding table is being trained, because plain DDP cannot synchronize it."""
     for table in tables:
         if table.needs_exchange:
             raise InvalidArgumentError(

@@ -1,8 +1,11 @@
 """The embedding tables whose gradients we average under `DistributedDataParallel`, in place of DDP's own reducer.
 
 The ranks send each other only the touched rows; this is the *exchange*. This module finds the tables, converts each
-`.grad` to ids and rows, and stores the mean back in `.grad`. A `TableGradient`, the `.grad` of a sparsified table,
-looks dense but can store just the touched rows. A `KeyedGradient` holds the ids and rows of a keyed (hash) table.
+`.grad` to ids and rows, and stores the mean back in `.grad`.
+
+A table is *sparsified* if `sparsify` or `gradquorum run` has made its weight a `SparsifiedWeight`. Its `.grad` is then
+a `TableGradient`, which looks dense but can store just the touched rows. A *keyed* table is a dynamic (hash) embedding
+table. Its `.grad` is a `KeyedGradient`, which holds ids and rows.
 """
 
 from __future__ import annotations
@@ -110,8 +113,8 @@ class Table:
     def assign(self, mean: Rows | Tensor) -> None:
         """Set the table's `.grad` to the mean over the ranks."""
         is_sparsified = type(self.weight) is SparsifiedWeight
-        # Wrap even a dense mean in a `TableGradient`, so that zeroing it in place makes it row-sparse again.
         if isinstance(mean, Tensor):
+            # Unlike a plain tensor, a `TableGradient` becomes row-sparse again when the program zeroes it in place.
             self.weight.grad = TableGradient.around(mean) if is_sparsified else mean
         elif self.layout is Layout.KEYED:
             self.weight.grad = KeyedGradient(*mean)
@@ -122,7 +125,7 @@ class Table:
 
 
 def find_tables(module: nn.Module) -> list[Table]:
-    """Return the trainable tables that gain from a sparse exchange, except those that DDP has been told to ignore."""
+    """Return the keyed tables, and the trainable ones that gain from the exchange. Skip those that DDP ignores."""
     ignored = set(getattr(module, _compat.DDP_IGNORED, ()))
     tables = []
     for usage in survey(module):
@@ -133,7 +136,7 @@ def find_tables(module: nn.Module) -> list[Table]:
 
 def _layout_of(usage: Usage) -> Layout | None:
     weight = usage.weight
-    if type(weight) is KeyedWeight:  # A keyed table needs the initial broadcast even if it is not trained.
+    if type(weight) is KeyedWeight:  # Even a frozen keyed table counts, because DDP cannot broadcast its rows.
         return Layout.KEYED
     if type(weight) not in (nn.Parameter, SparsifiedWeight) or not weight.requires_grad:
         return None

@@ -1,8 +1,10 @@
 """Construction of a `DistributedDataParallel` (DDP) wrapper that sends only the touched rows of embedding tables.
 
-PyTorch's constructor runs first, exactly as in plain DDP. The ranks then check that all of them can take part, by
-comparing the `Offer` that each has written to the process group's store. If so, a `SparseReducer` replaces DDP's
-reducer. Both our subclass and `enable`, which patches PyTorch's own class, use `Wrapping` for this.
+PyTorch's constructor runs exactly as in plain DDP. Before that, each rank writes an `Offer`, a summary of its tables,
+to the process group's store. If all offers match, a `SparseReducer` then replaces DDP's reducer.
+
+`Wrapping` implements these steps. Our DDP subclass uses it. So does `gradquorum.torch.enable`, the function with which
+``gradquorum run`` patches PyTorch's own classes.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ class Wrapping(NamedTuple):
     Attributes:
         sparsify: called with a table's name and weight. If possible, it converts the table as
             `gradquorum.torch.sparsify` does, so that its gradients and updates cover only the touched rows.
-        release: called for each table that is returned to DDP's reducer.
+        release: called with a table's weight before the table falls back to DDP's all-reduce.
         is_explicit: whether the program uses our subclass, so that every rank can be expected to run gradquorum.
     """
 
@@ -63,7 +65,7 @@ class Wrapping(NamedTuple):
 
     def sync_final_model(self, original: Function, ddp: parallel.DistributedDataParallel, *args: object) -> None:
         """Broadcast the model of the rank that trained longest, at the end of `join`."""
-        with stand_ins(ddp.module):
+        with stand_ins(ddp.module):  # Hide the keyed (hash) tables, which DDP cannot broadcast.
             original(ddp, *args)
         broadcast_keyed(find_tables(ddp.module), ddp.process_group, _compat.authoritative_rank(ddp))
 
@@ -85,8 +87,8 @@ class Wrapping(NamedTuple):
         tables = find_tables(module)
         reason = _compat.why_no_ddp_exchange()
         offer = None
-        # Make an offer even without tables. `enable` must learn whether a rank runs without gradquorum. Otherwise the
-        # ranks would drift apart, because our optimizer step rounds differently from PyTorch's.
+        # Make an offer even without tables, to learn whether some rank runs without gradquorum. In that case, all ranks
+        # must use PyTorch's optimizer step. Ours rounds differently, so mixing the two makes the ranks drift apart.
         if reason is None and synchronizing_group is not None and _has_gloo(synchronizing_group):
             offer = Offer(synchronizing_group, module, tables)
         with stand_ins(module):
@@ -96,7 +98,7 @@ class Wrapping(NamedTuple):
             reason = offer.why_declined(reason)
         elif not self.is_explicit and not any(table.needs_exchange for table in tables):
             reason = reason or "a wrapper that is a copy or has init_sync=False cannot check the other ranks' setup"
-        if ledger.is_reporting_rank is None:  # The first wrapper of a process decides.
+        if ledger.is_reporting_rank is None:  # The first wrapper decides whether this rank prints the exit report.
             ledger.is_reporting_rank = ddp.process_group.rank() == (offer.first_rank() if offer else 0)
         if not tables:
             return
@@ -109,7 +111,7 @@ class Wrapping(NamedTuple):
         for table in tables:
             if table.layout is Layout.DENSE and type(table.weight) is not SparsifiedWeight:
                 self.sparsify(table.name, table.weight)
-        reducer.pin_tables()
+        reducer.pin_tables()  # Keep `enable` from undoing `sparsify` on these tables.
         ledger.expect_exchanges(ddp.process_group.size())
 
     def _decline(self, tables: Sequence[Table], reason: str) -> None:
@@ -133,7 +135,7 @@ def _group_of(arguments: Mapping[str, Any]) -> dist.ProcessGroup | None:
 
 
 def _why_impossible(ddp: parallel.DistributedDataParallel, tables: Sequence[Table]) -> str | None:
-    """Return why this rank cannot reproduce the behavior of its DDP wrapper for the tables, or None."""
+    """Return why our reducer cannot replace DDP's reducer on this rank, or None if it can."""
     if ddp.static_graph:
         return "static_graph is set"
     if option := _compat.unusual_ddp_option(ddp):

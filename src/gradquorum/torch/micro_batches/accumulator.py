@@ -1,8 +1,8 @@
 """Gradient accumulation over micro-batches.
 
-`MicroBatchAccumulator` submits each micro-batch's gradients to an `AccumulatorGroup`. The group has two *members*
-(named gradients) per parameter: one collects the parameter's dense gradients, and the other its sparse gradients. To
-*compact* is to sum the stored rows that have the same id, which frees memory.
+`MicroBatchAccumulator` submits each micro-batch's gradients to an `AccumulatorGroup`. A group is a set of named
+accumulators, its *members*. Each parameter has two members: one for its dense gradients, and one for its sparse
+gradients. To *compact* is to sum the stored rows that have the same id, which frees memory.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from gradquorum.torch.modules import sparse_spec
 from gradquorum.torch.tensors import as_tensor, check_parameters, form_of, like_parameter
 
 GROWTH = 2.0
-"""Compact once there are this many stored rows per unique id. It is low, because memory matters more than time here."""
+"""Compact at this ratio of stored rows to unique ids. The ratio is low, because memory matters more than time here."""
 WARN_AFTER_SKIPPED = 10
 """Warn after this many consecutive skipped micro-batches, because the optimizer is making no progress."""
 
@@ -42,12 +42,12 @@ class MicroBatchAccumulator:
     """Accumulates gradients over micro-batches, and saves memory and time on sparse gradients.
 
     PyTorch accumulates sparse gradients by concatenation, and copies all rows for each new gradient. This class sums
-    the rows with the same id, so memory is proportional to the number of unique ids. It sums the rows after half of the
-    `steps` micro-batches, or earlier once there are twice as many rows as unique ids.
+    the rows with the same id, so memory is proportional to the number of unique ids. It sums them once there are
+    twice as many rows as unique ids, and may also do so halfway between two optimizer steps.
 
     Call `step()` after each backward pass. It moves every `.grad` into the accumulator, and sets the `.grad` to None.
-    After `steps` micro-batches, it puts the merged gradients into `.grad` and returns True. Then call
-    `optimizer.step()` and `optimizer.zero_grad()`.
+    After `steps` micro-batches, it *merges* them into one gradient per parameter, puts that into `.grad`, and returns
+    True. Then call `optimizer.step()` and `optimizer.zero_grad()`.
 
     With ``"MEAN_BY_COUNT"``, a merged row is the sum of the rows from all micro-batches, divided by the number of
     micro-batches. If the loss is a mean and the micro-batches have the same size, this is the gradient of the combined
@@ -56,8 +56,8 @@ class MicroBatchAccumulator:
 
     Args:
         params: the parameters, such as `model.parameters()`. A parameter may get sparse gradients (`Embedding`,
-            `EmbeddingBag`), dense gradients, or a mix. A mix gives a dense result. For ``"MEAN"``, a dense gradient in
-            a mix counts only for its nonzero rows.
+            `EmbeddingBag`), dense gradients, or both. If it gets both, its merged gradient is dense, and ``"MEAN"``
+            treats the all-zero rows of a dense gradient as untouched.
         steps: the number of micro-batches to merge, 1 or more.
         reduction_type: how the gradients are combined; see above.
         on_nonfinite: what to do with a micro-batch that has a NaN or an infinity in any gradient. ``"skip"`` drops it,
@@ -112,6 +112,7 @@ class MicroBatchAccumulator:
     ) -> None:
         self._parameters = check_parameters(params)
         self._forms = [form_of(parameter) for parameter in self._parameters]
+        """The shape and dtype of each parameter's gradients."""
         self._steps = check_count("steps", steps)
         self._max_norm = check_max_norm(max_norm)
         self._scale = LossScale(scaler)
@@ -131,7 +132,7 @@ class MicroBatchAccumulator:
         self._target.low_memory(GROWTH)
         self._is_mean = reduction_type == "MEAN"
         self._touched: dict[int, tuple[int, Any]] = {}
-        """For "MEAN": each parameter's number of accumulated dense gradients, and how many touch each row."""
+        """For "MEAN", by parameter index: (number of dense gradients, number of those that touch each row)."""
         self._num_skipped = self._skipped_in_a_row = 0
         self._taken: GroupGradient | None = None
         """The merged gradients that have been taken from the group, but not yet put into `.grad`."""
@@ -140,6 +141,7 @@ class MicroBatchAccumulator:
         self._members: set[str] = set()
         """The members that have a gradient in any accumulated micro-batch."""
         self._handed_out = HandedOut()
+        """Tracks the merged gradients that were put into `.grad`, to detect a forgotten `zero_grad`."""
         self._total_norm: float | None = None
 
     @property
@@ -180,8 +182,8 @@ class MicroBatchAccumulator:
                 already been called; or, with ``on_nonfinite="raise"``, a gradient is not finite. Nothing has changed.
             InvalidDTypeError: a gradient does not have the dtype of its parameter (its `grad_dtype`). Nothing has
                 changed.
-            ResourceExhaustedError: memory ran out. If the merge failed, the micro-batch has been accumulated, and
-                `flush()` retries the merge. Otherwise nothing has changed.
+            ResourceExhaustedError: memory ran out. If it ran out while accumulating the micro-batch, nothing has
+                changed. If it ran out during the merge, the micro-batch is kept, and `flush()` retries the merge.
         """
         check_forms(self._parameters, self._forms)
         if not self._members:
@@ -192,7 +194,7 @@ class MicroBatchAccumulator:
         for parameter in self._parameters:
             parameter.grad = None
         self._handed_out.clear()
-        if receipt:
+        if receipt:  # The micro-batch was accepted.
             self._touched, self._skipped_in_a_row = touched, 0
             self._members.update(gradients)
             if receipt.num_accumulated == (self._steps + 1) // 2:
@@ -245,7 +247,7 @@ class MicroBatchAccumulator:
     def _rescale_and_clip(self, gradients: list[Any]) -> None:
         """Rescale merged gradients to the scaler's current scale, and clip their unscaled norm to `max_norm`."""
         scale = self._scale.current()
-        if scale != self._scale.held:
+        if scale != self._scale.held:  # `held` is the loss scale of the accumulated gradients.
             for grad in gradients:
                 (grad._values() if grad.is_sparse else grad).mul_(scale / self._scale.held)
         if self._max_norm is None:

@@ -1,7 +1,8 @@
 """Detection of a forgotten `zero_grad` between micro-batches.
 
-`MicroBatchAccumulator` puts merged gradients into `.grad`. If the user does not zero them, the next backward pass adds
-to them, and they would be accumulated twice. Parameters are identified by their index, `i`.
+`MicroBatchAccumulator` combines a parameter's gradients from several micro-batches into one *merged* gradient, and puts
+that gradient into `.grad`. If the user does not zero `.grad`, the next backward pass adds to the merged gradient, which
+would then be accumulated a second time. Parameters are identified by their index, `i`.
 """
 
 from __future__ import annotations
@@ -16,8 +17,8 @@ from torch.utils.hooks import unserializable_hook
 class HandedOut:
     """Tracks the merged gradients that have been put into `.grad`, until the next micro-batch.
 
-    A backward pass adds to `.grad` in place, which hides whether `.grad` had been zeroed. So each parameter gets a
-    temporary hook that checks this just before the addition.
+    A backward pass adds to `.grad` in place, so afterward we cannot tell whether `.grad` had been zeroed. Each
+    parameter therefore gets a temporary hook that inspects `.grad` just before the addition.
     """
 
     def __init__(self) -> None:
@@ -34,7 +35,8 @@ class HandedOut:
         reference = self._gradients[i] = weakref.ref(grad)
         if parameter.requires_grad:
             self._hooks.append(parameter.register_hook(_zero_check(i, reference, self._zeroed)))
-            if grad.is_sparse:  # Adding a dense gradient to a sparse one creates a new tensor.
+            # Adding a dense gradient to a sparse `.grad` creates a new tensor, which `reference` would not match.
+            if grad.is_sparse:
                 self._hooks += _watch_additions(i, parameter, reference, self._added_to)
 
     def includes_merged(self, i: int, grad: Any) -> bool:
@@ -79,7 +81,7 @@ def _zero_check(i: int, reference: weakref.ref[Any], zeroed: set[int]) -> Callab
 def _watch_additions(i: int, parameter: Any, reference: weakref.ref[Any], added_to: set[int]) -> list[Any]:
     """Register hooks that keep `i` in `added_to` while the parameter's `.grad` includes the merged gradient."""
     owner = weakref.ref(parameter)
-    includes: bool | None = None  # This is None until a backward pass reaches the parameter.
+    includes: bool | None = None  # Whether `.grad` includes the merged gradient, or None before any backward pass.
 
     def before(_: Any) -> None:
         nonlocal includes

@@ -13,7 +13,7 @@ class LossScale:
 
     Attributes:
         enabled: whether gradients are scaled.
-        held: the scale of the accumulated gradients, which is the scale of the first micro-batch.
+        held: the scale of the accumulated gradients. It is the scaler's scale at the step's first micro-batch.
     """
 
     def __init__(self, scaler: Any) -> None:
@@ -29,11 +29,11 @@ class LossScale:
         return (float(self._scaler.get_scale()) or 1.0) if self.enabled else 1.0
 
     def begin(self) -> None:
-        """Adopt the current scale for the first micro-batch of a step.
+        """Record the current scale as `held`. Call this at the first micro-batch of a step.
 
         Raises:
-            InvalidArgumentError: the training loop has already called `scaler.unscale_`. If it did so for each
-                micro-batch, the scaler would detect an overflow only in the last one.
+            InvalidArgumentError: the training loop has already called `scaler.unscale_`. A loop that unscales each
+                micro-batch would detect an overflow only in the last micro-batch.
         """
         if _compat.has_unscaled(self._scaler):
             raise InvalidArgumentError(

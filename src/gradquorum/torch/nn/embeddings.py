@@ -1,4 +1,7 @@
-"""`Embedding` and `EmbeddingBag` for tables that are stored in `gradquorum.Parameters`, outside the model."""
+"""`Embedding` and `EmbeddingBag` for tables that are stored outside the model.
+
+The tables are in a `gradquorum.Parameters` object, which stores and updates them like a parameter server.
+"""
 
 from __future__ import annotations
 
@@ -19,12 +22,13 @@ _logger = logging.getLogger("gradquorum")
 
 
 class AbstractEmbedding(torch.nn.Module):
-    """Base class of our embeddings, whose weight is a placeholder. `state_dict` omits a table in `Parameters`."""
+    """Base class of our embeddings. The weight is a placeholder without values, so `state_dict` omits it."""
 
     _replaces: tuple[str, frozenset[str]] = "", frozenset()
-    """The path of the embedding that `make_replica` replaced by this module, and the extra methods of its class.
+    """The path in the model of the user's embedding that this module replaces, and the extra methods of its class.
 
-    This module lacks those methods, so using one raises a helpful error.
+    `make_replica` sets this when it copies a model so that the copy reads its weights from `Parameters`. This module
+    lacks the extra methods, so using one raises a helpful error.
     """
 
     def __init__(self, weight: AbstractTableWeight, padding_idx: int | None) -> None:
@@ -74,8 +78,9 @@ class AbstractEmbedding(torch.nn.Module):
 class Embedding(AbstractEmbedding):
     """A `torch.nn.Embedding` that stores no table. Each call looks up its unique ids in `Parameters`.
 
-    Its `weight` has the table's shape and gets a sparse `.grad`, which `apply_grad` submits and `zero_grad` clears. The
-    weight has no values, and computing with it raises an error. The module can be pickled whenever `params` can.
+    Its `weight` has the table's shape but no values, and computing with it raises an error. The weight gets a sparse
+    `.grad`, which `apply_grad` submits to the accumulator and `zero_grad` clears. The module can be pickled whenever
+    `params` can.
 
     Args:
         params: the `Parameters`, or a worker's handle to them.
@@ -101,10 +106,10 @@ class Embedding(AbstractEmbedding):
 
     @not_compiled
     def forward(self, input: Any) -> Any:
-        """Return the rows of ids of any shape, `[*input.shape, dim]`.
+        """Look up the ids in `input`, which may have any shape. The result has shape `[*input.shape, dim]`.
 
         Raises:
-            InvalidArgumentError: an id is outside the table. `Parameters.lookup` raises all other errors.
+            InvalidArgumentError: an id is outside the table. For other errors, see `Parameters.lookup`.
         """
         return embed(self.weight, input, self.padding_idx, self.training)
 
@@ -145,8 +150,8 @@ class EmbeddingBag(AbstractEmbedding):
             per_sample_weights: a weight for each id. Requires ``mode="sum"``.
 
         Raises:
-            InvalidArgumentError: an id is outside the table, or the arguments are inconsistent. `Parameters.lookup`
-                raises all other errors.
+            InvalidArgumentError: an id is outside the table, or the arguments are inconsistent. For other errors, see
+                `Parameters.lookup`.
         """
         options = self.mode, self.include_last_offset, self.padding_idx, self.training
         return embed_bags(self.weight, input, offsets, per_sample_weights, *options)

@@ -1,4 +1,8 @@
-"""Classes for unpickling the models that `freeze` returned in 0.4.0. In later versions, a module keeps its class."""
+"""Classes that exist only to unpickle models from gradquorum 0.4.0.
+
+`gradquorum.torch.freeze` copies a model for inference. In 0.4.0, it replaced keyed (hash) embeddings with the classes
+below. In later versions, the copied modules keep their original classes.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ __all__ = ["FrozenEmbedding", "FrozenEmbeddingBag", "FrozenTable"]
 class FrozenEmbedding(KeyedEmbedding):
     """The inference copy of a `KeyedEmbedding`."""
 
-    _frozen_name = "frozen"
+    _frozen_name = "frozen"  # The name of the attribute that holds the `FrozenTable`.
 
 
 class FrozenEmbeddingBag(KeyedEmbeddingBag):

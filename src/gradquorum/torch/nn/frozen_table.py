@@ -1,6 +1,9 @@
-"""The replacement that `freeze` uses for a keyed table: sorted ids and their rows, with only PyTorch operations.
+"""A read-only copy of a keyed table, which is a dynamic (hash) embedding table.
 
-During tracing or export it avoids `searchsorted` and `embedding_bag`, because ONNX has no such operators.
+`gradquorum.torch.freeze` prepares a model for inference by replacing each keyed table with a `FrozenTable`. That class
+holds the sorted ids and their rows, and looks them up with PyTorch operations only.
+
+During tracing or export, a lookup avoids `searchsorted` and `embedding_bag`, because ONNX has no such operators.
 """
 
 from __future__ import annotations
@@ -21,8 +24,8 @@ from gradquorum.tables.keyed import KeyedRows
 from gradquorum.torch import _compat
 from gradquorum.torch.weights.lookups import check_bounds, flatten_jagged
 
-# Two rows of zeros come first, for padding and for unknown ids. Their ids are the smallest int64, so that every search
-# finds an id that is not larger than the one it looks for.
+# Two rows of zeros come first, for padding and for unknown ids. Both have the smallest int64 as their id, so that
+# `_last_at_most` always finds an entry.
 _PADDING = 0
 _UNKNOWN = 1
 _NUM_RESERVED = 2
@@ -36,7 +39,10 @@ class FrozenTable(nn.Module):
     ids: Tensor
     rows: Tensor
     _ages: tuple[NDArray[np.int64], int, int | None] | None = None
-    """The step of each row's last update, the table's step count, and `evict_after`. Pickles from 0.4.0 lack them."""
+    """The step of each row's last update, the table's step count, and the number of idle steps that evicts an id.
+
+    Only `export_rows` needs these values. They are None in a table that gradquorum 0.4.0 pickled.
+    """
     _has_warned = False
 
     def __init__(self, found: KeyedRows) -> None:
@@ -65,7 +71,7 @@ class FrozenTable(nn.Module):
         return self.forward(ids) > _UNKNOWN
 
     def export_rows(self, since: int | None) -> KeyedRows:
-        """Return what the keyed table would have exported when it was frozen."""
+        """Return the ids and rows, as the original table's `export_rows(since)` would have when it was frozen."""
         last, clock, evict_after = self._ages or (np.zeros(self.num_rows, np.int64), 0, None)
         chosen = np.flatnonzero(last >= (since or 0))
         places = torch.from_numpy(chosen + _NUM_RESERVED)
@@ -73,7 +79,7 @@ class FrozenTable(nn.Module):
         return KeyedRows(self.ids[places].numpy(force=True), rows.numpy(force=True), last[chosen], clock, evict_after)
 
     def warn_unchanged(self, method: str) -> None:
-        """Warn once that a change was skipped. An error would break a loop over all keyed modules of a model."""
+        """Warn once that `method` was ignored. Raising would break code that calls it on every table of a model."""
         if not self._has_warned:
             self._has_warned = True
             _logger.warning(
@@ -147,7 +153,8 @@ class FrozenTable(nn.Module):
 
     def _pool(self, places: Tensor, starts: Tensor, factors: Tensor | None, mode: str) -> Tensor:
         """Compute `embedding_bag` with gather and scatter operations."""
-        # An id belongs to the last bag that starts at or before its position. Empty bags may start after the last id.
+        # An id belongs to the last bag that starts at or before its position. `num_begun[i]` counts those bags.
+        # It has one extra element, because empty bags may start after the last id.
         num_begun = places.new_zeros(places.shape[0] + 1).scatter_add(0, starts, torch.ones_like(starts)).cumsum(0)
         bags = num_begun[:-1] - 1
         is_padding = places == _PADDING

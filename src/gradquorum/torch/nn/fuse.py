@@ -23,7 +23,7 @@ from gradquorum.torch.tensors import COVERED_DTYPES, as_sparse, take_saved
 M = TypeVar("M", bound=torch.nn.Module)
 
 HOOK_KEY = -0x6771
-"""The key of our hooks in the module's hook dicts. It is negative, so PyTorch's counter never reaches it."""
+"""The key of our hooks in the module's hook dicts. PyTorch's own keys count up from 0, so they cannot collide."""
 
 _logger = logging.getLogger("gradquorum")
 
@@ -32,11 +32,11 @@ def fuse(model: M) -> M:
     """Make each `torch.nn.EmbeddingBag` with ``sparse=True`` produce coalesced gradients, and return the model.
 
     The model is modified in place. PyTorch's gradient has a row for each occurrence of an id. The fused gradient has
-    ascending, unique ids, so the optimizer or accumulator does not need to merge it. Classes, parameters, `state_dict`
-    and outputs are unchanged, and gradients differ only by rounding. Copies and pickles of the model are fused too.
+    ascending, unique ids, so the optimizer or accumulator need not coalesce it. Classes, parameters, `state_dict` and
+    outputs are unchanged, and gradients differ only by rounding. Copies and pickles of the model are fused too.
 
-    Our optimizers already merge gradients quickly, so in a single process the whole step may get faster or slower.
-    Measure both. A pool's workers always fuse their copy of the model, so you do not need to call this with a pool.
+    Our optimizers already coalesce gradients quickly, so in a single process, fusing may speed up or slow down a step.
+    Measure it. You do not need to call this with a worker pool, whose workers always fuse their copy of the model.
 
     These cases fall back to PyTorch: devices other than the CPU, dtypes other than float32 and float64, `max_norm`,
     `scale_grad_by_freq`, `per_sample_weights` that require a gradient, nested tensors, a subclass that overrides
@@ -86,7 +86,7 @@ def _is_plain_call(module: Any, args: Any, kwargs: Any) -> bool:
 
 
 def _check_offsets(module: Any, args: Any, kwargs: Any) -> None:
-    """Raise for decreasing offsets. PyTorch does so only for float32, and otherwise reads out of bounds."""
+    """Raise for decreasing offsets. PyTorch checks them only for float32 tables; for others it reads out of bounds."""
     offsets = args[1] if len(args) > 1 else kwargs.get("offsets")
     if offsets is not None and _is_plain_call(module, args, kwargs) and offsets.ndim == 1:
         starts = offsets.numpy(force=True)
@@ -96,7 +96,7 @@ def _check_offsets(module: Any, args: Any, kwargs: Any) -> None:
 
 
 def _replace_backward(module: Any, args: Any, kwargs: Any, output: Any) -> Any:
-    """Return the same output with our backward pass, or None for a call that the kernels do not support."""
+    """Return the same output with our backward pass, or None for a call that our C++ kernels do not support."""
     if engine_name != "native" or not _is_plain_call(module, args, kwargs) or not _is_supported(module, output):
         return None
     ids, offsets, weights = _arguments(*args, **kwargs)
@@ -133,7 +133,7 @@ def _as_ids(tensor: Any) -> NDArray[np.int64]:
 
 
 class _Merged(torch.autograd.Function):
-    """Gives PyTorch's pooled output a backward pass that produces a coalesced gradient.
+    """Gives the output of an `EmbeddingBag` a backward pass that produces a coalesced gradient.
 
     The output is passed in a list. If it were a tensor argument, autograd would treat the result as a view of it.
     """
@@ -151,6 +151,7 @@ class _Merged(torch.autograd.Function):
             return None, None, None, None
         if mode == "mean":
             grad = grad / bags.divisors(grad)
+        # For each distinct id, sum the rows of `grad` that belong to the bags containing that id.
         groups = get_engine().group_ids(bags.ids)
         rows = sum_bags(grad, bags.transposed(groups), bags._replace(ids=groups.places))
         return as_sparse(groups.distinct, rows, shape), None, None, None

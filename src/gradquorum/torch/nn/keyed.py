@@ -1,4 +1,8 @@
-"""`KeyedEmbedding` and `KeyedEmbeddingBag`: dynamic (hash) embedding tables, which have no fixed number of rows."""
+"""`KeyedEmbedding` and `KeyedEmbeddingBag`: dynamic (hash) embedding tables, which have no fixed number of rows.
+
+`gradquorum.torch.freeze` copies a model for inference. In that copy, each of these modules has a read-only
+`FrozenTable` instead of a weight.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +51,11 @@ def _rejecting_size(constructor: Callable[P, None]) -> Callable[P, None]:
 
 
 class AbstractKeyedEmbedding(AbstractEmbedding):
-    """Base class of the modules with a keyed table. A module owns its table, except in a replica or a Ray pool."""
+    """Base class of the modules with a keyed table.
+
+    A module normally stores its own table, and its weight is a `KeyedWeight`. The table is stored elsewhere if the
+    module is in a worker's model from `make_replica`, or if a worker pool has moved the table to Ray.
+    """
 
     _frozen_name: str | None = None
     """In a model from `freeze`, the name of the attribute that holds the `FrozenTable`. It replaces the weight."""
@@ -83,7 +91,7 @@ class AbstractKeyedEmbedding(AbstractEmbedding):
         return bool(found)
 
     def contains(self, ids: Any) -> torch.Tensor:
-        """Return a bool tensor that says which ids have a row. An id has none before it reaches `admit_after`."""
+        """Return a bool tensor that says which ids have a row. An id gets one by appearing in `admit_after` steps."""
         if frozen := self._frozen_table():
             return frozen.contains(ids)
         return contains(self.weight, ids)
@@ -99,7 +107,7 @@ class AbstractKeyedEmbedding(AbstractEmbedding):
         return True
 
     def __getattr__(self, name: str) -> Any:
-        """Return an empty `weight` in a model from `freeze`. For a `state_dict` key, raise a more helpful error."""
+        """Return an empty `weight` if the table is frozen. Raise a helpful error if `name` is only a state_dict key."""
         if name == "weight" and (frozen := self._frozen_table()):
             return frozen.rows[:0]
         try:
@@ -124,7 +132,9 @@ class AbstractKeyedEmbedding(AbstractEmbedding):
         return table.export_rows(None if since is None else as_integer("since", since))
 
     def assign(self, ids: Any, rows: Any) -> None:
-        """Set rows, for example for a warm start. This bypasses `admit_after`, and restarts the `evict_after` count.
+        """Set the rows of some ids, for example for a warm start.
+
+        Each id gets its row at once, regardless of `admit_after`. For `evict_after`, the id counts as just seen.
 
         Args:
             ids: integers of any shape. If an id is repeated, its last row is used.
@@ -164,7 +174,7 @@ class AbstractKeyedEmbedding(AbstractEmbedding):
         return ", ".join([str(self.embedding_dim), *given])
 
     def _use_frozen_table(self, table: FrozenTable) -> None:
-        """Replace the weight with `table`, for `freeze`. The module keeps its class, on which model code may depend."""
+        """Replace the weight with `table`, for `freeze`. The module keeps its class, since user code may check it."""
         name = "frozen"
         while hasattr(self, name):  # A subclass may already use this name.
             name += "_"
@@ -179,7 +189,7 @@ class AbstractKeyedEmbedding(AbstractEmbedding):
         return table
 
     def _is_left_out(self) -> bool:
-        """Return whether `state_dict` has only a ``meta`` tensor for the table."""
+        """Return whether `state_dict` leaves out the table, and has only a ``meta`` tensor in its place."""
         return self.weight.is_meta or getattr(self.weight, "passes_for_meta", False)
 
     def _save_to_state_dict(self, destination: Any, prefix: str, keep_vars: bool) -> None:
@@ -240,10 +250,12 @@ class KeyedEmbedding(AbstractKeyedEmbedding):
     Train it with an optimizer from `gradquorum.torch.optim`. Only optimizer steps add ids; a forward pass changes
     nothing. Looking up an id without a row returns the value that its row would start with, or zeros in `eval()` mode.
 
-    The `weight` is a placeholder without values. It exists for optimizers, `zero_grad`, freezing and weight tying, and
-    its `.grad` has `ids` and `rows`. The `state_dict` is a copy in plain tensors, sorted by id. It can be loaded before
-    or after the optimizer's state. If you write to that copy, the next use of the table warns, unless the write went
-    through `.data` or NumPy.
+    The `weight` is a placeholder without values. It exists for optimizers, `zero_grad`, `requires_grad_` and weight
+    tying, and its `.grad` has `ids` and `rows`.
+
+    The `state_dict` is a copy of the table in plain tensors, sorted by id. You can load it before or after the
+    optimizer's state. Writing to the copy does not change the table, so the next use of the table warns about such a
+    write. Writes through `.data` or NumPy go undetected.
 
     ``len(module)`` is the number of ids that have a row, and ``id in module`` tells whether an id has one.
 
@@ -256,7 +268,7 @@ class KeyedEmbedding(AbstractKeyedEmbedding):
         admit_after: an id gets its row once it has appeared in this many steps. Its earlier gradients are dropped.
         evict_after: an id is evicted once it has been absent from this many consecutive steps. None never evicts.
         dtype: float32 or float64. The default is PyTorch's default dtype.
-        device: the CPU, or ``"meta"`` for a table that is stored only on the shards of a Ray pool.
+        device: the CPU, or ``"meta"`` for a table that is stored only in the Ray actors of a worker pool.
 
     Raises:
         InvalidArgumentError: an argument is invalid.
@@ -366,7 +378,7 @@ def _load_table(
             table.load_state_dict(own)
         except InvalidArgumentError as error:
             errors.append(f"{prefix}{error}")
-    # This is an error even with strict=False, because rows must not be dropped silently.
+    # A partial state is an error even with strict=False, because rows must not be dropped silently.
     elif len(lacking) < len(STATE_KEYS):
         errors.append(
             f"{prefix}weight: the state of this keyed table lacks {lacking[0]!r}; to copy rows from another kind of "

@@ -18,13 +18,13 @@ from gradquorum.torch.weights.sparsified import SparsifiedWeight, make_plain, ma
 M = TypeVar("M", bound=nn.Module | Tensor)
 
 SMALL_TABLE = 1 << 18
-"""The default of `min_numel`. For a smaller table, PyTorch's fused full update costs less than our lookup."""
+"""The default of `min_numel`. For a smaller table, PyTorch's fused update of all rows is faster than sparsifying."""
 
 _logger = logging.getLogger("gradquorum")
 
 
 def sparsify(model: M, *, defer: bool = True, min_numel: int | None = None) -> M:
-    """Make training a model's embeddings cost time only for the touched rows, and return the model.
+    """Speed up training of a model's embeddings by processing only the rows that a batch touches. Return the model.
 
     The model is modified in place, and results match PyTorch's up to rounding. The weight of each `torch.nn.Embedding`
     and `EmbeddingBag` stays the same object, so you can create the optimizer before or after this call. The gradient of
@@ -36,18 +36,18 @@ def sparsify(model: M, *, defer: bool = True, min_numel: int | None = None) -> M
 
     These operations stay fast:
 
-    * Lookups with `nn.Embedding`, `nn.EmbeddingBag`, their functional forms, ``weight[ids]`` or `index_select`. The
-      only slow option is `scale_grad_by_freq`.
-    * Evaluation. Once the lookups since the last step add up to about the size of the table, all rows are brought up to
-      date in place. Like any read of the whole table, that changes the rounding of later steps.
+    * Lookups with `nn.Embedding`, `nn.EmbeddingBag`, their functional forms, ``weight[ids]`` or `index_select`.
+      Lookups with `scale_grad_by_freq` are the exception.
+    * Evaluation. Once the lookups since the last step have read about as many rows as the table has, all rows are
+      brought up to date. Later results can then differ by rounding, as they can after any read of the whole table.
     * Assignments to rows, such as ``weight.data[0] = 0``.
     * On `.grad`: clipping, scaling, ``grad[ids] = 0``, `norm`, `sum`, `mean`, `min` and `max`.
 
     Any other operation on a weight works as before, but may cost a pass over the table.
 
-    Only float32 and float64 tables on the CPU with at least `min_numel` elements are sparsified. Tables with another
-    dtype or device are logged at level INFO. A deep copy of the model is sparsified too. A pickle or a `state_dict`
-    contains plain tensors.
+    Only float32 and float64 tables on the CPU with at least `min_numel` elements are sparsified. A table with another
+    dtype or device is skipped with a log message at level INFO. A deep copy of the model is sparsified too. A pickle or
+    a `state_dict` contains plain tensors.
 
     Args:
         model: any module, or a single parameter that is a table. Call `sparsify` before wrapping the model in
@@ -95,7 +95,7 @@ def sparsify_table(name: str, weight: Tensor, *, defer: bool = True, min_numel: 
     if type(weight) is SparsifiedWeight:
         watch_pytorchs_adam()
         weight.policy.log.name = name
-        weight.policy.release_if_idle = None
+        weight.policy.release_if_idle = None  # Never turn the table back into a plain parameter during evaluation.
         weight.policy.defers = defer
         if not defer:
             weight.deferred.flush()
@@ -107,8 +107,8 @@ def unsparsify(model: M) -> M:
     The parameters stay the same objects, with their gradients and hooks, so the optimizer keeps working. Call this
     before ``torch.compile(fullgraph=True)`` or a strict `torch.export`.
 
-    A weight cannot change its class while TorchScript, `DistributedDataParallel` or a view holds it. In that case a
-    warning names the weight, and its updates are no longer deferred.
+    A weight cannot become a plain parameter while TorchScript, `DistributedDataParallel` or a view holds it. In that
+    case a warning names the weight, and its updates are no longer deferred.
 
     Args:
         model: any module, or a single parameter. Parameters that are not sparsified are unchanged.

@@ -6,14 +6,14 @@ Results differ from PyTorch's only by rounding. All other names and submodules, 
 are re-exported from `torch.optim`.
 
 The fused kernels support contiguous float32 and float64 parameters on the CPU, with dense or sparse gradients,
-coalesced or not. All other parameters, and options such as momentum, fall back to PyTorch's own code. So `weight_decay`
-of `SGD` and `Adagrad` has the same meaning as in PyTorch, and raises where PyTorch raises.
+coalesced or not. All other parameters, and options such as momentum, fall back to PyTorch's own code. The
+`weight_decay` option of `SGD` and `Adagrad` also falls back, so it has the same meaning and limits as in PyTorch.
 
 A step raises if a gradient has an id outside its table, or if a loaded state has the wrong shape. No parameter is
 modified in that case.
 
-All optimizers except `Adam` and `AdamW` also support keyed tables, such as `gradquorum.torch.KeyedEmbedding`. The
-`state_dict` then includes `ids`.
+All optimizers except `Adam` and `AdamW` also support keyed (hash) tables, such as `gradquorum.torch.KeyedEmbedding`.
+The optimizer's `state_dict` then includes `ids`, which says which id each row of the state belongs to.
 """
 
 from __future__ import annotations
@@ -67,10 +67,10 @@ class GradQuorumAdagrad(FusedOptimizer, torch.optim.Adagrad):  # type: ignore[mi
 class _StandIn(type(Protocol)):  # type: ignore[misc]
     """A metaclass that makes `Adam` and `AdamW` compare and hash equal to PyTorch's classes.
 
-    Up to 0.3.0, these two names were PyTorch's own classes, and programs may rely on that.
+    Up to gradquorum 0.3.0, this module re-exported PyTorch's `Adam` and `AdamW`, so programs may expect equal classes.
 
-    The metaclass of a subclass must derive from the metaclasses of all its bases. This metaclass derives from those of
-    `abc.ABC`, `typing.Protocol` and `typing_extensions.Protocol`, but behaves like `ABCMeta`.
+    A user's subclass may also inherit from `abc.ABC`, `typing.Protocol` or `typing_extensions.Protocol`. To avoid a
+    metaclass conflict, this metaclass derives from the metaclasses of all three. It behaves like `ABCMeta`.
     """
 
     __instancecheck__ = ABCMeta.__instancecheck__
@@ -95,7 +95,8 @@ class GradQuorumAdam(FusedOptimizer, torch.optim.Adam, metaclass=_StandIn):  # t
     It also accepts sparse gradients. A sparse gradient is treated as the equivalent dense gradient, so every row is
     updated.
 
-    A subclass may also derive from abstract classes and protocols. Any other metaclass must derive from ``type(Adam)``.
+    A subclass may also derive from abstract classes and protocols. If a subclass needs a custom metaclass, that
+    metaclass must derive from ``type(Adam)``.
     """
 
     _stepper_class = AdamStepper
@@ -197,9 +198,9 @@ def _add_pytorchs_names() -> None:
             sys.modules[alias] = module
 
 
-# The classes are defined under different names than PyTorch's, because LightningCLI rejects ``--optimizer SGD`` if the
-# import paths of two subclasses end in the same name. Their `__name__` is set to PyTorch's, because programs log it and
-# branch on it.
+# LightningCLI rejects ``--optimizer SGD`` as ambiguous if two optimizer classes have import paths that end in `SGD`. So
+# our classes are defined with the prefix `GradQuorum`. Their `__name__` omits the prefix, because programs log that
+# name and branch on it.
 SGD = GradQuorumSGD
 Adagrad = GradQuorumAdagrad
 Adam = GradQuorumAdam

@@ -1,4 +1,7 @@
-"""The base class of our optimizers. It handles saving and loading, and delegates `step` to a class in ``steps``."""
+"""The base class of our optimizers. It handles saving and loading.
+
+`step` is delegated to a *stepper*, an object that implements one optimizer's update (see ``torch/steps``).
+"""
 
 from __future__ import annotations
 
@@ -22,9 +25,9 @@ from gradquorum.torch.weights.sparsified import state_to_save
 class FusedOptimizer:
     """Base class of our optimizers. A subclass sets the stepper class, and has PyTorch's class as its second base.
 
-    This class does not derive from `Optimizer`, because that would break importing pykeen. pykeen indexes the
-    subclasses of `Optimizer` by name, and skips a subclass only if its parent is in another package. With this class as
-    the parent, pykeen would find a second ``Adagrad``.
+    This class does not derive from `Optimizer`, because that would break importing pykeen. pykeen walks the
+    subclasses of `Optimizer`, and needs their names to be unique. It skips a class whose parent is in another package,
+    so it skips our ``Adagrad`` as a child of PyTorch's. But it would not skip our ``Adagrad`` as a child of this class.
     """
 
     param_groups: list[Group]
@@ -53,7 +56,7 @@ class FusedOptimizer:
     def _step_unfused(self, groups: Sequence[Group]) -> None:
         """Update these groups with the `step` of the PyTorch class that this class replaces."""
         step = super(FusedOptimizer, type(self)).step  # type: ignore[misc] # PyTorch's class defines it.
-        if getattr(step, "hooked", False):  # The hooks already run around our own step.
+        if getattr(step, "hooked", False):  # Skip PyTorch's wrapper, or the step hooks would run twice.
             step = step.__wrapped__
         optimizer = cast(Optimizer, self)
         step(with_groups(type(optimizer), optimizer, groups))
@@ -85,7 +88,7 @@ class FusedOptimizer:
     # Saving and loading. Our temporary hooks run after the user's pre-hooks and before the user's post-hooks.
 
     def state_dict(self: Any) -> dict[str, Any]:
-        """Return the state as PyTorch does. The state of a keyed table is a copy, sorted by `ids`."""
+        """Return the state as PyTorch does. A keyed table's state is a copy, with its rows sorted by id."""
 
         def complete(_: Any, saved: dict[str, Any]) -> None:
             for parameter, key in self._keys_in(saved):
@@ -95,7 +98,7 @@ class FusedOptimizer:
             return super().state_dict()  # type: ignore[misc, no-any-return] # PyTorch's class defines it.
 
     def load_state_dict(self: Any, state_dict: dict[str, Any]) -> None:
-        """Load a state as PyTorch does, but without casting ids or row-wise sums to the parameter's dtype.
+        """Load a state as PyTorch does, but do not cast ids or `RowWiseAdagrad`'s sums to the parameter's dtype.
 
         Raises:
             InvalidArgumentError: a keyed table's state is corrupt, or belongs to a different optimizer. Nothing has
@@ -146,7 +149,7 @@ class FusedOptimizer:
         return state_to_save(parameter, state)
 
     def _restore_state(self, parameter: Tensor, saved: dict[str, Any]) -> None:
-        """Load the uncast entries of a parameter's saved state."""
+        """Load the `_uncast_entries` of a parameter's saved state."""
         if "ids" in saved:
             self.state[parameter]["ids"] = saved["ids"]
 

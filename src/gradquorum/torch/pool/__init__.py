@@ -1,5 +1,5 @@
 """`WorkerPool` for PyTorch.
 
-The chief's side of a training loop is in `chief.py`, and the worker's side is in `worker.py`. `gradquorum.pool` defines
-the terms chief, job, task, slot and parcel.
+The *chief* is the user's process, which runs the training loop and sends batches to the workers. Its code is in
+`chief.py`, and the workers' code is in `worker.py`. The docstring of `gradquorum.pool` defines the other terms.
 """

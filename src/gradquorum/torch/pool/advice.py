@@ -1,6 +1,7 @@
 """Warnings about mistakes in the use of a `WorkerPool` that make training slow, inaccurate or ineffective.
 
-The checks run in the chief, the user's process. `loss_of` is the user's loss function, which runs in the workers.
+A pool runs the user's loss function, `loss_of`, in worker processes, on one or more batches per step. These checks run
+in the *chief*, the user's process, which runs the training loop and the optimizer.
 """
 
 from __future__ import annotations
@@ -27,10 +28,10 @@ _LARGE_TABLE = 1 << 20
 _SLOW_SECONDS = 0.001
 _SLOW_SHARE = 0.05
 _SLOW_SENDS = 10
-"""Warn after this many slow sends of one attribute in a row.
+"""Warn after this many consecutive slow sends of one model attribute to the workers.
 
 A send is slow if pickling takes at least `_SLOW_SECONDS`, and at least `_SLOW_SHARE` of the time since the last send.
-Pickling is the only cost that the chief can measure. The attribute must also be transferred and unpickled.
+Transferring and unpickling the attribute also take time, but the chief can measure only the pickling.
 """
 
 _logger = logging.getLogger("gradquorum")
@@ -45,8 +46,9 @@ class Advisor:
     def __init__(self, model: Any, seed: int) -> None:
         self._model, self._seed, self._given = model, seed, set[str]()
         self._has_begun, self._with_gradient = False, set[int]()
-        """The `id` of each parameter that got a gradient in this step and that no optimizer has updated yet."""
+        """`_with_gradient` has the `id` of each parameter that got a gradient in this step and is not updated yet."""
         self._growths: dict[str, Growth] = {}
+        """For each buffer or attribute, a detector that tells whether it changes like a running total."""
         self._sent_at: dict[str, float] = {}
         self._num_slow_sends = collections.Counter[str]()
         before_step = weakref.WeakMethod(self._before_step)
@@ -59,7 +61,7 @@ class Advisor:
             _logger.warning("%s", message)
 
     def after_backward(self, number: int, parameters: Mapping[str, Any], sums: Mapping[str, Any]) -> None:
-        """Check a step's gradients after they have been assigned to `.grad`."""
+        """Check `sums`, the gradients of step `number`, after they have been assigned to `.grad`."""
         if not self._has_begun and number == 0:
             if _seeds.get(self._model) == self._seed:
                 self._advise(
@@ -74,7 +76,7 @@ class Advisor:
                 module = self._model.get_submodule(name.rpartition(".")[0])
                 if isinstance(module, torch.nn.Embedding | torch.nn.EmbeddingBag):
                     weight = parameters[name]
-                    # Under `gradquorum run`, the first optimizer step makes this table's gradients sparse.
+                    # Under `gradquorum run`, the gradient is dense only until the first optimizer step, so do not warn.
                     if ledger.is_enabled and is_first_step:
                         continue
                     remedy = "make it with sparse=True, or on one machine call gq.torch.sparsify(model)"

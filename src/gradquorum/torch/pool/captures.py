@@ -1,6 +1,7 @@
-"""Errors for trainable tensors that a pool's loss function uses, but that are not parameters of the model.
+"""Errors for a loss function that uses a trainable tensor other than the model's parameters.
 
-Each worker would get a copy of such a tensor, and the copy's gradient would be lost.
+A worker pool pickles the loss function, and runs it in other processes. Each worker would get its own copy of such a
+tensor, and the copy's gradient would be lost.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ class ForeignTensorError(InvalidArgumentError):
 
 
 def foreign_tensor(what: str, tensor: Any) -> InvalidArgumentError:
-    """Return the user-facing error for a trainable tensor outside the model."""
+    """Return the user-facing error for a trainable tensor outside the model. `what` says where it was found."""
     kind = "requires grad" if tensor.grad_fn is None else "has an autograd graph"
     return InvalidArgumentError(
         f"{what}: a tensor of shape {list(tensor.shape)} {kind}, but a pool trains only the model's parameters. "

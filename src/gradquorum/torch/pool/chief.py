@@ -1,8 +1,9 @@
-"""The chief's side of a loop: sends the model and its changes to the workers, and assigns gradients to `.grad`.
+"""The part of `WorkerPool.backward` that runs in the user's process, the *chief*.
 
-The *chief* is the user's process. The model and the loss function are pickled once, as the *job*. Later changes to
-buffers, attributes and settings are sent as separate *parcels*. The *placement* keeps the parameters where the workers
-can read them: in shared memory, or on Ray.
+It sends the model and its changes to the workers, and assigns their gradients to `.grad`. The model and the loss
+function are pickled once, as the *job*. Later changes to buffers, attributes and settings are pickled separately, as
+*parcels*. The *placement* is the object that keeps the parameters where workers can read them: in shared memory, or on
+Ray.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ def parts_of(root: Any) -> Model:
 
 
 class Backward(AbstractWork[BackwardStep]):
-    """One call of `backward`. If the loop's body changes the model's structure, the workers get a new job."""
+    """The state of one loop over `WorkerPool.backward`. If the model's structure changes, the workers get a new job."""
 
     def __init__(
         self,
@@ -65,7 +66,11 @@ class Backward(AbstractWork[BackwardStep]):
         threads: int | None,
         advisor: Advisor,
     ) -> None:
-        """Pickle the job. `threads` is None if the job runs in this process."""
+        """Pickle the job.
+
+        `root` is the model. `threads` is the number of threads per worker, or None if the job runs in this process.
+        `advisor` warns about mistakes in the use of the pool.
+        """
         self._root, self._loss_of, self._placement = root, loss_of, placement
         self._num_threads, self._is_inline, self._advisor = threads, threads is None, advisor
         self._is_last_step = False
@@ -75,7 +80,7 @@ class Backward(AbstractWork[BackwardStep]):
     # Sending the model and the batches
 
     def _refresh_job(self) -> None:
-        """Pickle a new job if the model's modules, parameters or hooks have changed, or the parameters have moved."""
+        """Pickle a new job if the model's modules, parameters or hooks have changed, or if the placement needs one."""
         model = parts_of(self._root)
         hooks = [list(hooks) for one in model.modules.values() for hooks in _compat.call_hooks(one) if hooks]
         parts = [(name, id(one)) for named in (model.modules, model.parameters) for name, one in named.items()]
@@ -87,6 +92,7 @@ class Backward(AbstractWork[BackwardStep]):
             self._parcels: dict[Hashable, Parcel] = {}
             self._settings: Settings | None = None
             self._with_graph = {key for key, value in self._state.values().items() if has_graph(value)}
+            """The keys of the buffers and attributes that hold a tensor with an autograd graph."""
 
     def _pack_job(self, model: Model) -> Parcel:
         own = {id(parameter) for parameter in model.parameters.values()}
@@ -129,6 +135,7 @@ class Backward(AbstractWork[BackwardStep]):
         settings = Settings.of(self._model.parameters.values())
         if settings != self._settings:
             self._settings, self._parcels[SETTINGS] = settings, Parcel(Packer().add(settings, "settings").finish())
+        # Large values are only occasionally read in full to find changes. Such a read is called an audit.
         for key in self._state.changes(audits_all=self._is_last_step):
             with self._advisor.sending(self._state.name_of(key)):
                 self._state.begin_audits(key)
@@ -169,9 +176,10 @@ class Backward(AbstractWork[BackwardStep]):
         sums = _summed([self._placement.collect(reports), *gradients])
         if len(results) > 1:
             self._advisor.before_state_changes(self._state, changes[0])
-        # Attributes with an autograd graph were sent as None. Match that here, then apply the first batch's changes.
+        # The workers got None for each attribute with an autograd graph, so set those attributes to None here too.
         for key in self._with_graph:
             self._state.set(key, None)
+        # Batches may change buffers and attributes. Keep only the changes of the first batch.
         for key, (value, is_in_place) in changes[0].items():
             self._state.set(key, value, self._state.get(key) if is_in_place else None)
         self._assign(sums)

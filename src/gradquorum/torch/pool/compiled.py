@@ -1,4 +1,4 @@
-"""Pickling of compiled functions and modules for a pool's workers.
+"""Pickling of compiled functions and modules for the workers of a `WorkerPool`.
 
 A result of `torch.compile` is sent as its uncompiled original, and each worker compiles it again.
 """
@@ -16,7 +16,10 @@ from gradquorum.torch import _compat
 
 
 def reduce_compiled(thing: object) -> Any:
-    """Return the pickle reduction for a result of `torch.compile`, `Module.compile` or `torch.jit.script`."""
+    """Return a `__reduce__` tuple for a result of `torch.compile`, `Module.compile` or `torch.jit.script`.
+
+    Return `NotImplemented` for an object that needs no special handling.
+    """
     if isinstance(thing, FunctionType) and (parts := _compat.compiled_parts(thing)):
         return operator.call, parts
     if options := _compat.compiler_options(thing):

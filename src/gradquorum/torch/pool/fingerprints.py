@@ -2,7 +2,10 @@
 
 A `Fingerprint` is cheap enough to compute at every step, and records whether it skipped part of the value. `digest`
 reads the whole value, whatever its size. Neither looks inside the model's parameters or inside objects that are not
-plain data; these are compared by identity. A pool uses this module to find the buffers and attributes to send again.
+plain data; these are compared by identity.
+
+A `WorkerPool` keeps copies of a model in several processes. It uses this module to find the model's buffers and
+attributes that have changed, and so must be sent to the other processes again.
 """
 
 from __future__ import annotations
@@ -26,7 +29,10 @@ from gradquorum.torch.pool.pickling import bytes_of
 
 SCALARS = frozenset({type(None), bool, int, float, complex, str, bytes})
 _SMALL_BYTES = 1 << 18
-"""Arrays up to this size are checksummed, because `.data` and `BatchNorm` write without bumping a tensor's version."""
+"""A fingerprint checksums arrays up to this size.
+
+A tensor's version counter is not enough, because it misses writes through `.data` and by `BatchNorm`.
+"""
 _MAX_ITEMS = 64
 """A fingerprint recurses into the items of containers up to this length."""
 _MAX_REFERENCES = 1 << 14
@@ -35,7 +41,7 @@ _DEEP = 3
 _MAX_DEEP_ITEMS = 128
 """A fingerprint visits at most this many items in total at depth `_DEEP` or more. This limit also breaks cycles."""
 _ROW_WORDS = 1021
-"""The row length of the grid in `_checksum`. It is prime, so the grid's columns do not align with the data's."""
+"""The row length of the grid in `_checksum`. It is prime, so that it is unlikely to match the data's row length."""
 _COMPRESSED = (torch.sparse_csr, torch.sparse_csc, torch.sparse_bsr, torch.sparse_bsc)
 
 
@@ -96,7 +102,7 @@ class Fingerprint:
 
 
 def digest(value: object, parameters: Container[int]) -> object:
-    """Return an object that compares unequal after any change to plain data, including a change of order."""
+    """Return a summary of all plain data in `value`. Any change, even a reordering, gives an unequal summary."""
     file = _SummingFile()
     reader = _Reader(file, parameters)
     reader.dump(value)
@@ -117,6 +123,7 @@ class _Reader(pickle.Pickler):
         super().__init__(file, protocol=5)
         self._parameters = parameters
         self.others: list[object] = []
+        """The visited objects that are compared by identity, such as parameters."""
 
     def reducer_override(self, thing: object) -> Any:
         if thing is object:
@@ -162,8 +169,8 @@ def _checksum(array: Tensor | np.ndarray) -> int:
     content = _bytes(array)
     if len(content) <= _SMALL_BYTES:
         return zlib.crc32(content.data)
-    # View the data as a grid of 8-byte words, and checksum only its row and column sums, which is about five times
-    # faster than a CRC of all data. This still detects reordering, because a moved word changes its row or column.
+    # View the data as a grid of 8-byte words, and checksum only its row and column sums. That is about five times
+    # faster than a CRC of all data. It still detects reordering, because a moved word lands in another row or column.
     end = len(content) - len(content) % (8 * _ROW_WORDS)
     grid = content[:end].view(np.uint64).reshape(-1, _ROW_WORDS)
     return zlib.crc32(b"".join([grid.sum(0), grid.sum(1), content[end:].data]))

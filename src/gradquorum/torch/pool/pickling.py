@@ -1,6 +1,7 @@
-"""Reducers that tell a `Packer` how to pickle tensors and modules for a pool's workers.
+"""Reducers that pickle tensors and modules for a *pool*, a set of worker processes that compute gradients.
 
 Like `__reduce__`, a reducer returns the recipe for rebuilding an object. `NotImplemented` selects default pickling.
+Our pickler, `Packer`, is given a reducer with each value that it pickles, and calls it on the objects in that value.
 """
 
 from __future__ import annotations
@@ -95,7 +96,7 @@ def as_input(thing: Any) -> Any:
     # A parametrized module rejects pickling, because its class is generated and cannot be imported.
     if isinstance(thing, torch.nn.Module) and is_parametrized(thing):
         return copyreg.__newobj__, (type(thing),), vars(thing), None, None, set_attributes  # type: ignore[attr-defined]
-    # Unpickling would trace the module again, which may change its code.
+    # Default unpickling would trace a `GraphModule` again, which may change its code. Send its `forward` instead.
     if type(thing).__base__ is torch.fx.GraphModule:
         attributes = {name: value for name, value in vars(thing).items() if name != _compat.GRAPH_ATTRIBUTE}
         return _module_with, (type(thing).forward,), attributes, None, None, set_attributes
@@ -109,7 +110,7 @@ def _module_with(forward: Any) -> Any:
 
 
 def as_variable(thing: object) -> Any:
-    """Pickle a global variable of a user module. The caller handles the model's own layers and parameters."""
+    """Pickle a global variable of the user's code. The caller handles the model's own layers and parameters."""
     # Omit the optimizer's state, which is as large as the model and may be stored on Ray.
     if isinstance(thing, torch.optim.Optimizer):
         settings = {"defaults": thing.defaults, "param_groups": thing.param_groups}
@@ -126,7 +127,8 @@ def as_variable(thing: object) -> Any:
 
 def reduce_parameter(parameter: torch.Tensor) -> tuple[Any, ...]:
     """Pickle a parameter with its class and attributes, but without its hooks or its `.grad`."""
-    # A pool on Ray cannot defer updates, so it gets a plain parameter. A local pool has its own reducer for this class.
+    # A `SparsifiedWeight` defers the updates of unused rows. A pool on Ray does not support that, so it gets a plain,
+    # up-to-date parameter. A pool on one machine has its own reducer for `SparsifiedWeight`.
     if type(parameter) is SparsifiedWeight:
         parameter = parameter.as_plain("a pool on Ray")
     arguments = type(parameter), parameter.detach().as_subclass(torch.Tensor), parameter.requires_grad

@@ -1,8 +1,8 @@
-"""The interface of a *placement*, which keeps a model's parameters where workers can read them.
+"""The interface of a *placement*, which keeps a model's parameters where a `WorkerPool`'s workers can read them.
 
-The implementations use shared memory (`local`) or a Ray cluster (`ray`). A placement lives in the chief (the user's
-process), and its *link* is its counterpart in each worker. The link is sent with the *job*, the pickled model and loss
-function. Data that changes later is sent to the link as *parcels*.
+The implementations use shared memory (`local`) or a Ray cluster (`ray`). A placement lives in the user's process, the
+*chief*. Its counterpart in each worker is a *link*. The chief sends the link as part of the *job*: the pickled model
+and loss function.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ class AbstractLink(ABC):
     """The worker's side of a placement. It is pickled with the model."""
 
     def receive(self, key: Any, content: bytes) -> None:
-        """Load a parcel that the placement has sent."""
+        """Load a *parcel*: data from the placement that may have changed since the job was sent."""
         raise AssertionError(f"this placement has no parcel {key!r}")
 
     def together(self, batches: Sequence[object]) -> contextlib.AbstractContextManager[None]:
-        """Return a context manager around the batches of one request, which are computed in the given order.
+        """Return a context manager around batches that the chief sent together. They are computed in the given order.
 
         The link may delay submitting their gradients until the context exits.
         """
@@ -35,15 +35,15 @@ class AbstractLink(ABC):
     def computing(self, parameters: Mapping[str, Any], trace_writes: bool) -> contextlib.AbstractContextManager[None]:
         """Return a context manager around one batch. It raises `write_error` if it detects a write to a parameter.
 
-        `trace_writes` enables a slower check for writes to parameters. It is set for a worker's first batch, and for a
-        batch during which another worker died.
+        `trace_writes` enables a slower check for writes to parameters. It is set for a worker's first batch, for the
+        retry of a batch whose worker died, and whenever the worker runs in the chief's own process.
         """
 
     @abstractmethod
     def submit(self, gradients: dict[str, Any], task: Task) -> Any:
-        """Submit those gradients that the placement sums itself, such as a table's, and remove them from `gradients`.
+        """Submit the gradients that the placement sums itself, such as a table's, and remove them from `gradients`.
 
-        The remaining gradients go to the chief in the worker's answer.
+        The worker then sends the remaining gradients to the chief. `task` describes the batch.
 
         Returns:
             A report on this batch, which the chief passes to `AbstractPlacement.collect`.
@@ -55,12 +55,12 @@ class AbstractPlacement(ABC):
 
     @property
     def parameters(self) -> Parameters | None:
-        """The value of `WorkerPool.parameters`."""
+        """The object that stores the tables on Ray, otherwise None. `WorkerPool.parameters` returns it."""
         return None
 
     @abstractmethod
     def prepare(self, parameters: Mapping[str, Any]) -> Hashable:
-        """Make the current parameters accessible to the workers. This is called before a loop and before each step.
+        """Make the current parameters accessible to the workers. Call this at the start, and before each step.
 
         Returns:
             A key that changes whenever the workers need a new job.
@@ -72,15 +72,15 @@ class AbstractPlacement(ABC):
 
     @abstractmethod
     def reduce(self, thing: Any) -> Any:
-        """Return the pickle reduction that gives a worker a parameter's memory, as a tensor without `requires_grad`.
+        """Return a `__reduce__` tuple that lets a worker access a parameter's values, which are then not pickled.
 
-        The job's `Packer` calls this for each parameter's `detach()`, and for every other object in the job. An object
-        for which it returns `NotImplemented` is pickled by value.
+        The job's pickler calls this for every object, including each parameter and its `detach()`. Return
+        `NotImplemented` to pickle the object by value.
         """
 
     @abstractmethod
     def begin(self) -> int:
-        """Begin a step, and return the `local_step` with which the workers submit its gradients."""
+        """Begin a step, and return the step number with which the workers must label their gradients."""
 
     def parcels(self) -> Mapping[Hashable, Parcel]:
         """Return the parcels that each worker's link needs for this step. The keys are strings."""
@@ -95,7 +95,7 @@ class AbstractPlacement(ABC):
         """Abort a step, so that none of its gradients is ever counted."""
 
     def gathered(self, meta: bool) -> contextlib.AbstractContextManager[None]:
-        """Return the context manager for `WorkerPool.gathered`."""
+        """Return a context manager inside which the chief holds the tables' values. See `WorkerPool.gathered`."""
         return contextlib.nullcontext()
 
     @abstractmethod
@@ -104,7 +104,7 @@ class AbstractPlacement(ABC):
 
 
 def write_error(name: str) -> InvalidArgumentError:
-    """Return the error for a `loss_of` that has written to a parameter."""
+    """Return the error for a write to a parameter by `loss_of`, the user's loss function."""
     return InvalidArgumentError(
         f"{name}: loss_of must only read the parameters, but it modifies or replaces this one (an embedding with "
         "max_norm does that); move that write into the loop's body, for example after optimizer.step()"

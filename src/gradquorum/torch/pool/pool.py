@@ -60,34 +60,36 @@ class WorkerPool(AbstractPool):
 
     Note:
         **Changes to the model.** Assignments to attributes reach the workers in the next step. So do in-place changes
-        to tensors, arrays, lists, dicts and dataclasses. Changes inside other objects arrive at the next call of
-        `backward`. An attribute that holds a tensor with an autograd graph becomes None, also in your own model.
+        to tensors, arrays, lists, dicts and dataclasses. In-place changes to other types arrive only at the next call
+        of `backward`. An attribute that holds a tensor with an autograd graph becomes None, also in your own model.
 
         **Large values.** The pool can miss two kinds of change: a write through `.data` or NumPy to an array of more
-        than 256 KiB, and a change inside an item of a container with more than 64 items. It checks for them only
-        occasionally, and reports any that it has missed. After such a change, assign a copy to the attribute.
+        than 256 KiB, and a change inside an item of a container with more than 64 items. The pool checks for these
+        only occasionally, and reports any that it has missed. After such a change, assign a copy of the value to the
+        attribute, so that the pool notices.
 
         **Your program.** Workers inherit `torch.compile`, the default dtype, CPU autocast, and the settings for
-        determinism and anomaly detection. The pool does not synchronize the variables of installed packages, except for
-        editable installs. A variable that cannot be pickled is compared only by its type.
+        determinism and anomaly detection. They also get the global variables of your own modules and of editable
+        installs, but not those of other installed packages. If a variable cannot be pickled, the pool notices a change
+        only if the variable's type changes.
 
-        **Memory.** A tensor that shared memory with a parameter before the pool opened, such as an entry of an earlier
-        `state_dict`, no longer reflects updates to the parameter. If there is no such tensor, a table moves to shared
-        memory without a second copy. A worker caches up to 256 MB of freed memory; set ``MALLOC_TRIM_THRESHOLD_`` to
-        change this limit.
+        **Memory.** Opening the pool moves the parameters to shared memory. An existing view of a parameter, such as an
+        entry of an earlier `state_dict`, then no longer sees updates. If a table has no such view, moving it needs no
+        memory for a second copy. A worker caches up to 256 MB of freed memory; set ``MALLOC_TRIM_THRESHOLD_`` to change
+        this limit.
 
         **Forked children.** A fork does not copy shared memory, so a child would see the parameters change as you
         train. The pool therefore gives the child a snapshot, unless that would take over half of the free memory.
-        Without a snapshot, using a parameter raises `ClosedError`. So does reading a keyed table that the parent has
-        changed since the fork. No forked child can read tables on Ray.
+        Without a snapshot, using a parameter raises `ClosedError`. So does reading a keyed (hash) table that the parent
+        has changed since the fork. No forked child can read tables on Ray.
 
-        **DataLoader workers** get a snapshot only if the parameters take at most 16 MiB. They see larger parameters and
-        keyed tables change as you train. For reproducible results, give the loader a `clone()`, or the result of
-        `export_rows()`.
+        **DataLoader workers** get a snapshot only if the parameters take at most 16 MiB. Larger parameters and keyed
+        tables keep changing while these workers read them. For reproducible results, give the loader a `clone()` of the
+        parameter, or a keyed table's `export_rows()`.
 
-        DataLoader workers should only look up rows in a table that `sparsify` has converted. Any other use may give
-        them a private copy that no longer receives updates. If they outlive the pool, closing the pool needs enough
-        memory for a second copy of the parameters.
+        If `sparsify` has converted a table, DataLoader workers should use it only for row lookups. Any other use may
+        give them a private copy that no longer receives updates. If DataLoader workers outlive the pool, closing the
+        pool needs enough memory for a second copy of the parameters.
     """
 
     def __init__(
@@ -139,9 +141,9 @@ class WorkerPool(AbstractPool):
         take effect in the next step. Each batch starts from the buffers and attributes of this process, and only the
         changes made by a step's first batch are kept. The last step may have fewer batches than the others.
 
-        On Ray, a worker receives up to eight short batches at once, and combines their calls to the shards. A worker
-        that hangs is replaced after at least ten seconds, and at least three times the duration of the slowest batch so
-        far.
+        On Ray, a worker receives up to eight short batches at once, and combines their calls to the shards. Before
+        replacing a worker that hangs, the pool waits at least ten seconds, and at least three times as long as the
+        slowest batch so far.
 
         Args:
             loss_of: a function of the model and a batch that returns the loss, or ``(loss, anything)``. This call sends
@@ -161,7 +163,7 @@ class WorkerPool(AbstractPool):
             DeadlineExceededError: a step timed out.
             UnavailableError: three workers died while computing the same batch.
             Exception: any exception from `loss_of`, with the worker's traceback as its cause. After any of these
-                errors, the model and `step` are as they were before the failed step, and the pool can be used again.
+                errors, the model and `pool.step` are as they were before the failed step, and the pool remains usable.
         """
         if not callable(loss_of):
             raise InvalidArgumentError(f"loss_of: expected a function of the model and a batch, got {loss_of!r}")
@@ -180,13 +182,13 @@ class WorkerPool(AbstractPool):
 
         Args:
             meta: if False, tables that were created on the ``meta`` device stay on the shards. A `state_dict` then
-                lacks their values; save them through `parameters`.
+                lacks their values; save them with `pool.parameters.save`.
         """
         return self._placement.gathered(meta)
 
     @property
     def parameters(self) -> Parameters | None:
-        """The sharded tables on Ray, otherwise None. Use its `save` and `load` for tables too large to gather."""
+        """A handle to the tables on Ray, or None. Use its `save` and `load` for tables too large for `gathered`."""
         return self._placement.parameters
 
     def close(self) -> None:

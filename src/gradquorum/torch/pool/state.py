@@ -1,7 +1,7 @@
 """Change tracking for a model's state other than its parameters: its buffers and the attributes of its modules.
 
-Each of these is an *entry*. A pool's chief (the user's process) and its workers each track their own copy of the model,
-and send the changed entries to the other side.
+Each buffer or attribute is an *entry*. A worker pool computes gradients in other processes. The user's process and each
+worker track their own copy of the model, and send the changed entries to the other side.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _OF_EVERY_MODULE = frozenset(vars(torch.nn.Module())) - {"training"}
 _AUDIT_AGES = frozenset({1, 2, 15})
 """Read a large value in full (audit it) at the 1st, 2nd and 15th check after its last change.
 
-Most loops write to a value at every step or never, so a few early audits find most writes.
+Most training loops write to a value at every step or never, so a few early audits find most writes.
 """
 _AUDIT_EVERY = 1024
 """After those first audits, audit the value once per this many checks."""
@@ -55,7 +55,7 @@ class _Seen:
     value: object
     fingerprint: Fingerprint
     digest: object = None
-    """The checksum that audits compare with. None if the fingerprint suffices, or if the value was not sent."""
+    """The checksum of the whole value, for audits. None if the fingerprint misses nothing, or before `begin_audits`."""
     age: int = 0
     """The number of checks since the last change."""
     audited_at: int = 0
@@ -66,9 +66,11 @@ class ModelState:
     """Detects which buffers and attributes have changed since the previous check, without keeping copies of them.
 
     Each check (a call of `changes`) computes a cheap `Fingerprint` of every entry. A fingerprint can miss a write to a
-    large entry, so such entries are occasionally *audited*: read in full. Suppose that an audit finds a change. If the
-    previous check also read the entry in full, the change is found in time, and every later check audits the entry.
-    Otherwise a batch may already have used the outdated value, so the check raises.
+    large entry, so such entries are occasionally *audited*: read in full.
+
+    If an audit finds a change that the previous check could have missed, the check raises, because a batch may already
+    have used the outdated value. If the previous check also read the entry in full, no harm is done. The change is then
+    reported as usual, and every later check audits the entry.
     """
 
     def __init__(self, modules: Mapping[str, torch.nn.Module], parameters: Sequence[torch.Tensor]) -> None:
@@ -81,7 +83,10 @@ class ModelState:
         for key, _ in self._entries():
             self.accept(key)
         self.first = {key: seen.value for key, seen in self._seen.items() if seen.fingerprint.summary is not None}
-        """Each entry's initial object, if mutable. The loss function may hold it too, so it is updated in place."""
+        """The initial object of each mutable entry.
+
+        The user's loss function may also refer to such an object, so a worker updates the object in place.
+        """
 
     def _entries(self) -> Iterator[tuple[Key, Any]]:
         for number, module in enumerate(self._modules):
@@ -113,14 +118,14 @@ class ModelState:
         return {key: seen.value for key, seen in self._seen.items()}
 
     def set(self, key: Key, value: Any, into: Any = None) -> None:
-        """Set an entry to `value`. If possible, copy `value` into the object `into`, and bind the entry to that."""
+        """Set an entry to `value`. If `value` can be copied into the object `into`, set the entry to `into` instead."""
         if value is ABSENT:
             self._dict_of(key).pop(key[2], None)
         else:
             self._dict_of(key)[key[2]] = into if _overwrite(into, value) else value
 
     def accept(self, key: Key) -> None:
-        """Record an entry's current value as checked, and as the value that the other process has."""
+        """Record that the other process has an entry's current value, so that the next check reports no change."""
         if (value := self.get(key)) is ABSENT:
             self._seen.pop(key, None)
         else:
@@ -128,7 +133,7 @@ class ModelState:
             self.begin_audits(key)
 
     def begin_audits(self, key: Key) -> None:
-        """Record that a changed entry is sent to the other process. Later audits compare with its current value."""
+        """Store the checksum that later audits compare with. Call this when an entry is sent to the other process."""
         seen = self._seen.get(key)
         if seen is not None and seen.fingerprint.is_partial:
             seen.digest = digest(seen.value, self._parameters)

@@ -1,7 +1,7 @@
 """Heuristics that tell a running total from a cache or a moving average, by how a buffer or attribute grows.
 
-A pool keeps only the changes that each step's first batch makes to the model. A running total would therefore be wrong,
-and `advice.py` warns about it.
+A worker pool runs several batches per step, and each batch may change the model's buffers and attributes. Only the
+first batch's changes are kept. A running total would therefore miss the other batches, and `advice.py` warns about it.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class Growth:
             return False
         before = _amount(old)
         after = _amount(new)
-        is_memo = type(new) is dict and type(old) is dict and len(new) != len(old)
+        is_memo = type(new) is dict and type(old) is dict and len(new) != len(old)  # A cache gains or loses keys.
         if before is None or after is None or is_memo:
             return False
         if not after > before:

@@ -1,8 +1,8 @@
 """The worker's side of a pool's loop: computes the gradient of one batch at a time on a copy of the model.
 
-The chief (the user's process) sends a `Job` once, and then a *task* for each batch. Changes to the model arrive as
-*parcels*, serialized values with a key. The *link* gives access to the parameters, in shared memory or on Ray, and
-submits the large gradients. `loss_of` is the user's loss function.
+The *chief* is the user's process. It sends a `Job` once, and then a `Task` for each batch. Changes to the model arrive
+as *parcels*, serialized values with a key. The job's *link* gives access to the parameters, in shared memory or on Ray.
+The link also submits the large gradients for averaging. `loss_of` is the user's loss function.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from gradquorum.torch.pool.placement import AbstractLink, write_error
 from gradquorum.torch.pool.state import Change, ModelState
 
 SETTINGS = 0
-"""The key of the parcel that holds `Settings`. Buffers and attributes have tuple keys; the link's keys are strings."""
+"""The key of the parcel that holds `Settings`. Tuple keys are for buffers and attributes, string keys for the link."""
 LAST_STEP = 1
 """The key of an empty parcel that announces the last step of the loop."""
 
@@ -91,13 +91,13 @@ class Job(AbstractJob):
         """Set up the worker's model. `num_threads` is None if the job runs in the chief's process."""
         self._model, self._loss_of, self._link, self._is_inline = model, loss_of, link, num_threads is None
         for module in model.modules.values():
-            # A fused `EmbeddingBag` sums the gradients of repeated ids. That is free here: the pool sums them anyway.
+            # Make each sparse `EmbeddingBag` produce coalesced gradients. The pool would have to coalesce them anyway.
             fuse_bag(module)
         self._known, self._state = model.known(), ModelState(model.modules, list(model.parameters.values()))
         self._autocast_dtype, self._is_first = None, True
         self._is_last_step = False
         self._batches: dict[int, object] = {}
-        """The unpickled batches of the current request that have not run yet, by slot."""
+        """The batches that have been unpickled but have not run yet, by `Task.slot`, their index within the step."""
         if num_threads is not None:
             torch.set_num_threads(num_threads)
 
@@ -113,9 +113,10 @@ class Job(AbstractJob):
             value.adopt(self._model.parameters.values())
             self._autocast_dtype = value.autocast_dtype
         else:
+            # If the value was modified in place, update the original object, because `loss_of` may refer to it too.
             first = self._state.first.get(key) if value.is_in_place else None
             if isinstance(first, torch.Tensor) and type(value.value) is torch.Tensor and not first.is_sparse:
-                # Rebind instead of copying, because the old memory may be the chief's, which is read-only here.
+                # Set `.data` instead of calling `copy_`: the old memory may be the chief's, which is read-only here.
                 first.detach_().data = value.value
                 self._state.set(key, first)
             else:
@@ -125,7 +126,8 @@ class Job(AbstractJob):
     @contextlib.contextmanager
     def together(self, tasks: Sequence[Task]) -> Iterator[int]:
         self._batches = {tasks[0].slot: unpack(tasks[0].batch)[0]}
-        # Stop at a batch that fails to unpickle. The chief resends it, and it raises above when it comes first.
+        # Stop at a batch that fails to unpickle. The chief resends that batch, and once it is `tasks[0]`, the line
+        # above raises the error.
         with contextlib.suppress(Exception):
             for task in tasks[1:]:
                 [self._batches[task.slot]] = unpack(task.batch)
@@ -151,6 +153,7 @@ class Job(AbstractJob):
         gradients = {name: one.coalesce() if one.is_sparse else one for name, one in gradients.items()}
         changes = self._state.changes(audits_all=self._is_last_step)
         self._is_last_step = False
+        # The chief keeps only the changes that the step's first batch made to buffers and attributes.
         kept = {key: _without_graph(change) for key, change in changes.items()} if task.slot == 0 else {}
         packer = Packer(self._known, stays_here=self._is_inline)
         packer.add(kept, "the state that loss_of has left on the model", as_state)
@@ -163,11 +166,11 @@ class Job(AbstractJob):
         return Dialect(self._known, as_variable)
 
     def reusable(self) -> object:
-        """Keep the parameters' memory mapped, which saves the next job one page fault per page."""
+        """Return tensors that keep the parameters mapped in memory, so that the next job avoids page faults."""
         return [one.detach() for one in self._model.parameters.values() if type(one) is torch.nn.Parameter]
 
     def _identities(self) -> dict[str, tuple[Any, ...]]:
-        """Return a key per parameter that changes if it is replaced, gets new `.data`, or has its version bumped."""
+        """Return each parameter's id, version counter and data pointer. Comparing them detects a write."""
         return {
             f"{path}.{name}".lstrip("."): (id(one), _compat.version_of(one), _address(one))
             for path, module in self._model.modules.items()
@@ -207,13 +210,13 @@ class Job(AbstractJob):
 
 
 def _address(parameter: torch.Tensor) -> int:
-    # Bypass `__torch_function__`, or a table with deferred updates would treat this as a read of all its rows.
+    # Bypass `__torch_function__`, or `data_ptr` would make a table apply the deferred updates of all its rows.
     with _compat.unguarded():
         return parameter.data_ptr() if parameter.layout is torch.strided and parameter.numel() else 0
 
 
 def _without_graph(change: Change) -> Change:
-    """Detach a tensor that was modified in place, such as a bank of past activations, so that its values are sent."""
+    """Detach a tensor that was modified in place, such as a queue of activations, so that its values can be sent."""
     return change._replace(value=change.value.detach()) if change.is_in_place and has_graph(change.value) else change
 
 

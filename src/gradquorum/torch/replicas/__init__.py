@@ -1,4 +1,4 @@
-"""Models that compute with the values of `Parameters`."""
+"""Copies of a model that read their weights from `gradquorum.Parameters`, our parameter server."""
 
 from gradquorum.torch.replicas.replica import fetch, make_replica
 

@@ -1,8 +1,8 @@
-"""Deep copies of a model in which some parameters are replaced, for `make_replica` and `freeze`.
+"""Deep-copies a model, and replaces some of its parameters in the copy.
 
-In a replica, each replacement is a `MemberWeight`: a tensor subclass whose values are stored in
-`gradquorum.Parameters`. A `TableWeight` is the kind that stands for an embedding table, whose rows are looked up on
-demand.
+`freeze` uses this module to copy a model for inference. `make_replica` uses it to make a copy that reads its weights
+from `gradquorum.Parameters`, our class that stores and updates them. In that copy, each replaced parameter is a
+`MemberWeight`, a tensor subclass. A `TableWeight` is a `MemberWeight` that fetches an embedding's rows on demand.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def copy_with(model: Any, weights: Mapping[str, MemberWeight]) -> Any:
     """Return a deep copy of a model in which the given weights replace the parameters with the same names.
 
     The weights inherit the parameters' hooks and attributes. An embedding that gets a `TableWeight` is replaced with
-    our embedding module.
+    gradquorum's own `Embedding` or `EmbeddingBag`.
 
     Raises:
         InvalidArgumentError: the copy would not behave like the model.
@@ -61,8 +61,8 @@ def copy_with(model: Any, weights: Mapping[str, MemberWeight]) -> Any:
 def copying(model: torch.nn.Module, memo: dict[int, Any], replaced: Mapping[str, torch.Tensor]) -> Iterator[None]:
     """Return a context manager in which to call ``copy.deepcopy(model, memo)``.
 
-    It raises if the model holds a view of a `replaced` parameter. On exit, it rebinds the closures in the copy from the
-    model's modules and parameters to their copies.
+    The deep copy raises if the model holds a view of a `replaced` parameter. Closures in the copy still refer to the
+    original modules and parameters, so the context manager points them to the copied ones on exit.
     """
     try:
         with _CopyTensors(replaced):
@@ -78,7 +78,10 @@ def copying(model: torch.nn.Module, memo: dict[int, Any], replaced: Mapping[str,
 
 
 def _rebind_closures(memo: dict[int, Any], parts: set[int]) -> None:
-    """Rebind copied lambdas and hooks to the copy's modules and parameters. `deepcopy` does not copy closures."""
+    """Point the copy's lambdas and hooks to the copy's modules and parameters. `deepcopy` does not copy closures.
+
+    `parts` has the ``id()`` of each original module and parameter that was copied.
+    """
 
     def rebound(cell: Any) -> Any:
         is_part = cell != types.CellType() and id(cell.cell_contents) in parts
@@ -109,7 +112,7 @@ def stand_in(path: str, module: Any, weight: TableWeight) -> Any:
     """
     is_bag = isinstance(module, torch.nn.EmbeddingBag)
     hooks: list[Mapping[int, object]] = [*_compat.call_hooks(module)]
-    if not module.sparse:  # Hooks on the weight then expect a dense gradient, and ours is sparse.
+    if not module.sparse:  # The weight's hooks expect a dense gradient, but the replacement's gradient is sparse.
         hooks.append(_compat.gradient_hooks(module.weight)[0])
     is_plain = getattr(module.forward, "__func__", None) is EMBEDDINGS[is_bag].forward
     # Ignore the hooks that `gradquorum.torch.fuse` registers under HOOK_KEY, because they do not change results.
@@ -125,6 +128,7 @@ def stand_in(path: str, module: Any, weight: TableWeight) -> Any:
     )
     ours.weight = weight  # Tied modules share the weight.
     added = {name for name in dir(type(module)) if name[:2] != "__"} - {*dir(ours)}
+    # Record the attributes that the replacement lacks, so that accessing one gives a helpful error.
     ours._replaces = path, frozenset(added)  # noqa: SLF001
     return ours.train(module.training).to("cpu" if module.weight.is_meta else module.weight.device)
 

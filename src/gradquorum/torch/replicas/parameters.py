@@ -1,7 +1,8 @@
-"""Creating `gradquorum.Parameters` from an ordinary PyTorch model, and loading their values back into a model.
+"""Creates `gradquorum.Parameters` from an ordinary PyTorch model, and loads their values back into a model.
 
-`Parameters` store the values that all workers share, and update them with the gradients that an `AccumulatorGroup`
-collects. Each named array in them is a *member*. Workers compute with a *replica* of the model, from `make_replica`.
+A `Parameters` object stores and updates the weights that all workers share. Each named weight is a *member*. The
+gradients come from an `AccumulatorGroup`, an accumulator for several named tensors. Each worker computes with a
+*replica*, a version of the model that reads its weights from the `Parameters` (see `make_replica`).
 """
 
 from __future__ import annotations
@@ -42,25 +43,27 @@ def make_parameters(
     checkpoint_every: int | None = None,
     **options: Any,
 ) -> tuple[AccumulatorGroup, Parameters]:
-    """Return a new group for a model's gradients, and `Parameters` that are initialized with the model's values.
+    """Return a new `AccumulatorGroup` for a model's gradients, and `Parameters` that start with the model's values.
 
     The members are named after the model's parameters. The table of an `Embedding` or `EmbeddingBag` is a sparse
     member, even if it is frozen or has ``sparse=False``, unless another kind of layer shares it. Other trainable
-    parameters are dense members, and a scalar gets the shape `[1]`. Buffers are not members. A keyed table is a keyed
-    member with its module's settings. Its rows are copied with `assign`, so for eviction they count as just used.
+    parameters are dense members, and a scalar gets the shape `[1]`. Buffers are not members.
+
+    A keyed table stays keyed, and keeps its module's settings. If it evicts rows that go unused for too long, all its
+    rows start out as just used.
 
     Args:
         model: the model. It is not modified. Tables on the ``meta`` device are allocated and initialized only inside
             the `Parameters`.
         optimizer: one optimizer for all members, or a mapping by member name, as for `Parameters`.
-        num_workers: configures the group for a `SyncReplicas` with this many workers. It sets ``expected_workers``, and
-            makes ``max_per_worker`` default to 1.
+        num_workers: the number of workers, for synchronous training with `SyncReplicas`. It sets the group's
+            ``expected_workers``, and makes ``max_per_worker`` default to 1.
         reduction_type: the reduction of all members. The default gives the gradient of the workers' mean loss.
         init: the distribution for the tables on ``meta``, by default PyTorch's ``Normal(0, 1)``. Their `padding_idx`
             rows are zeros. `init` can also be a mapping by member name, as for `Parameters`, and may then include
             members that are not on ``meta``.
         seed: the seed of the initializers, as for `Parameters`.
-        max_norm: each merged gradient is clipped to this global norm, as for `Parameters`.
+        max_norm: the workers' combined gradient is clipped to this global norm, as for `Parameters`.
         checkpoint: a folder to resume from and save to, as for `Parameters`.
         checkpoint_every: the number of steps between two saves, as for `Parameters`.
         **options: options of `AccumulatorGroup`, such as `target`.
@@ -96,8 +99,9 @@ def make_parameters(
             padding_idx = tables[id(one)].padding_idx if id(one) in tables else None
             if padding_idx is not None and isinstance(inits[name], Initializer):
                 params.assign(name, [padding_idx], np.zeros((1, one.shape[1]), specs[name].dtype))
-                mark_initial(params)
+                mark_initial(params)  # Initial values need no checkpoint.
             elif isinstance(one, KeyedWeight) and inits[name] is one.own.table.keying and one.num_rows():
+                # Unless `init` overrides this keyed table, copy the rows that its module already has.
                 params.assign(name, *one.export_rows(None)[:2])
                 mark_initial(params)
     except BaseException:
@@ -173,7 +177,7 @@ def _replace(model: Any, old: Any, new: Any) -> None:
 
 
 def find_tables(model: Any) -> dict[int, Any]:
-    """Map the `id` of each weight that only embeddings use to the first of those embeddings.
+    """Find the weights that are used only by embedding modules. Map each weight's `id` to its first such module.
 
     Raises:
         InvalidArgumentError: an embedding has an option that cannot work with several workers.

@@ -1,7 +1,9 @@
 """A worker's *replica* of a model: a copy that reads its weights from the shared `gradquorum.Parameters`.
 
-A replica stores no embedding table. It looks up the rows that a batch needs, and fetches dense parameters in full. Each
-named array in `Parameters` is a *member*, and a *lookup* is one call of `Parameters.lookup`.
+`Parameters` stores the weights for all workers, as a parameter server does. Each named array in it is a *member*. A
+*lookup* is one call of `Parameters.lookup`, which reads from one or more members.
+
+A replica stores no embedding table. It looks up the rows that a batch needs, and fetches dense parameters in full.
 """
 
 from __future__ import annotations
@@ -29,30 +31,31 @@ from gradquorum.torch.weights.table import Fetched, TableWeight
 M = TypeVar("M", bound=torch.nn.Module)
 
 _ATTRIBUTE = "_gradquorum_dense"
-"""The attribute in which a replica stores its `DenseLayers`."""
+"""The attribute in which a replica stores its `DenseLayers`, the object that fetches and caches its dense weights."""
 _ONE_READ = (torch.nn.Linear, torch.nn.LayerNorm, *EMBEDDINGS)
-"""Common layers that read all their weights in one operation. They need no `HeldForward` to cache the weights."""
+"""Common layers that read all their weights in one operation. Others get a `HeldForward`, which caches the weights."""
 
 
 def make_replica(model: M, params: Parameters, *, whole: Iterable[str] = ()) -> M:
-    """Return a copy of a model, of the same class, that computes with the current values of `Parameters`.
+    """Return a copy of a model, of the same class, that reads its current weights from `params`.
 
     The replica's embeddings are this package's `Embedding` and `EmbeddingBag`, and no table is copied. Its dense
-    parameters are up to date whenever they are read. They are fetched once per call of the replica, per ``with
-    fetch(...)`` block, or per step of a `SyncReplicas` worker. Outside those, each read fetches them again. Views such
-    as ``weight.data`` keep their old values. Modifying a parameter, even with `load_state_dict`, raises an error.
+    parameters are up to date whenever they are read. They are cached for the duration of a call of the replica, a
+    ``with fetch(...)`` block, or a worker's step in the `SyncReplicas` training loop. At any other time, each read
+    fetches them again. Views such as ``weight.data`` keep their old values. Modifying a parameter, even with
+    `load_state_dict`, raises an error.
 
-    Buffers, and parameters that require no gradient and are not members, are copied from the model. Parameter hooks run
-    in each replica, on that replica's gradient. A replica can be pickled if `params` and those hooks can be pickled.
-    `multiprocessing` then moves the replica's buffers to shared memory, as it does for all tensors.
+    Buffers are copied from the model, and so are frozen parameters that are not in `params`. Parameter hooks run in
+    each replica, on that replica's gradient. A replica can be pickled if `params` and those hooks can be pickled.
+    Sending a replica through `multiprocessing` moves its buffers to shared memory, as for any tensor.
 
     Args:
         model: the model from which `params` was created, or one with the same structure. Its parameters may all be on
             ``meta``. It is not modified, and may already contain modules of this package.
         params: the `Parameters`, or a worker's handle to them.
         whole: the names of embeddings that keep their class, and whose whole table is fetched like a dense layer. Use
-            this if the model computes with their `weight` directly. An embedding whose weight another kind of layer
-            shares is always treated this way.
+            this if the model computes with their `weight` directly. An embedding whose weight is tied to another
+            kind of layer is always treated this way.
 
     Raises:
         InvalidArgumentError: the model does not match the parameters, or has a part that cannot be copied.
@@ -110,7 +113,7 @@ def _check_state(module: Any, state: Mapping[str, Any], prefix: str, *_: Any) ->
 
 
 def _weights_of(model: Any, whole: Any) -> set[int]:
-    """Return the `id` of the weight of each named embedding."""
+    """Return the Python `id()` of the weight of each embedding that is listed in `whole`."""
     known = {path: one for path, one in model.named_modules(remove_duplicate=False) if isinstance(one, EMBEDDINGS)}
     paths = list(whole) if isinstance(whole, Iterable) and not isinstance(whole, str) else None
     if paths is None or not all(isinstance(path, str) and path in known for path in paths):
@@ -124,11 +127,11 @@ def fetch(
     """Prefetch the rows of several embeddings and all dense parameters in one lookup, for a ``with`` block.
 
     Without `fetch`, each call of an embedding makes one lookup, and the dense parameters need another. A call that
-    needs rows that were not prefetched still looks them up. Enter the block after the worker's `begin`, so that it
-    fetches the values of the new step. `apply_grad` discards the prefetched values.
+    needs rows that were not prefetched still looks them up. Enter the block after the worker has started its step with
+    `begin`, so that the values belong to the new step. `apply_grad` discards the prefetched values.
 
-    In the `loss_of` function of a `WorkerPool` on Ray, `fetch` prefetches the rows of the sharded tables. On an
-    ordinary model, as in a pool on one machine, it is a no-op.
+    In the `loss_of` function of a `WorkerPool` on Ray, `fetch` prefetches the rows of the tables that are split
+    across actors. On an ordinary model, as in a pool on one machine, `fetch` is a no-op.
 
     Args:
         replica: a replica from `make_replica`, or the model of a pool.
@@ -185,7 +188,10 @@ def _fetching(replica: torch.nn.Module, ids: Mapping[Any, Any] | Iterable[tuple[
 
 
 def _check_ids(ids: Any, weights: list[TableWeight], *, is_replica: bool) -> dict[str, NDArray[np.int64]]:
-    """Validate the ids for `fetch`, and return them by member. Plain embeddings are skipped, except in a replica."""
+    """Validate the ids for `fetch`, and return them by member.
+
+    An embedding whose weight is not in `weights` is an error if `is_replica`, and is skipped if not.
+    """
     if isinstance(ids, torch.Tensor) or not isinstance(ids, Iterable):
         raise InvalidArgumentError(f"ids: expected a mapping of embeddings to ids, or pairs, got {type(ids).__name__}")
     own = {id(weight): weight for weight in weights}

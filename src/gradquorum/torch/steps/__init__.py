@@ -1,1 +1,4 @@
-"""The implementation of each optimizer's step, shared by our optimizers and, under `enable`, by PyTorch's."""
+"""The implementation of each optimizer's step.
+
+Our optimizers use this code. So do PyTorch's, under `gradquorum run` or after `gradquorum.torch.enable()`.
+"""

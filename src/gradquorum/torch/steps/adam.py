@@ -1,8 +1,11 @@
 """The step of `Adam` and `AdamW`. The result is that of dense Adam, even if the gradient is sparse.
 
-Small parameters go to PyTorch's fused kernel. Large parameters go to the *engine*, our C++ kernels. For a sparsified
-table, the engine can update only the rows in the gradient, and *defer* the updates of the other rows until they are
-read. The table's `policy` decides this at each step. Anything unsupported falls back to PyTorch's own step.
+Small parameters go to PyTorch's fused kernel. Large parameters go to the *engine*, our C++ kernels. Anything
+unsupported falls back to PyTorch's own step.
+
+An embedding table is *sparsified* if `sparsify` or ``gradquorum run`` has made its gradient sparse. For such a table,
+the engine can *defer* the updates of the rows that are not in the gradient until those rows are read. The table's
+`policy` decides at each step whether to defer. To *flush* is to run the deferred updates.
 """
 
 from __future__ import annotations
@@ -41,13 +44,14 @@ _SMALLEST_EPS = 1e-20
 _SMALL = 1 << 18
 """Parameters with fewer elements go to PyTorch's fused kernel, which updates all of them in one call.
 
-This must not exceed `SMALL_TABLE` in ``nn/sparsify.py``, the default minimum size of a sparsified table. Otherwise a
-table that only some DDP ranks have sparsified would get different kernels on different ranks, and would diverge.
+This must not exceed `SMALL_TABLE` in ``nn/sparsify.py``, the default minimum size of a sparsified table. With a higher
+limit, a table could go to our kernels on a DDP rank that has sparsified it, and to PyTorch's kernel on a rank that has
+not. The ranks would then diverge.
 """
 _TABLES_AT_ONCE = 64
-"""The maximum number of tables in one engine call. Locking them recurses once per table, so the number is limited."""
+"""The maximum number of tables in one engine call. `step_together` recurses once per table to take its lock."""
 _LARGE = 1 << 20
-"""The log suggests `sparsify` for a plain table with at least this many elements."""
+"""A log message suggests `sparsify` for an unsparsified table with at least this many elements."""
 
 _logger = logging.getLogger("gradquorum")
 _checked_tables: weakref.WeakKeyDictionary[torch.optim.Optimizer, set[tuple[int, int]]] = weakref.WeakKeyDictionary()
@@ -58,7 +62,7 @@ class AdamStepper(AbstractStepper):
     """The step of `Adam` and `AdamW`."""
 
     rule = optimizers.SparseAdam
-    """The rule only supplies the names and shapes of the state, which are the same for `Adam` and `SparseAdam`."""
+    """The class that supplies the names and shapes of the state tensors. `Adam` has the same state as `SparseAdam`."""
     unsupported_options = ("amsgrad", "capturable", "differentiable")
 
     def why_unsupported(self, group: Group) -> str | None:
@@ -77,7 +81,8 @@ class AdamStepper(AbstractStepper):
         return self._needs_pytorch("an extreme lr, eps or beta")
 
     def _prepare_group(self, group: Group) -> tuple[list[Action], list[Tensor]]:
-        if _logger.isEnabledFor(logging.INFO) and not ledger.is_enabled:  # `enable` sparsifies tables automatically.
+        # `is_enabled` means that tables are sparsified automatically, as under `gradquorum run`, so no hint is needed.
+        if _logger.isEnabledFor(logging.INFO) and not ledger.is_enabled:
             _log_plain_tables(group["params"], _checked_tables.setdefault(self.optimizer, set()))
         if self.why_unsupported(group) or _has_repeats(group):
             return super()._prepare_group(group)

@@ -1,4 +1,8 @@
-"""Optimizer steps that pass tensors to our kernels as NumPy arrays, and the checks of which tensors are supported."""
+"""Optimizer steps that pass tensors to our kernels as NumPy arrays, and checks that the kernels support a tensor.
+
+A *sparsified* table is an embedding weight that `sparsify` has converted. Its gradient, a `TableGradient`, looks dense
+but can store only the touched rows. A *keyed* table is a hash table that adds a row for each new id.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,7 @@ _PLAIN = (torch.Tensor, torch.nn.Parameter)
 
 
 def is_supported(parameter: Tensor, state: Iterable[Tensor]) -> bool:
-    """Return whether the kernels can update a parameter with its `.grad`, given the tensors of its state."""
+    """Return whether the kernels can update a parameter with its `.grad`. `state` is its optimizer state."""
     memory = _memory_of(parameter)
     dtype = memory.dtype
     if dtype not in COVERED_DTYPES or not memory.numel():
@@ -62,7 +66,7 @@ def _memory_of(parameter: Tensor) -> Tensor:
 def gradient_of(
     parameter: Tensor, *, negate: bool, as_rows: bool = True, merges: bool = False
 ) -> tuple[NDArray[np.int64] | None, Floats]:
-    """Return a parameter's gradient as ``(ids, values)``. `values` is a matrix, and `ids` is None if it is dense.
+    """Return a parameter's gradient as ``(ids, values)``. `values` is a matrix. A dense gradient has no ids (None).
 
     Args:
         parameter: the parameter that has the gradient.
@@ -98,10 +102,11 @@ def gradient_of(
 
 
 class FusedStep(NamedTuple):
-    """A validated parameter and its gradient as zero-copy matrices, ready for the update."""
+    """A validated parameter and its gradient as NumPy matrices, ready for the update."""
 
     parameter: Tensor
     table: NDArray[Any]
+    """A view of the parameter's memory."""
     indices: NDArray[np.int64] | None
     """The ids of the gradient's rows, or None for a dense gradient."""
     values: NDArray[Any]
@@ -111,14 +116,14 @@ class FusedStep(NamedTuple):
         """Prepare the update of a parameter. See `gradient_of` for the arguments and errors."""
         ids, values = gradient_of(parameter, negate=negate, as_rows=as_rows)
         if type(parameter) is SparsifiedWeight:
-            parameter.deferred.flush()
+            parameter.deferred.flush()  # Apply any row updates that earlier steps have deferred.
             parameter.policy.count_row_update(parameter, ids, skips_zero_rows=as_rows)
         return cls(parameter, as_matrix(_memory_of(parameter)), ids, values)
 
     def run(self, update: RowUpdate, state: Sequence[Tensor]) -> None:
         """Update the parameter and its state in place, with PyTorch's number of threads."""
         arrays = tuple(map(as_matrix, state))
-        # Autograd must reject a graph that has saved the old values.
+        # Autograd cannot see the kernel's write. The new version makes `backward` fail if it needs the old values.
         torch.autograd.graph.increment_version(self.parameter)
         get_engine().update_rows(update, self.table, arrays, self.indices, self.values, torch.get_num_threads())
 

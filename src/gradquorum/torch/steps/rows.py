@@ -1,4 +1,9 @@
-"""The optimizer steps that update only the rows in the gradient."""
+"""The optimizer steps that update only the rows in the gradient.
+
+A *stepper* implements the `step` of one optimizer. It uses our fused kernels where it can, and `_step_unfused` for the
+other parameters. Its `rule` is a class that gives the names and shapes of the optimizer's state tensors. The kernels
+cannot update a parameter group that sets one of the `unsupported_options`.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +25,7 @@ from gradquorum.torch.weights.keyed import OPTIMIZERS, KeyedWeight
 
 
 class AbstractRowStepper(AbstractStepper):
-    """Base class of the steps that update only the gradient's rows, in a plain, sparsified or keyed table."""
+    """Base class of the steppers that update only the gradient's rows, in an ordinary table or a keyed (hash) table."""
 
     @abstractmethod
     def _begin_step(self, group: Group, parameter: Tensor) -> RowUpdate:
@@ -166,12 +171,15 @@ class RowWiseAdagradStepper(AbstractRowStepper):
 
 
 def wide_dtype(parameter: Any) -> Any:
-    """Return the dtype for sums of squares: small squares vanish in float16, and a sum stops growing in bfloat16."""
+    """Return the dtype for sums of squares, which is at least float32.
+
+    Small squares underflow in float16, and a sum stops growing in bfloat16.
+    """
     return torch.promote_types(parameter.dtype, torch.float32)
 
 
 def _touched(grad: Any) -> tuple[Any, Any]:
-    """Return the index of the distinct rows of a gradient, and their values."""
+    """Return an index that selects each touched row of the parameter once, and the gradient of those rows."""
     if not grad.is_sparse:
         return ..., grad
     grad = grad.coalesce()

@@ -1,7 +1,8 @@
 """The base class of the *steppers*, each of which implements the `step` of one optimizer.
 
-A stepper validates the parameters, and divides them between our kernels and PyTorch's own code. Our optimizers create
-one for each step, and so does `enable` for PyTorch's optimizers.
+A stepper validates the parameters, and divides them between our fused C++ kernels and PyTorch's own code. Our
+optimizers create a stepper for each step. `gradquorum.torch.enable`, the function behind ``gradquorum run``, does the
+same for PyTorch's optimizers.
 """
 
 from __future__ import annotations
@@ -48,8 +49,8 @@ class AbstractStepper(ABC):
     def prepare(self, groups: Sequence[Group], others: Sequence[Group] = ()) -> list[Action]:
         """Validate all parameters that have a gradient, and return the actions that update them.
 
-        No value changes until the actions run. The groups in `others` go to PyTorch without validation, in the same
-        call as the parameters that the kernels do not support.
+        No value changes until the actions run. The groups in `others` are not validated. One call of `fallback` updates
+        them, together with the parameters that the kernels do not support.
         """
         actions, unfused = [], list(others)
         for group in groups:
@@ -57,7 +58,7 @@ class AbstractStepper(ABC):
             actions += ours
             if rest:
                 unfused.append({**group, "params": rest})
-        if unfused:  # These groups come first, because PyTorch may reject them.
+        if unfused:  # PyTorch's code runs first, so that the kernels have changed nothing if it raises.
             actions.insert(0, partial(self._step_unfused, unfused))
         return actions
 
@@ -85,7 +86,8 @@ class AbstractStepper(ABC):
                 actions.append(action)
                 continue
             rest.append(parameter)
-            # If the group's options are the reason, `enable` has already counted this update for its report.
+            # Record for the report that PyTorch updates this table, which has sparse gradients. If the cause is the
+            # group's options and `enable` is in effect, the update has been recorded already.
             if type(parameter) is SparsifiedWeight and not (group_reason and ledger.is_enabled):
                 reason = group_reason or self._needs_pytorch("its state, its dtype or its device")
                 parameter.policy.count_full_update(parameter.shape, reason, is_fused=False)
@@ -102,7 +104,7 @@ class AbstractStepper(ABC):
     def _check_state(self, parameter: Tensor) -> None:
         """Reject a state with the wrong shape, which `load_state_dict` does not detect."""
         expected = self.state_shape(parameter)
-        if type(parameter) is KeyedWeight:
+        if type(parameter) is KeyedWeight:  # The state of a hash embedding table has one row per entry of "ids".
             expected = len(self.state.get(parameter, {}).get("ids", ())), *expected[1:]
         for tensor in self._state_of(parameter):
             if tensor.shape != expected:

@@ -1,4 +1,8 @@
-"""The base class of weights that are stored outside the model, and helpers for the tensor subclasses in this folder."""
+"""The base class of weights that are stored outside the model, and helpers for the tensor subclasses in this folder.
+
+`Parameters` is our class that stores and updates parameters, like a parameter server. Each named tensor in it is a
+*member*. The context manager `unguarded` disables a subclass's `__torch_function__`.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,7 @@ NEED_NO_VALUES = frozenset(
 )
 """The functions that do not read a tensor's values. The names are those that `name_of` returns."""
 READ_MEMORY = frozenset({"numpy", "tolist", "__array__", "__dlpack__", "apply_", "map_"})
-"""The methods that access a tensor's memory directly, and so reject or bypass `__torch_dispatch__`."""
+"""The methods that access a tensor's memory directly, so `__torch_dispatch__` cannot intercept them."""
 _GRAD: Any = torch.Tensor.grad
 _VIEWS = frozenset({"data", "T", "mT", "H", "mH", "real", "imag"})
 
@@ -88,8 +92,8 @@ def memory_of(tensor: torch.Tensor) -> torch.Tensor:
 class PosesAsTensor(type(torch.Tensor)):  # type: ignore[misc]
     """The metaclass of subclasses that replace a plain tensor transparently.
 
-    Code such as `torch.testing.assert_close` checks ``isinstance(other, type(tensor))``. The result must be the same as
-    for a plain tensor.
+    Code such as `torch.testing.assert_close` checks ``isinstance(other, type(tensor))``. That check must accept any
+    tensor, as it would if `tensor` were plain.
     """
 
     def __instancecheck__(cls, thing: object) -> bool:
@@ -106,13 +110,14 @@ def lost_write(member: str) -> InvalidArgumentError:
 
 
 class MemberWeight(torch.nn.Parameter):
-    """Base class of the parameters whose values are stored elsewhere, usually in a named *member* of `Parameters`.
+    """Base class of the parameters whose values are stored elsewhere, usually in a member of `Parameters`.
 
-    Unlike plain parameters, they keep their hooks when copied or pickled, because a model reaches its worker as a copy.
+    Unlike plain parameters, they keep their hooks when copied or pickled. A worker gets a copy of the model, and the
+    hooks must run in that copy.
 
     Attributes:
         OWN_ATTRIBUTES: the attributes that this package sets. A copy inherits all other attributes.
-        member: the name in `Parameters`. Error messages use it too.
+        member: the member's name. Error messages use it too.
     """
 
     OWN_ATTRIBUTES: tuple[str, ...]

@@ -1,7 +1,10 @@
-"""Patches for the PyTorch functions that read a tensor's memory without calling the tensor's subclass.
+"""Patches for the PyTorch functions that bypass `__torch_function__` and `__torch_dispatch__` to read tensor memory.
 
-A sparsified table may have out-of-date rows, which its class `Watched` normally hides. These patches bring the rows up
-to date before such a function runs.
+After `sparsify`, a table's row updates are deferred, so its memory may hold out-of-date rows. The table's tensor
+subclass, `Watched`, normally updates the rows before they are read. These patches update the rows for the functions
+that bypass the subclass.
+
+The table's gradient is a `TableGradient`, a tensor subclass that stores only some rows. The patches make it dense.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ _patches: Patches | None = None
 
 
 def close_bypasses() -> None:
-    """Install the patches, once. This is delayed until the first table, because it imports PyTorch's compiler."""
+    """Install the patches, once. This imports PyTorch's compiler, so it is not called until a table is sparsified."""
     global _patches
     if _patches is not None:
         return
@@ -61,7 +64,7 @@ def _keep_compiler_out() -> None:
 
 def _export(original: Function, /, *args: object, **kwargs: object) -> object:
     """Call an exporter such as `to_dlpack`, with plain, up-to-date tensors in place of our subclasses."""
-    # We cannot find out which tensors a module or a graph uses, so all tables are brought up to date.
+    # Some exporters take a TorchScript module or graph. We cannot tell which tensors that uses, so update all tables.
     if not (args and isinstance(args[0], Tensor)):
         use_all_tables("an export")
     args = replaced(Watched, lambda one: one.as_plain("an export"), args)
@@ -69,7 +72,7 @@ def _export(original: Function, /, *args: object, **kwargs: object) -> object:
 
 
 def _make_parameter(original: Function, kind: type, data: object = None, requires_grad: bool = True) -> object:
-    """Create a plain parameter from a `Watched` tensor. PyTorch would give the result the tensor's subclass."""
+    """Make `Parameter(data)` return a plain parameter if `data` is `Watched`. PyTorch would keep the subclass."""
     if isinstance(data, Watched):
         data = data.flushed_memory("Parameter")
     return original(kind, data, requires_grad)

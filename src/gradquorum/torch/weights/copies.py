@@ -1,4 +1,7 @@
-"""Detection of writes to a keyed table's `state_dict`. Unlike PyTorch's, it is a copy, so writes have no effect."""
+"""Detects writes to the `state_dict` of a keyed (hash) embedding table, in order to warn about them.
+
+An ordinary module's `state_dict` shares memory with the module. A keyed table's is a copy, so writes have no effect.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ class WatchedCopies:
         self._watched: list[tuple[Tensor, weakref.ref[NDArray[Any]]]] = []
 
     def add(self, copy: Tensor, memory: NDArray[Any]) -> None:
-        """Watch a new tensor and its views for as long as the underlying array is alive."""
+        """Watch the new tensor `copy` and its views while `memory`, the array that holds its data, is alive."""
         counter = copy.detach()  # It shares the copy's version counter, which every in-place write increments.
         # This drops the reference to the copy's memory, but keeps the version counter.
         counter.data = copy.new_empty(0)

@@ -1,4 +1,4 @@
-"""The deferred Adam updates of a sparsified table.
+"""The deferred Adam updates of an embedding table that `sparsify` has converted to a `SparsifiedWeight`.
 
 This is lazy evaluation of dense Adam, and not LazyAdam: a row without a gradient still gets every update, but only when
 the row is needed. The *backlog* records the steps that some rows have missed. To *flush* is to apply the backlog, which
@@ -28,7 +28,10 @@ from gradquorum.torch.weights.lockstep import Lockstep
 from gradquorum.torch.weights.reads import ReadCounter
 
 _ROWS_PER_STEP = 64
-"""The backlog has room for one step per this many rows. So flushing a full backlog costs this many rows per step."""
+"""The backlog has room for one step per this many rows.
+
+A full backlog forces a flush, which visits every row. Amortized, that costs about this many rows per step.
+"""
 _MIN_STEPS, _MAX_STEPS = 16, 1024
 """The bounds on the backlog's length. The cost of a step grows with the number of steps in the backlog."""
 
@@ -39,25 +42,27 @@ class DeferredUpdates:
     """Tracks which rows of one table are out of date, and holds the state that is needed to update them.
 
     Attributes:
-        lock: guards the arrays, and the classes of the weight and its moments. Threads may read during a step.
+        lock: guards the arrays, because other threads may read during a step. It also guards changes to the `__class__`
+            of the weight and of Adam's moments.
         table: the memory of the weight and its moments while updates are deferred, and None otherwise.
         backlog: the deferred steps.
-        current: caches a plain tensor with the weight's memory, for fast lookups during an evaluation. Otherwise None.
+        current: an ordinary tensor that shares the weight's memory, or None. It speeds up lookups while the model is
+            being evaluated.
         whole_use: describes the first operation since the last step that used the whole table, or is None.
         reads: counts the reads since the last step.
         lockstep: not None if the ranks of `DistributedDataParallel` have agreed that the next update is sparse.
     """
 
     owns_table = True
-    """Whether this process updates the table. It is False in a process that reads the table of a pool's chief."""
+    """Whether this process updates the table. It is False in a pool's worker or a forked child, which only read it."""
 
     def __init__(self) -> None:
         self.lock = new_rlock()
         self.table: AdamTable | None = None
         self.backlog: Backlog | None = None
         self.current: Tensor | None = None
-        # Saving a checkpoint reads the whole table, so the next step is a full update. A new table starts in that same
-        # state, so that a resumed run rounds exactly like the run that saved the checkpoint.
+        # Saving a checkpoint reads the whole table, so the next step updates all rows. The first step of a new table
+        # does the same, so that a resumed run has the same rounding errors as the run that saved the checkpoint.
         self.whole_use: str | None = FIRST_STEP
         self.reads = ReadCounter()
         self.lockstep: Lockstep | None = None
@@ -76,12 +81,18 @@ class DeferredUpdates:
         return new
 
     def begin(self, table: AdamTable, backlog: Backlog) -> None:
-        """Start deferring updates. Only `Watched` tensors, which intercept every read, may share the table's memory."""
+        """Start deferring updates.
+
+        Every tensor that shares the table's memory must be a `Watched`, our tensor subclass that intercepts all reads.
+        """
         self.backlog = backlog
         self.table = table
 
     def record_reading_thread(self) -> None:
-        """Record whether a second thread reads the table. If so, an evaluation no longer changes the weight's class."""
+        """Record whether the calling thread differs from the thread that trains the table.
+
+        Once a second thread has read the table, evaluating the model no longer turns the weight into a plain parameter.
+        """
         if self.reads.has_one_reader and not self.reads.is_trainer:
             with self.lock:
                 self.reads.has_one_reader = False
@@ -112,8 +123,8 @@ class DeferredUpdates:
     def step_together(cls, steps: Sequence[RowStep], num_locked: int = 0) -> list[bool]:
         """Try to update several tables in one engine call, and return for each table whether its step was taken.
 
-        The method recurses once per table to take its lock, so pass at most a few dozen tables. They must not be shared
-        with a pool.
+        The method recurses once per table to take its lock, so pass at most a few dozen tables. The tables must not be
+        shared with a worker pool.
         """
         if num_locked < len(steps):  # Unlike an `ExitStack`, nested `with` statements leave no lock held after Ctrl-C.
             with steps[num_locked][0].lock:
@@ -133,7 +144,8 @@ class DeferredUpdates:
     def _flush_again_if_interrupted(self, table: AdamTable) -> None:
         """Flush again if a signal handler flushed just before the kernel ran, for example to save the model.
 
-        The handler may still hold plain tensors, which would show the rows that the kernel has left out of date.
+        The kernel has left rows out of date again. The handler may have kept ordinary tensors that share the table's
+        memory, and those would expose the outdated rows.
         """
         if self.table is None:
             self.table = table
@@ -159,7 +171,7 @@ class DeferredUpdates:
             self.table = None
 
     def use_whole(self, tensor: Tensor, what: str) -> None:
-        """Bring all rows up to date for an operation that may access any element. `what` names it in the report."""
+        """Bring all rows up to date for an operation that may access any row. `what` names it in the exit report."""
         self.note_whole_use(what)
         self.flush()
 
@@ -175,7 +187,7 @@ class DeferredUpdates:
                 self.use_whole(tensor, "a write to the optimizer's state")
 
     def note_whole_use(self, what: str) -> None:
-        """Record that the operation `what` has used the whole table. The next step is then a full update."""
+        """Record that the operation `what` has used the whole table. The next step then updates all rows."""
         self.record_reading_thread()
         if self.whole_use is None:
             self.whole_use = f"{what} at {users_line()}"
@@ -201,7 +213,8 @@ def use_all_tables(what: str) -> None:
 def _before_fork() -> None:
     """Flush in the parent. A flush in the child would trigger copy-on-write of the table and its moments."""
     for deferred in list(_instances):
-        # Other threads fork at unpredictable steps, and a flush changes rounding, so runs would not be deterministic.
+        # Flush only if the training thread forks. Other threads fork at unpredictable steps, and a flush changes
+        # rounding, so flushing for them would make runs nondeterministic.
         if deferred.is_private and deferred.reads.is_trainer:
             deferred.note_whole_use("a fork")
             deferred.flush()

@@ -1,7 +1,7 @@
-"""The dense parameters of a replica, which is a worker's copy of a model whose values are stored in `Parameters`.
+"""The dense parameters of a *replica*, which is a worker's copy of a model.
 
-The parameters are read-only, and are refreshed from `Parameters` when read. A *member* is a named entry of
-`Parameters`. A *turn* is one step of a `SyncReplicas` worker.
+The real values are stored in a `Parameters` object, which acts as a parameter server. Each named array in that object
+is a *member*. A replica's parameters are read-only, and are refreshed from `Parameters` when read.
 """
 
 from __future__ import annotations
@@ -31,13 +31,15 @@ from gradquorum.torch.weights.base import (
 class DenseLayers:
     """The dense weights of one replica, and the cache policy for their values.
 
-    Each read of a weight is a lookup in `Parameters`, unless the values are *held* (cached). They are held inside
-    ``with fetch(...)``, during a turn, and during the replica's forward pass. A single lookup then fetches all weights.
+    Each read of a weight is a lookup in `Parameters`, unless the values are *held* (cached). A single lookup then
+    fetches all weights. The values are held during the replica's forward pass, in a ``with fetch(...)`` block (the
+    user's explicit prefetch), and during a turn. A *turn* is the time in which a worker of our `SyncReplicas` training
+    loop computes one gradient.
 
     Attributes:
         weights: the weights, by member name.
         is_held: whether the values are held by `fetch` or by a forward pass.
-        is_plain: whether a compiled call is running. The weights are plain parameters during that call.
+        is_plain: whether a compiled call is running. During that call, the weights' class is `torch.nn.Parameter`.
     """
 
     def __init__(self, params: Parameters) -> None:
@@ -47,7 +49,7 @@ class DenseLayers:
         self._versions: dict[str, tuple[int, int]] = {}
         """Each weight's version and address at the start of a compiled call. A change reveals a write."""
         self._turn: tuple[object, int] | None = None
-        """The last turn in which all weights were looked up, and the number of `assign` calls up to that lookup."""
+        """The turn of the last lookup, and the count of `Parameters.assign` calls then. Both must match for reuse."""
         self._submitted: set[str] = set()
         """The members that have not been looked up since a gradient was submitted."""
 
@@ -61,7 +63,7 @@ class DenseLayers:
 
     def refresh(self, arrays: Mapping[str, Any]) -> None:
         """Install looked-up arrays as the weights' values, zero-copy if possible. During a turn, pass all members."""
-        with torch.inference_mode(False), unguarded():  # The weights may be trained later.
+        with torch.inference_mode(False), unguarded():  # Inference tensors could not be trained later.
             for member in self.weights.keys() & arrays:
                 weight = self.weights[member]
                 values = torch.from_numpy(arrays[member].reshape(weight.shape))
@@ -159,13 +161,13 @@ class _Guarded(torch.Tensor):
     @classmethod
     def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
-        if is_compiling():  # The caller is outside the replica's `forward`, which would make the weights plain.
+        if is_compiling():  # We are outside the replica's `forward`. Inside it, the weights are plain parameters.
             return torch.compiler.disable(_call)(function, args, kwargs)
         if name_of(function) not in NEED_NO_VALUES:
             if len(types) > 1 and any(
                 issubclass(kind, MemberWeight) and not issubclass(kind, _Guarded) for kind in types
             ):
-                return NotImplemented  # Let the table weight handle the call.
+                return NotImplemented  # Another argument is an embedding table's weight, which handles the call.
             return _call(function, args, kwargs)
         with unguarded():
             return function(*args, **kwargs)
@@ -216,7 +218,7 @@ def has_values(tensor: Any, values: Any) -> bool:
 def _guard(result: Any, source: Any) -> Any:
     """Turn a result that aliases a weight into a `_View`, which rejects writes.
 
-    A view that has a graph stays plain, because autograd already rejects writes to it.
+    A view that has a `grad_fn` stays a plain tensor, because autograd already rejects writes to it.
     """
     if type(result) is not torch.Tensor or (result.requires_grad and result.grad_fn is not None):
         return result
@@ -248,7 +250,7 @@ class DenseWeight(_Guarded, MemberWeight):
     """A parameter whose values are those of a member of `Parameters`.
 
     Attributes:
-        layers: the dense layers of the weight's replica.
+        layers: the object that refreshes all dense weights of this weight's replica.
     """
 
     OWN_ATTRIBUTES = ("layers", "member")

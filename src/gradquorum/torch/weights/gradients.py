@@ -1,4 +1,8 @@
-"""Row-sparse gradients that are not sparse COO tensors. Keyed and sparsified tables use them."""
+"""Row-sparse gradients that are stored as ids and rows, and not as sparse COO tensors.
+
+`KeyedGradient` is for a *keyed* table, a hash embedding table that adds a row for each new id. `TableGradient` is for a
+*sparsified* table, an ordinary embedding whose gradient `sparsify` or `gradquorum run` keeps sparse.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +56,7 @@ class _Content:
     dense: Tensor | None = None
     """The dense values of a `TableGradient`, once an operation has needed them. `ids` and `rows` are then empty."""
     needed_at: str | None = None
-    """The line of user code that needed the dense values, for the report."""
+    """The line of user code that needed the dense values. `gradquorum run` reports it at exit."""
 
 
 class RowGradient(Tensor):
@@ -129,7 +133,7 @@ class RowGradient(Tensor):
             return operator(self.rows if len(self.ids) else self.rows.new_zeros(1, 1), *others, **kwargs)
         else:
             return NotImplemented
-        if kind == name:
+        if kind == name:  # The operation is not in-place.
             return self._holding(_Content(ids, rows), self.shape)
         self.content.ids, self.content.rows = ids, rows
         return self
@@ -191,7 +195,7 @@ class KeyedGradient(RowGradient):
 
 
 class TableGradient(RowGradient, metaclass=PosesAsTensor):
-    """The `.grad` of a sparsified table. It behaves like a dense tensor, but is materialized only on demand."""
+    """The `.grad` of a sparsified table. It behaves like a dense tensor, but builds dense values only on demand."""
 
     @classmethod
     def of(cls, ids: NDArray[np.int64], rows: Tensor, shape: Sequence[int]) -> Self:
@@ -245,6 +249,7 @@ class TableGradient(RowGradient, metaclass=PosesAsTensor):
 
     def _ignores_other_rows(self, operator: Any, others: list[Any], kwargs: dict[str, Any]) -> bool:
         kind, content = name_of(operator).removesuffix("_"), self.content
+        # Zeroing makes the gradient sparse again, unless another tensor shares the dense values.
         if kind == "zero" and content.dense is not None and _compat.num_users(content.dense) == 1:
             content.dense = None
         for one in find(TableGradient, [self, *others]):
@@ -260,7 +265,7 @@ class TableGradient(RowGradient, metaclass=PosesAsTensor):
         if kind in _ROW_BY_ROW:  # The operation must map zero to zero. Multiplying by NaN does not.
             is_unary = kind != "_to_copy" and not find(TableGradient, others)
             return is_unary and not operator(self.rows.new_zeros(1, 1), *others, **kwargs)
-        return bool(kwargs.get("alpha", 1) * 0 == 0)
+        return bool(kwargs.get("alpha", 1) * 0 == 0)  # In `add`, an infinite or NaN `alpha` turns zero rows into NaN.
 
     @classmethod
     def _fall_back(cls, operator: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
@@ -317,7 +322,7 @@ def _on_dense(name: str) -> Callable[..., object]:
     return lambda self, *args, **kwargs: getattr(self.dense(), name)(*args, **kwargs)
 
 
-# These methods do not go through the dispatcher.
+# These methods bypass `__torch_dispatch__`, so forward them to the dense values.
 for _name in READ_MEMORY | {"data_ptr", "untyped_storage", "share_memory_", "__reduce_ex__", "__repr__"}:
     setattr(TableGradient, _name, _on_dense(_name))
 
@@ -328,7 +333,7 @@ def has_rows(grad: object) -> TypeGuard[TableGradient]:
 
 
 def as_slices(grad: Any) -> Any:
-    """Return a row-sparse gradient as the ``(ids, rows)`` that an accumulator accepts, and others unchanged."""
+    """Return a row-sparse gradient as the ``(ids, rows)`` that an accumulator accepts. Return others unchanged."""
     if type(grad) is KeyedGradient or has_rows(grad):
         return grad.ids, grad.rows
     return grad

@@ -1,4 +1,4 @@
-"""The weight of a keyed embedding whose table is stored in the module, rather than in `Parameters` or on shards."""
+"""The weight of an embedding module that stores its own keyed table."""
 
 from __future__ import annotations
 
@@ -20,14 +20,15 @@ from gradquorum.torch.weights.module_table import ModuleTable, remove_from_state
 from gradquorum.torch.weights.table import AbstractTableWeight, empty_like_table
 
 OPTIMIZERS: weakref.WeakSet[Any] = weakref.WeakSet()
-"""The optimizers that may hold a keyed table's state, as they do after a load. `KeyedWeight.remove` updates them."""
+"""The optimizers that may hold per-row state for a keyed table. `KeyedWeight.remove` drops ids from that state."""
 
 
 class KeyedWeight(AbstractTableWeight):
     """An empty tensor `[0, dim]` that represents a keyed table in `parameters()`. Its `.grad` is a `KeyedGradient`.
 
     Attributes:
-        own: holds the table.
+        own: the module's own table, in a holder that allows the table to be replaced.
+        member: the table's name in messages.
         passes_for_meta: whether `state_dict` returns a ``meta`` tensor instead of the table. `save_checkpoint` uses
             this, because it saves the table separately.
     """
@@ -41,7 +42,7 @@ class KeyedWeight(AbstractTableWeight):
     def __new__(
         cls, own: ModuleTable, requires_grad: bool = True, dtype: Any = None, is_meta: bool = False
     ) -> KeyedWeight:
-        """Create the weight of a table. `dtype` may be one that tables do not support, as after `Module.half`."""
+        """Create the weight of a table. `dtype` may differ from the table's dtype, e.g. after `Module.half`."""
         _watch_pytorchs_optimizers()
         empty = empty_like_table(own.table.layout.spec).to(dtype)
         if is_meta:
@@ -94,7 +95,7 @@ class KeyedWeight(AbstractTableWeight):
         )
 
     def reduce_for_worker(self) -> tuple[object, ...]:
-        """Return the `__reduce__` tuple from which a local pool's worker builds a read-only view, without hooks."""
+        """Return a `__reduce__` tuple for a pool worker on this machine. It builds a read-only view without hooks."""
         attributes = {name: value for name, value in vars(self).items() if name not in self.OWN_ATTRIBUTES}
         return _reading, (self.table, self.own.table.handle, self.requires_grad, self.dtype), (attributes, [], [])
 

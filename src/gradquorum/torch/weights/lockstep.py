@@ -1,11 +1,14 @@
-"""Keeping a sparsified table bitwise identical on all `DistributedDataParallel` ranks when only some ranks read it.
+"""Keeps an embedding table bitwise identical on all `DistributedDataParallel` ranks when only some ranks read it.
 
-Reading a whole table applies its deferred updates, which changes the rounding of later steps. So all ranks must bring
-their rows up to date at the same steps. When the ranks exchange gradients, they tell each other about their reads.
+A *sparse update* applies Adam to the rows that have a gradient, and defers the other rows' updates. The table's
+*backlog* records the deferred steps. To *flush* is to apply the backlog, which brings all rows up to date.
+
+Reading a whole table flushes it, which changes the rounding of later steps. So all ranks must flush at the same steps.
+When the ranks exchange gradients, they tell each other about their reads.
 
 But a rank may also read the table between the exchange and the update, for example for logging. It is then too late to
-tell the other ranks. So that rank restores the out-of-date rows, performs the same sparse update as the other ranks,
-and only then brings all rows up to date. The next exchange makes the other ranks bring their rows up to date as well.
+tell the other ranks. So that rank copies the table before the read flushes it. At the update, it restores the copy,
+performs the same sparse update as the other ranks, and flushes again. The next exchange makes the other ranks flush.
 """
 
 from __future__ import annotations
@@ -42,20 +45,21 @@ class Lockstep:
         self._saved: tuple[AdamTable, Backlog] | None = None
 
     def save(self, table: AdamTable, backlog: Backlog) -> None:
-        """Copy a table and its backlog (the record of deferred steps) before a read brings the rows up to date."""
+        """Copy a table and its backlog before a read flushes the table."""
         if self._saved is None and backlog.num_steps:
             self._saved = AdamTable(*map(np.copy, table)), Backlog(backlog.last.copy(), backlog.plans.copy())
 
     def step(
         self, step: AdamStep, table: AdamTable, backlog: Backlog, ids: NDArray[np.int64] | None, values: Floats
     ) -> bool:
-        """Apply the other ranks' sparse update to an up-to-date table, and bring the table up to date again.
+        """Perform the same sparse update as the other ranks, although this rank has flushed. Then flush again.
 
-        `backlog` must be empty.
+        `backlog` must be empty. If `ids` is None, `values` is a dense gradient.
 
         Returns:
             Whether the step was taken. It is not taken if the program has written to the table, or to gradient rows
-            outside `self.ids`. A correct program makes such a write on every rank, so all ranks then do a full update.
+            outside `self.ids`. The caller then updates every row. So do the other ranks, because a correct program
+            makes the same writes on all ranks.
         """
         if ids is None:
             ids, dense = self.ids, values
@@ -71,7 +75,7 @@ class Lockstep:
         engine, num_threads = get_engine(), torch.get_num_threads()
         is_done = engine.defer_adam(step, table, backlog, ids, values, num_threads)
         engine.catch_up(table, backlog, num_threads)
-        if not is_done:  # The backlog was full, and the other ranks have flushed theirs too.
+        if not is_done:  # The backlog was full. The other ranks also flush and retry in this case.
             is_done = engine.defer_adam(step, table, backlog, ids, values, num_threads)
             engine.catch_up(table, backlog, num_threads)
         return is_done

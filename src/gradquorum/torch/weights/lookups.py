@@ -1,7 +1,10 @@
-"""The forward passes of `Embedding` and `EmbeddingBag` for a keyed table, or a table in `Parameters` or on shards.
+"""The forward passes of `Embedding` and `EmbeddingBag` for tables whose rows are not stored in the weight.
 
-The weight of such a table is a placeholder without values. A forward pass reads the rows of the unique ids, and builds
-its output from them. ``factors`` is short for ``per_sample_weights``.
+The weight is then a placeholder without values. The rows are in a keyed (hash) table, on Ray actors, or in
+`Parameters`, our parameter server class. A forward pass reads the rows of the unique ids, and builds its output from
+them. An id that a keyed table lacks reads as its initial value if ``is_training``, and as zeros otherwise.
+
+``factors`` is short for ``per_sample_weights``. ``member`` is the table's name, for error messages.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ from gradquorum.torch.weights.tracing import record
 
 def contains(weight: AbstractTableWeight, ids: object) -> torch.Tensor:
     """Return for each id whether it has a row."""
-    if _compat.is_tracing():
+    if _compat.is_tracing():  # Under `torch.jit.trace`, record a call that runs again whenever the trace runs.
         return record(contains, weight, ids)
     return torch.from_numpy(weight.contains(weight.check_ids(ids))).to(weight.device)
 
@@ -38,7 +41,7 @@ def embed(weight: AbstractTableWeight, input: Any, padding_idx: int | None, is_t
         return torch.nested.nested_tensor_from_jagged(values, input.offsets(), input.lengths())
     given = weight.check_ids(input)
     groups, rows = weight.look_up(given, padding_idx, draws_missing=is_training)
-    picks = Bags(groups.places, None)
+    picks = Bags(groups.places, None)  # One bag per id. `places` holds each id's index into `rows`.
     return sum_bags(rows, picks, picks.transposed(groups), given.shape).to(weight.device, weight.dtype)
 
 
@@ -103,13 +106,14 @@ def pool_rows(
 ) -> torch.Tensor:
     """Return one pooled row per bag, given the rows of the unique ids."""
     padding = groups.place_of(padding_idx)
-    # Our kernel multiplies the rows by a constant sparse matrix. It cannot compute a maximum or the factors' gradient.
+    # `sum_bags` only computes sums with constant factors. A maximum, or the factors' gradient, needs PyTorch's kernel.
     if mode == "max" or (factors is not None and factors.requires_grad):
         places, starts = torch.from_numpy(groups.places), torch.from_numpy(bounds[:-1])
         pooled = embedding_bag(places, rows, starts, mode=mode, per_sample_weights=factors, padding_idx=padding)
     else:
         bags = Bags(groups.places, bounds, None if factors is None else factors.to(rows.dtype).numpy().copy())
-        kept = bags.without(padding)  # The weight's backward pass drops the gradient of the padding row.
+        kept = bags.without(padding)
+        # The transpose, used in backward, may keep the padding id: the weight's backward drops that row's gradient.
         pooled = sum_bags(rows, kept, bags.transposed(groups))
         if mode == "mean":
             pooled = pooled / kept.divisors(pooled)

@@ -1,7 +1,8 @@
 """A keyed table that a module owns, and the conversion of the table and its optimizer state to plain tensors.
 
-A table's *clock* counts its updates, and ``last`` is the clock at which an id was last updated. *Pending* ids have been
-seen, but not yet often enough to get a row. `Keying` holds the settings for initializing, admitting and evicting ids.
+A keyed table is a dynamic (hash) embedding table. Its *clock* counts its updates. The array ``last`` holds the clock
+value at each id's last update. *Pending* ids have been seen, but not yet often enough to get a row. `Keying` holds the
+settings for how rows are initialized, when an id gets a row, and when an unused id is evicted.
 """
 
 from __future__ import annotations
@@ -30,7 +31,10 @@ from gradquorum.torch.weights.copies import WatchedCopies
 _ROW_KEYS = "ids", "weight", "last"
 _PENDING_KEYS = "pending_ids", "pending_counts", "pending_last"
 STATE_KEYS = *_ROW_KEYS, *_PENDING_KEYS, "clock", "seed", "init"
-"""The keys of a module's `state_dict`. ``init`` holds the index of the distribution and its two arguments."""
+"""The keys of a module's `state_dict`.
+
+``init`` describes the distribution of new rows: its index in `DISTRIBUTIONS`, followed by its two arguments.
+"""
 _KINDS: list[Any] = [kind and kind.__name__ for kind in DISTRIBUTIONS]
 
 
@@ -38,19 +42,23 @@ class ModuleTable:
     """Holds a keyed table. Loading a state or changing the dtype replaces the whole table.
 
     The optimizer's state for the table is a dict like PyTorch's, with an additional entry ``ids``. Before a step, that
-    state is *attached*: its tensors move into the table as extra columns, and the dict keeps empty tensors. The state
-    moves back into the dict before the table is replaced, or another optimizer attaches its state. So the module and
-    the optimizer can be loaded in either order, and a new optimizer starts with a fresh state.
+    state is *attached*: its tensors move into the table, and the dict keeps empty tensors. The table stores the weight
+    and each of these tensors as a *column*, an array with one row per id.
+
+    The state moves back into the dict before the table is replaced, and before another optimizer attaches its state. So
+    the module and the optimizer can be loaded in either order, and a new optimizer starts with a fresh state.
     """
 
     def __init__(self, table: KeyedTable) -> None:
         self.table = table
         self.copies = WatchedCopies()
+        """The weights that `state_dict` has returned. Writing to them does not change the table, so we warn."""
         self._state_owner: dict[str, Any] = {}
+        """The optimizer state dict that is attached, or an empty dict."""
 
     @classmethod
     def of(cls, spec: TableSpec, keying: Keying, clock: int = 0, parts: Iterable[Part] = ()) -> ModuleTable:
-        """Create a table with the shape and dtype of `spec`. Each part is a dict of arrays with some ids to restore."""
+        """Create a table with the shape and dtype of `spec`. Fill it from `parts`, dicts of ids and their data."""
         table = KeyedTable(TableLayout(spec, keying=keying), get_engine())
         table.clear(keying, clock)
         for part in parts:
@@ -103,7 +111,7 @@ class ModuleTable:
     # The optimizer's state
 
     def attach_optimizer_state(self, state: dict[str, Any], rule: RowOptimizer) -> None:
-        """Move an optimizer's state into the table, unless it is already there. Ids without a row lose their state."""
+        """Move an optimizer's state into the table, if it is not attached yet. Drop the state of ids with no row."""
         if state is self._state_owner or not (rule.state_names or self._state_names):
             return
         self._detach_optimizer_state()
@@ -149,7 +157,7 @@ class ModuleTable:
         init = _KINDS.index(keying.distribution), *keying.arguments
         numbers = np.int64(self.table.clock), np.int64(keying.seed), init
         arrays = *self._rows().values(), pending["ids"], pending["counts"], pending["last"], *map(np.array, numbers)
-        with torch.inference_mode(False):  # Inference tensors have no version counter.
+        with torch.inference_mode(False):  # `copies` needs version counters, which inference tensors lack.
             state = dict(zip(STATE_KEYS, map(_with_own_address, arrays), strict=True))
             self.copies.add(state["weight"], arrays[STATE_KEYS.index("weight")])
         return state
@@ -177,7 +185,7 @@ class ModuleTable:
         return torch.empty(0, dtype=torch.int64, device="cpu")
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Replace the table. `admit_after` and `evict_after` are hyperparameters, and keep their current values.
+        """Replace the table with a saved one. Keep the current settings for when ids get a row and are evicted.
 
         Raises:
             InvalidArgumentError: the state does not match this table. Nothing has changed.

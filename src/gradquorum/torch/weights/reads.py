@@ -1,7 +1,10 @@
-"""A heuristic that detects from a table's reads that the table is being evaluated rather than trained.
+"""A heuristic that detects when a program has switched from training a table to evaluating it.
 
-Each read of a sparsified table has some overhead. Once the reads since the last step have cost as much as a pass over
-the table, `SparsifiedWeight` brings all rows up to date, which makes further reads cheap.
+After `sparsify`, the update of a row is deferred until the row is needed, so each read of the table has some overhead.
+Applying all deferred updates takes one pass over the table, and makes further reads cheap. `SparsifiedWeight` makes
+that pass once the reads since the last step have cost as much as the pass would.
+
+Costs are in units of the time that the pass spends on one element.
 """
 
 from __future__ import annotations
@@ -9,24 +12,25 @@ from __future__ import annotations
 import threading
 
 LOOKUP_COST = 1 << 14
-"""The Python overhead of one lookup. Costs are in units of the time that a pass over the table spends per element."""
+"""The Python overhead of one lookup."""
 OPERATION_COST = 1 << 15
 """The Python overhead of any other operation."""
 _MIN_BUDGET = 1 << 20
-"""Reads must cost at least this much even for a small table, because changing its class costs about this much."""
+"""The lowest cost that triggers a pass. A pass may also restore the weight's class, at about this cost."""
 _FIRST_ALLOWANCE = LOOKUP_COST << 16
-"""Reads with autograd are ignored up to this cost, until an update has shown how much a training step reads."""
+"""The cost up to which reads with autograd are ignored, until we know how much a training step reads."""
 
 
 class ReadCounter:
     """Sums the overhead of the reads since a table's last update. It uses no clock, so runs are deterministic.
 
-    A read that autograd records usually belongs to the next training step. But programs also evaluate without
-    `no_grad`. So these reads do count once their total cost exceeds twice that of any earlier step's reads.
+    A read that autograd records usually belongs to the next training step, so it is ignored at first. But some programs
+    evaluate without `no_grad`. So recorded reads start to count once their total cost exceeds an allowance. The
+    allowance is twice the highest such total of any earlier step.
 
     Attributes:
         trainer: the thread that last updated the table, or that created it.
-        has_one_reader: whether no other thread has read the table.
+        has_one_reader: whether only the `trainer` thread has read the table.
     """
 
     def __init__(self) -> None:

@@ -1,6 +1,10 @@
-"""PyTorch's lookup functions, reimplemented for sparsified tables so that the gradient is row-sparse.
+"""PyTorch's lookup functions, reimplemented so that a table's gradient stores only the rows that were looked up.
 
-Each function has the signature of the PyTorch function that it replaces. It returns None for an unsupported or invalid
+These lookups serve the tables that `gradquorum.torch.sparsify` has converted. The optimizer may defer a row's update
+until the row is needed, so the table's memory can be out of date. `weight.deferred` tracks the deferred updates.
+`weight.read_rows` returns up-to-date rows, whereas `weight.memory()` returns the raw memory.
+
+Each lookup has the signature of the PyTorch function that it replaces. It returns None for an unsupported or invalid
 call, and raises `IndexError` for an id outside the table. In both cases the caller falls back to PyTorch, which
 computes on the whole table or raises its own error.
 """
@@ -26,7 +30,7 @@ from gradquorum.torch.weights.lookups import check_bounds, pool_rows
 
 
 def _ids_for(weight: Tensor, ids: object, *, wraps: bool = False) -> NDArray[np.int64] | None:
-    """Return a copy of the ids, or None if the lookup is unsupported. With `wraps`, negative ids are allowed."""
+    """Return a copy of the ids, or None for an unsupported lookup. With `wraps`, negative ids count from the end."""
     if _compat.is_transformed() or not _is_plain(ids, torch.int64, torch.int32) or not _is_table(weight):
         return None
     assert isinstance(ids, Tensor)
@@ -38,7 +42,7 @@ def _ids_for(weight: Tensor, ids: object, *, wraps: bool = False) -> NDArray[np.
 
 def _is_table(weight: Any) -> bool:
     """Return whether the weight is a matrix that our kernels support."""
-    # A weight's shape, dtype and layout cannot change while updates are deferred.
+    # `deferred.table` is set while updates are deferred. The shape, dtype and layout cannot change during that time.
     if weight.deferred.table is not None and weight.requires_grad:
         return True
     is_matrix = weight.ndim == 2 and weight.numel() and weight.is_contiguous()
@@ -127,7 +131,8 @@ def _embedding_bag(
     if padding_idx is not None:
         padding_idx %= weight.shape[0]
     elif max_norm is None and not torch.is_grad_enabled():
-        # PyTorch pools the rows whether or not some are out of date, so earlier reads do not change the rounding.
+        # PyTorch's `embedding_bag` reduces the bags in both cases below. The rounding therefore does not depend on
+        # whether an earlier read has brought all rows up to date.
         if (plain := _for_evaluation(weight)) is None:
             groups = get_engine().group_ids(ids.ravel())
             plain, ids = _Lookup(groups.distinct).of(weight), groups.places
@@ -143,7 +148,7 @@ def _embedding_bag(
 
 def _getitem(weight: Tensor, index: object) -> Tensor | None:
     ids = _indexed_ids(weight, index)
-    if ids is None or not ids.ndim:  # A single id gives a view.
+    if ids is None or not ids.ndim:  # For a single id, PyTorch returns a view, but we would return a copy.
         return None
     lookup = _Lookup(ids)
     if ids.ndim > 1 and not (ids_tensor := _as_index(index)).is_contiguous():
@@ -203,10 +208,12 @@ class _Lookup(NamedTuple):
     ids: NDArray[np.int64]
     padding_idx: int | None = None
     is_sparse: bool = False
+    """Whether the gradient must be a `torch.sparse_coo` tensor, as with ``sparse=True``."""
     is_merged: bool = False
     """Whether the ids are already ascending and unique, so that the backward pass need not sum duplicates.
 
-    The backward pass then uses the incoming gradient without a copy, so only our code may see that gradient.
+    The backward pass then uses the incoming gradient without a copy. So set this only if user code cannot access that
+    gradient.
     """
     strided_like: Tensor | None = None
     """The user's index tensor, if the result must have the strides that PyTorch's indexing would give."""
@@ -215,7 +222,7 @@ class _Lookup(NamedTuple):
         """Return the rows, `[*ids.shape, dim]`."""
         if _needs_gradient(weight):
             return _record_rows(weight, self)
-        return self.read(weight).clone()  # A tensor that shares an array's memory cannot be resized.
+        return self.read(weight).clone()  # A tensor that shares NumPy's memory could not be resized by the user.
 
     def read(self, weight: Any) -> Tensor:
         """Return the rows without recording a graph."""
@@ -230,7 +237,7 @@ class _Lookup(NamedTuple):
 
 
 class _Rows(torch.autograd.Function):
-    """Looks up rows in a sparsified table. The backward pass produces a row-sparse gradient."""
+    """Looks up rows in a sparsified table. The gradient stores only those rows."""
 
     @staticmethod
     def forward(ctx: Any, weight: Any, lookup: _Lookup) -> Tensor:
@@ -248,7 +255,7 @@ class _Rows(torch.autograd.Function):
         rows = grad
         if grad.ndim != 2 or grad.layout is not torch.strided:
             rows = grad.to_dense().reshape(len(ids), shape[1])
-        # Double backward and batched gradients need PyTorch's own operations.
+        # Our kernels support neither double backward nor the batched gradients of `vmap`.
         is_plain = not rows.requires_grad and _compat.has_storage(rows)
         if is_plain and not lookup.is_merged:
             ids, rows = merged(ids, rows)

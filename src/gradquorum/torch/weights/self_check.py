@@ -1,4 +1,8 @@
-"""A self-test of the PyTorch internals that sparsified tables rely on. It takes a few milliseconds."""
+"""A self-test of the PyTorch internals that sparsified tables rely on. It takes a few milliseconds.
+
+The weight of a *sparsified* table is a tensor subclass. The subclass keeps gradients sparse, and intercepts every read
+so that it can apply deferred row updates first.
+"""
 
 from __future__ import annotations
 
@@ -34,9 +38,9 @@ def find_fault() -> str | None:
         return "gradquorum has no native engine; install it again, with a C++ compiler"
     causes: list[str | None] = []
     try:
-        close_bypasses()
-        # A new thread has none of the caller's modes, such as `no_grad` or a default device. An executor is not used,
-        # because it cannot start a thread after the main thread has exited.
+        close_bypasses()  # Patch the PyTorch functions that read a tensor without calling its subclass.
+        # A new thread has none of the caller's modes, such as `no_grad` or a default device. A `ThreadPoolExecutor`
+        # would fail here if the main thread has already exited.
         thread = threading.Thread(target=lambda: causes.append(_first_wrong_assumption()))
         thread.start()
         thread.join()
@@ -88,7 +92,7 @@ def _assumptions() -> Iterator[tuple[str, bool]]:
         "an assignment to .data": lambda: setattr(memory, "data", weight),
     }
     for name, read in readers.items():
-        weight.deferred.whole_use = None
+        weight.deferred.whole_use = None  # The subclass sets this when it intercepts a read of the whole table.
         read()
         yield f"a subclass intercepts {name}", weight.deferred.whole_use is not None
     make_plain(weight)

@@ -1,6 +1,8 @@
-"""The weight and the gradient of an embedding whose table a pool has moved to its shards.
+"""The weight and the gradient of an embedding whose table is split across Ray actors, called *shards*.
 
-The *shards* are Ray actors that each store a part of the table. The *chief* is the process that runs the training loop.
+The *chief* is the process that runs the training loop. Its *pool* of worker processes computes the gradients, and sends
+the tables' gradients directly to the shards. A weight's `member` attribute is the name of its table on the shards.
+
 The embedding module keeps its class and its hooks, because the weight itself intercepts `functional.embedding` and
 `functional.embedding_bag`.
 """
@@ -31,9 +33,10 @@ _OWN_GRAD: Any = TableWeight.grad
 
 
 class _Round(Protocol):
-    """The part of `TableRound` that the chief's weights use. `pending` has the gradients that are on the shards."""
+    """The interface to `TableRound`, the chief's object that tracks the tables' gradients in the current step."""
 
     pending: dict[str, ShardedGradient]
+    """A placeholder for each gradient that is still on the shards, by table name."""
 
     def norm(self, name: str, order: float) -> float: ...
     def make_steps(self) -> None: ...
@@ -45,9 +48,10 @@ class ShardedWeight(TableWeight):
 
     Attributes:
         table_round: in the chief, the object that tracks the gradient that the workers have sent to the shards.
-        passes_for_meta: whether `state_dict` may return a ``meta`` tensor for this weight.
-        find_ahead: in a worker, a function that takes a table's name and ids. It returns the ids grouped by unique id,
-            and their rows if they were prefetched.
+            It is None in a worker.
+        passes_for_meta: whether `state_dict` returns a ``meta`` tensor for this weight, instead of raising.
+        find_ahead: in a worker, a function that takes a table's name and ids. It returns the unique ids with each
+            id's position among them. It also returns the unique ids' rows, or None if they were not prefetched.
     """
 
     OWN_ATTRIBUTES = (*TableWeight.OWN_ATTRIBUTES, "table_round", "passes_for_meta", "find_ahead")
@@ -75,7 +79,7 @@ class ShardedWeight(TableWeight):
 
     @contextlib.contextmanager
     def current(self) -> Iterator[Parameters]:
-        """Run all pending optimizer steps, and yield `params`."""
+        """Run all pending optimizer steps, and yield the `Parameters` object through which the shards are accessed."""
         if self.table_round is not None:
             self.table_round.make_steps()
         with reporting_deaths():
@@ -139,7 +143,7 @@ class ShardedWeight(TableWeight):
         )
 
     def reduce_for_worker(self) -> tuple[object, ...]:
-        """Return a `__reduce__` tuple for a worker. Ordinary copying raises, because it would not copy the values."""
+        """Return a `__reduce__` tuple for a worker. Ordinary pickling raises, because the values would be missing."""
         return super().__reduce_ex__(5)
 
     def __reduce_ex__(self, protocol: Any) -> NoReturn:
@@ -233,8 +237,8 @@ def options_refused(name: str) -> InvalidArgumentError:
 def reporting_deaths() -> Iterator[None]:
     """Turn the errors that a dead shard or coordinator causes into one error with advice.
 
-    A timeout counts too. The chief waits only for gradients that have already arrived, so only a dead actor can delay
-    them.
+    The *coordinator* is the Ray actor that directs the shards. A timeout is also reported as a death. The chief asks
+    only for gradients that have already arrived, so it can time out only if an actor has died.
     """
     try:
         yield

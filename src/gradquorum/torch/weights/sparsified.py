@@ -1,7 +1,9 @@
-"""The weight of a sparsified table, and the decision whether a step defers the updates of its untouched rows.
+"""The weight of a sparsified table, and the policy that chooses a sparse or a full update for each step.
 
 A *sparse update* writes only the rows in the gradient, and defers Adam's updates of the other rows. A *full update*
 writes every row. A *flush* applies all deferred updates. The *backlog* records the steps that some rows have missed.
+
+A table is sparsified either by the user's call of `sparsify`, or automatically by `enable`, as under `gradquorum run`.
 """
 
 from __future__ import annotations
@@ -53,6 +55,9 @@ class SparsifiedWeight(Watched, torch.nn.Parameter):
     """A parameter whose lookups produce row-sparse gradients, and whose untouched rows may have deferred updates.
 
     Its base class `Watched` intercepts every access, so user code never sees an out-of-date row.
+
+    The attribute `deferred` holds the state of the deferred updates. `deferred.table` is None unless updates are being
+    deferred. `deferred.whole_use` names an operation that has used the whole table since the last step, or is None.
     """
 
     policy: DeferralPolicy = own_attribute("policy")
@@ -72,8 +77,11 @@ class SparsifiedWeight(Watched, torch.nn.Parameter):
         return self
 
     def count_read(self, cost: int, num_elements: int = 0) -> None:
-        """Count a read. Once the reads have cost as much as a pass over the table, assume an evaluation and flush."""
-        if _compat.is_transformed():
+        """Count a read. Once the reads have cost as much as a pass over the table, assume an evaluation and flush.
+
+        `cost` is the read's Python overhead. `num_elements` is the size of a lookup, or 0 for any other read.
+        """
+        if _compat.is_transformed():  # The read is being traced, or is inside a `torch.func` transform.
             return
         deferred = self.deferred
         is_recorded = self.requires_grad and torch.is_grad_enabled()
@@ -81,7 +89,7 @@ class SparsifiedWeight(Watched, torch.nn.Parameter):
             cost += num_elements
         if not deferred.reads.add(cost, is_recorded=is_recorded, table_size=self.numel()):
             return
-        # While a pool's workers read the rows, only the chief's training thread may write to them.
+        # A flush writes to the rows. If worker processes share them, only the thread that trains the table may write.
         if not deferred.owns_table or not (deferred.is_private or deferred.reads.is_trainer):
             return
         if _compat.is_in_backward() or torch.compiler.is_compiling():
@@ -96,7 +104,7 @@ class SparsifiedWeight(Watched, torch.nn.Parameter):
                 and deferred.reads.has_one_reader
             ):
                 policy.release_if_idle(self)
-            # Cache the memory only if this read is a lookup, because any other call might go on to replace the memory.
+            # Cache a plain tensor for later lookups. Only a lookup may do so: other calls might replace the memory.
             if num_elements and type(self) is SparsifiedWeight:
                 deferred.current = self.memory()
 
@@ -111,7 +119,7 @@ class SparsifiedWeight(Watched, torch.nn.Parameter):
 
 @torch.inference_mode(False)
 def make_sparsified(weight: Tensor) -> bool:
-    """Turn a parameter into a `SparsifiedWeight`. Return False if it is in use, as by compiled code."""
+    """Turn a parameter into a `SparsifiedWeight`. Return False if it is in use, for example by compiled code."""
     if weakref.getweakrefs(weight) or is_held_by_pytorch(weight):
         return False
     content = SparsifiedWeight.on(weight.detach(), weight.requires_grad)
@@ -126,7 +134,8 @@ def make_plain(weight: SparsifiedWeight) -> bool:
     with deferred.lock:
         deferred.flush()
         policy.unwatch_moments()
-        # A table from `enable` needs no check: only views and graphs can hold it, and `become` keeps those working.
+        # `become` changes the weight's class in place, and keeps views and autograd graphs working. Nothing else in
+        # PyTorch can hold a table that `enable` sparsified, so such a table needs no check.
         if not policy.is_automatic and is_held_by_pytorch(weight):
             return False
         grad = weight.grad
@@ -145,7 +154,7 @@ def unpatch_if_unused() -> None:
 
 
 class Sharing(Protocol):
-    """The interface of a pool whose workers read a table's rows from shared memory."""
+    """The interface of a pool of worker processes that read a table's rows from shared memory."""
 
     def has(self, weight: SparsifiedWeight) -> bool:
         """Return whether the weight is stored in the pool's shared memory."""
@@ -158,11 +167,11 @@ class DeferralPolicy:
     """Decides for each Adam step whether a table's updates are deferred. It uses no clock, so it is deterministic.
 
     Attributes:
-        log: holds the table's name, and counts its updates for the report of `explain`.
-        defers: the `defer` argument of `sparsify`.
+        log: holds the table's name, and counts its updates for the report of what was sped up.
+        defers: whether updates may be deferred at all. This is the `defer` argument of `sparsify`.
         release_if_idle: a callback that makes the table a plain parameter during an evaluation. Only `enable` sets it.
         pinned_by: the DDP reducers that exchange the table's rows. While any exists, `release_if_idle` is not called.
-        sharing: the local pool whose shared memory holds the table, or None. The pool may already be closed.
+        sharing: the worker pool whose shared memory holds the table, or None. The pool may already be closed.
     """
 
     def __init__(self) -> None:
@@ -215,8 +224,9 @@ class DeferralPolicy:
             if reason is None and deferred.table is None:
                 reason = self._begin(weight, state)
             lockstep = deferred.lockstep
-            # Under DDP, `lockstep` reproduces the other ranks' sparse update if this rank alone cannot defer. A second
-            # optimizer or weight decay affects every rank, so then all ranks do a full update.
+            # `lockstep` is set if the DDP ranks have agreed on a sparse update. If only this rank cannot defer,
+            # `lockstep` reproduces the other ranks' result. It is not needed for a second optimizer or an L2 penalty,
+            # because those cause a full update on every rank.
             if reason is None or other_optimizer or step.penalty:
                 lockstep = deferred.lockstep = None
             if lockstep is not None:
@@ -256,7 +266,7 @@ class DeferralPolicy:
         if self._moments and self._has_moments_of(state):
             return None
         earlier = self._moments
-        # Deferred updates keep the moments' memory alive, so they are flushed when the optimizer drops its moments.
+        # Flush when the optimizer drops its moments, because the deferred updates would keep that memory alive.
         self._moments = [weakref.ref(state[name], functools.partial(_flush_if_private, deferred)) for name in MOMENTS]
         if not earlier:
             return None
@@ -279,7 +289,7 @@ class DeferralPolicy:
         return None
 
     def _begin(self, weight: SparsifiedWeight, state: dict[str, Tensor]) -> str | None:
-        """Turn the moments into `Watched` tensors and start deferring updates, or return why that is impossible."""
+        """Make the moments intercept reads, as the weight does, and start deferring. On failure, return the reason."""
         if not self._owns_memory(weight):
             return "other processes share its memory" if weight.is_shared() else _FOREIGN_MEMORY
         deferred, moments = weight.deferred, [state[name] for name in MOMENTS]
@@ -313,7 +323,10 @@ class DeferralPolicy:
         return self._is_loaded
 
     def count_row_update(self, weight: SparsifiedWeight, ids: NDArray[np.int64] | None, skips_zero_rows: bool) -> None:
-        """Count a step of an optimizer that updates only the rows in its gradient."""
+        """Count a step of an optimizer that updates only the rows in its gradient.
+
+        `ids` is None for a dense gradient. `skips_zero_rows` says whether the step may omit the gradient's zero rows.
+        """
         if ids is not None:
             self.count_sparse_update(weight.shape, ids, may_repeat=not has_rows(weight.grad))
         elif skips_zero_rows:
@@ -328,7 +341,7 @@ class DeferralPolicy:
         self.log.count_rows(shape, ids, may_repeat=may_repeat)
 
     def count_full_update(self, shape: tuple[int, ...], reason: str, *, is_fused: bool = True) -> None:
-        """Count a full update, by our kernel or by PyTorch. If full updates are frequent, log the reason once."""
+        """Count a full update, by our kernel if `is_fused` or else by PyTorch. If these are frequent, log why once."""
         self.log.count_full_update(shape, reason, is_fused=is_fused)
         if self.is_automatic or reason is _NOT_DEFERRED:
             return

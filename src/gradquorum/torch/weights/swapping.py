@@ -1,7 +1,7 @@
 """Changing a tensor's class in place (a *swap*), so that models and optimizers keep referring to the same object.
 
-A swap gives the Python object a new C++ tensor. Autograd graphs from before the swap still point to the old C++ tensor,
-the *predecessor*, so this module forwards its gradients to the new tensor, the *successor*.
+A swap gives the Python object a new C++ tensor, the *successor*. Autograd graphs from before the swap still point to
+the old C++ tensor, the *predecessor*. So this module forwards the predecessor's gradients to the successor.
 """
 
 from __future__ import annotations
@@ -33,7 +33,8 @@ def is_held_by_pytorch(tensor: Tensor) -> bool:
     with _compat.unguarded(), _compat.undispatched():
         if not tensor.requires_grad:
             return _compat.num_holders(tensor) > 1
-        accumulator = get_gradient_edge(tensor)  # This node holds the tensor, and all graphs share the node.
+        # All graphs share one `AccumulateGrad` node. Keep it alive, so that it always counts as exactly one holder.
+        accumulator = get_gradient_edge(tensor)
         is_held = _compat.num_holders(tensor) > 2
         del accumulator
         return is_held or is_accumulator_kept(tensor)
@@ -43,20 +44,21 @@ def is_held_by_pytorch(tensor: Tensor) -> bool:
 def is_accumulator_kept(tensor: Tensor) -> bool:
     """Return whether the program holds a leaf's `AccumulateGrad` node. A swap would lose that node's hooks."""
     with _compat.unguarded(), _compat.undispatched(), torch.enable_grad():
-        unknown = torch.empty(0, device="cpu", requires_grad=True)
+        unknown = torch.empty(0, device="cpu", requires_grad=True)  # The baseline: a leaf that the program never saw.
         return tensor.requires_grad and _references_to_accumulator(tensor) > _references_to_accumulator(unknown)
 
 
 def _references_to_accumulator(tensor: Tensor) -> int:
     """Return Python's reference count of a leaf's `AccumulateGrad` node."""
-    graph = tensor.view_as(tensor).grad_fn  # This makes the count independent of how many other graphs exist.
+    # Build a graph that holds the node, so that the count is the same whether or not other graphs hold it too.
+    graph = tensor.view_as(tensor).grad_fn
     assert graph is not None
     accumulator = graph.next_functions[0][0]
     return sys.getrefcount(accumulator)
 
 
 def become(tensor: Tensor, content: Tensor, grad: Tensor | None) -> bool:
-    """Give a leaf tensor the class and attributes of `content`, which shares its memory, and set its gradient.
+    """Give the leaf `tensor` the class and attributes of `content`, and set its gradient. The two share their memory.
 
     The tensor keeps its hooks, and the backward pass of an earlier graph still works. With `torch.utils.swap_tensors`,
     that backward pass would fail.
@@ -75,7 +77,7 @@ def become(tensor: Tensor, content: Tensor, grad: Tensor | None) -> bool:
                 _compat.swap_contents(one, one)  # This only runs PyTorch's checks.
         except RuntimeError:
             return False
-        # Python does not switch threads before the end of the next call, so no thread sees half a swap.
+        # Python does not switch threads from here until `swap_contents` returns, so no thread sees half a swap.
         tensor.__class__, content.__class__ = content.__class__, tensor.__class__
         tensor.__dict__, content.__dict__ = content.__dict__, tensor.__dict__
         _compat.swap_contents(tensor, content)
@@ -98,8 +100,8 @@ def _pass_gradients_on(old: Tensor, successor: Tensor) -> None:
     old.register_hook(lambda grad: grad)
     old.register_post_accumulate_grad_hook(pass_on)
     _predecessors[id(successor), id(old)] = old
-    # Detach `old` from the memory, as it needs only its shape. Updates are not deferred while another tensor shares the
-    # table's memory, and a program can keep `old` alive for long, for example in a list of losses.
+    # `old` needs only its shape, so stop it from sharing the successor's memory. The optimizer cannot defer row updates
+    # while that memory is shared. A program can keep `old` alive for a long time, for example in a list of losses.
     if not is_held_by_pytorch(old):
         with _compat.undispatched():
             old.data = old.new_zeros(()).expand(old.shape)
@@ -116,7 +118,7 @@ def run_with_predecessors(
     accumulate_grad: bool = False,
     **options: object,
 ) -> Gradients:
-    """Run a backward pass. If it is restricted to `inputs`, add the gradients of their predecessors to theirs.
+    """Run a backward pass. If `inputs` is given, each input's gradient includes the gradients of its predecessors.
 
     `options` holds the arguments that later PyTorch releases have added. They are passed through.
     """
@@ -142,7 +144,7 @@ def run_with_predecessors(
 
 
 def _predecessors_of(inputs: tuple[object, ...]) -> list[tuple[int, Tensor]]:
-    """Return the old leaves of the inputs, each with the position of its successor in `inputs`."""
+    """Return the predecessors of the inputs, each with the position of its successor in `inputs`."""
     found = []
     if inputs:
         for (successor, _), old in list(_predecessors.items()):

@@ -1,4 +1,8 @@
-"""The weight of an embedding whose table is stored elsewhere: a parameter with a gradient, but without values."""
+"""Placeholder weights, for embeddings whose rows are stored outside PyTorch. They have a gradient, but no values.
+
+The rows are usually in a `gradquorum.Parameters` object, which stores named tables and updates them with an optimizer.
+Each of these tables is a *member* of that object. A *keyed* table is a hash table that adds a row for each new id.
+"""
 
 from __future__ import annotations
 
@@ -23,15 +27,17 @@ from gradquorum.torch.weights.base import NEED_NO_VALUES, MemberWeight, find, lo
 from gradquorum.torch.weights.gradients import KeyedGradient
 
 CONVERSIONS = frozenset({"to", "cpu", "cuda", "float", "double", "half", "bfloat16", "type", "type_as"})
-"""The conversion functions. They use only the dtype and device of any argument after the first."""
+"""The tensor methods that convert a dtype or device. In ``x.to(other)``, they do not read the values of `other`."""
 
 
 class Fetched(NamedTuple):
-    """The ids that were passed to `gradquorum.torch.fetch`, their grouping by unique id, and the unique ids' rows."""
+    """The rows that `gradquorum.torch.fetch` has prefetched for `ids`."""
 
     ids: NDArray[np.int64]
     groups: IdGroups
+    """The positions in `ids`, grouped by id. `groups.distinct` holds the sorted unique ids."""
     rows: NDArray[Any]
+    """One row for each unique id."""
 
 
 class AbstractTableWeight(MemberWeight):
@@ -49,7 +55,11 @@ class AbstractTableWeight(MemberWeight):
     fetched: Fetched | None = None
 
     def read_rows(self, ids: NDArray[np.int64], draws_missing: bool) -> NDArray[Any]:
-        """Return copies of rows. An id without a row reads as its initial value if `draws_missing`, else as zeros."""
+        """Return copies of the rows of `ids`.
+
+        In a keyed table, an id may have no row yet. The result for such an id is the initial value of its future row
+        if `draws_missing` is set, and zeros if not.
+        """
         raise NotImplementedError
 
     def num_rows(self) -> int:
@@ -81,7 +91,7 @@ class AbstractTableWeight(MemberWeight):
         raise NotImplementedError
 
     def check_may_be_left_out(self, what: str) -> None:
-        """Raise if `state_dict` must not omit the table, because the result would be mistaken for a complete state."""
+        """Raise if a `state_dict` without this table would be mistaken for a complete one. By default, do nothing."""
 
     def check_ids(self, ids: Any) -> NDArray[np.int64]:
         """Validate ids of any shape against the table, and return a copy."""
@@ -90,7 +100,10 @@ class AbstractTableWeight(MemberWeight):
         return check_ids(self.member, self.table, ids)
 
     def look_up(self, ids: NDArray[np.int64], padding_idx: int | None, draws_missing: bool) -> tuple[IdGroups, Any]:
-        """Group validated ids. Return the groups, and the unique rows as a tensor whose gradient goes to `.grad`."""
+        """Group equal ids, and return the groups and a tensor with one row per group.
+
+        The ids must already be validated. The tensor's gradient is accumulated in this weight's `.grad`.
+        """
         groups, rows = self._find(ids.ravel(), draws_missing or not self.table.is_keyed)
         padding = groups.place_of(padding_idx)
         if self.table.is_keyed and padding is not None:
@@ -135,7 +148,7 @@ class AbstractTableWeight(MemberWeight):
         raise cls._no_values_error(written[0] if written else weight, name, bool(written))
 
     def _without_values(self, empty: Any) -> Self:
-        """Wrap a conversion or a view of this weight as a weight, so that it is not mistaken for a table of zeros."""
+        """Wrap `empty`, a conversion or view of this weight, in this class. A plain tensor would read as all zeros."""
         other: Self = _compat.make_subclass(type(self), empty.detach(), False)
         other.__dict__.update({name: value for name, value in vars(self).items() if name in self.OWN_ATTRIBUTES})
         other.fetched = None
@@ -166,7 +179,7 @@ class TableWeight(AbstractTableWeight):
         return self
 
     def current(self) -> contextlib.AbstractContextManager[Parameters]:
-        """Return a context manager around each use of `params`. `ShardedWeight` runs pending optimizer steps in it."""
+        """Return a context manager that yields `params`. A subclass may first run pending optimizer steps."""
         return contextlib.nullcontext(self.params)
 
     def read_rows(self, ids: NDArray[np.int64], draws_missing: bool) -> NDArray[Any]:

@@ -1,7 +1,8 @@
-"""Lookups in a keyed table or a table in `Parameters` under `torch.jit.trace`, which TensorBoard uses to draw a model.
+"""Makes table lookups work under `torch.jit.trace`, which TensorBoard uses to draw a model.
 
-The tracer cannot see inside a lookup, and would record the example's rows as a constant. So the whole lookup is
-recorded as one Python call. Such a trace reads and trains the live table, but PyTorch cannot save it.
+This concerns keyed tables, and tables that are stored in `Parameters`, our equivalent of a parameter server. The tracer
+cannot see inside their lookups, and would record the rows for the example input as a constant. So the whole lookup is
+recorded as one Python call. The resulting trace reads and trains the live table, but PyTorch cannot save the trace.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ def record(lookup: Callable[..., Tensor], weight: AbstractTableWeight, ids: obje
 
 
 class FreezeTheModelToSaveThisLookup(torch.autograd.Function):
-    """One Python call in a trace. Saving the trace fails with this class's name, so the name tells users what to do."""
+    """A lookup in a trace. PyTorch's error on saving the trace shows this class's name, which tells users the fix."""
 
     @staticmethod
     def forward(ctx: Any, lookup: Callable[..., Tensor], *arguments: object) -> Tensor:
@@ -53,7 +54,7 @@ class FreezeTheModelToSaveThisLookup(torch.autograd.Function):
 
     @staticmethod
     def symbolic(*arguments: object) -> NoReturn:
-        """Stop the ONNX exporter, which would otherwise write the example's rows."""
+        """Stop the ONNX exporter, which would otherwise export the rows for the example input as a constant."""
         raise InvalidArgumentError(
             "model: ONNX cannot export the lookups of a keyed table or a table in Parameters; export "
             "gq.torch.freeze(model)"

@@ -1,7 +1,8 @@
 """The tensor subclasses that intercept every access, so that user code never sees an out-of-date row.
 
 While Adam's updates of a table are deferred, some rows in memory are out of date. The table's weight and Adam's two
-moments are then `Watched` tensors. A *flush* applies the deferred updates to all rows.
+moments are then `Watched` tensors. A *flush* applies the deferred updates to all rows. `deferred.use_whole` flushes,
+and records the cause for the report that is printed at exit. `deferred.table` is None if all rows are up to date.
 
 The code here reaches PyTorch's own implementations through two context managers: `unguarded` disables a subclass's
 `__torch_function__`, and `undispatched` disables its `__torch_dispatch__`.
@@ -118,9 +119,10 @@ class Watched(Tensor):
         return rows
 
     def count_read(self, cost: int, num_elements: int = 0) -> None:
-        """Count a read. This is a no-op here. `SparsifiedWeight` overrides it to detect an evaluation.
+        """Count a read. This is a no-op here. `SparsifiedWeight` overrides it.
 
-        The override may flush, and may turn this tensor into a plain parameter.
+        Many reads without an optimizer step suggest that the model is being evaluated. The override then flushes, and
+        may turn this tensor into a plain parameter.
 
         Args:
             cost: the read's Python overhead, `LOOKUP_COST` or `OPERATION_COST`.
@@ -142,8 +144,8 @@ class Watched(Tensor):
     ) -> Any:
         kwargs = kwargs or {}
         if function is embedding and cls is not Alias and not torch.is_grad_enabled():
-            # An evaluation makes many lookups, so they use the cached plain tensor `current`. `is_transformed` excludes
-            # tracing and `torch.func`, which must see the real weight.
+            # This is the fast path for evaluating a model. `current` is a cached plain tensor with up-to-date rows.
+            # `is_transformed` detects tracing and `torch.func`, which must see the real weight.
             ids, weight = args
             is_usual = type(ids) is Tensor and kwargs["max_norm"] is kwargs["padding_idx"] is None
             if is_usual and (current := weight.deferred.current) is not None and not _compat.is_transformed():
@@ -243,7 +245,7 @@ def _use_whole(name: str, arguments: Sequence[object]) -> None:
     watched = find(Watched, arguments)
     for one in watched:
         one.deferred.use_whole(one, name)
-    if watched and isinstance(watched[0], Watched):  # Counting may change the tensor's class, so it comes last.
+    if watched and isinstance(watched[0], Watched):  # `count_read` may change the class, so call it last.
         watched[0].count_read(OPERATION_COST)
 
 
@@ -251,8 +253,8 @@ def _alias(function: Callable[[Tensor], Tensor], source: Watched) -> Tensor:
     """Implement ``.data`` or ``detach()``.
 
     If all rows are up to date, the result is a plain tensor. It cannot go out of date, because a step checks the
-    memory's reference count and does not defer while the tensor exists. A process that does not own the table gets an
-    `Alias`, because the owner's step cannot see its tensors.
+    memory's reference count and does not defer while the tensor exists. A process that reads another process's table
+    always gets an `Alias`, because the reference count does not include tensors in other processes.
     """
     deferred = source.deferred
     source.count_read(LOOKUP_COST)

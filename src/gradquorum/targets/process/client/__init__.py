@@ -1,1 +1,1 @@
-"""The client side of the process target."""
+"""The client of the server that shares accumulators between the processes of one machine."""

@@ -1,7 +1,9 @@
 """Client side of `apply_grad`: coalesces the gradient and writes it once, to memory that the server reads.
 
-A small gradient travels inside the request. A larger one is written to a *block*, a numbered buffer of shared memory
-that the server allocates for this connection. A gradient has one *member* for each of the accumulator's tensors.
+The *server* is the process that holds the accumulator. A small gradient travels inside the request. A larger one is
+written to a *block*, a numbered buffer of shared memory that the server allocates for this connection.
+
+An accumulator can collect gradients for several tables or dense parameters. Each of these is a *member*.
 """
 
 from __future__ import annotations
@@ -38,25 +40,25 @@ class Sender:
 
     def __init__(self, client: Client, handle: int, spec: RoundSpec) -> None:
         self._client = client
-        self._handle = handle
+        self._handle = handle  # The number by which requests refer to the open accumulator.
         # The workers share this machine's cores, so any extra thread would slow down another worker.
         share = num_cores() // (spec.options.expected_workers or 1)
         self._mergers = make_mergers(spec, num_threads=max(share, 1))
         self._members = tuple(spec.members.values())
         only = self._members[0]
         self._only_sparse = only if len(self._members) == 1 and isinstance(only, SparseSpec) else None
-        """The accumulator's tensor, if it has only one and that one is sparse. Only then is there a fast path."""
+        """The spec of the accumulator's only member, if that member is sparse. If None, `apply_plain` does nothing."""
         self._plain_block: Callable[..., Any] | None = None
-        """A function that validates and coalesces a gradient in one call, or None if none is available."""
+        """A function that validates and coalesces a gradient, or None. It returns a "block" in private memory."""
         if self._only_sparse is not None and self._mergers[0] is not None:
             self._plain_block, self._row_shape, self._num_table_rows = fast_path(spec, self._mergers[0])
             self._pack = self._mergers[0].pack
 
     def apply(self, gradients: CheckedGradient, options: ApplyOptions) -> ApplyReceipt:
-        """Apply a gradient. It is always copied, so the caller may reuse its arrays immediately.
+        """Submit a gradient. The gradient is always copied, so the caller may reuse its arrays immediately.
 
         Raises:
-            GradQuorumError: any error that a local apply would raise.
+            GradQuorumError: any error that an in-process accumulator would raise.
             UnavailableError: the server is gone.
         """
         copied = not is_lent(self._members, gradient_parts(gradients)[0])
@@ -130,8 +132,8 @@ class Sender:
             write_to(connection.free[block])
             connection.lent[block] = connection.free.pop(block)
             reply = self._offer(connection, options, parts, block, None)
-            # `Reclaimed` means that the server freed the idle block meanwhile. This retries at most once, because a new
-            # block is never freed before its first use.
+            # `Reclaimed` means that the server has released the block's memory meanwhile. The loop retries at most
+            # once, because the server never releases a new block before its first use.
             if type(reply) is not m.Reclaimed:
                 return reply
 
@@ -164,7 +166,10 @@ class Sender:
         return reply
 
     def block(self, connection: Connection, num_bytes: int, options: ApplyOptions) -> Any:
-        """Return the number of the smallest free block that fits, or of a new block, or the server's `Failure`."""
+        """Return the number of the smallest free block that fits. If none fits, request a new block.
+
+        If the server refuses the request, return its `Failure`.
+        """
         free = connection.free
         best: int | None = None
         for number, memory in free.items():
@@ -187,7 +192,7 @@ class Sender:
 
 
 class _Piece(NamedTuple):
-    """One member of a gradient, ready to be written."""
+    """One member's gradient, ready to be written. `part` describes its shape to the server."""
 
     part: m.Part
     num_bytes: int
@@ -195,19 +200,19 @@ class _Piece(NamedTuple):
 
 
 def _piece(merger: Any, gradient: CheckedSparse | CheckedDense, copied: bool) -> _Piece:
-    """Prepare one member for writing. A sparse member is coalesced, so that the server can use it zero-copy.
+    """Prepare one member's gradient for writing. A sparse one is coalesced, so that the server need not copy it.
 
     Args:
         merger: the object that sorts and sums the member's rows, or None to leave the gradient as it is.
         gradient: the member's sparse or dense gradient.
-        copied: whether the server will copy the gradient. The server sorts the ids as it copies, so coalescing here
-            then pays off only if there are duplicates.
+        copied: whether the server will copy the gradient anyway, because it is small. The server sorts the ids as it
+            copies, so such a gradient is coalesced here only if it has repeated ids.
     """
     if (
         merger is not None
         and isinstance(gradient, CheckedSparse)
         and gradient.late_error is None
-        and gradient.row_shape is not None  # A row shape of None marks an omitted member.
+        and gradient.row_shape is not None  # None means that the caller passed no gradient for this member.
         and not (copied and (is_coalesced(gradient.indices) or is_coalesced(np.sort(gradient.indices))))
     ):
         block = merger.plain_block(*gradient[:2], gradient.row_shape, MAX_INT64, 1.0, True, False)
@@ -222,5 +227,5 @@ def _piece(merger: Any, gradient: CheckedSparse | CheckedDense, copied: bool) ->
 
 
 def _block_size_for(num_bytes: int) -> int:
-    """Round a size up by an eighth and to whole pages, so that gradients of similar size can reuse a block."""
+    """Add an eighth to a size and round up to whole pages, so that gradients of similar size can reuse a block."""
     return -(-num_bytes * 9 // (8 * 4096)) * 4096

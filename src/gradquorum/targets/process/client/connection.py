@@ -1,8 +1,8 @@
-"""One connection from a client to the server.
+"""One connection from a client to the server process that holds the accumulator.
 
 The client writes its gradients to *blocks*: numbered buffers of shared memory that the server allocates for this
-connection. A *take* is a request for merged gradients. If its result never reaches the caller, the client *retracts*
-the take, and the server keeps the gradients for the next one.
+connection. A *take* is one `take_grad` request. If its result never reaches the caller, the client *retracts*
+the take, and the server keeps the gradients for the next take.
 """
 
 from __future__ import annotations
@@ -22,20 +22,20 @@ from gradquorum.targets.process.protocol.memory import as_bytes
 
 
 class Connection:
-    """One connection with its blocks of shared memory. One call at a time uses it."""
+    """One connection with its blocks of shared memory. Only one request at a time may use it."""
 
     __slots__ = ("channel", "free", "lent", "retract", "take")
 
     def __init__(self, channel: Channel) -> None:
         self.channel = channel
         self.free: dict[int, NDArray[np.uint8]] = {}
-        """Blocks that may be written to."""
+        """The blocks that the client may write to, by number."""
         self.lent: dict[int, NDArray[np.uint8]] = {}
-        """Blocks that the server still reads."""
+        """The blocks that the server still reads, by number."""
         self.take = 0
         """The sequence number of the latest take."""
         self.retract: Callable[[], Any] = _nothing
-        """A callable that retracts the latest take. It is a single C call, so a second signal cannot interrupt it."""
+        """Retracts the latest take, for example after Ctrl-C. It is one C call, so another Ctrl-C cannot stop it."""
 
     def begin_take(self) -> int:
         """Return the sequence number for a new take, and point `retract` at that take."""
@@ -54,7 +54,7 @@ class Connection:
                 self.free[number] = memory
 
     def add_block(self, lent: m.Lent) -> int:
-        """Receive the descriptor of a new block, map the block, and return its number."""
+        """Receive the file descriptor of a new block, map the block, and return its number."""
         descriptor = self.channel.receive_descriptor()
         try:
             self.free[lent.block] = as_bytes(map_shared(descriptor, lent.num_bytes))

@@ -1,8 +1,10 @@
-"""A process's session with a server, and its pool of connections. Each call has a connection to itself.
+"""A process's session with a `gq.Server`, which shares accumulators between processes.
 
-The session's first connection is its *anchor*. The anchor carries no calls, and stays open so that each side notices
-when the other exits. A *handle* is the server's number for an accumulator that this process has opened. A *take* is a
-request for merged gradients.
+The session has a pool of connections, and no two calls use a connection at the same time. The session's first
+connection is its *anchor*. The anchor carries no calls, and stays open so that each side notices when the other exits.
+
+A *handle* is the server's number for an accumulator that this process has opened. A *take* is a request for the mean of
+the gradients, as in `take_grad`. If the server rolls a take back, the next take gets the same gradients.
 """
 
 from __future__ import annotations
@@ -49,7 +51,7 @@ _POLL_SECONDS = 0.5
 _GIVE_UP_SECONDS = 1.0
 """How long an interrupted take waits for the server to roll it back."""
 _clients: dict[str, Client] = {}
-"""The sessions by path. Guarded by `_clients_lock`. An insertion also holds the path's lock in `_connecting`."""
+"""The sessions by socket path. Guarded by `_clients_lock`. To add a session, also hold `_connecting[path]`."""
 _clients_lock = new_rlock()
 _connecting = KeyLocks()
 
@@ -58,7 +60,7 @@ def client_of(address: str | os.PathLike[str]) -> Client:
     """Return this process's session with a server. Start a new session if the previous one has ended.
 
     Raises:
-        UnavailableError: there is no server, or it rejects the key.
+        UnavailableError: there is no server, or it rejects the authentication key.
     """
     path = as_path(address)
     check_outside(path)
@@ -141,8 +143,9 @@ class Client:
         self._idle: dict[bool, list[Connection]] = {False: [], True: []}
         """The idle connections, keyed by whether they belong to the main thread.
 
-        A signal can interrupt a main-thread call after it has returned its connection to the pool. The call then closes
-        that connection. That is safe only because other threads never use it. The list operations need no lock.
+        Ctrl-C can interrupt a call in the main thread after the call has returned its connection to the pool. The call
+        then closes the connection. This is safe only because other threads use a separate list.
+        The list operations need no lock.
         """
         self._failure: BaseException | None = None
         """Why the session has ended."""
@@ -160,9 +163,9 @@ class Client:
     # Sessions
 
     def _connect(self, token: bytes | None) -> tuple[Channel, bytes]:
-        """Return a connection and the session's token.
+        """Return a new connection, and the token that identifies the session. A `token` of None starts a new session.
 
-        The server disconnects a client that authenticates slowly, as on a busy machine. This method then retries.
+        On a busy machine, authentication can be so slow that the server disconnects. This method then retries.
         """
         until = monotonic() + ANSWER_SECONDS
         while True:
@@ -210,7 +213,7 @@ class Client:
     def alive(self) -> bool:
         """Whether the session is still open, as far as can be seen without a request to the server."""
         with self._lock:  # Only one thread at a time may poll.
-            if not self.ended and self._anchor.readable(0):  # The anchor receives only EOF or `Bye`.
+            if not self.ended and self._anchor.readable(0):  # The anchor receives only EOF or the shutdown message.
                 self._end(BrokenChannel("it has ended"))
         return not self.ended
 
@@ -234,7 +237,7 @@ class Client:
         ) from None  # The message already includes the cause.
 
     def _end(self, failure: BaseException) -> BaseException:
-        """End the session after a connection broke. Return the cause, which is `ClosedError` after a `Bye`."""
+        """End the session after a connection broke. Return the cause, which is `ClosedError` for a clean shutdown."""
         with self._lock:
             if self._failure is None:
                 with contextlib.suppress(BrokenChannel, msgspec.MsgspecError):
@@ -279,7 +282,8 @@ class Client:
         self.check()
         check_outside(self.path)
         idle = self._idle[_in_main_thread()]
-        if idle:  # No function is called before the pop, so no other thread or signal handler can intervene.
+        # Python cannot switch threads or run a signal handler between this test and the pop, as no call separates them.
+        if idle:
             return idle.pop()
         try:
             return Connection(self._connect(self._token)[0])
@@ -307,7 +311,7 @@ class Client:
         return self.with_connection(self.exchange, message, outcome_known)
 
     def with_connection(self, talk: Callable[..., Any], *arguments: Any) -> Any:
-        """Return `talk(connection, *arguments)` for a pooled connection. If that is a `Failure`, raise its error.
+        """Return `talk(connection, *arguments)` for a pooled connection. Raise if the result is a `Failure`.
 
         An exception closes the connection, which makes the server abort the request.
 
@@ -352,7 +356,7 @@ class Client:
         self._raise_ended(self._end(error), outcome_known=outcome_known)
 
     def send(self, connection: Connection, message: Any) -> None:
-        """Send a request. Raise as `exchange` does, or `InvalidArgumentError` if it exceeds the server's limits."""
+        """Send a request. Raise `InvalidArgumentError` if it is too large, and call `fail` if the connection breaks."""
         data = encode_request(message)
         try:
             if self._dropped:
@@ -375,7 +379,7 @@ class Client:
             connection: the connection that the request was sent over.
             log: an optional callback that logs a long wait.
             on_progress: an optional callback for progress messages that precede the reply. It receives their type,
-                `Heartbeat` or `Detached`.
+                `Heartbeat` or `Detached`. `Detached` means that a take has its gradients, and its result will follow.
             ahead: as for `exchange`.
 
         Raises:
@@ -414,7 +418,7 @@ class Client:
             channel.close()
 
     def _wait(self, channel: Channel, wait: LongWait, log: Callable[[LongWait], None]) -> None:
-        """Wait for data in short intervals, because a signal that arrives just before a wait does not interrupt it."""
+        """Wait for data. Use short waits, because a signal that arrives just before a wait does not interrupt it."""
         heard_at = monotonic()
         most = _POLL_SECONDS if _in_main_thread() else ANSWER_SECONDS
         while not channel.readable(min(most, max(wait.log_at - monotonic(), 0.0))):
@@ -426,7 +430,7 @@ class Client:
 
     def drop(self, handle: int) -> None:
         """Release a garbage-collected handle, even if no call follows. This never blocks, so finalizers can use it."""
-        # The `Release` sent below may be lost or late, so the next call sends it again before its own request.
+        # The `Release` message below may be lost or late. So also queue the handle, for the next call to release first.
         self._dropped.append(handle)
         with contextlib.suppress(OSError):
             self._anchor.sender(encode(m.Release((handle,))))()
@@ -434,6 +438,6 @@ class Client:
     def _pop_dropped(self) -> list[int]:
         """Remove and return as many garbage-collected handles as fit in one message."""
         handles: list[int] = []
-        while len(handles) < m.MAX_IDS and self._dropped:  # No function is called between this test and the pop.
+        while len(handles) < m.MAX_IDS and self._dropped:  # No other thread can run between this test and the pop.
             handles.append(self._dropped.popleft())
         return handles

@@ -1,4 +1,8 @@
-"""Client side of `state_dict` and `load_state_dict`: moves an accumulator's state through shared memory."""
+"""Client side of `state_dict` and `load_state_dict`: moves an accumulator's state through shared memory.
+
+The accumulator is in a server process, which identifies it by the number `handle`. In shared memory, the state's arrays
+follow a table of contents, whose size is `table_bytes`.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,10 @@ from gradquorum.targets.process.protocol.memory import as_bytes
 from gradquorum.targets.process.protocol.state import state_arrays, unpack
 
 _ROOM_SECONDS = 1.0
-"""How long a load waits if the server is at its memory limit. Gradients that were just taken are freed soon."""
+"""How long `send_state` waits if the server is at its memory limit.
+
+A short wait can help, because the server frees gradients soon after `take_grad` has returned their mean.
+"""
 
 
 def receive_state(client: Client, handle: int) -> dict[str, NDArray[Any]]:
@@ -56,18 +63,19 @@ def send_state(client: Client, handle: int, sender: Sender, state: Mapping[str, 
 
     def send(connection: Connection) -> Any:
         while True:
+            # Get the number of a shared buffer: an unused one from an earlier request, or a new one.
             block = sender.block(connection, num_bytes_of(arrays), ApplyOptions(None, timeout=_ROOM_SECONDS))
             if isinstance(block, m.Failure):
                 return block
             write(connection.free.pop(block), arrays)
             reply = client.exchange(connection, m.LoadState(handle, block, len(arrays[0])), outcome_known=False)
-            # `Reclaimed` means that the server freed the idle buffer meanwhile. This retries at most once, because a
-            # new buffer is never freed before its first use.
+            # `Reclaimed` means that the server had already released that unused buffer. The loop retries at most once,
+            # because a new buffer is never released before its first use.
             if type(reply) is not m.Reclaimed:
                 return reply
             connection.give_back((), reply.reclaimed)
 
     try:
         client.with_connection(send)
-    except DeadlineExceededError as error:  # The memory budget stayed full, with on_full="block".
+    except DeadlineExceededError as error:  # The server was still at its memory limit after `_ROOM_SECONDS`.
         raise ResourceExhaustedError(f"the server has no room for the state: {error}") from error

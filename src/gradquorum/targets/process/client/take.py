@@ -1,8 +1,10 @@
-"""Client side of the non-blocking take requests, `submit_take` and `take_async`.
+"""The client side of `submit_take` and `take_async`, the non-blocking forms of `take_grad`.
 
-Each *take* waits in its own thread for a *round*, the merged gradients of one step. It then resolves a future or passes
-the result to a coroutine. The server keeps the round until the client sends `Acknowledge`, so a canceled take loses
-nothing.
+A *take* is one such call. It waits in its own thread for a *round*, the mean or sum of one step's gradients. The thread
+then resolves a future or passes the round to a coroutine.
+
+The server keeps the round until the client sends `Acknowledge`. If the take is canceled before that, the server *rolls
+it back*: the round goes to the next take, so nothing is lost.
 """
 
 from __future__ import annotations
@@ -47,7 +49,7 @@ class ThreadedTake:
         """Prepare a take.
 
         Args:
-            client: the session that owns the connection.
+            client: this process's client, which owns the pool of connections to the server.
             queue: queues the take, and returns the connection on which the reply will arrive.
             wait: returns the reply from that connection, and calls `on_progress` for each earlier message.
             on_reply: receives the reply, and takes ownership of the connection.
@@ -67,7 +69,7 @@ class ThreadedTake:
         """Set when the take has ended and its connection is released."""
         self._connection: Connection | None = None
         self._claims = [None]
-        """A one-time token. Whoever pops it, the thread or a failed `start`, must release the connection."""
+        """A one-time token. Either the thread or a failed `start` pops it, and must then release the connection."""
 
     def start(self) -> None:
         """Queue the take and start the thread. If this is interrupted, the thread may still run."""
@@ -84,7 +86,7 @@ class ThreadedTake:
 
     def _claim(self) -> bool:
         """Return True to the first caller only, which then owns the connection."""
-        if self._claims:  # No function is called between this test and the pop.
+        if self._claims:  # No function is called between this test and the pop, so no thread switch can intervene.
             self._claims.pop()
             return True
         return False
@@ -118,7 +120,7 @@ class ThreadedTake:
             self.done.set()
 
     def _on_progress(self, kind: type) -> None:
-        """Handle a progress message. `Detached` means that the take has its round; any other is a heartbeat."""
+        """Handle a progress message. `Detached` means that the take has its round. All others are heartbeats."""
         if kind is m.Detached:
             self._mark_answered()
         elif self._is_orphan():
@@ -152,8 +154,10 @@ class Handover(Generic[T]):
     def __init__(self, client: Client, handle: int, loop: Any, arrived: Any) -> None:
         self._client = client
         self._handle = handle
+        """The number that identifies the accumulator object to the server."""
         self._loop = loop
         self._arrived = arrived
+        """The asyncio future that the coroutine awaits."""
         self._decided = SignalSafeEvent()
         self._accepted = False
         self.job: ThreadedTake | None = None
@@ -170,9 +174,9 @@ class Handover(Generic[T]):
             if self._loop.is_closed():
                 break
         if self._accepted:
-            # Wait until the server has handled the coroutine's `Acknowledge`. Requests are handled in order, so the
-            # reply to any other request proves that. The `Acknowledge` itself asks for no reply, because the server
-            # would roll the take back if it could not send one.
+            # Wait until the server has handled the coroutine's `Acknowledge`. That message asks for no reply, because
+            # the server would roll the take back if sending the reply failed. So send a harmless request and wait for
+            # its reply instead. The server handles requests in order.
             self._client.exchange(connection, to_control(self._handle, IsClosed()))
         if not self._accepted:
             raise BrokenChannel("the caller is no longer waiting for the result")
@@ -189,13 +193,13 @@ class Handover(Generic[T]):
             self._decided.set()
 
     def sync(self) -> bool:
-        """Wait briefly until the server knows whether the result was accepted. Return False if that is undecided.
+        """Wait briefly until the server knows whether the coroutine accepted the result.
 
-        If the event loop has been closed, the result counts as rejected.
+        Return False if the coroutine has not decided yet. A closed event loop counts as a rejection.
         """
         if self.job is None:
             return False
-        if not self._decided.is_open:
+        if not self._decided.is_open:  # `is_open` means that the event is set.
             if not self._loop.is_closed():
                 return False
             if not self.job.withdraw(_SYNC_SECONDS):

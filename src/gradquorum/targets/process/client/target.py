@@ -1,7 +1,8 @@
-"""The process target: a client's handle on an accumulator that lives in a server on this machine.
+"""A client's handle on an accumulator that is stored in a server process on this machine.
 
-Each method sends a request through the process's session (`Client`). A *take* is a request for a *round*, the merged
-gradients of one step. A *spec* describes the accumulator's tensors and options.
+Each method sends a request through a `Client`, which holds this process's connections to the server. A *round* is the
+gradients of one step. A *take* is a request for their mean or sum, as in `take_grad`. A *spec* describes the
+accumulator's tensors and options.
 """
 
 from __future__ import annotations
@@ -83,7 +84,7 @@ def open_remote(address: str, shared_name: str, spec: RoundSpec | None, create: 
 class ProcessTarget(AbstractTarget):
     """One handle on an accumulator in a server."""
 
-    is_inheritable = True
+    is_inheritable = True  # A forked child can open its own handle on the same accumulator.
 
     def __init__(self, client: Client, shared_name: str, opened: m.Opened, spec: RoundSpec) -> None:
         self._client = client
@@ -103,17 +104,18 @@ class ProcessTarget(AbstractTarget):
         if self._closed:
             raise ClosedError("this handle has been closed; make a new accumulator or group to continue")
 
-    # Applies
+    # Submitting gradients
 
     def apply(self, gradients: CheckedGradient, options: ApplyOptions) -> ApplyReceipt:
-        return self._sender.apply(gradients, options)  # The server chooses the error, even for a closed handle.
+        return self._sender.apply(gradients, options)  # If the handle is closed, the server reports the error.
 
     def apply_plain(self, indices: Any, values: Any, options: ApplyOptions) -> ApplyReceipt | None:
         return self._sender.apply_plain(indices, values, options)
 
-    # Takes. The server keeps a round until the client acknowledges it. Even after that, the round goes to the next take
-    # in two cases: this process dies before it reads the reply to the acknowledgment, or an exception such as Ctrl-C
-    # interrupts `take`, which then sends `Retract`.
+    # Takes. The server keeps a round until the client acknowledges it. If the delivery fails, the next take gets the
+    # round. The server undoes an acknowledgment in two cases:
+    # * This process dies before it reads the reply to the acknowledgment.
+    # * An exception such as Ctrl-C interrupts `take`. `give_up` then retracts the acknowledgment.
 
     def take(self, num_required: int, timeout: float | None, exact: bool, build: Callable[[Merged], T]) -> T:
         self._check_open()
@@ -243,7 +245,7 @@ class ProcessTarget(AbstractTarget):
     ) -> ThreadedTake:
         """Return a `ThreadedTake` that has not been started.
 
-        One of the three `on_` callbacks will run in its thread. `on_result` must return the connection to the pool.
+        One of the three `on_` callbacks will run in its thread. `on_result` must `check_in` the connection.
         """
 
         def on_reply(connection: Connection, reply: Any) -> None:
@@ -258,7 +260,7 @@ class ProcessTarget(AbstractTarget):
         return ThreadedTake(self._client, queue, wait, on_reply, on_error, on_withdrawn, is_orphan)
 
     def _queue(self, num_required: int, timeout: float | None, exact: bool) -> Connection:
-        """Queue a non-blocking take, and return the connection on which its reply will come."""
+        """Queue a take on the server without waiting for the round. Return the connection that will get the reply."""
         self._check_open()
         self._sync_handovers()
         client = self._client
@@ -276,7 +278,7 @@ class ProcessTarget(AbstractTarget):
         return connection
 
     def _sync_handovers(self) -> None:
-        """Wait until the server knows which results this process's coroutines have accepted or rejected."""
+        """Wait until the server knows which results the callers of `take_async` have accepted or rejected."""
         for handover in tuple(self._client.handovers):
             if handover.sync():
                 self._client.handovers.discard(handover)
@@ -301,7 +303,8 @@ class ProcessTarget(AbstractTarget):
         return bool(self._call_for_int(m.Join(self._handle, to_worker(worker))))
 
     def leave(self, worker: int | str) -> None:
-        if is_inside(self._client.path):  # A finalizer has interrupted the server, so waiting could deadlock.
+        # A finalizer may have interrupted a server that runs in this process. Waiting for that server could deadlock.
+        if is_inside(self._client.path):
             background.jobs.put(functools.partial(self.leave, worker))
             return
         with contextlib.suppress(UnavailableError, ClosedError):  # After these errors, the worker counts as gone.
@@ -323,7 +326,8 @@ class ProcessTarget(AbstractTarget):
         if self._client.ended:
             self._closed = True
             return 0
-        if is_inside(self._client.path):  # A finalizer has interrupted the server, so waiting could deadlock.
+        # A finalizer may have interrupted a server that runs in this process. Waiting for that server could deadlock.
+        if is_inside(self._client.path):
             background.jobs.put(lambda: log_discarded(self._request_close(for_all)))
             self._closed = True
             return 0

@@ -1,5 +1,8 @@
 """A server's address: its Unix socket, and the key file beside it.
 
+A *server* shares accumulators between the processes of one machine. If the user gives no address, the server generates
+a temporary directory for its two files.
+
 Clients authenticate with a secret key. Unless the user supplies one, the server generates the key and writes it to the
 key file, which only this user can read. The server uses `Address`, and clients use `dial` and `find_key`.
 """
@@ -35,9 +38,9 @@ _NAME = "server"
 _PREFIX = "gradquorum-"
 """The name prefix of generated directories."""
 _DEAD_AFTER_SECONDS = 60.0
-"""Younger directories are never cleaned up, because a starting server may not have locked its key file yet."""
+"""Only key files older than this are cleaned up, because a starting server may not have locked its file yet."""
 _MAX_KEY_BYTES = 4096
-_ROOT = 0
+_ROOT = 0  # The user id of root.
 _MAX_PATH_BYTES = 107
 """Linux's limit on the path of a Unix socket."""
 _MAX_BACKLOG = 2**16 - 1
@@ -50,7 +53,10 @@ _keys: dict[str, bytes] = {}
 
 
 class Route(NamedTuple):
-    """Access to a server that works even if its files are deleted: a path to its socket under /proc, and its key."""
+    """A way to reach a server even if its socket file and key file are deleted.
+
+    The server's process keeps the socket file open, and `path` names that file descriptor under /proc.
+    """
 
     path: str
     key: bytes
@@ -59,11 +65,11 @@ class Route(NamedTuple):
 own_routes: dict[str, Route] = {}
 """The routes to this process's servers, by address. A worker pool passes them to its worker processes."""
 _followed_routes: dict[str, Route] = {}
-"""The routes that this process uses instead of the corresponding addresses."""
+"""The routes through which this process connects to servers, by address."""
 
 
 def follow_routes(routes: Mapping[str, Route]) -> None:
-    """Use these routes for later connections. This process must exit when the servers' process does."""
+    """Use these routes for later connections. Call this only in a process that exits with the servers' process."""
     for path in _followed_routes.keys() - routes.keys():
         del _followed_routes[path]
     _followed_routes.update(routes)
@@ -72,7 +78,7 @@ def follow_routes(routes: Mapping[str, Route]) -> None:
 def outlives_this_process(path: str) -> bool:
     """Return whether a server lives at least as long as this process.
 
-    That holds for servers reached through `follow_routes`. A silent server is then suspended or busy, and not dead.
+    That holds for the servers passed to `follow_routes`. If such a server does not reply, it is only suspended or busy.
     """
     return path in _followed_routes
 
@@ -91,7 +97,7 @@ at_fork(after_in_child=_after_fork)
 
 
 def is_from_signal_handler(error: BaseException) -> bool:
-    """Return whether `error` is a TimeoutError raised by a signal handler. A system call would have set errno."""
+    """Return whether `error` is a TimeoutError from a signal handler. One from a system call has an errno."""
     return isinstance(error, TimeoutError) and error.errno is None
 
 
@@ -281,7 +287,7 @@ class Address:
 
     def open_route(self) -> None:
         """Add this server to `own_routes`."""
-        with contextlib.suppress(OSError):  # Without a route, workers use the files.
+        with contextlib.suppress(OSError):  # Without a route, workers use the socket file and the key file.
             self._route_descriptor = os.open(self.path, os.O_PATH | os.O_CLOEXEC)
             self._route = Route(f"/proc/{self._pid}/fd/{self._route_descriptor}", self.key)
             if os.path.samefile(self._route.path, self.path):
@@ -321,7 +327,7 @@ class Address:
             os.close(lock)  # A closing server has just removed the file, so create a new one.
 
     def _check_free(self) -> None:
-        """Raise if the socket's path or the key file is in use. Leftovers of this user's dead server are fine.
+        """Raise if the socket's path or the key file is in use. Accept files that this user's dead server left.
 
         Call this before writing anything, so that unrelated files are never overwritten.
         """
@@ -375,7 +381,7 @@ class Address:
         self.listener.close()
         self._remove_directory()
         with contextlib.suppress(OSError):
-            lock, self._lock = self._lock, -1  # The number may be reused, so `forget` must not close it.
+            lock, self._lock = self._lock, -1  # `forget` must not close this descriptor a second time.
             os.close(lock)
 
     @property
@@ -425,7 +431,7 @@ def _remove_dead_directories() -> None:
 
 
 def _is_key(file: int) -> bool:
-    """Return whether a file can be a key file of this user's server. A user-supplied key leaves that file empty."""
+    """Return whether a file can be this user's key file. A key file is empty if the user supplied the key."""
     status = os.fstat(file)
     is_ours = status.st_uid == os.geteuid() and stat.S_ISREG(status.st_mode)
     return is_ours and os.pread(file, len(_MARK), 0) in (b"", _MARK)

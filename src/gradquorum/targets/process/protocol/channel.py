@@ -3,10 +3,11 @@
 The framing and the authentication handshake are those of `multiprocessing.connection`. The framing is reimplemented
 here for speed. Nothing is ever pickled.
 
-A write to a closed socket raises an error instead of SIGPIPE, which would kill a program that has restored the signal's
-default action.
+A write to a closed socket raises an exception and never triggers SIGPIPE. Python ignores that signal by default, but
+SIGPIPE would kill a program that has changed this default.
 
-Timeouts use `poll`, because a socket's own timeout restarts with each signal, such as a profiler's.
+Timeouts use `poll`, because each signal restarts a socket's own timeout. With a profiler's frequent signals, that
+timeout would never expire.
 """
 
 from __future__ import annotations
@@ -88,7 +89,7 @@ class Channel:
         self.is_patient = is_patient
         self._socket = sock
         self._descriptor = sock.fileno()
-        """The socket's descriptor, or -1 after closing, so that no system call reaches a file that reuses it."""
+        """The socket's descriptor. It is -1 after closing, because another file may then get the same number."""
         self._lock = new_lock()
         """Held while sending a message, which may be slow, and while closing the descriptor."""
         self._open_lock = new_lock()
@@ -160,17 +161,17 @@ class Channel:
         return True
 
     def is_left_unread(self) -> bool:
-        """Wait until the peer has read all sent data. Return True if it closes first, as a killed process does.
+        """Wait until the peer has read all sent data. Return True if the peer closes its socket first, or is killed.
 
-        Only the receiving thread may call this. It returns False after `ANSWER_SECONDS`, because a suspended peer may
-        still read the data later.
+        The wait ends after `ANSWER_SECONDS`. The result is then False, because a suspended peer may still read the data
+        later. Only the receiving thread may call this.
         """
         until, pause = monotonic() + ANSWER_SECONDS, _FIRST_PAUSE_SECONDS
-        while has_unread(self._descriptor) and monotonic() < until:  # `poll` has no event for this.
+        while has_unread(self._descriptor) and monotonic() < until:  # `poll` cannot wait for the peer to read.
             if self.readable(pause) and has_unread(self._descriptor):
                 time.sleep(pause)
             pause = min(2 * pause, _LONGEST_PAUSE_SECONDS)
-        # Linux sets this error before it drops the unread data of a closed socket.
+        # If the peer closes with unread data, Linux sets ECONNRESET before it drops that data and ends the loop above.
         return self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == errno.ECONNRESET
 
     def sender(self, message: bytes) -> Callable[[], Any]:
@@ -220,11 +221,11 @@ class Channel:
     def _wait_for_data(self) -> None:
         """Wait for data if a timeout is set.
 
-        This uses `poll`, because a blocking `read` could consume the data in a process that is being killed. The peer
-        relies on such data staying unread: see `is_left_unread`.
+        This uses `poll`, because a blocking `read` could still consume a message while this process is being killed.
+        The peer's `is_left_unread` would then report that the message was received.
         """
         timeout = self._timeout
-        # Poll twice, because a signal handler may have used up the timeout.
+        # Poll again after a timeout, because data may have arrived while a slow signal handler was running.
         while timeout is not None and self._descriptor >= 0 and not self._polls_in(timeout) and not self._polls_in(0):
             if not self.is_patient:
                 raise BrokenChannel(f"no answer for {timeout:.0f} s")

@@ -1,7 +1,8 @@
-"""Serialization of the messages between client and server.
+"""Serialization of the messages between an accumulator server and its client processes.
 
-This module also converts three kinds of values to and from messages: errors, *specs* (an accumulator's tensors and
-options), and *overviews* (its status, for monitoring).
+This module also converts errors, specs and overviews to and from messages. A *spec* holds an accumulator's options and
+describes its *members*, the named tensors whose gradients it collects. An *overview* is an accumulator's status, for
+monitoring.
 """
 
 from __future__ import annotations
@@ -62,7 +63,7 @@ FROM_SERVER = msgspec.msgpack.Decoder(
 encode = msgspec.msgpack.Encoder().encode
 _ALWAYS_VALID_BYTES = 1 << 14
 """A request up to this size cannot exceed any limit, so it is sent without validation."""
-_MAX_CHARACTERS = m.MAX_TEXT_BYTES // 4
+_MAX_CHARACTERS = m.MAX_TEXT_BYTES // 4  # A character takes up to four bytes in UTF-8.
 
 _ERRORS: dict[str, type[GradQuorumError]] = {
     name: found
@@ -103,6 +104,7 @@ def to_failure(error: BaseException) -> m.Failure:
         else:
             error = GradQuorumError(f"the server failed: {type(error).__name__}: {error}")
     name = next(cls.__name__ for cls in type(error).__mro__ if _ERRORS.get(cls.__name__) is cls)
+    # `_numbers` names the attributes to send. One of them, `left`, lists departed workers and needs its own encoding.
     numbers = {what: getattr(error, what) for what in error._numbers if what != "left"}
     left = tuple(to_worker(worker) for worker in getattr(error, "left", ()))
     return m.Failure(name, to_text(str(error)[:_MAX_CHARACTERS]), numbers, left)
@@ -124,7 +126,8 @@ def to_spec(spec: RoundSpec) -> m.Spec:
     """Encode an accumulator's spec.
 
     Raises:
-        InvalidArgumentError: the `staleness` option calls a user's function, which cannot be sent.
+        InvalidArgumentError: the `staleness` option, the policy for stale gradients, calls a user's function. A
+            function cannot be sent.
     """
     members = tuple(
         m.MemberSpec(
@@ -172,7 +175,8 @@ def to_json(spec: RoundSpec) -> str | None:
 def from_json(text: str) -> RoundSpec:
     """Decode the result of `to_json`.
 
-    If the spec's engine is not installed, the default is used. All engines give bitwise identical results.
+    The spec's *engine* is the implementation of the arithmetic, in C++ or NumPy. If that engine is not installed, the
+    default engine is used. All engines give bitwise identical results.
 
     Raises:
         InvalidArgumentError: `text` is not a valid spec.

@@ -1,7 +1,8 @@
 """Encoding of control operations and their results.
 
-A control operation is a short, non-blocking call on an accumulator, such as reading its step. It is sent as its class
-name and its fields, so any class in `OPERATIONS` works without code here. Worker names are sent as bytes.
+A control operation is a short, non-blocking call on an accumulator, such as reading its step. Each kind of operation is
+a class in `OPERATIONS`. A client sends the server the class's name and the field values, so a new class needs no code
+here. A worker's name, which is a string or an integer, is sent as bytes if msgpack may be unable to represent it.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ T = TypeVar("T")
 
 
 def to_control(handle: int, operation: Operation[Any]) -> m.Control:
-    """Return the request for an operation."""
+    """Return the request for an operation. `handle` tells the server which accumulator object made the call."""
     arguments = [to_worker(value) if _needs_bytes(value) else value for value in msgspec.structs.astuple(operation)]
     return m.Control(handle, type(operation).__name__, tuple(arguments))
 

@@ -1,11 +1,12 @@
 """Memory layout of gradients and results: aligned arrays, one after the other, in a fixed order.
 
 Client and server exchange these arrays in one buffer. An accumulator has one or more tensors, its *members*. A gradient
-consists of the ids and values of each sparse member, and the values of each dense member. A result also has the per-row
-counts of each sparse member.
+consists of the ids and values of each sparse member, and the values of each dense member. A *result* is what
+`take_grad` returns. It also has *counts* for each sparse member: the number of gradients that touched each row.
 
-A message holds only each member's size, as a `Part`, from which each side computes the offsets. A sparse member's
-gradient has the layout that `AbstractSparseReducer.pack` writes.
+The message that goes with the buffer has one `Part` per member, which gives only the member's size. Client and server
+each compute the offsets from the parts. The layout of a sparse member must match `AbstractSparseReducer.pack`, which
+also writes gradients into such buffers.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ Spec = SparseSpec | DenseSpec
 def arrays_of(
     memory: NDArray[np.uint8], specs: Sequence[Spec], parts: Sequence[Part], *, counts: bool = False
 ) -> list[NDArray[Any]]:
-    """Return views of the arrays that are stored in `memory`.
+    """Return views of the arrays that are stored in `memory`. Set `counts` if `memory` holds a result.
 
     Raises:
         ValueError: the arrays do not fit in `memory`, or `parts` does not match `specs`.
@@ -46,7 +47,7 @@ def arrays_of(
         rows, shape = part.num_rows, part.shape
         if isinstance(spec, SparseSpec) is (rows is None):
             raise ValueError("a part and its member are not both sparse or both dense")
-        if shape is None or part.late_error is not None:
+        if shape is None or part.late_error is not None:  # An omitted or invalid member has no arrays.
             continue
         layouts: tuple[tuple[tuple[int, ...], Any], ...]
         if rows is None:
@@ -84,7 +85,7 @@ def write(memory: Any, arrays: Iterable[NDArray[Any]]) -> None:
 def write_file(arrays: Sequence[NDArray[Any]]) -> int:
     """Write `arrays` to new shared memory in the layout of `write`. Return a descriptor that the caller must close.
 
-    The memory is not mapped here, because writing fresh pages through a mapping takes twice as long.
+    This uses `pwrite`, because writing fresh pages through `mmap` takes twice as long.
 
     Raises:
         ResourceExhaustedError: memory or file descriptors have run out.
@@ -144,7 +145,8 @@ def num_gradient_bytes(specs: Sequence[Spec], parts: Sequence[Part], *, ids: boo
 def late_error_of(part: Part) -> str | None:
     """Return the message of a validation error that the client found but did not raise, or None.
 
-    The server raises that error, because a wrong row shape must be reported first, and only the server can check it.
+    As in TensorFlow, a row shape that differs from earlier gradients must be reported before any such error. Only the
+    server knows the earlier gradients, so the server raises both errors.
     """
     return None if part.late_error is None else from_text(part.late_error)
 

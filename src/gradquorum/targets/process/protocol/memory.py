@@ -1,4 +1,8 @@
-"""Allocation and accounting of shared memory. Only the server allocates, and it accepts no client's descriptor."""
+"""Allocates shared memory, and counts the bytes in use.
+
+Only the server allocates. The server is the process that holds the accumulators. It sends file descriptors of shared
+memory to its clients, and never accepts one from a client.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,7 @@ from gradquorum.core.system.memory import LARGE_BYTES, available_bytes
 
 
 def make_memory(num_bytes: int) -> int:
-    """Allocate shared memory with all pages reserved, and return its descriptor.
+    """Allocate shared memory with all pages reserved, and return its file descriptor.
 
     Raises:
         ResourceExhaustedError: memory or file descriptors have run out.
@@ -49,10 +53,10 @@ class SharedMemory:
         self._alive: dict[weakref.ref[Any], int] = {}
         """The size of each live mapping."""
         self._dead: SimpleQueue[weakref.ref[Any]] = SimpleQueue()
-        """Mappings that were garbage-collected. A finalizer can add one safely, because `put` is one C call."""
+        """Mappings that were garbage-collected. A weakref callback adds them without a lock, since `put` is atomic."""
 
     def _subtract_dead(self) -> None:
-        """Subtract the mappings that have been garbage-collected."""
+        """Subtract the sizes of garbage-collected mappings from the bytes in use."""
         with contextlib.suppress(Empty):
             while True:
                 self._num_bytes -= self._alive.pop(self._dead.get_nowait(), 0)

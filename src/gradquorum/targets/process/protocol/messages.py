@@ -1,13 +1,15 @@
-"""The typed, length-limited messages between client and server.
+"""The messages between a server, which holds accumulators, and its client processes on the same machine.
 
 Every message is a msgpack array that begins with its tag. A message that cannot be decoded closes its connection.
 `codec.py` serializes messages, `channel.py` frames them, and `layout.py` and `state.py` define the layout of arrays.
 
-A *handle* is the number of an accumulator that a client has opened. An accumulator's *members* are its tensors. A
-*take* is a request for a *round*: the gradients of one step, merged.
+A *handle* is the number by which a client refers to an accumulator that it has opened. An accumulator's *members* are
+its tensors. A *round* is the gradients of one step. A *take* is a `take_grad` call, which returns a round's mean.
 
-Requests are answered in order. A client opens one connection for each concurrent call. It also keeps one "anchor"
-connection, and its session ends when the anchor closes. These are the tags and messages of version 3:
+Requests are answered in order. A client opens one connection for each concurrent call. All its connections form one
+*session*. The client keeps one extra connection open, and the session ends when that connection closes.
+
+In this table, a "descriptor" is the file descriptor of shared memory. These are the tags and messages of version 3:
 
     request             answer
     1 Hello             32 Welcome
@@ -18,7 +20,7 @@ connection, and its session ends when the anchor closes. These are the tags and 
     6 Apply             35 Judged, or 47 Reclaimed
     7 Take              if asked for, 43 Queued and 42 Detached; then 36 Taken or 37 Withdrawn
     8 Cancel            none; the canceled take is answered instead
-    9 Acknowledge       Result, if asked for. If the client dies without reading it, the round goes to the next take
+    9 Acknowledge       Result, if asked for. If the client dies before reading it, the next take gets the round
     10 Retract          none
     11 Control          Result
     12 GetState         46 State, and a descriptor
@@ -32,13 +34,14 @@ connection, and its session ends when the anchor closes. These are the tags and 
 Any request may be answered with 44 Failure. A waiting client receives 40 Heartbeat, and every session receives 41 Bye
 when the server closes.
 
-An apply is one request and one reply. The worker validates the gradient, and sums the rows of duplicate ids. If sums
-use a wider dtype than the gradient, the server sums those rows instead. The worker writes the gradient once, to a
-"block": a buffer of shared memory that the server has allocated for this connection. The accumulator uses large
-gradients in place, and copies small ones. Only the same connection reuses a block, once nothing reads it any more.
+`Apply` submits a gradient, with one request and one reply. The client validates the gradient, and sums the rows of
+duplicate ids. If the accumulator sums in a wider dtype than the gradient's, the server sums those rows instead. The
+client writes the gradient to a *block*, a buffer of shared memory that the server has allocated for this connection.
+The accumulator uses large gradients in place, and copies small ones. Once the server no longer reads a block, the same
+connection may reuse it.
 
-A result is written to new shared memory, which the taking client maps copy-on-write. Small gradients and results are
-sent inside the message instead.
+The result of a take is written to new shared memory, which the client maps copy-on-write. Small gradients and results
+are sent inside the message instead of in shared memory.
 """
 
 from __future__ import annotations
@@ -85,7 +88,7 @@ class Part(_Message):
     shape: Sizes | None
     """The shape of a row or of a dense array, or None if the member is omitted."""
     late_error: Text | None = None
-    """A validation error that the client found. The server raises it, but reports a wrong row shape first."""
+    """A validation error that the client found. The server raises it after its own check of the row shape."""
 
 
 Parts = Annotated[tuple[Part, ...], Meta(max_length=MAX_MEMBERS)]
@@ -98,7 +101,7 @@ class MemberSpec(_Message):
     sparse: bool | Literal["keyed"]
     """Whether the tensor is sparse, or "keyed" for a keyed table.
 
-    That is not a separate field, because older releases would ignore such a field and misread the checkpoint.
+    "keyed" is not a separate field, because older releases would ignore such a field and misread the checkpoint.
     """
     dtype: Annotated[bytes, Meta(max_length=32)]
     shape: Annotated[tuple[Size | None, ...], Meta(max_length=64)]
@@ -109,6 +112,7 @@ class Spec(_Message):
     """An accumulator's tensors and options. Checkpoints store it too, so its fields are part of the file format."""
 
     kind: Text
+    """The name of the accumulator's class."""
     members: Annotated[tuple[MemberSpec, ...], Meta(max_length=MAX_MEMBERS)]
     options: Annotated[dict[str, str | int | bool | None], Meta(max_length=32)]
     """All options except `staleness`."""
@@ -137,7 +141,7 @@ class Open(_Message, tag=2):
 
 
 class Close(_Message, tag=3):
-    """Close a handle, or all handles of its accumulator."""
+    """Close a handle. With `for_all`, close all handles of its accumulator."""
 
     handle: Size
     for_all: bool
@@ -160,11 +164,11 @@ class Lend(_Message, tag=5):
     local_step: Int64 | None = None
     worker: Text | None = None
     sequence: Size | None = None
-    """This field and the two above are as in `Apply`, so that a stale or duplicate gradient never waits for memory."""
+    """This field and the two above let the server reject a stale or duplicate gradient before it waits for memory."""
 
 
 class Apply(_Message, tag=6):
-    """Apply a gradient that is stored in a block or in this message."""
+    """Submit a gradient that is stored in a block or `inline`. The fields after `parts` are as in `apply_grad`."""
 
     handle: Size
     block: Size | None
@@ -178,7 +182,7 @@ class Apply(_Message, tag=6):
 
 
 class Take(_Message, tag=7):
-    """Wait for a round."""
+    """Wait for a round. `num_required`, `timeout` and `exact` are as in `take_grad`."""
 
     handle: Size
     number: Size
@@ -225,7 +229,7 @@ class GetState(_Message, tag=12):
 
 
 class WaitPublished(_Message, tag=14):
-    """Wait until the updating process announces that the parameters of a step are ready."""
+    """Wait until the process that runs the optimizer announces that the parameters of a step are ready."""
 
     handle: Size
     step: Int64
@@ -251,7 +255,7 @@ class Goodbye(_Message, tag=16):
 
 
 class LoadState(_Message, tag=18):
-    """Load the state in a block into the accumulator, and free the block."""
+    """Restore the accumulator from the state that the client wrote to a block, and free the block."""
 
     handle: Size
     block: Size
@@ -278,13 +282,14 @@ class Opened(_Message, tag=33):
 
     handle: Size
     engine_name: Text
+    """Which code does the arithmetic: "native" (C++) or "reference" (NumPy)."""
     spec: Spec | None
     num_workers: Size
     """The number of workers that were already live."""
 
 
 class Lent(_Message, tag=34):
-    """The reply to `Lend`: a new block of shared memory. Its descriptor follows the message."""
+    """The reply to `Lend`: a new block, whose descriptor follows. `freed` and `reclaimed` are as in `Judged`."""
 
     block: Size
     num_bytes: Size
@@ -293,14 +298,16 @@ class Lent(_Message, tag=34):
 
 
 class Judged(_Message, tag=35):
-    """The reply to `Apply`: whether the gradient was accepted (its receipt), and changes to the connection's blocks."""
+    """The reply to `Apply`: the fields of the `ApplyReceipt`, and changes to the connection's blocks."""
 
     status: Annotated[int, Meta(ge=0, le=15)]
+    """Whether the gradient was accepted, and if not, why. It is an index into `ApplyStatus`."""
     step: Int64
     lag: Annotated[int, Meta(ge=0)]
     """The number of steps by which the gradient is behind. It can exceed int64, but fits in msgpack's uint64."""
     num_accumulated: Size
     first_status: Annotated[int, Meta(ge=0, le=15)] | None
+    """For a duplicate, the status of the original gradient, if that is still known."""
     freed: Ids
     """Blocks that this connection may write to again."""
     reclaimed: Ids
@@ -308,7 +315,7 @@ class Judged(_Message, tag=35):
 
 
 class Taken(_Message, tag=36):
-    """A merged round, inline or in shared memory whose descriptor follows. The client must acknowledge it."""
+    """The result of a take, inline or in shared memory whose descriptor follows. The client must acknowledge it."""
 
     parts: Parts
     num_bytes: Size
@@ -339,7 +346,7 @@ class Bye(_Message, tag=41):
 
 
 class Detached(_Message, tag=42):
-    """A round has been assigned to the take. The server is merging it, and the result will follow."""
+    """A round has been assigned to the take. The server is computing the result, which will follow."""
 
 
 class Queued(_Message, tag=43):
@@ -367,14 +374,14 @@ class State(_Message, tag=46):
 
 
 class Reclaimed(_Message, tag=47):
-    """The request had no effect, because the server had freed its block. The client retries with another."""
+    """The request had no effect, because the server had released its block. The client retries with a new block."""
 
     reclaimed: Ids
     """Blocks whose memory the server has released. The client must unmap them."""
 
 
 class RoundOverview(_Message):
-    """A `RoundStatus` within `Overviews`. Worker names need encoding, so they are sent outside `overview`."""
+    """One accumulator's monitoring snapshot. Worker names must be encoded as bytes, so they are not in `overview`."""
 
     shared_name: Text
     overview: Overview

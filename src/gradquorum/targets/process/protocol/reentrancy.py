@@ -1,8 +1,9 @@
-"""A deadlock guard for a process that is both a server and its client.
+"""A deadlock guard for a process that runs an accumulator server and is also a client of that server.
 
 A finalizer or a signal handler can interrupt server code, either in a server thread or in any thread that is calling
-one of the server's accumulators. If the handler then calls the server over the socket, another thread has to answer.
-That thread may need a lock that the interrupted thread holds. Clients therefore check here before each call.
+one of the server's accumulators. If the handler then calls the server over the socket, a second thread has to answer.
+The second thread may need a lock that the interrupted thread holds, so both would wait forever. Clients therefore use
+this module to detect that case before each call.
 """
 
 from __future__ import annotations
@@ -54,6 +55,9 @@ def check_outside(path: str) -> None:
 
 
 def log_discarded(count: int) -> None:
-    """Log how many gradients a `close` discarded after it was moved to a background thread to avoid a deadlock."""
+    """Log how many gradients an accumulator's `close` discarded.
+
+    A `close` that would deadlock runs in a background thread instead, so it cannot return the count to its caller.
+    """
     if count:
         _logger.warning("%d gradients were discarded: a signal handler or finalizer closed their accumulator", count)

@@ -1,7 +1,8 @@
-"""Memory layout of an accumulator's state, which client and server exchange in one buffer because it may be large.
+"""The memory layout of an accumulator's `state_dict()`, a mapping of names to arrays.
 
-The buffer begins with a *table* of contents in msgpack: the name, dtype and shape of each array. The arrays follow in
-that order, each aligned.
+A state may be large, so client and server exchange it in one shared-memory buffer. The buffer begins with a table of
+contents in msgpack, which lists the name, dtype and shape of each array. In this file, *table* always means that list.
+The arrays follow in the same order, each aligned to 64 bytes.
 """
 
 from __future__ import annotations
@@ -79,7 +80,7 @@ def unpack(memory: NDArray[np.uint8], table_bytes: int) -> dict[str, NDArray[Any
 
 
 def pack(state: Mapping[str, NDArray[Any]]) -> tuple[m.State, int]:
-    """Return the reply that announces a state, and the descriptor of the memory that holds it.
+    """Write a state to shared memory. Return the reply message with its sizes, and the memory's file descriptor.
 
     Raises:
         ResourceExhaustedError: there is no shared memory.

@@ -1,1 +1,1 @@
-"""The server side of the process target."""
+"""The server that shares accumulators between the processes of one machine."""

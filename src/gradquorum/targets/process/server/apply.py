@@ -1,8 +1,11 @@
 """Server side of `apply_grad`: allocates shared memory for a gradient, then validates and accumulates the gradient.
 
-A client first sends `Lend` to get a *block*, a buffer of shared memory. It writes its gradient there, and sends
-`Apply`. A large gradient is *lent*: the accumulator uses its values in place. A gradient has one *member* for each of
-the accumulator's tensors.
+A client sends `Lend` to get a *block*, a buffer of shared memory. It writes its gradient there, and sends `Apply`.
+When the server is done with a block, a reply reports the block as *freed*, which means that the client may reuse it. If
+memory is short, the block is instead *reclaimed*: its memory is returned to the system.
+
+An accumulator collects gradients for one or more tensors, its *members*. `Apply` has one `Part` with each member's
+size. In these functions, `peer` is the client's connection, and `hosted` is the accumulator.
 
 The client can write to its block at any time, so nothing in the block is trusted. Sizes are checked against the memory
 that the server allocated, ids are copied before they are validated, and values are only used in arithmetic.
@@ -65,21 +68,21 @@ def handle_lend(server: ServerContext, peer: Peer, message: m.Lend) -> tuple[m.L
 
 
 def handle_apply(server: ServerContext, peer: Peer, message: m.Apply) -> m.Judged | m.Reclaimed:
-    """Apply a gradient. The reply also tells the client which of its blocks are reusable or have been freed."""
-    # `_apply` is a separate function so that its views of the block are freed on return. The block is then reusable,
+    """Apply a gradient. The reply also tells the client which of its blocks are freed or reclaimed."""
+    # `_apply` is a separate function so that its views of the block are deleted on return. The block is then reusable,
     # unless the accumulator uses it in place.
     receipt = _apply(server, peer, message)
     if receipt is None:
         return m.Reclaimed(peer.buffers.reclaimed())
-    if server.budget.waiting:  # Other applies need the memory, so the client must not keep idle blocks.
+    if server.budget.waiting:  # Other requests are waiting for memory, so this client must not keep unused blocks.
         peer.buffers.reclaim()
     return m.Judged(*pack_receipt(receipt), peer.buffers.freed(), peer.buffers.reclaimed())
 
 
 def _apply(server: ServerContext, peer: Peer, message: m.Apply) -> ApplyReceipt | None:
-    """Validate a gradient and pass it to its accumulator. Return None if its block has been freed."""
+    """Validate a gradient and pass it to its accumulator. Return None if its block has been reclaimed."""
     deadline, peer.deadline = peer.deadline, None
-    # Read the block before anything can raise, because only blocks that were read are reported as reusable.
+    # Read the block before anything can raise. A block that is never read is never reported as freed.
     memory = (
         np.frombuffer(message.inline or b"", np.uint8) if message.block is None else _read(server, peer, message.block)
     )
@@ -99,11 +102,11 @@ def _apply(server: ServerContext, peer: Peer, message: m.Apply) -> ApplyReceipt 
         for spec, part in zip(hosted.members, message.parts, strict=False):
             is_empty = part.shape is None or part.num_rows == 0 or part.late_error is not None
             m.check(is_empty or spec.reduction_type != "MEAN_BY_WEIGHT", "expected no values with a weight of 0")
-    lend = False
+    lend = False  # Whether the accumulator may use the values in place. Only large gradients qualify.
     if message.block is not None and len(memory) >= LEND_FROM_BYTES and peer.buffers.admit_loan():
         lend = is_lent(hosted.members, message.parts)
         # Record the bytes used in place, so that the memory limit does not count them twice. The ids are always copied.
-        # If the accumulator copies the values too, the record expires when `memory` is freed.
+        # The accumulator may still decide to copy the values. This record then disappears together with `memory`.
         if lend:
             peer.buffers.mark_lent(message.block, num_gradient_bytes(hosted.members, message.parts, ids=False))
     options = ApplyOptions(message.local_step, worker, message.sequence, message.weight, lend, message.timeout)
@@ -134,23 +137,23 @@ def _apply(server: ServerContext, peer: Peer, message: m.Apply) -> ApplyReceipt 
 
 
 def _read(server: ServerContext, peer: Peer, block: int) -> NDArray[np.uint8] | None:
-    """Return a block's memory, or None if it was freed, for example to stay within the server's memory limit."""
+    """Return a block's memory, or None if the block was reclaimed, for example to stay within the memory limit."""
     budget = server.budget
     if budget.max_bytes is not None and not budget.has(peer.buffers.kept_bytes(block)):
-        # There is no room to copy the gradient, so free the idle blocks. A newly allocated block is not freed, because
-        # room for its copy was checked at allocation.
+        # There is no room to copy the gradient, so reclaim the blocks that the client keeps for reuse, including this
+        # one. A new block is not reclaimed, because room for its copy was checked at allocation.
         peer.buffers.recall()
     return peer.buffers.read(block)
 
 
 def _gradients(hosted: HostedRound, views: list[Any], parts: tuple[m.Part, ...]) -> list[CheckedSparse | CheckedDense]:
-    """Return the members of a gradient, validated as in a local apply."""
+    """Return the gradient of each member, validated as `apply_grad` does within one process."""
     arrays = iter(views)
     gradients: list[CheckedSparse | CheckedDense] = []
     gradient: CheckedSparse | CheckedDense
     for name, spec, part in zip(hosted.names, hosted.members, parts, strict=True):
         where = f"{name}: " if name else ""
-        late = late_error_of(part)
+        late = late_error_of(part)  # An error that the client found, and left for the server to raise.
         if isinstance(spec, SparseSpec):
             if part.shape is None or late is not None:
                 gradient = empty_sparse(spec)._replace(row_shape=part.shape, late_error=late)

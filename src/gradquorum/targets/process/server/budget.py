@@ -1,8 +1,10 @@
 """The server-wide memory limit, `max_bytes`.
 
-When the limit is reached, an *apply* (a client's `apply_grad`) blocks until a *take* (`take_grad`) frees memory, or
-raises if no take can. The apply waits before it gets its *block*, a buffer of shared memory, so it holds no memory that
-others need. A finished take is briefly *retractable*: its client can still undo it, so its gradients stay in memory.
+An *apply* is a client's `apply_grad` call, and a *take* is a `take_grad` call. When the limit is reached, an apply
+waits until a take frees memory, or raises if no take can. The apply gets its shared memory buffer only after the wait,
+so a waiting apply holds no memory that others need.
+
+A finished take is briefly *retractable*: its client can still undo it, so its gradients stay in memory.
 """
 
 from __future__ import annotations
@@ -29,9 +31,11 @@ class MemoryBudget:
     """The memory accounting for a server's accumulators and connections. It applies backpressure at `max_bytes`.
 
     Guarded by ``_peers_lock``: ``_orphaned`` and ``peers``. ``peers`` is immutable, so reading it needs no lock.
-    Guarded by ``_poll_lock``: ``_known_full``. One thread polls at a time. A thread that finds room leaves ``waiting``
-    before the next thread polls. The next thread then sees that a gradient is about to arrive, and does not conclude
-    that all takes are stuck.
+    Guarded by ``_poll_lock``: ``_known_full``.
+
+    Waiting applies poll for free memory, one at a time. An apply that finds room removes itself from ``waiting`` before
+    the next apply polls. The next apply then sees that a gradient is about to arrive. That gradient may let a take
+    finish, so the next apply keeps waiting and does not raise.
     """
 
     def __init__(self, rounds: RoundRegistry, max_bytes: int | None, server_ended: SignalSafeEvent) -> None:
@@ -48,7 +52,7 @@ class MemoryBudget:
         """The buffer pools of closed connections whose gradients are still in an accumulator."""
         self._poll_lock = new_lock()
         self._known_full = 0.0, 0
-        """A time, and a size that did not fit. Until that time, applies at least that large skip their poll."""
+        """An expiry time, and a size that did not fit. Until then, waiting applies of at least that size skip polls."""
 
     # Accounting
 
@@ -58,7 +62,7 @@ class MemoryBudget:
             self.peers |= {peer}
 
     def remove_peer(self, peer: Peer) -> None:
-        """Remove a closed connection. Its blocks are still counted while accumulators hold them."""
+        """Remove a closed connection. Its buffers are still counted while accumulators hold them."""
         with self._peers_lock:
             self.peers -= {peer}
             self._orphaned = [pool for pool in (*self._orphaned, peer.buffers) if pool.lent_bytes]
@@ -77,7 +81,7 @@ class MemoryBudget:
 
     @property
     def retractable_since(self) -> float:
-        """When the oldest take that can still be retracted was acknowledged, or infinity if there is none."""
+        """The time at which the oldest retractable take finished, or infinity if there is no such take."""
         return min((peer.take.acknowledged_at for peer in self.peers if peer.take.acknowledged), default=float("inf"))
 
     def has(self, num_bytes: int) -> bool:
@@ -85,12 +89,12 @@ class MemoryBudget:
         return self.max_bytes is None or self.held_bytes + num_bytes <= self.max_bytes
 
     def reclaim(self) -> None:
-        """Free the blocks of gradients that have been merged."""
+        """Free the buffers whose gradients the accumulators no longer need."""
         for peer in self.peers:
             peer.buffers.reclaim()
 
     def recall(self) -> None:
-        """Free the idle blocks that clients keep for future gradients."""
+        """Free the idle buffers that clients keep for future gradients."""
         for peer in self.peers:
             peer.buffers.recall()
 
@@ -99,12 +103,12 @@ class MemoryBudget:
     def wait(
         self, peer: Peer, hosted: HostedRound, handle: Handle, num_bytes: int, deadline: Deadline, options: ApplyOptions
     ) -> None:
-        """Wait until `num_bytes` more bytes fit, or until `options` shows that the gradient will be dropped anyway.
+        """Wait until `num_bytes` more bytes fit, or until the gradient would be dropped as stale or as a duplicate.
 
         Raises:
             ResourceExhaustedError: the bytes do not fit, and either blocking is off or no take can free enough.
             DeadlineExceededError: the deadline has passed.
-            CancelledError: the handle was closed during the wait.
+            CancelledError: the client's accumulator object (`handle`) was closed during the wait.
             BrokenChannel: the client has disconnected.
         """
         if self.has(num_bytes):
@@ -136,8 +140,8 @@ class MemoryBudget:
             self._known_full = 0.0, 0
             self.waiting[peer] = num_bytes
             versions = self._rounds.versions
-            # Read this before counting bytes. Otherwise a take could free its memory between the two reads, and both
-            # reads would miss that.
+            # Read `retractable_since` before `held_bytes`. In the other order, a take could free its memory between the
+            # two reads. We would then count that memory as held, but would not expect it to be freed.
             frees_soon = num_bytes <= limit and not deadline.passed and self.retractable_since < cutoff
             for free in (self.reclaim, self.recall):
                 free()

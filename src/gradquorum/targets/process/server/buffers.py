@@ -1,8 +1,10 @@
 """The server's pool of *blocks* for one connection: numbered buffers of shared memory that the client writes to.
 
-A block is *lent* while an accumulator uses the gradient in it without a copy. Afterwards a reply from the server
-reports the block as either *freed* or *reclaimed*. The client may write to a freed block again. A reclaimed block's
-memory has been returned to the system.
+The server is the process that holds the accumulators. It copies the gradient out of a *small* block, one below
+`LEND_FROM_BYTES`. A larger block can instead be *lent*: an accumulator then uses the gradient in place.
+
+When the server is done with a block, a reply reports the block as either *freed* or *reclaimed*. The client may write
+to a freed block again. A reclaimed block's memory has been returned to the system.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from gradquorum.targets.process.protocol.layout import LEND_FROM_BYTES
 from gradquorum.targets.process.protocol.memory import as_bytes
 
 _INITIAL_LENT_BLOCKS, _MAX_LENT_BLOCKS = 4, 8
-"""The initial and the maximum limit on a connection's zero-copy blocks. Further gradients are copied."""
+"""The limit on a connection's lent blocks starts at the first number, and can grow to the second. See `admit_loan`."""
 _COPIES_PER_BLOCK = 16
 """Allocating a block takes about as long as copying its gradient this many times."""
 
@@ -32,11 +34,13 @@ class _Reader(weakref.ref[Any]):
     __slots__ = ("lent_bytes", "number")
     number: int
     lent_bytes: int
-    """The bytes that an accumulator uses in place in the block."""
+    """The number of the block's bytes that an accumulator uses in place."""
 
 
 class BufferPool:
-    """The blocks of one connection. Other threads may only use `lent_bytes`, `is_awaited`, `reclaim` and `recall`.
+    """The blocks of one connection.
+
+    One thread serves the connection. Other threads may only use `lent_bytes`, `is_awaited`, `reclaim` and `recall`.
 
     Guarded by ``_lock``: everything except ``_dead``, ``_copied`` and ``_num_copied``. Only the connection's thread
     changes the last two.
@@ -53,7 +57,7 @@ class BufferPool:
         self._readers: dict[int, _Reader] = {}
         """The readers of the large blocks in use. A block is unused once its array is garbage-collected."""
         self._dead: deque[Any] = deque()
-        """Readers whose arrays were garbage-collected. Any thread can add one, because `append` is one C call."""
+        """Readers whose arrays were garbage-collected. Any thread can add one, because `append` is atomic."""
         self._copied: tuple[int, ...] = ()
         """The small block from which a gradient is being copied. It is reusable once the request is answered."""
         self._num_copied = 0
@@ -76,7 +80,10 @@ class BufferPool:
                     self._awaited.discard(number)
 
     def kept_bytes(self, number: int) -> int:
-        """Return the memory needed to copy a gradient out of a small, reused block, or 0 for any other block."""
+        """Return the extra bytes needed to copy the gradient out of a small block that the client is reusing.
+
+        Return 0 for a large block. Also return 0 for a new block, because room for its copy was checked at allocation.
+        """
         with self._lock:
             num_bytes = 0 if number in self._awaited or number not in self._blocks else len(self._blocks[number])
         return num_bytes if num_bytes < LEND_FROM_BYTES else 0
@@ -84,8 +91,8 @@ class BufferPool:
     def read(self, number: int) -> NDArray[np.uint8] | None:
         """Return a block's memory, or None if the block has been reclaimed.
 
-        A block that is large enough for zero-copy stays in use while the array or a view of it lives. A smaller block
-        is copied before the request is answered, so the next call of `freed` reports it as reusable.
+        A large block stays in use while the returned array or a view of it lives. For a small block, the caller must
+        copy the gradient before replying, because the next call of `freed` reports the block as reusable.
 
         Raises:
             ValueError: this connection has no such block, or the block is still in use.
@@ -114,24 +121,24 @@ class BufferPool:
         return mapping
 
     def admit_loan(self) -> bool:
-        """Return whether an accumulator may keep the block that was just read. The client then needs another block.
+        """Return whether an accumulator may keep the block that was just read. If so, the client needs another one.
 
         The number of lent blocks is limited, and further gradients are copied. The limit grows by one whenever copying
-        has cost as much as allocating a block. So a worker that is only occasionally faster than the merges does not
-        keep blocks that it rarely uses.
+        has cost as much as allocating a block. A worker that only occasionally exceeds the limit therefore does not
+        get extra blocks, which it would rarely use.
         """
         admits = self.num_in_use <= min(_INITIAL_LENT_BLOCKS + self._num_copied // _COPIES_PER_BLOCK, _MAX_LENT_BLOCKS)
         self._num_copied += not admits
         return admits
 
     def mark_lent(self, number: int, num_bytes: int) -> None:
-        """Record how many bytes of a block an accumulator will use in place, until the block's reader is gone."""
+        """Record that an accumulator uses `num_bytes` of a block in place, while the array from `read` lives."""
         with self._lock:
             if number in self._readers:
                 self._readers[number].lent_bytes = num_bytes
 
     def take_back(self, number: int) -> NDArray[np.uint8] | None:
-        """Remove a block from the pool and return a private copy of it, or None as `read` does.
+        """Remove a block from the pool and return a private copy of it. Return None if it was reclaimed.
 
         Raises:
             ValueError: as for `read`.
@@ -178,9 +185,10 @@ class BufferPool:
             self._free(self._pop_unused())
 
     def recall(self) -> None:
-        """Release the memory of all idle blocks that the client keeps for future gradients.
+        """Release the memory of the freed blocks, which the client keeps for future gradients.
 
-        A client that is writing to such a block gets `Reclaimed` in reply to its apply, and retries with another block.
+        The client may have started to reuse such a block without the server's knowledge. Its request then gets the
+        reply `Reclaimed`, and it retries with another block.
         """
         with self._lock:
             self._free(self._blocks.keys() - self._readers.keys() - self._awaited - {*self._copied})
@@ -212,6 +220,6 @@ class BufferPool:
 
     @property
     def lent_bytes(self) -> int:
-        """The bytes that accumulators use in place in the blocks."""
+        """The total number of bytes in the blocks that accumulators use in place."""
         with self._lock:
             return sum(reader.lent_bytes for reader in self._readers.values() if reader() is not None)

@@ -1,19 +1,21 @@
 """A server's checkpoint folder, which holds a snapshot and possibly a journal for each accumulator.
 
 A *snapshot* is an accumulator's whole state. A server that saves every change (``--every 0``) appends the changes to a
-*journal* beside the snapshot. A *spec* describes an accumulator's tensors and options.
+*journal* beside the snapshot. A *spec* describes an accumulator's tensors and options. A *round* is the gradients of
+one step.
 
 ``docs/checkpoints.md`` says when the files are written and what that guarantees. These are the rare cases:
 
-* Accumulators are restored before the server accepts connections, on a different engine if necessary. A `staleness`
-  option that calls a user's function cannot be saved, so its accumulator is restored when that option is passed again.
-* Workers that had left still count as having left after a restart, unless all workers had left.
-* For `take_async`, the server records the delivery of the result only just after the call returns.
+* Accumulators are restored before the server accepts connections, switching between C++ and NumPy if necessary.
+* A user's function in the `staleness` option cannot be saved. Such an accumulator is restored only when the program
+  creates it again with that option.
+* A restarted server remembers which workers had left. If all of them had left, it forgets them.
+* For `take_async`, the server records that the client has the result shortly after the call returns, not before.
 * With ``--every 0``, changes made by the server's own process are saved every second.
-* If a save fails during a take request, the accumulator keeps the gradients. Any other call raises `UnavailableError`
-  with an unknown outcome. If no call waits for the save, or the save only records that a result arrived, the failure is
-  logged and the save is retried.
-* The folder may also hold a checkpoint of `Parameters`, which the server ignores.
+* If a save fails during `take_grad`, the accumulator keeps the gradients. If it fails during any other call, that call
+  raises `UnavailableError`, and may or may not have taken effect.
+* A failed save is logged and retried if no call waits for it, or if it only records that a client has a result.
+* The folder may also hold a checkpoint of the model's tables, from `gq.Parameters`. The server ignores it.
 """
 
 from __future__ import annotations
@@ -54,7 +56,7 @@ class Checkpoints:
 
         Args:
             directory: the folder. It is created if it is missing.
-            appenders: the identifiers of the threads that save after each apply, or None to keep no journals.
+            appenders: the identifiers of the threads that save after each `apply_grad`, or None to keep no journals.
         """
         self._appenders = appenders
         self._directory = os.path.abspath(os.fsdecode(directory))
@@ -119,7 +121,7 @@ class Checkpoints:
             os.utime(self._lock_path)
 
     def close(self) -> None:
-        """Unlock the folder. A forked child shares the lock, so it only closes its descriptor."""
+        """Unlock the folder. In a forked child, only close the descriptor, because the parent still needs the lock."""
         if self._lock >= 0:
             if os.getpid() == self._pid:
                 unlock(self._lock)  # Unlock explicitly, because a recently forked child may still have the descriptor.
@@ -129,6 +131,8 @@ class Checkpoints:
 
 class RoundFile:
     """The snapshot file of one accumulator, with its journal.
+
+    In the methods, `host` holds the accumulator's state, and `own_handle` is the server's own reference to that state.
 
     Guarded by ``_lock``: the files, and every attribute that changes after `__init__`. Reading ``_saved`` needs no
     lock.
@@ -143,7 +147,7 @@ class RoundFile:
         self._check_folder = check_folder
         self._lock = new_lock()
         self._version = -1
-        """The accumulator's version at the last save."""
+        """The accumulator's version at the last save. The version is a counter of changes."""
         self._is_over = False
         """Whether the accumulator has been closed for good. A new accumulator may then use the path."""
 
@@ -171,7 +175,7 @@ class RoundFile:
             return from_json(text)
 
     def restore(self, host: RoundHost, own_handle: Handle) -> None:
-        """Load the checkpoint into a new accumulator. Workers that were live must join again.
+        """Load the checkpoint into a new accumulator. Workers that had not left must register again.
 
         Raises:
             InvalidArgumentError: the file is not a checkpoint, or has a different spec.
@@ -221,7 +225,8 @@ class RoundFile:
                 snapshot, serial = _snapshot(host, own_handle)
                 saved = Saved.of(snapshot, serial)
                 try:
-                    if saved != self._saved:  # The version also changes on merges and closed handles.
+                    # Some changes need no write, such as summing gradients to save memory, or closing a client.
+                    if saved != self._saved:
                         self._write(host, snapshot, serial)
                     self._saved = saved
                 except BaseException:
@@ -239,9 +244,10 @@ class RoundFile:
                 self._write_without_journal(host, snapshot)
 
     def num_mergeable(self, prefix: Prefix) -> int:
-        """Return how many of the oldest gradients this thread may merge now to save memory.
+        """Return how many of the oldest gradients this thread may sum into one, to save memory.
 
-        The journal records gradients one by one, so a thread that writes the journal may merge only saved gradients.
+        `prefix` holds the candidates. The journal records gradients one by one, so a thread that writes the journal may
+        sum only those that are already saved.
         """
         saved = self._saved
         if saved is None or saved.serials[-1] != prefix.serial or threading.get_ident() not in (self._appenders or ()):
@@ -290,7 +296,7 @@ class RoundFile:
 
 
 def _snapshot(host: RoundHost, own_handle: Handle) -> tuple[Snapshot, int]:
-    """Return a snapshot, and the serial number of its open round: the gradients that are still being collected."""
+    """Return a snapshot, and the serial number of the round that is still collecting gradients."""
     while True:
         serial = host.round.serial
         snapshot = host.round.snapshot(own_handle)

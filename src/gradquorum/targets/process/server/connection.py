@@ -1,7 +1,8 @@
 """Server side of one connection: a thread that does the handshake, then handles one request at a time.
 
-A *take* is a request for merged gradients. After the client acknowledges the result, it can still *retract* the take
-for a short time, for example after Ctrl-C. Then the take becomes *final*, and its gradients are freed.
+A *session* is all connections of one client process. A *take* is one `take_grad` call. After the client acknowledges
+the result, it can still *retract* (undo) the take for a short time, for example after Ctrl-C. When that time is over,
+the take becomes *final*, and its gradients are freed.
 """
 
 from __future__ import annotations
@@ -43,7 +44,10 @@ from gradquorum.targets.process.server.peer import Peer
 _RETRACT_SECONDS = 0.1
 """How long a take can be retracted after its acknowledgment, unless the client sends another request first."""
 _RELIED_ON = (Apply, Join, Leave, LastSequence, NumAccepted)
-"""Workers rely on the replies to these requests. With `saves_each_change`, such a request fails if its save fails."""
+"""Workers rely on the replies to these requests.
+
+If the server saves each change to disk before it replies, a failed save makes such a request fail.
+"""
 
 _logger = logging.getLogger("gradquorum")
 
@@ -95,7 +99,7 @@ class Connection:
         if session is None:
             return False
         peer.session = session
-        peer.is_anchor = hello.session is None
+        peer.is_anchor = hello.session is None  # The *anchor* is the connection that started the session.
         peer.channel.send(encode(Welcome(VERSION, session.token)))
         return True
 
@@ -111,11 +115,11 @@ class Connection:
         if kind is Goodbye:
             peer.session.orderly = True
             return False
-        # A read-only request may come from a signal handler in the client. If that handler then raises, the client
-        # retracts the take, so the take must not become final yet.
+        # A read-only request may come from a signal handler that has interrupted the client's `take_grad`. If that
+        # handler then raises, the client retracts the take. So a read-only request must not make the take final early.
         may_raise = _is_query(message) and peer.busy_since < final_at
-        # Any other request makes the last take final. A `Release` does not, because clients send it before any request,
-        # including a read-only one.
+        # Any other request makes the take final, except `Retract` and `Release`. A `Release` reports garbage-collected
+        # accumulators, and the client may send it just ahead of a read-only request.
         if peer.take.acknowledged and kind not in (Retract, Release) and not may_raise:
             peer.take.finalize()
         peer.opened = None
@@ -162,11 +166,11 @@ class Connection:
             if self._server.saves_each_change:
                 with contextlib.suppress(ClosedError):  # The client is gone, so sending the reply will fail.
                     self._peer.session.get(message.handle)[0].try_to_save()
-        elif is_relied_on or isinstance(message, (Control, LoadState)):  # These changes are never undone.
+        elif is_relied_on or isinstance(message, (Control, LoadState)):  # A restart must not undo these changes.
             try:
                 self._peer.session.get(message.handle)[0].save()
             except BaseException as error:
-                if type(reply) is Judged:
+                if type(reply) is Judged:  # This reply is never sent, so the next one must report the freed memory.
                     self._peer.buffers.restore_notices(reply.freed, reply.reclaimed)
                 if not isinstance(error, GradQuorumError):
                     raise
@@ -184,9 +188,10 @@ class Connection:
         peer.take.end()
         peer.buffers.end()
         server.budget.remove_peer(peer)
-        if peer.opened is not None:
+        if peer.opened is not None:  # The client never confirmed that it received the reply to its `Open`.
             peer.session.undo_open(peer.opened)
-        # A session's other connections end with it. If the server is closing, they still send their replies first.
+        # When the anchor closes, end the session and shut down its other connections. If the server is closing,
+        # `sessions.end` returns False, so those connections can still send their replies.
         if peer.is_anchor and server.sessions.end(peer.session):
             for other in server.budget.peers:
                 if other.session is peer.session:

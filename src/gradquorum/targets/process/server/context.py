@@ -1,4 +1,4 @@
-"""The parts of a server that all of its connections share."""
+"""The state that all connections to an accumulator server share."""
 
 from __future__ import annotations
 
@@ -16,9 +16,11 @@ class ServerContext:
     rounds: RoundRegistry
     """The server's accumulators."""
     sessions: SessionTable
+    """The server's record of each client process."""
     budget: MemoryBudget
+    """The server-wide memory limit."""
     key: bytes = dataclasses.field(repr=False)
     """The key that clients authenticate with."""
     has_checkpoints: bool
     saves_each_change: bool
-    """Whether each change is saved before the client gets its reply."""
+    """Whether each change to an accumulator is saved to disk before the client gets its reply."""

@@ -1,7 +1,8 @@
 """The server's request handlers, one for each message type. The handlers for gradients are in `apply.py`.
 
-`Connection` calls them through `HANDLERS`, and `protocol/messages.py` says what each request means. `peer` is the state
-of the client's connection, and `hosted` is the accumulator that the request refers to.
+`Connection` calls the handlers through `HANDLERS`, and `protocol/messages.py` says what each request means. `peer` is
+the state of the client's connection. `hosted` is the accumulator that the request refers to, and `hosted.round` is its
+state machine. A *handle* is a client's open reference to an accumulator.
 """
 
 from __future__ import annotations
@@ -42,7 +43,8 @@ def _release(server: ServerContext, peer: Peer, message: m.Release) -> None:
         peer.session.release(number)
 
 
-# Takes
+# Takes. A *take* is one `take_grad` call. The client acknowledges the result when it arrives. Until the take is
+# *final*, the client can still *retract* it, for example after Ctrl-C. The next take then gets the same gradients.
 
 
 def _take(server: ServerContext, peer: Peer, message: m.Take) -> Any:
@@ -53,7 +55,7 @@ def _take(server: ServerContext, peer: Peer, message: m.Take) -> Any:
 
 
 def _cancel(server: ServerContext, peer: Peer, message: m.Cancel) -> None:
-    """Ignore a `Cancel` that arrives after its take was answered. `ServerTake` handles one that arrives in time."""
+    """Ignore a `Cancel` that arrives after its take was answered. A waiting take reads `Cancel` itself."""
 
 
 def _acknowledge(server: ServerContext, peer: Peer, message: m.Acknowledge) -> None:
@@ -62,7 +64,7 @@ def _acknowledge(server: ServerContext, peer: Peer, message: m.Acknowledge) -> N
         try:
             peer.send_and_confirm(m.Result(0))
         except BrokenChannel:
-            peer.take.roll_back()  # The client's take has not returned, and never will.
+            peer.take.roll_back()  # The client died before `take_grad` returned, so keep the gradients.
             raise
     if message.final:
         peer.take.finalize()
@@ -85,7 +87,7 @@ def _join(server: ServerContext, peer: Peer, message: m.Join) -> m.Result:
     hosted, handle = peer.session.get(message.handle)
     worker = hosted.read_worker(message.worker)
     hosted.round.num_accumulated(handle)  # This raises if the handle is closed.
-    is_elsewhere = peer.session.join(hosted, worker)
+    is_elsewhere = peer.session.join(hosted, worker)  # Whether another client process also runs this worker.
     hosted.round.join(handle, worker)
     return m.Result(is_elsewhere)
 
@@ -110,10 +112,10 @@ def _wait_published(server: ServerContext, peer: Peer, message: m.WaitPublished)
 
 
 def _load_state(server: ServerContext, peer: Peer, message: m.LoadState) -> m.Result | m.Reclaimed:
-    peer.deadline = None
+    peer.deadline = None  # The preceding `Lend` request set a deadline, which only an `Apply` request needs.
     hosted, handle = peer.session.get(message.handle)
     memory = peer.buffers.take_back(message.block)
-    if memory is None:
+    if memory is None:  # The server has already freed this shared memory, so the client must send the state again.
         return m.Reclaimed(peer.buffers.reclaimed())
     state = unpack(memory, message.table_bytes)
     hosted.host.load_state(handle, state)
@@ -142,4 +144,4 @@ HANDLERS: dict[type, Callable[[ServerContext, Peer, Any], Any]] = {
     m.LoadState: _load_state,
     m.GetOverviews: _get_overviews,
 }
-"""The handler for each request type. It returns a reply, a reply and a file descriptor, or None."""
+"""The handler for each request type. A handler returns a reply, a tuple `(reply, file descriptor)`, or None."""

@@ -1,7 +1,7 @@
 """The writer of an accumulator's journal, for a server that saves each gradient before it replies to the worker.
 
-The *journal* is an append-only file of the changes since the last *snapshot*, a file with the whole state. Both files
-store a `Link`, an id and a counter that tell which records belong to which snapshot.
+A *snapshot* is a file with the accumulator's whole state. The *journal* is an append-only file of the changes since the
+last snapshot. The snapshot and each record in the journal store a `Link`, which ties the records to their snapshot.
 
 The journal is created before any snapshot that refers to it, and is emptied only after a newer snapshot is on disk.
 After a failure or a restart, nothing is appended until a new snapshot is written, so only the last record can be
@@ -30,12 +30,15 @@ That limit bounds the time that a restart needs to replay the journal.
 
 
 class Journal:
-    """The journal beside one snapshot. Guarded by the lock of its `RoundFile`."""
+    """The journal of one snapshot file. Its owner, a `RoundFile`, does the locking."""
 
     def __init__(self, snapshot_path: str) -> None:
         self.path = journal_path(snapshot_path)
         self.link: Link | None = None
-        """The newest journal link that the snapshot on disk may contain, or None if the snapshot needs no journal."""
+        """The link of the latest snapshot, or None if that snapshot needs no journal.
+
+        It is set before the snapshot is written, so after a failed write the file on disk may have an older link.
+        """
         self._snapshot_path = snapshot_path
         self._snapshot_bytes: int | None = None
         """The snapshot's size, or None until this object has written one. Nothing is appended while it is None."""
@@ -48,7 +51,7 @@ class Journal:
         is_new = self.link is None or not os.path.lexists(self.path)
         with self._opened(os.O_CREAT) as descriptor:
             if is_new:
-                _empty(descriptor)  # An earlier accumulator with this name may have left it behind.
+                _empty(descriptor)  # An earlier accumulator with this name may have left its journal behind.
                 sync_folder(folder)
             journal, generation = self.link or (secrets.token_hex(8), 0)
             self.link = Link(journal, generation + 1)
@@ -58,7 +61,10 @@ class Journal:
         self._snapshot_bytes, self._num_bytes, self._num_records = os.path.getsize(self._snapshot_path), 0, 0
 
     def can_append(self, round_bytes: int) -> bool:
-        """Return whether both files are as this object left them, and the journal is below its size limit."""
+        """Return whether both files are as this object left them, and the journal is below its size limit.
+
+        `round_bytes` is the size of the gradients that the accumulator holds.
+        """
         if self.link is None or self._snapshot_bytes is None:
             return False
         try:
@@ -104,9 +110,10 @@ def _empty(descriptor: int) -> None:
 
 
 class JournalCompactor(Compactor):
-    """Merges accumulated gradients to save memory. Unless memory is short, it merges only those in the journal.
+    """Sums accumulated gradients early, to save memory. It skips unsaved gradients, unless memory is short.
 
-    The journal records gradients one by one, which is impossible once they are merged.
+    The journal records gradients one by one, which is impossible once they are summed. A `Prefix` holds the candidates,
+    oldest first. `num_mergeable` returns how many of them may be summed.
     """
 
     def __init__(self, spec: RoundSpec, reducers: Sequence[Any], num_mergeable: Callable[[Prefix], int]) -> None:
@@ -114,7 +121,7 @@ class JournalCompactor(Compactor):
         self._num_mergeable = num_mergeable
 
     def _merged_prefix(self, prefix: Prefix, growth: float | None) -> tuple[Contribution | None, float]:
-        # Leave unsaved gradients out of a routine merge. If `growth` is given, memory is needed now, so merge them too.
+        # `growth` is None in a routine compaction. Any other value means that memory is needed now, so skip nothing.
         if growth is None:
             del prefix.contributions[self._num_mergeable(prefix) :]
             prefix.num_bytes = sum(contribution.num_bytes for contribution in prefix.contributions)

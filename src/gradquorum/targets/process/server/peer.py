@@ -1,8 +1,8 @@
-"""State of one client connection in the server.
+"""State of one client connection in the server that shares accumulators between processes.
 
-A *session* is all connections of one client process, and its first connection is the *anchor*. An *apply* submits a
-gradient in up to two requests: `Lend` asks for a *block* of shared memory, and `Apply` says that the gradient is
-written. A *take* is a request for merged gradients.
+A *session* is all connections of one client process. The session's first connection is its *anchor*. An *apply* submits
+a gradient in up to two requests: `Lend` asks for a block of shared memory, and `Apply` says that the client has written
+the gradient. A *take* is a `take_grad` request.
 """
 
 from __future__ import annotations
@@ -33,19 +33,22 @@ class Peer:
         self.session: Any = None
         """The `Session`, once the handshake is done."""
         self.is_anchor = False
-        """Whether this connection started the session. If so, the session ends when it closes."""
+        """Whether this connection started the session. If so, closing the connection ends the session."""
         self.buffers = BufferPool()
         self.take = ServerTake(channel)
         self.deadline: Deadline | None = None
         """The deadline of an apply, from its `Lend` request until its `Apply` request."""
         self.opened: int | None = None
-        """The handle that the last request opened, if any. The next request confirms that the client received it."""
+        """The number of the accumulator handle that the last request opened, if any.
+
+        The handle is closed again if the connection ends before another request shows that the client got the reply.
+        """
         self.request: type | None = None
         """The type of the request that is being handled."""
         self.busy_since: float | None = None
         """When the current request arrived, or None after it has been answered."""
         self._heartbeat_lock = new_lock()
-        """Held from the check of `busy_since` until the heartbeat is sent."""
+        """The lock that `send_heartbeat` holds from its check of `busy_since` until it has sent the heartbeat."""
 
     @property
     def is_applying(self) -> bool:
@@ -55,7 +58,7 @@ class Peer:
     def send_heartbeat(self) -> None:
         """Send a heartbeat if the client has been waiting a while for its reply. Another thread calls this."""
         with self._heartbeat_lock:
-            since = None if self.is_anchor else self.busy_since  # No reply is ever awaited on an anchor.
+            since = None if self.is_anchor else self.busy_since  # A client never waits for a reply on its anchor.
             if since is not None and monotonic() - since >= HEARTBEAT_SECONDS / 2:
                 self.channel.send_at_once(_HEARTBEAT)
 
@@ -64,6 +67,7 @@ class Peer:
 
         A thread that is still in the handshake ends by itself, after telling its client that the server is closed.
         """
+        # A take is in flight until the client acknowledges the result, so the server must keep reading until then.
         if self.session is not None and not self.take.in_flight:
             self.channel.shut_down(socket.SHUT_RD)
 

@@ -1,8 +1,7 @@
 """The registry of a server's accumulators, by shared name.
 
-A *handle* is one open reference to an accumulator. A *lease* records that a client process is running a worker. A
-*spec* describes an accumulator's tensors and options. In class and attribute names, "round" means the accumulator's
-state. In comments, a *round* is the gradients of one step, which a *take* request returns merged.
+A *handle* is one open reference to an accumulator. A *spec* describes an accumulator's tensors and options. In class
+and attribute names, "round" means an accumulator or its state.
 """
 
 from __future__ import annotations
@@ -62,7 +61,7 @@ class HostedRound:
         options = spec.options
         is_sparse = len(spec.members) == 1 and isinstance(self.members[0], SparseSpec)
         self.is_plain = is_sparse and options.on_full != "block"
-        """Whether applies may use the fast path, `RoundHost.apply_plain`, which never blocks."""
+        """Whether `apply_grad` may use the fast path, `RoundHost.apply_plain`, which never blocks."""
         self.needs_worker = options.needs_worker
         self.weight_dtypes = tuple(dtype for dtype in spec.weight_dtypes() if dtype is not None)
         own_handle = self.round.open()
@@ -78,13 +77,18 @@ class HostedRound:
         self.closed = False
         self.saves = SaveLog(shared_name)
         self.leases = LeaseTable()
+        """Which client processes are running each worker. Each such process holds a *lease* on the worker."""
 
         if file is not None and file.exists:
             file.restore(self.host, own_handle)
             self._merge_journaled(file)
 
     def _merge_journaled(self, file: RoundFile) -> None:
-        """Merge the gradients that are now in the journal, to save memory. They had to stay separate until then."""
+        """Sum the gradients that have been saved, to free memory.
+
+        The *journal* is a file of the changes since the last checkpoint. It records gradients one by one, so they must
+        be saved before they are summed.
+        """
         if file.has_journal:
             self._compactor.look(self.round)
 
@@ -110,7 +114,7 @@ class HostedRound:
         except GradQuorumError as error:
             self.saves.failed(error)
             raise
-        except Exception as error:  # A failed save never damages the accumulator.
+        except Exception as error:  # Any error is recoverable, because saving does not change the accumulator.
             failure = GradQuorumError(f"the accumulator {self.shared_name!r} could not be saved: {error}")
             self.saves.failed(failure)
             raise failure from error
@@ -119,7 +123,7 @@ class HostedRound:
         return True
 
     def save_last(self) -> bool:
-        """Save as `save` does, at shutdown. Also combine the checkpoint and its journal in one file, if possible."""
+        """Save as `save` does, at shutdown. Also try to combine the checkpoint and its journal in one file."""
         is_saved = self.save()
         if self.file is not None:
             try:
@@ -216,9 +220,12 @@ class RoundRegistry:
         )
 
     def close(self, hosted: HostedRound, handle: Handle, *, for_all: bool = False) -> int:
-        """Close a handle, and the accumulator with its last handle. Return the number of discarded gradients."""
-        # `for_all` deletes the checkpoint, but not during shutdown: a client may call `close` only because the shutdown
-        # canceled its take.
+        """Close a handle or, with `for_all`, all handles. Return the number of discarded gradients.
+
+        Closing the last handle also closes the accumulator, unless the accumulator has a checkpoint file.
+        """
+        # `for_all` deletes the checkpoint, except during shutdown. The shutdown cancels waiting `take_grad` calls, and
+        # a client might react to that by calling `close`.
         file = hosted.file if for_all and not self._closed and handle in hosted.handles else None
         if file is not None:
             file.remove()  # Do not hold the lock: this may wait for a long save, which must not block other calls.
@@ -255,14 +262,14 @@ class RoundRegistry:
 
     def _release(self, hosted: HostedRound, handle: Handle) -> None:
         if hosted.has_lost_client and (hosted.round.num_in_flight or hosted.round.num_undelivered):
-            self.lose(hosted, handle)  # Keep a killed client's round for the next take.
+            self.lose(hosted, handle)  # The next `take_grad` must get the result that a dead client missed.
         elif count := self._close(hosted, handle):
             name = "without a name" if hosted.shared_name.startswith(PRIVATE) else repr(hosted.shared_name)
             log = functools.partial(_logger.warning, _DISCARDED, count, name)
             background.jobs.put(log)  # Log outside the lock.
 
     def lose(self, hosted: HostedRound, handle: Handle) -> None:
-        """Close the handle of a client that died. A named accumulator stays open for later clients."""
+        """Close the handle of a client that died. An accumulator that the user named stays open for later clients."""
         with self._lock:
             if hosted.handles == {handle} and hosted.shared_name.startswith(PRIVATE):
                 self._close(hosted, handle)
@@ -280,7 +287,7 @@ class RoundRegistry:
                 self.lose(hosted, handle)
 
     def lease(self, hosted: HostedRound, worker: Worker, session: object) -> bool:
-        """Keep a worker live while a session lasts. Return whether another session also keeps it live."""
+        """Record that `session`, a client process, is running a worker. Return whether another session also is."""
         with self._lock:
             return hosted.leases.acquire(worker, session)
 
@@ -316,7 +323,7 @@ class RoundRegistry:
 
     @property
     def num_in_flight(self) -> int:
-        """The number of rounds that are assigned to a take but have not reached its caller yet."""
+        """The number of results that are assigned to a `take_grad` call but have not reached the caller yet."""
         return sum(hosted.round.num_in_flight for hosted in self.all())
 
     def discard_all(self) -> tuple[int, GradQuorumError | None]:
@@ -354,11 +361,11 @@ class HostedTarget(LocalTarget):
         weakref.finalize(self, rounds.dropped.put, (hosted, handle)).atexit = False
 
     def close(self, for_all: bool) -> int:
-        if self._is_foreign:
+        if self._is_foreign:  # This is a forked child, and the handle belongs to the parent.
             return 0
         close = functools.partial(self._rounds.close, self._hosted, self._handle, for_all=for_all)
-        # A finalizer or signal handler is running, so this thread may already hold the registry's or a file's lock.
         if is_inside(self.address):
+            # A finalizer or signal handler interrupted the server, so this thread may hold a lock that `close` needs.
             background.jobs.put(lambda: log_discarded(close()))
             return 0
         return close()

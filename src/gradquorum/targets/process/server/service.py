@@ -1,7 +1,7 @@
 """The implementation of `gradquorum.Server`: start, shutdown and background threads.
 
-One thread accepts connections, one sends heartbeats, and one saves checkpoints. Each connection, or *peer*, gets its
-own thread. `rounds` holds the accumulators.
+One thread accepts connections, one sends heartbeats, and one saves checkpoints. Each client connection is a `Peer`,
+and gets its own thread.
 """
 
 from __future__ import annotations
@@ -38,11 +38,14 @@ from gradquorum.targets.process.server.sessions import SessionTable
 _NO_DESCRIPTOR_SECONDS = 0.1
 _QUIET_SECONDS = 0.001
 _CLOSE_SECONDS = 5.0
-"""How long a closing server waits for clients to confirm that they have received their merged gradients."""
+"""How long a closing server waits for clients to confirm that they have received their `take_grad` results."""
 _REFRESH_SECONDS = 3600.0
 """How often the server touches its files, so that temp-directory cleaners do not delete them."""
 _SAVE_REST_SECONDS = 1.0
-"""With `checkpoint_every=0`, the interval for saving changes that no reply waits for, such as a client's death."""
+"""The interval of periodic saves if `checkpoint_every=0`.
+
+In that mode, a request's changes are saved before the reply. Periodic saves cover the rest, such as a client's death.
+"""
 
 _services: weakref.WeakSet[Service] = weakref.WeakSet()
 
@@ -60,7 +63,7 @@ at_fork(after_in_child=_after_fork)
 class Service:
     """A server's accumulators, connections and threads. It takes the validated arguments of `gradquorum.Server`.
 
-    ``_lock`` orders the start of a connection with the start of `close`, so that `close` waits for every connection.
+    ``_lock`` keeps a connection from starting once `close` has begun, so that `close` waits for every connection.
     Only ``_checkpoints`` (dropped by `close`), ``_threads`` and ``_is_being_closed`` change after `__init__`.
     """
 
@@ -78,10 +81,11 @@ class Service:
         self._threads: set[int] = set()
         """The identifiers of the server's threads. `add` and `discard` need no lock."""
         self._is_being_closed = False
-        appenders = self._threads if checkpoint_every == 0 else None
+        appenders = self._threads if checkpoint_every == 0 else None  # The threads that save after each `apply_grad`.
         self._checkpoints = None if checkpoint is None else Checkpoints(checkpoint, appenders)
         try:
             self.rounds = RoundRegistry(self._checkpoints)
+            """The server's accumulators."""
             self.sessions = SessionTable(self.rounds)
             self.budget = MemoryBudget(self.rounds, max_bytes, self._ended)
             _services.add(self)
@@ -92,7 +96,7 @@ class Service:
             raise
         try:
             self._finalizer = util.Finalize(None, after_other_threads, (self.close,), exitpriority=1)
-            self._address.open_route()
+            self._address.open_route()  # Keep the socket reachable through /proc, even if its file is deleted.
             self._context = ServerContext(
                 self.rounds,
                 self.sessions,
@@ -101,11 +105,11 @@ class Service:
                 has_checkpoints=checkpoint is not None,
                 saves_each_change=checkpoint is not None and checkpoint_every == 0,
             )
-            reentrancy.remember(self.address, self._is_inside)
+            reentrancy.remember(self.address, self._is_inside)  # Let clients in this process detect a deadlock.
             works = [(self._accept, "accept"), (self._send_heartbeats, "heartbeat")]
             if self._checkpoints is not None:
                 works.append((self._save_periodically, "checkpoint"))
-            with unbound():
+            with unbound():  # The new threads must not inherit OpenMP's pinning to one core.
                 for work, name in works:
                     self._thread(work, name).start()
                 background.start()
@@ -165,7 +169,7 @@ class Service:
         for peer in self.budget.peers:
             peer.channel.shut_down()
             peer.thread.join(1.0)
-        while self.rounds.num_in_flight and monotonic() < deadline:  # Wait for takes by threads of this process.
+        while self.rounds.num_in_flight and monotonic() < deadline:  # Wait for this process's `take_grad` calls.
             time.sleep(_QUIET_SECONDS)
 
     @property
@@ -174,7 +178,7 @@ class Service:
         return self.sessions.closed
 
     def open(self, spec: RoundSpec | None, shared_name: str) -> HostedTarget:
-        """Open a handle for this process, which bypasses the socket."""
+        """Open an accumulator for direct use by this process, without the socket."""
         return HostedTarget(self.rounds, shared_name, spec, self.address)
 
     # Threads

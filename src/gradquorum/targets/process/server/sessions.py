@@ -1,7 +1,8 @@
 """Sessions: the server's record of each client process.
 
 A session holds *handles*, the process's open references to accumulators. It also holds a *lease* on each worker that
-the process runs. A worker counts as running, or *live*, until its last lease ends.
+the process runs. A worker counts as running, or *live*, until its last lease ends. A `HostedRound` is the server's
+object for one accumulator.
 """
 
 from __future__ import annotations
@@ -19,19 +20,20 @@ from gradquorum.targets.process.protocol.messages import Bye
 from gradquorum.targets.process.server.registry import HostedRound, RoundRegistry
 
 _BYE_SECONDS = 0.5
-"""How long sending `Bye` waits behind another message, which the client may never read."""
+"""How long the shutdown notice waits for an earlier message to be sent. The client may never read that message."""
 
 
 class Session:
-    """One client process. The session lasts as long as its anchor, the connection that started it.
+    """One client process. The session lasts as long as the connection that started it.
 
     Guarded by ``_lock``: everything that changes after `__init__`.
     """
 
     def __init__(self, rounds: RoundRegistry, token: bytes, channel: Channel) -> None:
         self.token = token
+        """A random id that the client sends on its further connections, to attach them to this session."""
         self.orderly = False
-        """Whether the client has sent `Goodbye`."""
+        """Whether the client has sent `Goodbye`, the message that announces a clean exit."""
         self._rounds = rounds
         self._channel = channel
         self._lock = new_lock()
@@ -51,14 +53,14 @@ class Session:
         raise ClosedError("the client has disconnected")
 
     def get(self, number: int) -> tuple[HostedRound, Handle]:
-        """Return the accumulator and the handle for a number. A closed handle is found until it is released."""
+        """Return the accumulator and the handle for a number. This also finds a closed handle, until `release`."""
         found = self._handles.get(number)
         if found is None:
             raise ClosedError("this handle has been closed")
         return found
 
     def release(self, number: int) -> None:
-        """Close a garbage-collected handle, and drop the leases of accumulators that are closed."""
+        """Close and forget a handle that the client has garbage-collected. Also drop leases in closed accumulators."""
         with self._lock:
             found = self._handles.pop(number, None)
         if found is not None:
@@ -67,7 +69,7 @@ class Session:
                 self._leases = dict(leases for leases in self._leases.items() if not leases[0].closed)
 
     def undo_open(self, number: int) -> None:
-        """Roll back an `Open` whose reply never reached the client."""
+        """Roll back the opening of a handle, because the reply never reached the client."""
         with self._lock:
             found = self._handles.pop(number, None)
         if found is not None:
@@ -92,7 +94,7 @@ class Session:
             return self._rounds.lease(hosted, worker, self)
 
     def leave(self, hosted: HostedRound, worker: Worker) -> None:
-        """Make a worker leave, even if other sessions hold leases on it."""
+        """Remove a worker from an accumulator's live workers, even if other sessions hold leases on it."""
         with self._lock:
             self._leases.get(hosted, set()).discard(worker)
         self._rounds.end_lease(hosted, worker, self)
@@ -101,8 +103,8 @@ class Session:
     def end(self, *, leaves: bool = True) -> None:
         """Close the handles and end the leases. Unless the client sent `Goodbye`, its named accumulators stay open.
 
-        A closing server passes ``leaves=False``, which keeps the leases. Otherwise its checkpoints would record that
-        all workers have left.
+        A server that is shutting down passes ``leaves=False``, which keeps the leases. Ending them would make the
+        server's checkpoints record that all workers have left.
         """
         with self._lock:
             self._ended = True

@@ -1,8 +1,10 @@
-"""Server side of a *take*: a client's request for a *round*, the gradients of one step.
+"""The server's side of a *take*, a `take_grad` call from a client process.
 
-The take waits in the accumulator's queue as a `Ticket`, and also watches the socket for a cancellation. The server
-sends the merged round, and the client acknowledges it. For a short time the client can still *retract* the take, for
-example after Ctrl-C, and the round then goes to the next take. After that the take is *final*, and the round is freed.
+The take waits in the accumulator's queue as a `Ticket`, and also watches the socket for a cancellation. It waits for a
+*round*, the gradients of one step. The server sends their mean or sum, and the client acknowledges this result.
+
+For a short time, the client can still *retract* the take, for example after Ctrl-C. The round then goes to the next
+take. Once that time has passed, the take is *final*, and the round is freed.
 """
 
 from __future__ import annotations
@@ -40,9 +42,11 @@ class ServerTake:
     def __init__(self, channel: Channel) -> None:
         self._channel = channel
         self._hosted: HostedRound | None = None
+        """The accumulator that the take reads from."""
         self._ticket: Ticket | None = None
         """The take's ticket, which is kept until the take can no longer be retracted."""
         self._number = 0
+        """The take's sequence number on this connection."""
         self.acknowledged = False
         self.acknowledged_at = 0.0
         """The time of the acknowledgment, on the monotonic clock."""
@@ -57,7 +61,7 @@ class ServerTake:
 
     @property
     def retractable_bytes(self) -> int:
-        """The bytes of zero-copy gradients in a round that is acknowledged but may still be retracted."""
+        """The bytes of workers' shared memory that an acknowledged round holds while it can still be retracted."""
         ticket = self._ticket if self.acknowledged else None
         batch = None if ticket is None else ticket.batch
         return 0 if batch is None else sum(each.num_bytes for each in batch.contributions if each.lent)
@@ -92,9 +96,9 @@ class ServerTake:
                 return Withdrawn()
             ticket.raise_error()
             assert ticket.batch is not None
-            hosted.save()  # Save before replying, so that the same round is delivered again if the server dies.
+            hosted.save()  # Checkpoint before replying, so that a restarted server delivers the same round again.
             if message.announce:
-                self._channel.send(encode(Detached()))
+                self._channel.send(encode(Detached()))  # Tell the client that it is too late to cancel.
             return self._reply(hosted, hosted.host.merge(ticket.batch))
         except BaseException:
             self.roll_back()

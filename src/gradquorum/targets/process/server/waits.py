@@ -1,7 +1,7 @@
-"""Blocking calls on an accumulator that end when the client disconnects.
+"""Ends a blocking call in the accumulator server when the client that made the call disconnects.
 
-A thread that waits inside an accumulator cannot watch its socket. So it waits in short slices, and checks the socket
-between them.
+A server thread that waits inside an accumulator cannot watch the client's socket. So the thread waits in short slices
+of time, and checks the socket between them.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 
 class _Slice(Deadline):
-    """An early deadline at which the thread checks its connection. Errors still report the full timeout."""
+    """The deadline of one slice. It keeps the `timeout` of the whole call, which error messages report."""
 
     __slots__ = ("_channel",)
 

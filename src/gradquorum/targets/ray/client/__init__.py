@@ -1,1 +1,1 @@
-"""The client side of the Ray target, which runs in the processes that apply and take gradients."""
+"""The client side of an accumulator on Ray. It runs in the processes that call `apply_grad` and `take_grad`."""

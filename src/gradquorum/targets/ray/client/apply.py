@@ -1,10 +1,11 @@
 """The client side of `apply_grad`: coalesces the gradient, sends its rows to the shards, then tells the coordinator.
 
-The coordinator gets only the gradient's metadata, called an *offer*, and replies with a `Judged`, which holds the
-receipt. A gradient has one array for each *member* of its accumulator group.
+The *shards* are the Ray actors that store the rows. The *coordinator* is the actor that accepts or rejects a gradient.
+It gets only the gradient's metadata, called an *offer*. Its reply, a `Judged`, holds the receipt for the user.
 
-When an actor dies, the accumulator rolls back and starts a new *incarnation*. Each call names the incarnation that this
-process has last `seen`, and gets the reply `Void` if that incarnation has ended.
+When an actor dies, the accumulator rolls back to an earlier state, and may lose gradients that it had accepted. The
+period between two rollbacks is an *incarnation*. In this file, `seen` is the number of the latest incarnation that this
+process knows of. Each call passes `seen`, and gets the reply `Void` if that incarnation has ended.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ _MAX_PLAIN_COPY = 1 << 20
 """The largest buffer that Ray copies with a plain `memcpy` (kMemcopyDefaultThreshold in its serializer)."""
 
 _WITHDRAW_SECONDS = 5.0
-"""How long an interrupted apply waits to learn whether its gradient counted."""
+"""How long an interrupted apply waits to learn whether its gradient was accepted."""
 
 
 class Sender:
@@ -48,30 +49,30 @@ class Sender:
 
     def __init__(self, client: Client, number: int, spec: RoundSpec) -> None:
         self._client = client
-        self._number = number
+        self._number = number  # Identifies the accumulator object to the coordinator.
         self._finite_checkers = make_reducers(spec) if spec.options.on_nonfinite != "keep" else None
         self._split = get_engine(spec.options.engine).split
         self._mergers = make_mergers(spec)
 
     def apply(self, gradients: CheckedGradient, options: ApplyOptions) -> ApplyReceipt:
-        """Apply a gradient. It is always copied, so the caller may reuse its arrays immediately.
+        """Submit a gradient. The gradient is always copied, so the caller may reuse its arrays immediately.
 
         Args:
-            gradients: the validated gradient, with one entry for each member.
-            options: the apply's options.
+            gradients: the validated gradient, with one entry for each *member*, a table or dense parameter.
+            options: the other arguments of `apply_grad`.
 
         Raises:
-            GradQuorumError: any error that a local apply would raise.
+            GradQuorumError: any error that an in-process accumulator would raise.
             UnavailableError: a rollback has lost earlier gradients of this worker, which the error lists. This gradient
-                has not counted, unless `outcome_known` is False.
+                was not accepted, unless the error's `outcome_known` is False, in which case it may have been.
         """
         return self.call_with_retry(self.prepare(gradients, options), threading.get_ident())
 
     def apply_together(self, offers: Sequence[tuple[CheckedGradient, ApplyOptions]]) -> None:
         """Apply the gradients of several workers in one batch of calls. Raise as `apply` does.
 
-        After any failure, each gradient is resent separately, even if it was accepted. So the accumulator must be
-        configured to reject a second gradient from the same worker.
+        After any failure, each gradient is resent separately, even if it was accepted. To avoid counting a gradient
+        twice, the accumulator must be configured to reject a second gradient from the same worker.
         """
         prepared = [self.prepare(*offer) for offer in offers]
         thread = threading.get_ident()
@@ -93,9 +94,9 @@ class Sender:
         return False
 
     def send_together(self, seen: int, prepared: Sequence[Prepared], put_calls: list[Any]) -> OfferCall | None:
-        """Send as `send` does, unless a lost gradient has not been reported to the user yet.
+        """Call `send`, or return None if the user must first be told that a rollback has lost earlier gradients.
 
-        In that case, return None. The caller then applies each gradient separately, which raises the error.
+        On None, the caller applies each gradient separately, which raises the error that reports the loss.
         """
         workers = [one.options.worker for one in prepared]
         if any(self._client.in_flight.has_unreported(worker) for worker in workers):
@@ -106,7 +107,10 @@ class Sender:
         return self.send(seen, prepared, put_calls)
 
     def call_with_retry(self, prepared: Prepared, thread: int) -> ApplyReceipt:
-        """Apply a prepared gradient on behalf of `thread`, and retry after a rollback. Raise as `apply` does."""
+        """Apply a prepared gradient, and retry after a rollback. Raise as `apply` does.
+
+        `thread` is the id of the user's thread that submitted the gradient.
+        """
         from ray.exceptions import RayError
 
         client, options, put_calls = self._client, prepared.options, list[Call[Any]]()
@@ -146,7 +150,7 @@ class Sender:
         return client.retry(attempt, on_loss)
 
     def _withdraw(self, prepared: Prepared, call: OfferCall | None, thread: int, seen: int) -> str | None:
-        """Cancel the offer of an interrupted apply. Return a note for the exception if the gradient may still count.
+        """Cancel the offer of an interrupted apply. Return a note for the exception if that may have been too late.
 
         `call` is the pending offer, or None if the offer has not been sent.
         """
@@ -193,7 +197,7 @@ class Sender:
         return True
 
     def send(self, seen: int, prepared: Sequence[Prepared], put_calls: list[Any]) -> OfferCall:
-        """Send the rows of gradients to their shards and offer the gradients. Return the call to the coordinator.
+        """Send the gradients' rows to the shards, and their offers to the coordinator. Return the coordinator call.
 
         Ray delivers the offer only after the shards have replied. The rows are copied before this method returns. The
         calls to the shards are appended to `put_calls`.
@@ -219,7 +223,7 @@ class Sender:
             raise no_memory(error) from error
 
     def renewed(self, prepared: Prepared) -> Prepared:
-        """Return a copy of a prepared gradient for a retry, with a new number and the remaining timeout."""
+        """Return a copy of a prepared gradient for a retry, with a new id (`number`) and the remaining timeout."""
         options, deadline = prepared.options, prepared.deadline
         if deadline is not None:
             options = replace(options, timeout=deadline.left())
@@ -242,7 +246,7 @@ class Sender:
         return Prepared(self._client.new_number(), tuple(metadata), options, parts, deadline)
 
     def _is_finite(self, member: int, gradient: CheckedSparse | CheckedDense) -> bool:
-        """Return whether a gradient is finite after its duplicates are summed in the accumulation dtype."""
+        """Return whether a gradient is finite after the rows of repeated ids are summed in the accumulation dtype."""
         if self._finite_checkers is None:
             return True
         values = gradient[:2] if isinstance(gradient, CheckedSparse) else gradient[:1]
@@ -252,7 +256,7 @@ class Sender:
     def _parts(
         self, member: int, gradient: CheckedSparse | CheckedDense, keep: bool
     ) -> tuple[int, list[tuple[int, Part]]]:
-        """Return a member's size in bytes, and its part for each shard that gets any rows."""
+        """Return the size in bytes of one member's gradient, and the serialized rows for each shard that gets any."""
         num_shards = len(self._client.shards)
         if not isinstance(gradient, CheckedSparse):
             value = gradient.value
@@ -272,7 +276,7 @@ class Sender:
 
 
 def _pieces(rows: PackedRows) -> tuple[Any, ...]:
-    """Return the buffers of packed rows. Large rows get separate buffers for ids and values.
+    """Return the ids and values of `rows` in one buffer, or in two buffers if they are large.
 
     Smaller buffers are more likely to stay within `_MAX_PLAIN_COPY`, above which Ray starts six threads for a copy.
     """
@@ -283,5 +287,5 @@ def _pieces(rows: PackedRows) -> tuple[Any, ...]:
 
 
 def _buffers(values: NDArray[Any]) -> tuple[Any, ...]:
-    """Return a tuple with an array's bytes, or no item for an empty array. Some dtypes have no buffer format."""
+    """Return `(values as bytes,)`, or `()` if empty. Bytes are needed because some dtypes lack the buffer protocol."""
     return (np.ascontiguousarray(values).reshape(-1).view(np.uint8),) if values.size else ()

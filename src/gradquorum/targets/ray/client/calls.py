@@ -81,8 +81,8 @@ class Caller:
         return answer
 
     def wait(self, call: Call[T], timeout: float | None = None) -> T | Failure:
-        """Like `get`, but return a `Failure` instead of raising its error."""
-        if self._is_in_task:  # In a task, `ray.get` releases the task's CPU while it waits.
+        """Like `get`, but if the actor replies with an error, return that reply, a `Failure`, instead of raising."""
+        if self._is_in_task:  # Use `ray.get`: while it waits, other Ray tasks can use this task's reserved CPU.
             return cast(T, without_init(self._ray.get)(call, timeout=timeout))
         until = math.inf if timeout is None else monotonic() + timeout
         if threading.current_thread() is threading.main_thread():
@@ -98,7 +98,11 @@ class Caller:
         return answer.result()
 
     def _wait_in_main_thread(self, call: Call[T], until: float) -> T:
-        """Wait in `ray.get`. Ctrl-C could leave a future's lock held, which would block Ray's reply thread."""
+        """Wait with `ray.get` instead of a future.
+
+        Ctrl-C could interrupt the main thread while it holds the future's lock. Ray's thread that delivers replies
+        would then block on that lock.
+        """
         while self._is_connected:
             try:
                 timeout = min(max(until - monotonic(), 0.0), _POLL_SECONDS)

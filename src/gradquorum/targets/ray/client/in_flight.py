@@ -1,11 +1,12 @@
 """A client's record of its gradients in flight: accepted, but not yet returned ("delivered") by `take_grad`.
 
-When an actor dies, the accumulator rolls back and loses these gradients, so the client must tell its workers which ones
-to resend. An *incarnation* is the period between two rollbacks. A *round* is the gradients of one step, and its
-*serial* is its number within the incarnation.
+When one of its Ray actors dies, the accumulator rolls back and loses these gradients. The client must then tell its
+workers which ones to resend. An *incarnation* is the period between two rollbacks. A *round* is the gradients of one
+step. A round's *serial* is its number within the incarnation.
 
-The coordinator's replies describe the delivered gradients in two ways. A worker's *marks* list its recent sequence
-numbers that were delivered. The *watermark* is the serial of the oldest undelivered round.
+A worker may give each of its gradients a sequence number. The accumulator's replies say in two ways which gradients
+have been delivered. `marks` lists one worker's recently delivered sequence numbers. `watermark` is the serial of the
+oldest undelivered round.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ _KEPT = (ApplyStatus.ACCEPTED, ApplyStatus.DEFERRED)
 
 
 class _Accepted:
-    """Some accepted gradients of one worker, and the thread that applied the latest one."""
+    """Some accepted gradients of one worker, and the thread that submitted the latest one."""
 
     __slots__ = ("serials", "thread")
 
@@ -39,13 +40,13 @@ class InFlight:
     """The record of this process's gradients in flight. It reports each gradient lost in a rollback exactly once.
 
     Guarded by ``_lock``: all fields. A finalizer (``__del__``) may call this class in a thread that already holds the
-    lock. The dicts are therefore changed in place, so that the entries that the finalizer adds are not overwritten.
+    lock. The dicts are therefore changed in place: replacing a dict could lose an entry that the finalizer added.
     """
 
     def __init__(self) -> None:
         self._lock = new_rlock()
         self._accepted: dict[Worker, _Accepted] = {}
-        """Each worker's gradients in flight, and the thread that applied the latest one."""
+        """Each worker's gradients in flight, and the thread that submitted the latest one."""
         self._unsequenced: dict[int, int] = {}
         """The number of accepted gradients without a sequence number, by the serial of their round."""
         self._lost: dict[Worker, _Accepted] = {}
@@ -55,7 +56,7 @@ class InFlight:
         self._ended = 0
         """The last incarnation that was rolled back."""
         self._resumed: Resumed | None = None
-        """The coordinator's description of that rollback."""
+        """The accumulator's description of that rollback."""
 
     @property
     def workers(self) -> list[Worker]:
@@ -64,11 +65,12 @@ class InFlight:
             return list(self._accepted)
 
     def note(self, options: ApplyOptions, judged: Judged, thread: int, incarnation: int) -> None:
-        """Track a gradient, given the coordinator's reply to it. Forget the gradients that have been delivered."""
+        """Track a gradient, given the accumulator's reply to it. Forget the gradients that have been delivered."""
         receipt, serial = judged.receipt, judged.serial
+        # If the gradient is a duplicate, `first_status` is the status of the original.
         kept = receipt.status in _KEPT or receipt.first_status in _KEPT
         if ApplyStatus.DEFERRED in (receipt.status, receipt.first_status):
-            serial += 1  # A deferred gradient belongs to a later round.
+            serial += 1  # The gradient came late, and was kept for a later round.
         with self._lock:
             rollback = self._rollback_after(incarnation)
             if rollback is None:
@@ -91,7 +93,7 @@ class InFlight:
                     self._num_lost += 1
 
     def take_over(self, worker: Worker, progress: WorkerProgress, thread: int) -> None:
-        """Track the gradients that a worker had in flight before this process took over as that worker."""
+        """Track the gradients that a worker already had in flight when this process started to act as that worker."""
         with self._lock:
             rollback = self._rollback_after(progress.incarnation)
             if rollback is None:
@@ -100,9 +102,9 @@ class InFlight:
                 self._lose(worker, progress.undelivered, thread, progress.incarnation, rollback)
 
     def _rollback_after(self, incarnation: int) -> Resumed | None:
-        """Return the last rollback if `incarnation` has ended, unless the accumulator has a checkpoint file.
+        """Return the last rollback if gradients accepted in `incarnation` may have been lost, or else None.
 
-        Otherwise return None, which means that the gradients accepted in `incarnation` have not been lost.
+        Nothing is lost if `incarnation` has not ended, or if the accumulator has a checkpoint file (`is_durable`).
         """
         if self._resumed is None or self._resumed.is_durable or incarnation > self._ended:
             return None
@@ -133,12 +135,15 @@ class InFlight:
             self._unsequenced.clear()
 
     def has_unreported(self, worker: Worker | None) -> bool:
-        """Return whether a loss must be reported before this worker applies another gradient."""
+        """Return whether a loss must be reported before this worker submits another gradient."""
         with self._lock:
             return worker in self._lost or bool(self._num_lost)
 
     def report(self, reason: str, worker: Worker | None, *, outcome_known: bool = True) -> None:
-        """Raise if gradients of `worker` were lost. If `worker` is None, check the workers that this thread sent for.
+        """Raise if gradients of `worker`, or any gradients without a sequence number, were lost.
+
+        If `worker` is None, check each worker whose latest lost gradient this thread submitted. `outcome_known` goes
+        into the error. It is False if a connection broke and the caller's request may have taken effect.
 
         Raises:
             UnavailableError: lists the lost gradients, which are not reported again.
@@ -182,7 +187,7 @@ def _undelivered(serials: Mapping[int, int], marks: Marks | None, watermark: int
 
     Args:
         serials: the serial of each gradient's round, by sequence number.
-        marks: the marks of the worker's delivered gradients.
+        marks: the worker's recently delivered sequence numbers. `window[i]` is nonzero if `highest - i` was delivered.
         watermark: the serial of the oldest undelivered round, or None if unknown. It is used for sequence numbers that
             are too old for the marks.
     """

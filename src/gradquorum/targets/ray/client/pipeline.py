@@ -1,7 +1,11 @@
 """Pipelined `apply_grad` calls: a background thread sends gradients in batches while earlier calls are in flight.
 
-When an actor dies, the accumulator rolls back and starts a new *incarnation*. A batch that was sent to an older
-incarnation (`seen`) gets the reply `Void`, and its gradients are resent one by one.
+A gradient's rows go to the *shards*, the Ray actors that store them. Its metadata goes to the *coordinator*, the actor
+that accepts or rejects the gradient. The coordinator replies with a receipt, the result of `apply_grad`.
+
+When an actor dies, the accumulator rolls back to an earlier state. The period between two rollbacks is an
+*incarnation*. Each batch carries `seen`, the number of the latest incarnation that this process knows of. If that
+incarnation has ended, the batch gets the reply `Void`, and its gradients are resent one by one.
 """
 
 from __future__ import annotations
@@ -31,10 +35,12 @@ class PendingApply(SteadyFuture[ApplyReceipt]):
     """A future for the receipt of a pipelined apply."""
 
     status = None
-    """Always None, because the status is not known until the receipt arrives."""
+    """Mirrors `ApplyReceipt.status`. It is always None, because only the receipt says if the gradient was accepted."""
 
 
 class _Submitted(NamedTuple):
+    """A queued gradient, already split by shard, with the id of the thread that submitted it."""
+
     prepared: Prepared
     thread: int
     future: PendingApply
@@ -45,7 +51,7 @@ _Sent = tuple[list[_Submitted], int, OfferCall | None, list[Any]]
 
 
 class SubmittingTarget:
-    """A proxy for an accumulator's target, whose `apply` queues the gradient and returns a future.
+    """Stands in for an accumulator's connection to Ray. Its `apply` queues the gradient and returns a future.
 
     Guarded by ``_changed``: ``_waiting``, ``_num_in_flight`` and ``_closed``.
     """
@@ -62,7 +68,7 @@ class SubmittingTarget:
         self._thread.start()
 
     def apply_plain(self, indices: Any, values: Any, options: ApplyOptions) -> None:
-        """Decline the fast path for plain arrays, so that the accumulator validates the gradient and calls `apply`."""
+        """Return None to decline this fast path. The accumulator then validates the gradient and calls `apply`."""
 
     def apply(self, gradients: CheckedGradient, options: ApplyOptions) -> PendingApply:
         """Queue a gradient. Block only while `max_in_flight` gradients are pending."""
@@ -74,7 +80,8 @@ class SubmittingTarget:
             self._changed.wait_for(lambda: self._closed or self._num_in_flight < self._max_in_flight)
             if self._closed:
                 raise ClosedError("this pipeline has been closed; make a new one to continue")
-            # Notify first. Ctrl-C can interrupt `notify_all`, but cannot separate the two statements after it.
+            # Notify first, because Ctrl-C can interrupt `notify_all`. The gradient is then neither counted nor queued.
+            # Ctrl-C cannot separate the two statements after it.
             self._changed.notify_all()
             self._num_in_flight += 1
             self._waiting.append(submitted)
@@ -109,7 +116,7 @@ class SubmittingTarget:
 
     def _send(self, batch: list[_Submitted]) -> _Sent:
         seen, call, put_calls = self._client.incarnation, None, list[Any]()
-        # After a failure, each gradient is sent separately and gets its own error.
+        # If this call fails, `_finish` sends each gradient separately, so that each gets its own error.
         with contextlib.suppress(Exception):
             call = self._sender.send_together(seen, [one.prepared for one in batch], put_calls)
         return batch, seen, call, put_calls
@@ -123,7 +130,8 @@ class SubmittingTarget:
                 packed = self._client.get(call)
                 answers = [packed] * len(batch) if isinstance(packed, Void) else unpack_judged(packed)
             except GradQuorumError as error:
-                # The coordinator replied with an error, so no gradient counted unless the outcome is unknown.
+                # The coordinator replied with an error, so treat the batch as not sent. But an error with an unknown
+                # outcome, such as a failed checkpoint write, means that the gradients may have been accepted.
                 call = None
                 if isinstance(error, UnavailableError) and not error.outcome_known:
                     unsaved = error
@@ -135,7 +143,8 @@ class SubmittingTarget:
             try:
                 if unsaved is not None and options.sequence is None:
                     raise unsaved
-                # A gradient without a sequence number cannot be resent if it may have counted, or it could count twice.
+                # The coordinator detects duplicates by their sequence numbers. A gradient without one must not be
+                # resent if it may have been accepted.
                 if answers is None and options.sequence is None and call is not None:
                     self._client.resume(seen)
                     raise _unknown_outcome_error()

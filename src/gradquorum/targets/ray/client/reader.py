@@ -1,8 +1,10 @@
-"""Lookups of `Parameters` on Ray. A lookup makes one call per shard for all tables, with deduplicated ids.
+"""Row lookups on Ray for `Parameters`, our parameter server class.
 
-Each table is a *member* of the accumulator group. A sparse member is split across all shards by id, and a dense member
-is stored on one shard. The *chief* is the process that created the `Parameters`. The tables get a new *generation*
-whenever the chief initializes or loads them.
+A *shard* is a Ray actor that stores rows. An embedding table is split across all shards by id, and a dense parameter is
+stored on one shard. A lookup deduplicates its ids, and combines its requests to a shard into one call.
+
+The *chief* is the process that created the `Parameters`. The tables get a new *generation* tag whenever the chief
+initializes or loads them.
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ from gradquorum.targets.ray.protocol.parameters import Layout, Version
 from gradquorum.targets.ray.protocol.sharding import owned_copy
 
 _PIECE_BYTES = 1 << 24
-"""Whole tables are sent in chunks of this size, because Ray's object store may be much smaller than a table."""
+"""Whole tables are sent in pieces of this size, because Ray's object store may be much smaller than a table."""
 _RESTART_SECONDS = 60.0
 _RETRY_SECONDS = 0.1
 _ANSWER_SECONDS = 5.0
@@ -48,17 +50,18 @@ _ANSWER_SECONDS = 5.0
 
 
 class Placement(NamedTuple):
-    """The assignment of a group's table rows to shards."""
+    """The assignment of table rows to shards."""
 
     shared_name: str
     shard_names: tuple[str, ...]
     tables: dict[str, TableSpec]
     homes: dict[str, int]
-    """The shard of each dense member."""
+    """The shard of each dense parameter."""
     bounds: tuple[int, ...] | None
+    """The ids at which shards 1, 2, ... begin, or None if ids are assigned to shards by hash."""
 
     def layout(self, shard: int, optimizers: Mapping[str, RowOptimizer], keyings: Mapping[str, Keying]) -> Layout:
-        """Return a shard's tables: its part of each sparse member, and the dense members that are placed on it."""
+        """Return what a shard stores: its part of each embedding table, and its dense parameters."""
         share = Share(shard, len(self.shard_names), self.bounds)
         return {
             name: TableLayout(spec, optimizers[name], Share() if name in self.homes else share, keyings.get(name))
@@ -78,9 +81,10 @@ class Placement(NamedTuple):
         return [(shard, positions) for shard, positions in enumerate(each) if len(positions)]
 
     def pieces(self, name: str, num_rows: int, num_columns: int = 1) -> Iterator[slice]:
-        """Split `num_rows` rows into slices that fit in one call. A call has `num_columns` row-sized arrays per id.
+        """Split `num_rows` rows into slices that each fit in one call.
 
-        For example, `num_columns` is 0 for ids alone, 1 for rows, and 3 for rows with two optimizer states.
+        `num_columns` is the number of row-sized arrays that the call sends per id. For example, it is 0 for ids alone,
+        1 for rows, and 3 for rows with two optimizer states.
         """
         return slices(num_rows, self.piece_size(name, num_columns))
 
@@ -91,10 +95,10 @@ class Placement(NamedTuple):
 
 
 class ShardReader(AbstractReader):
-    """A reader that calls the shards directly, so it still works after the group has closed.
+    """A reader that calls the shards directly, so it still works after the accumulator has closed.
 
-    With `waits_for_chief`, it waits for the chief to restore lost tables. The chief's own reader must raise instead,
-    because that error is what makes the chief restore them.
+    A shard that dies loses its rows. With `waits_for_chief`, the reader waits for the chief to restore the tables. The
+    chief's own reader must raise instead, because that error is what makes the chief restore them.
     """
 
     def __init__(
@@ -104,6 +108,7 @@ class ShardReader(AbstractReader):
         self._waits_for_chief = waits_for_chief
         self._caller = Caller()
         self.last_step = 0
+        """The latest known step of the tables. `step` returns it if the shards cannot be read."""
 
     @property
     def step(self) -> int:
@@ -113,7 +118,10 @@ class ShardReader(AbstractReader):
             return self.last_step
 
     def lookup(self, ids: Wanted, timeout: float | None, draws_missing: bool = True) -> Rows:
-        """Return the rows of `ids`, which maps each table's name to its ids, or to None for the whole table."""
+        """Return the rows of `ids`, which maps each table's name to its ids, or to None for the whole table.
+
+        An id that is absent from a keyed table gets its initial values if `draws_missing` is set, and otherwise zeros.
+        """
         tables, deadline = self._placement.tables, Deadline(timeout)
         large = [name for name, wanted in ids.items() if wanted is None and self._is_large(name)]
         while True:
@@ -166,7 +174,7 @@ class ShardReader(AbstractReader):
     def _fetch(
         self, ids: Wanted, deadline: Deadline, draws_missing: bool = True
     ) -> tuple[dict[str, NDArray[Any]], set[Version]]:
-        """Return the rows, and the table versions that they were read from."""
+        """Return the rows, and the versions (generation and step) that the shards reported."""
         placement = self._placement
         requests: dict[int, dict[str, Any]] = {}
         routes: dict[str, tuple[list[tuple[int, Any]], Any]] = {}
@@ -250,7 +258,7 @@ class ShardReader(AbstractReader):
 
 
 class _Connection:
-    """An object that connects to Ray when it is unpickled. It precedes the actor handles, which need a connection."""
+    """Connects to Ray when it is unpickled. It is pickled first, because unpickling an actor needs a connection."""
 
     def __reduce__(self) -> tuple[object, ...]:
         return connected_ray, ()

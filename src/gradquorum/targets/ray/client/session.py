@@ -1,11 +1,11 @@
-"""A process's *session* with one coordinator: calls, retries, and reconnecting after a rollback.
+"""A process's session with an accumulator on Ray: calls, retries, and reconnecting after an actor dies.
 
-Each accumulator object in the process has a numbered *handle* in the session. A *spec* holds the accumulator's dtypes,
-shapes and options. A *stamp* identifies an update of `Parameters`, so that a lookup can wait for that update.
+The *coordinator* is the Ray actor that accepts or rejects gradients. The *shards* are the actors that store the rows.
+Each accumulator object in the process has a numbered *handle* in the session.
 
-When an actor dies, the accumulator rolls back and starts a new *incarnation*. Each call names the incarnation that this
-process has last `seen`. If that incarnation has ended, the reply is `Void`, and `Client.resume` switches to the new
-one.
+When an actor dies, the accumulator rolls back to its last saved state. The period between two rollbacks is an
+*incarnation*. Each call carries `seen`, the number of the latest incarnation that this process knows. If that
+incarnation has ended, the coordinator replies with a `Void` message, and `Client.resume` switches to the new one.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 Loss = Void | Exception
-"""The reason that a call has no result: its incarnation has ended, or Ray has lost the call."""
+"""The reason that a call has no result: its incarnation has ended, or Ray failed to complete (*lost*) the call."""
 
 _RESTART_SECONDS = 60.0
 """How long calls wait for a coordinator or shard that is being restarted."""
@@ -53,7 +53,7 @@ _POLL_SECONDS = 1.0
 
 
 _clients: dict[str, Client] = {}
-"""The sessions by shared name. Adding an entry requires that name's lock in `_connecting`."""
+"""The sessions by the accumulator's `shared_name`. Adding an entry requires that name's lock in `_connecting`."""
 _connecting = KeyLocks()
 _dropping: SimpleQueue[Any] = SimpleQueue()
 """The `Caller` objects whose `release` method the background thread must call."""
@@ -65,6 +65,8 @@ class NoSuchRoundError(Exception):
 
 def client_for(shared_name: str, spec: RoundSpec | None, target: Any, create: bool) -> tuple[Client, int, Opened]:
     """Open a handle, and return this process's session, the handle's number and the coordinator's reply.
+
+    `spec` holds the accumulator's dtypes, shapes and options. `target` holds the user's options for Ray.
 
     Raises:
         InvalidArgumentError: the accumulator has a different spec.
@@ -106,12 +108,12 @@ def make_coordinator(shared_name: str, spec: RoundSpec, target: Any) -> Any:
     import ray
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-    # Most processes only attach, so import this lazily.
+    # Most processes never create a coordinator, so import this lazily.
     from gradquorum.targets.ray.coordinator.actor import Coordinator
 
     actor_class: Any = ray.remote(Coordinator)
-    # Place it on the creator's node, so that it does not die with a worker's node. The affinity is soft, so that Ray
-    # can restart it elsewhere.
+    # Place the coordinator on this node, so that it does not die with a worker's node. The affinity is soft, so that
+    # Ray can restart the coordinator elsewhere.
     here = NodeAffinitySchedulingStrategy(runtime_context().get_node_id(), soft=True)
     options = {**actor_name(shared_name), **ACTOR_OPTIONS, **placed(here, {})}
     return actor_class.options(**options).remote(shared_name, spec, target)
@@ -141,7 +143,10 @@ def release_later(caller: Any) -> None:
 
 
 def stamp_seen(shared_name: str) -> Stamp:
-    """Return the latest stamp that this process has seen for an accumulator."""
+    """Return the latest stamp that this process has seen for an accumulator.
+
+    A *stamp* identifies an update of the tables in `gq.Parameters`, so that a lookup can wait for that update.
+    """
     client = _clients.get(shared_name)
     return (0, 0) if client is None else client.stamp
 
@@ -154,7 +159,7 @@ def see_stamp(shared_name: str, stamp: Stamp) -> None:
 
 @functools.cache
 def _start_releasing() -> None:
-    """Start the thread that closes garbage-collected handles, on the first call. A race may harmlessly start two."""
+    """Start the thread that closes garbage-collected handles, once. If a race starts two threads, no harm is done."""
     Daemon(_release, "release").start()
 
 
@@ -173,7 +178,7 @@ def _release() -> None:
 
 
 class _GoneError(UnavailableError):
-    """The coordinator has exited or is about to. A constructor then retries with the next coordinator."""
+    """The coordinator has exited or is about to. `client_for` then finds or creates a new coordinator."""
 
 
 class Client(Caller):
@@ -187,11 +192,13 @@ class Client(Caller):
         self.shared_name = shared_name
         self.coordinator = coordinator
         self.token = secrets.token_bytes(16)
+        """Identifies this session to the coordinator."""
         self.in_flight = InFlight()
+        """The gradients from this process that a rollback could still lose."""
         self.stamp: Stamp = (0, 0)
         """The latest stamp that the coordinator has sent to this process."""
         self._keepalive = self.submit(coordinator.keepalive, self.token)
-        """The pending call by which the coordinator knows that this process is alive."""
+        """A call that stays pending for the whole session. It fails if this process or the coordinator dies."""
         self._watched: Any = None
         """The last keepalive call that `_watch_keepalive` has started to watch."""
         self._lock, self._stamp_lock = new_rlock(), new_rlock()
@@ -199,9 +206,10 @@ class Client(Caller):
         self.reason = ""
         """Why the last rollback happened."""
         self.is_durable = False
-        """Whether the accumulator has a checkpoint file, so that rollbacks lose nothing. The first rollback sets it."""
+        """Whether the accumulator has a checkpoint file, so that rollbacks lose nothing. False until a rollback."""
         self.shards: tuple[Any, ...] = ()
         self.bounds: tuple[int, ...] | None = None
+        """The id boundaries between the shards, or None if ids are assigned to shards by hash."""
         self._over = False
         self._numbers = itertools.count()
         self._open: set[int] = set()
@@ -232,7 +240,7 @@ class Client(Caller):
         super().check()
 
     def call(self, method: Callable[[bytes, *Ts], Awaitable[T]], *arguments: *Ts) -> T:
-        """Call a coordinator method once with this session's token, and return the reply. Raise as `get` does."""
+        """Call a coordinator method once with this session's token. Return the reply, or raise as `Caller.get` does."""
         return self.get(self.submit(method, self.token, *arguments))
 
     def attempt(self, method: Callable[[bytes, *Ts], Awaitable[T]], *arguments: *Ts) -> T:
@@ -255,7 +263,7 @@ class Client(Caller):
         return self.retry(lambda seen: self.attempt(method, seen, *arguments), on_loss)
 
     def control(self, number: int, operation: Operation[Any]) -> Any:
-        """Run a control operation on a handle, and return the coordinator's answer."""
+        """Run a short operation on a handle, such as reading the step, and return the coordinator's answer."""
         return self.ask(self.coordinator.control, number, operation, once=not operation.is_idempotent)
 
     def retry(
@@ -291,7 +299,7 @@ class Client(Caller):
         Raises:
             _GoneError: this coordinator's accumulator is closed.
             UnavailableError: the actors cannot be started, or the deadline has passed.
-            GradQuorumError: the coordinator rejects the spec, the folder or the resources.
+            GradQuorumError: the coordinator rejects the spec, the checkpoint folder or the requested Ray resources.
         """
         from ray.exceptions import GetTimeoutError, RayError
 
@@ -323,7 +331,7 @@ class Client(Caller):
 
         while True:
             try:
-                self.release(deadline)  # Closing garbage-collected handles may end the accumulator first.
+                self.release(deadline)  # If these were the last handles, the old accumulator ends before we open it.
                 if not self.incarnation and self._has_keepalive_ended:  # After the first open, `_register` renews it.
                     self._keepalive = self.submit(self.coordinator.keepalive, self.token)
                 call = self.submit(self.coordinator.open, self.token, [self._keepalive], number, spec)
@@ -377,8 +385,8 @@ class Client(Caller):
     def close(self, number: int, *, for_all: bool, timeout: float | None = None) -> int:
         """Close a handle, and return the number of discarded gradients.
 
-        Only a close with `for_all` is retried. Any other close needs no retry, because a restarted coordinator has
-        already forgotten the handle.
+        With `for_all`, close the accumulator for every process. Only such a close is retried. Any other close needs no
+        retry, because a restarted coordinator has already forgotten the handle.
         """
         if for_all:
             return self.retry(lambda seen: self.call(self.coordinator.close, number, True))
@@ -400,13 +408,13 @@ class Client(Caller):
         return published.step
 
     def join(self, worker: Worker) -> None:
-        """Remember that a worker is live through this session."""
+        """Remember that a worker has joined through this session, so that `resume` can register the worker again."""
         if worker not in self._joined:
             with self._lock:
                 self._joined.add(worker)
 
     def leave(self, worker: Worker) -> None:
-        """Make a worker leave, whichever sessions it joined through."""
+        """Remove a worker from the accumulator, even if the worker also joined through other sessions."""
         with self._lock:
             self._joined.discard(worker)
         self.ask(self.coordinator.leave, worker)
@@ -435,7 +443,7 @@ class Client(Caller):
     def _watch(self, keepalive: Any) -> None:
         """Call `_reconnect` when the keepalive ends.
 
-        This must not run in the main thread, where Ctrl-C could leave the lock of the future held.
+        This must not run in the main thread, where Ctrl-C could leave the `Future` object's internal lock held.
         """
         with contextlib.suppress(UnavailableError):  # The next call reports the error.
             future_of(keepalive).add_done_callback(self._reconnect)
@@ -488,7 +496,7 @@ class Client(Caller):
                 except self._ray.exceptions.GetTimeoutError as reason:
                     raise UnavailableError(f"the accumulator {self.shared_name!r} did not recover in time") from reason
                 else:
-                    # A call was lost, or the coordinator has not noticed an actor's death yet.
+                    # No rollback has happened: only a call was lost, or the coordinator has yet to notice a dead actor.
                     if resumed.incarnation == seen:
                         time.sleep(_RETRY_SECONDS)
                         return
@@ -498,7 +506,7 @@ class Client(Caller):
                     self.incarnation = resumed.incarnation
 
     def _register(self, seen: int) -> Resumed:
-        """Register this process with the coordinator, with a pending keepalive. The caller holds the lock."""
+        """Register this session's handles, workers and keepalive with the coordinator. The caller holds `_lock`."""
         asked = {*self._joined, *self.in_flight.workers}
         while True:
             if self._has_keepalive_ended:

@@ -1,4 +1,8 @@
-"""The status of all accumulators in all namespaces of a Ray cluster. Asking does not keep an accumulator open."""
+"""The status of all accumulators in all namespaces of a Ray cluster.
+
+Each accumulator has a *coordinator*, the actor that manages it and reports its status. Its other actors, the *shards*,
+hold the gradients' rows. A status request does not count as a client, so it does not keep an accumulator open.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +53,9 @@ def joined_cluster() -> Iterator[None]:
 
 
 def fetch_status() -> Status:
-    """Ask each coordinator for its status. A name that occurs in several namespaces gets its namespace appended.
+    """Return the status of each accumulator, by name.
+
+    If a name occurs in several namespaces, its keys have the form ``"<name> in <namespace>"``.
 
     Raises:
         UnavailableError: the cluster does not answer.
@@ -68,15 +74,15 @@ def fetch_status() -> Status:
             answer = without_init(ray.get)(call, timeout=deadline.left())
         except ray.exceptions.RayError:
             answer = "its coordinator does not answer"
-        if isinstance(answer, str):
+        if isinstance(answer, str):  # The reason that the accumulator is not running.
             status.unavailable[key] = answer
-        elif answer is not None:
+        elif answer is not None:  # None means that the accumulator is closed.
             status.rounds[key] = answer
     return status
 
 
 def _coordinators() -> Iterator[tuple[tuple[str, str], Any]]:
-    """Yield each accumulator's shared name and user namespace, with its coordinator."""
+    """Yield ``((name, namespace), coordinator)`` for each accumulator. `PREFIX` is removed from both strings."""
     import ray
 
     listed: list[Any] = ray.util.list_named_actors(all_namespaces=True)

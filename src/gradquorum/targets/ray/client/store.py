@@ -1,8 +1,11 @@
-"""`Parameters` on Ray, as seen by the *chief*, the process that created them.
+"""The client side of `Parameters` on Ray. That class stores and updates tables, like a parameter server.
 
-Updates go through the coordinator. For everything else, the chief calls the shards directly, and first pauses updates
-if it writes or saves. Each table is a *member* of the accumulator group, and a *round* is the gradients of one step. If
-a shard dies, the chief rolls all tables back to the checkpoint, and reports that with an error.
+This code runs in a *chief*, a process that has created a `Parameters` object. Several chiefs can share the same tables.
+The *shards* are the Ray actors that store the tables' rows. The *coordinator* is the actor that counts an accumulator's
+gradients and starts each update.
+
+Updates go through the coordinator. For everything else, the chief calls the shards directly. It pauses updates before
+it writes or saves. If a shard dies, the chief rolls all tables back to the checkpoint, and reports that with an error.
 """
 
 from __future__ import annotations
@@ -83,7 +86,7 @@ class _Maker(Caller):
             check_fit(num_bytes, available[machine], needed.total())
 
     def join(self) -> None:
-        """Register with each shard. A shard that has no tables allocates them."""
+        """Register with each shard. A shard allocates its tables if it has none yet."""
         # Wrap each reference in a list, or Ray would wait for its result.
         alive = [[self.submit(shard.keepalive)] for shard in self._shards]
         each = {i: (self.token, alive[i], layout, self._is_recoverable) for i, layout in enumerate(self._layouts)}
@@ -94,11 +97,11 @@ class _Maker(Caller):
         self.ask(ShardTables.leave, self.token, False)
 
     def ask(self, method: Callable[..., Awaitable[R]], *arguments: Any) -> list[R]:
-        """Call a method of each shard's tables, and return the replies. Raise as `ask_some` does."""
+        """Call a `ShardTables` method on every shard, and return the replies. Raise as `ask_some` does."""
         return self.ask_some(method, dict.fromkeys(range(len(self._shards)), arguments))
 
     def ask_some(self, method: Callable[..., Awaitable[R]], arguments: Mapping[int, tuple[Any, ...]]) -> list[R]:
-        """Call a method of some shards' tables, each with its own arguments. Wait for all calls, even if one fails.
+        """Call a `ShardTables` method on each shard that has `arguments`. Wait for all calls, even if one fails.
 
         Raises:
             ParametersLostError: a shard has died, or has no tables.
@@ -128,7 +131,7 @@ class ShardStore(AbstractStore):
     Guarded by ``_lock``: the pause of updates, ``_history``, ``_unreported``, ``_is_closed`` and ``num_loads``.
 
     Attributes:
-        num_loads: the number of checkpoint loads. Each load discards the open round and sets the step.
+        num_loads: the number of checkpoint loads. Each load sets the step and discards the accumulated gradients.
     """
 
     reader: ShardReader
@@ -156,11 +159,12 @@ class ShardStore(AbstractStore):
         self.reader = ShardReader(self._placement, shards, spec.options.engine, waits_for_chief=False)
         self._lock = new_rlock()
         self._unreported: dict[str, int] = {}
-        """The step of the last rollback, for each kind of call ("update" or "other") that must still report it."""
+        """The step that the last rollback returned to, by the kind of call that has yet to raise an error about it."""
         self._is_closed, self.num_loads = False, 0
         self._promised_step: int | None = None
-        """The step after the last update that was not awaited. `_paused` checks that the tables have reached it."""
+        """The step that the last `update_members` should lead to. `_paused` checks that the tables have reached it."""
         self._history = folders.History.new()
+        """The record of which checkpoints belong to this training run."""
         self._finalizer = weakref.finalize(self, release_later, self._maker)
         self._finalizer.atexit = False
 
@@ -196,10 +200,10 @@ class ShardStore(AbstractStore):
         return None
 
     def _recovering(self, call: Callable[[], R], kind: str | None = "other") -> R:
-        """Return `call()`. If the tables are lost, restore them from the checkpoint.
+        """Return `call()`. If a shard has lost its tables, roll all tables back to the checkpoint.
 
-        `kind` is the kind of call. An "update" or "other" call then raises to report the rollback. With None, `call` is
-        retried instead.
+        `kind` decides what follows a rollback. If it is "update" or "other", an error reports the rollback. If it is
+        None, `call` is retried.
 
         Raises:
             UnavailableError: the tables were rolled back to their checkpoint, or are permanently lost.
@@ -218,7 +222,7 @@ class ShardStore(AbstractStore):
         """Roll all tables back to the checkpoint if they are lost."""
         folder = self._settings.folder
         with self._paused() as status:
-            # Only a call was lost, or another thread has already recovered.
+            # The tables are intact if the failure affected only one call, or if another thread has already recovered.
             if status is not None and status.version is not None:
                 return
             if status is None or folder is None or not checkpoint.has_checkpoint(folder):
@@ -228,7 +232,7 @@ class ShardStore(AbstractStore):
             _logger.warning("a shard has lost its parameters; all tables were rolled back to step %d", step)
 
     def _report_rollback(self, kind: str | None) -> None:
-        """Raise if a rollback is unreported. An update always reports it, even if another kind of call already has."""
+        """Raise once after a rollback. The next update also raises, even if another kind of call has raised first."""
         if kind is None:
             return
         with self._lock:
@@ -245,7 +249,7 @@ class ShardStore(AbstractStore):
     # Starting and closing
 
     def start(self, inits: Mapping[str, Init], seed: int) -> bool:
-        """Attach to the group's tables if it has any. Otherwise load or initialize them, as on one machine."""
+        """Attach to existing tables and return False. If there are none, load or initialize them and return True."""
         try:
             return _retry_if_lost(functools.partial(self._start, inits, seed))
         except BaseException:
@@ -256,14 +260,14 @@ class ShardStore(AbstractStore):
     def _start(self, inits: Mapping[str, Init], seed: int) -> bool:
         folder = self._settings.folder
         with self._paused(holds_signals=False) as status:
-            step = self._target.control(GlobalStep())  # This raises if the group is closed.
+            step = self._target.control(GlobalStep())  # This raises if the accumulator is closed.
             assert status is not None
             if status.version is not None:
                 self._maker.join()
                 self.reader.last_step = status.version.step
                 return False
             has_checkpoint = folder is not None and folders.can_resume(folder)
-            if status.is_bound and not has_checkpoint:
+            if status.is_bound and not has_checkpoint:  # `is_bound` means that the tables existed before.
                 raise UnavailableError(str(parameters_lost()))
             self._maker.check_fit()
             try:
@@ -319,20 +323,22 @@ class ShardStore(AbstractStore):
         return record
 
     def update_members(self, num_gradients: int, steps: dict[str, MemberStep]) -> Published:
-        """Start updating the tables in `steps` with a complete round, and drop the gradients of the other tables.
+        """Start updating the tables named in `steps`, and drop the gradients of the other tables.
+
+        `steps` holds each table's optimizer settings. All `num_gradients` gradients must have arrived already.
 
         Later calls from this process wait for the update. Another process can make its lookups wait too, by passing the
-        result's `stamp` to `see_stamp`.
+        result's `stamp`, which identifies the update, to `see_stamp`.
 
         Raises:
-            DeadlineExceededError: the round has fewer than `num_gradients` gradients.
+            DeadlineExceededError: fewer than `num_gradients` gradients have arrived.
         """
         published = self._recovering(functools.partial(self._taker.update_members, num_gradients, steps), "update")
         self.reader.last_step = self._promised_step = published.step
         return published
 
     def norms(self, num_gradients: int, order: float) -> dict[str, float]:
-        """Return each member's p-norm in a complete round, which stays in place. Raise as `update_members` does."""
+        """Return the p-norm of each table's gradient, without consuming it. Raise as `update_members` does."""
         return self._taker.norms(num_gradients, order)
 
     def assign(self, name: str, ids: NDArray[np.int64] | None, rows: NDArray[Any]) -> None:
@@ -366,12 +372,12 @@ class ShardStore(AbstractStore):
         return self._placement.piece_size(name, 1 + len(self._settings.optimizers[name].state_names))
 
     def read_keying(self, name: str) -> tuple[Keying, int]:
-        """Return the settings of a keyed table, and its clock, which counts its updates."""
+        """Return a keyed table's settings and its clock. The clock counts the table's updates."""
         [(keying, clock)] = self.between_updates(lambda: self._maker.ask_some(ShardTables.read_keying, {0: (name,)}))
         return keying, clock
 
     def read_table(self, name: str, receive: Callable[[Part], None]) -> int:
-        """Pass a sparse member's rows and optimizer state to `receive`, in parts. Return its number of updates."""
+        """Pass a table's rows and optimizer state to `receive`, in parts. Return the table's number of updates."""
 
         def read() -> int:
             counts = self._maker.ask(ShardTables.begin_reading, name, self._part_size(name))
@@ -383,7 +389,7 @@ class ShardStore(AbstractStore):
         return self.between_updates(read)
 
     def write_table(self, name: str, content: Mapping[str, NDArray[Any]] | KeyedTable, num_updates: int) -> None:
-        """Replace a sparse member's rows, optimizer state and number of updates.
+        """Replace a table's rows, optimizer state and number of updates.
 
         `content` is a keyed table, or maps "rows" and the name of each optimizer state to a whole array.
         """
@@ -443,7 +449,8 @@ class ShardStore(AbstractStore):
         except FileNotFoundError as error:
             raise OSError(errno.ENOENT, "the folder must be shared by the chief and all shards", folder) from error
         if len(set(versions)) > 1:
-            # A restarted coordinator has forgotten the pause and sent an update. This error triggers a retry.
+            # The shards saved different versions, because the coordinator restarted, forgot the pause, and sent an
+            # update. This error makes `_recovering` retry the save.
             raise parameters_lost()
         return checkpoint.joined(versions[0].step, self._settings.tables, each)
 
@@ -451,14 +458,14 @@ class ShardStore(AbstractStore):
     def restore(self, folder: str) -> None:
         def restore() -> None:
             with self._paused():
-                self._target.control(BindParameters())  # This raises if the group is closed.
+                self._target.control(BindParameters())  # This raises if the accumulator is closed.
                 self._load(folder)
                 self._unreported = {}
 
         _retry_if_lost(restore)
 
     def _load(self, folder: str, *, is_rollback: bool = False) -> int:
-        """Load a checkpoint into the tables, and return its step. The accumulator adopts the step after the pause."""
+        """Load a checkpoint into the tables, and return its step. The accumulator gets that step after the pause."""
         with folders.opened(folder, self._settings) as manifest:
             if is_rollback and not self._history.has(manifest):
                 raise UnavailableError(

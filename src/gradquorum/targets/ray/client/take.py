@@ -1,13 +1,16 @@
-"""The client side of a *take*, which is one `take_grad` call. It returns a *round*, the gradients of one step.
+"""The client side of a *take*, which is one `take_grad` call to an accumulator on Ray.
 
-The coordinator replies with `Detached`, which lists the round's gradients for each *member* (each named array of the
-group). The client asks the shards to merge them, joins the results, and acknowledges the round, which is then
-*delivered*. If an exception occurs before the result is returned, the client undoes the take with `give_back`, and the
-coordinator keeps the round for the next take. If the coordinator can no longer do so, as after an actor's death, this
-process holds the only copy of the round, and its next take returns that copy.
+A take waits for a *round*, the gradients of one step. It calls the *coordinator*, the Ray actor that accepts gradients,
+and gets a `Detached` reply that lists them. The rows are stored in other actors, the *shards*. The client asks the
+shards to merge (sum or average) the gradients, and joins the results. It then acknowledges that the round is delivered.
 
-When an actor dies, the accumulator rolls back and starts a new *incarnation*. Calls that name an older incarnation
-(`seen`) get the reply `Void`. A *durable* accumulator has a checkpoint file, so its rollbacks lose nothing.
+If an exception occurs before the result is returned, the client undoes the take with `give_back`, and the coordinator
+keeps the round for the next take. It may be too late for that, for example after an actor has died. This process then
+holds the only copy of the round, and its next take returns that copy.
+
+When an actor dies, the accumulator rolls back to its last saved state and increments its `incarnation` number. Calls
+carry the latest number that this process knows, as `seen`. If that number is outdated, the reply is a `Void` message.
+An accumulator with a checkpoint file (`is_durable`) loses nothing in a rollback.
 """
 
 from __future__ import annotations
@@ -59,22 +62,23 @@ class _Request:
 
 
 class Taker:
-    """The takes of one accumulator object."""
+    """The takes of one accumulator object, which `number` identifies to the coordinator."""
 
     def __init__(self, client: Client, number: int, spec: RoundSpec) -> None:
         self._client = client
         self._number = number
         self._members = tuple(spec.members.values())
+        """The spec of each *member*, which is one table or dense parameter of the accumulator."""
         self._loops: dict[int, tuple[Any, Merged | None]] = {}
-        """The event loop and the merged round of each coroutine's take, tracked in case the loop is closed."""
+        """The event loop and merged round of each running `take_async`, so that `reclaim` can undo the take."""
         self._to_give_back: dict[int, Any] = {}
-        """The takes that must still be undone, each with its merged round if that may have been delivered.
+        """The takes that must still be undone. Each maps to its merged round, in case it is too late, or to None.
 
         Undoing can fail because the coordinator is down, or because a second Ctrl-C interrupts it. Entries are added
         directly in the `except` block, because a second Ctrl-C could be raised on entry to a helper function.
         """
         self._kept: dict[int, Merged] = {}
-        """The rounds of interrupted takes that were too late to undo, by take number."""
+        """The rounds that only this process holds, because it was too late to undo their takes. Keyed by take."""
 
     def take(
         self,
@@ -93,7 +97,7 @@ class Taker:
             request, both = _Request(num_required, timeout, exact), _with_merged(build)
             while True:
                 received = self._receive(take, request, both, merge)
-                assert received is not None  # A blocking take is never withdrawn.
+                assert received is not None  # None means canceled, which only non-blocking takes can be.
                 merged, result = received[0]
                 if not self._deliver(take):
                     # Loop with an explicit `continue`. CPython 3.12 to 3.14 treat a conditional jump back as outside
@@ -106,11 +110,11 @@ class Taker:
             raise
 
     def take_shards(self, num_required: int, timeout: float | None) -> tuple[list[Any], Detached]:
-        """Wait for a round and have it merged, but leave the results on the shards' nodes.
+        """Wait for a round and make the shards merge it, but leave the results on the shards' nodes.
 
         Returns:
-            One object reference per shard, and the round. Each reference is to a list of results by member, with None
-            for a dense member on another shard.
+            One Ray object reference per shard, and the round. Each reference is to a list with one result per member.
+            A dense member is stored on a single shard, so its result is None on the other shards.
         """
         client = self._client
         references: list[Any] = []
@@ -127,7 +131,7 @@ class Taker:
     def update(
         self, num_required: int, timeout: float | None, optimizers: Mapping[str, RowOptimizer], max_norm: float | None
     ) -> Update:
-        """Wait for a round. The coordinator makes the shards apply it as soon as it is complete.
+        """Wait for a round, and make the shards update their parameters with it as soon as it is complete.
 
         If a learning rate is a function of the step, the coordinator first asks this process for the current rates.
         """
@@ -142,7 +146,7 @@ class Taker:
     def update_members(self, num_gradients: int, steps: dict[str, MemberStep]) -> Published:
         """Update the members in `steps` with a complete round, and drop the gradients of the other members.
 
-        This does not wait for the shards, but later lookups do.
+        This method does not wait for the shards to finish. Later reads of the parameters do wait.
         """
         answer = self._update(UpdateRequest(num_gradients, 0.0, None, steps, None, waits=False), lambda _: steps)
         published = answer if isinstance(answer, Published) else Published(answer.step + 1, self._client.stamp)
@@ -171,7 +175,7 @@ class Taker:
                     raise
                 if isinstance(answer, RatesWanted):
                     request = request._replace(members=steps_at(answer.step), step=answer.step)
-                elif answer is None:  # The round predates a checkpoint load.
+                elif answer is None:  # The round predates a checkpoint load, so wait for another round.
                     take = client.new_number()
                 else:
                     return answer
@@ -190,7 +194,7 @@ class Taker:
         merge: Callable[[int, Detached], Any] | None = None,
         made: tuple[int, TakeCall] | None = None,
     ) -> tuple[T] | None:
-        """Wait for a take, and return ``(build(merged),)``, or None if the take was withdrawn.
+        """Wait for a take, and return ``(build(merged),)``, or None if the take was withdrawn from the queue.
 
         If the first call to the coordinator has already been sent, `made` holds its incarnation and the call.
         """
@@ -262,11 +266,14 @@ class Taker:
             UnavailableError: the round was aborted before the acknowledgment.
         """
         client, void_in = self._client, None
-        # A take stays undoable if it can still be interrupted. Only the main thread gets signals such as Ctrl-C.
+        # A `final` delivery cannot be undone, so use it only if nothing can interrupt the take anymore. Only the main
+        # thread gets signals such as Ctrl-C.
         final = not may_be_cancelled and threading.current_thread() is not threading.main_thread()
 
         def attempt(seen: int) -> bool | Void:
-            if seen == void_in:  # A later incarnation is asked again, because its checkpoint may have the delivery.
+            # `void_in` is the incarnation that replied with `Void`. If a later one has started, ask again, because the
+            # checkpoint that it loaded may record the delivery.
+            if seen == void_in:
                 return False
             return client.call(client.coordinator.deliver, take, final) or True
 
@@ -327,7 +334,7 @@ class Taker:
     # Non-blocking takes
 
     def _queue(self, take: int, request: _Request) -> None:
-        """Put a take in the queue."""
+        """Put a take in the coordinator's queue of waiting takes."""
         client, enqueue = self._client, self._client.coordinator.enqueue
         client.retry(lambda seen: client.attempt(enqueue, seen, self._number, take, *request.options()))
 
@@ -348,7 +355,7 @@ class Taker:
         on_error: Callable[[BaseException], object],
         on_withdrawn: Callable[[], None] = lambda: None,
     ) -> None:
-        """Wait for a take in a new thread, which calls one of the callbacks. Wait again if `on_result` is False."""
+        """Wait for a take in a new thread, which then runs a callback. If `on_result` returns False, wait again."""
         coordinator = self._client.coordinator
         # Call now, not in the thread, so that the take is already waiting if the user closes the accumulator next.
         made = self._client.incarnation, self._client.submit(coordinator.await_take, self._client.token, take)
@@ -436,7 +443,7 @@ class Taker:
             self._loops.pop(take, None)
 
     async def _deliver_async(self, take: int, loop: Any) -> bool:
-        """Run `_deliver` in a thread, because its reply waits until the accumulator is saved."""
+        """Run `_deliver` in a thread, because the coordinator replies only after it has saved the delivery."""
         answered = loop.create_future()
 
         def run() -> None:

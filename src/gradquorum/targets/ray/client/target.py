@@ -1,7 +1,10 @@
-"""The Ray target, to which an accumulator object forwards its calls when it is hosted on a Ray cluster.
+"""`RayTarget`, which forwards the calls of an accumulator object to the actors on a Ray cluster.
 
-Each accumulator object has its own *handle* on the coordinator actor, and all handles of a process share one `Client`.
-A *spec* holds the accumulator's dtypes, shapes and options. A *round* is the gradients that one `take_grad` returns.
+The *coordinator* is the actor that accepts or rejects gradients. If an actor dies, accepted gradients can be lost.
+A *round* is the set of gradients that one `take_grad` call combines.
+
+Each accumulator object has its own *handle*, a numbered reference to the accumulator. A process's handles on one
+accumulator share a `Client`. A *spec* holds the accumulator's dtypes, shapes and options.
 """
 
 from __future__ import annotations
@@ -53,15 +56,15 @@ def open_on_ray(target: Any, shared_name: str, spec: RoundSpec | None, create: b
 
     Raises:
         ClosedError: the accumulator does not exist, and `create` is False.
-        InvalidArgumentError: the accumulator has a different spec, it does not exist and `spec` is None, or the
-            `staleness` option is a user's function.
+        InvalidArgumentError: the accumulator has a different spec; or it does not exist and `spec` is None; or the
+            `staleness` option is a user-defined function.
         UnavailableError: there is no cluster, or the actors are not ready within `start_timeout`.
         GradQuorumError: Ray is not installed.
     """
     if target == "ray":
         target = Target()
     if spec is not None:
-        # This rejects a user's function, which the coordinator may be unable to import.
+        # `to_words` raises for a user-defined function, which the coordinator may be unable to import.
         to_words(spec.options.staleness)
     connected_ray()
     attach = functools.partial(_open, target, shared_name, spec, create)
@@ -124,7 +127,7 @@ class RayTarget(AbstractTarget):
         return self._sender.apply(gradients, options)
 
     def apply_together(self, offers: Sequence[tuple[CheckedGradient, ApplyOptions]]) -> None:
-        """Apply the gradients of several workers in one batch. See `Sender.apply_together`."""
+        """Submit the gradients of several workers together. See `Sender.apply_together`."""
         self.check_open()
         self._sender.apply_together(offers)
 
@@ -158,7 +161,7 @@ class RayTarget(AbstractTarget):
         return self._taker.submit_take(num_required, timeout, exact, build)
 
     def take_shards(self, num_required: int, timeout: float | None) -> tuple[list[Any], Detached]:
-        """Take a round, and leave each shard's result on its node."""
+        """Take a round, but leave each part of the result on the node that computed it."""
         return self._taker.take_shards(num_required, timeout)
 
     def make_store(self, settings: Settings) -> ShardStore:
@@ -171,34 +174,36 @@ class RayTarget(AbstractTarget):
         if isinstance(operation, NumUndelivered):
             self._taker.reclaim()
         answer: Any = self._client.control(self._number, operation)
-        # Add what the coordinator does not know: the rounds that only this process holds, and its lost gradients.
         match operation:
             case NumUndelivered():
-                answer += self._taker.num_kept
+                answer += self._taker.num_kept  # The coordinator does not count rounds that only this process holds.
             case PublishedStep():
                 self._report()
                 answer = self._client.note(answer)
             case LastSequence(worker):
+                # An earlier process may have run this worker. Track its gradients too, in case they are lost.
                 self._client.in_flight.take_over(worker, answer, threading.get_ident())
                 self._report(worker)
                 answer = answer.sequence
         return cast(T, answer)
 
     def _report(self, worker: int | str | None = None) -> None:
-        """Raise if gradients of `worker` were lost. If `worker` is None, check the workers this thread sent for."""
+        """Raise if gradients of `worker` were lost. By default, check each worker whose gradients this thread sent."""
         self._client.in_flight.report(self._client.reason, worker)
 
     def wait_published(self, step: int, timeout: float | None) -> int:
+        """Wait until the parameters of `step` or a later step are ready. Return the latest ready step."""
         self.check_open()
         self._report()
         client, left = self._client, timeouts(timeout)
         published = client.retry(
             lambda seen: client.attempt(client.coordinator.wait_published, seen, self._number, step, next(left)),
-            lambda seen, loss: self._report(),  # The step may be waiting for the lost gradients.
+            lambda seen, loss: self._report(),  # Raise: without the lost gradients, `step` may never be reached.
         )
         return client.note(published)
 
     def join(self, worker: int | str) -> bool:
+        """Mark a worker as running. Return whether another process is running a worker with the same name."""
         self.check_open()
         is_elsewhere = self._client.ask(self._client.coordinator.join_worker, self._number, worker)
         self._client.join(worker)
@@ -206,7 +211,7 @@ class RayTarget(AbstractTarget):
         return is_elsewhere
 
     def watch(self, worker: int | str, call: Any) -> None:
-        """Mark a worker as live until a Ray call ends."""
+        """Mark a worker as running until the Ray task ends. `call` is the task's `ObjectRef`."""
         self.check_open()
         # Wrap the reference in a list, or Ray would wait for its result.
         self._client.ask(self._client.coordinator.watch_worker, self._number, worker, [call])
@@ -248,7 +253,7 @@ class RayTarget(AbstractTarget):
             except ClosedError:
                 self._closed = True
             except UnavailableError:
-                pass  # The state is unknown, so report it as open.
+                pass  # The coordinator is unreachable, so assume that the handle is open.
         return self._closed or self._client.over
 
 

@@ -1,4 +1,7 @@
-"""Connects an accumulator object to its coordinator ("attaches" it) while Ray is unpickling the object.
+"""Connects an accumulator object to its Ray actors while Ray is unpickling the object.
+
+To *attach* is to connect to the *coordinator*, the actor that manages the accumulator. The resulting connection is
+called a *target*.
 
 Ray holds one lock for all unpickling, including that of the replies to our calls. It even unpickles a future's result
 in the thread that receives all replies. Waiting for the coordinator during unpickling would therefore hang the process.
@@ -17,7 +20,7 @@ from gradquorum.targets.interface import AbstractTarget
 from gradquorum.targets.ray._compat import held_unpickling_lock
 
 _WAIT_SECONDS = 2.0
-"""How long unpickling waits. Until this object is attached, it does not keep the accumulator open."""
+"""How long unpickling waits. Waiting matters, because only an attached object keeps the accumulator open."""
 
 
 def attach_unpickled(attach: Callable[[], AbstractTarget], address: Any, shared_name: str) -> Any:
@@ -47,7 +50,10 @@ class PendingTarget:
     """A proxy for a target that is still attaching. Each use waits for the target, and raises if attaching failed."""
 
     is_inheritable = False
-    """An accumulator's constructor reads this while Ray's lock is held, so it must not wait for the target."""
+    """Whether a forked child can reconnect.
+
+    An accumulator's constructor reads this while Ray's lock is held, so the read must not wait in `__getattr__`.
+    """
 
     def __init__(self, attached: concurrent.futures.Future[AbstractTarget], address: Any, shared_name: str) -> None:
         self._attached = attached

@@ -1,1 +1,1 @@
-"""The coordinator actor, which hosts the accumulator."""
+"""The coordinator: the Ray actor that runs an accumulator's logic. Other actors store the gradients' values."""

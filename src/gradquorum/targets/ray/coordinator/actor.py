@@ -1,9 +1,9 @@
-"""The coordinator actor: its remote methods, its client sessions and its shutdown.
+"""The *coordinator*, the Ray actor that decides which gradients an accumulator accepts and when a quorum is reached.
 
-A *session* is one client process, and a *handle* is one accumulator object in that process. A client sends a gradient's
-rows to the shard actors, and only its metadata (an *offer*) to the coordinator. A *take* is one `take_grad` call, and a
-*round* is the gradients that it returns. When an actor dies, the accumulator rolls back and starts a new *incarnation*.
-The handler classes in this package do the work of most remote methods.
+The coordinator sees only the metadata of a gradient. Clients send the rows to other actors, the *shards*. A *session*
+is the coordinator's record of one client process. A *handle* stands for one accumulator object in that process.
+
+This module has the remote methods, the sessions and the shutdown. Most remote methods delegate to other classes.
 """
 
 from __future__ import annotations
@@ -44,9 +44,9 @@ T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 _GRACE_SECONDS = 60.0
-"""How long an accumulator without any client waits for a new client before it closes."""
+"""How long an accumulator stays open without any client."""
 _RESTART_SECONDS = 60.0
-"""How long calls wait for a restarting shard, and how long a closing coordinator waits for takes to finish."""
+"""How long calls wait for a restarting shard, and how long a closing coordinator waits for `take_grad` calls."""
 _END_SECONDS = 0.2
 """How long a closing coordinator stays alive to send its last replies."""
 _STATUS_SECONDS = 0.5
@@ -60,7 +60,7 @@ _logger = logging.getLogger("gradquorum")
 def _rpc(method: C) -> C:
     """Decorate a remote method so that it waits until the accumulator is ready, and returns errors as `Failure`.
 
-    The caller's `get` raises those errors, so `Failure` is not part of the method's type.
+    The client raises the error of each `Failure` that it receives, so the method's return type omits `Failure`.
     """
 
     @functools.wraps(method)
@@ -98,16 +98,18 @@ class Coordinator:
     Blocking work runs in threads, so that a waiting call never delays other calls. A client's death is detected through
     its pending `keepalive` call.
 
-    In the remote methods, `token` identifies the session, `number` identifies one of its handles, and `take` is the
-    client's number for a take. `incarnation` is the latest incarnation that the client has seen. If that incarnation
-    has ended, the reply is `Void`, which makes the client call `resume`.
+    In the remote methods, `token` identifies the session, and `number` identifies one of its handles.
+
+    When an actor dies, the accumulator rolls back to its last recorded state. Each rollback starts a new *incarnation*.
+    The argument `incarnation` is the number of the latest one that the client has seen. If that number is out of date,
+    the reply is `Void`, which makes the client call `resume`.
     """
 
     def __init__(self, shared_name: str, spec: RoundSpec, target: Any) -> None:
         self._shared_name = shared_name
         self._spec = spec
         self._resources = target.resources
-        self._is_detached = target.lifetime == "detached"
+        self._is_detached = target.lifetime == "detached"  # A detached accumulator outlives its clients.
         self._threads = ThreadPoolExecutor(_MAX_WAITS, thread_name_prefix="gradquorum")
         self._sessions: dict[bytes, Session] = {}
         self._is_over = False
@@ -118,13 +120,13 @@ class Coordinator:
         try:
             checkpoint = None if target.folder is None else CheckpointFile(target.folder, shared_name)
             self._actors = make_shards(shared_name, spec, target)
-        except GradQuorumError as error:  # If this were raised here, the client would get only its text.
+        except GradQuorumError as error:  # Ray would pass only the text of a constructor's error to the client.
             failure = error
         is_gone = functools.partial(is_shard_gone, shared_name)
         self.recovery = Recovery(spec, self._actors, target.bounds, self._threads, self._sessions, checkpoint, is_gone)
         if failure is not None:
             self.recovery.fail(failure)
-        self._leases = Leases(self.recovery)
+        self._leases = Leases(self.recovery)  # Tracks which sessions run each worker.
         self._takes = TakeQueue(self.recovery, self._sessions)
         self._updates = UpdateHandler(spec, self.recovery, self._takes)
         self._applies = ApplyHandler(self.recovery, self._leases, may_wait=spec.options.max_bytes is not None)
@@ -207,8 +209,8 @@ class Coordinator:
     ) -> Resumed:
         """Register a client's handles and workers again after a rollback.
 
-        The reply lists the sequence numbers of the gradients that a take has already returned or that were discarded,
-        so that the client can tell which of its gradients were lost.
+        Each worker numbers its gradients in sequence. The reply lists the numbers of the gradients that were already
+        returned by `take_grad` or discarded. From that list, the client can tell which of its gradients were lost.
 
         Args:
             token: the session's token.
@@ -266,7 +268,7 @@ class Coordinator:
         return any(not handle.closed for session in self._sessions.values() for handle in session.handles.values())
 
     async def _end_if_no_handles(self) -> None:
-        """Shut down if no handle is open after a grace period, during which clients may reconnect after a restart."""
+        """Give clients time to reconnect after a restart, and then shut down if no handle is open."""
         await asyncio.sleep(_GRACE_SECONDS)
         if not self._has_handles:
             self._end()
@@ -282,7 +284,7 @@ class Coordinator:
             session.watch = asyncio.ensure_future(self._clean_up_after_death(session, keepalive[0]))
 
     async def _clean_up_after_death(self, session: Session, keepalive: Any) -> None:
-        """Wait for a client to die, and then release its handles, takes, workers and rows."""
+        """Wait for a client to die, and then release its handles, pending `take_grad` calls, workers and rows."""
         from ray.exceptions import RayActorError, RayError
 
         try:
@@ -330,7 +332,10 @@ class Coordinator:
                 self._end()
 
     def _end_if_never_opened(self) -> None:
-        """Shut down if the accumulator was never opened and no client waits, so a failed start leaves no actors."""
+        """Shut down if no client has ever opened the accumulator, and none is waiting to open it.
+
+        Without this check, a failed start would leave its actors running.
+        """
         is_wanted = any(session.opening and session.is_live for session in self._sessions.values())
         if not (is_wanted or self._may_have_been_used):
             self._end()
@@ -340,7 +345,7 @@ class Coordinator:
         return self._was_opened or not self.recovery.is_new
 
     def _end(self) -> None:
-        """Terminate this actor and the shards, after the last replies are sent and the last rounds are delivered."""
+        """Terminate this actor and the shards, after clients have received the last replies and gradients."""
         if not self._is_over:
             self._is_over = True
             self._ending = asyncio.ensure_future(self._kill())
@@ -354,7 +359,7 @@ class Coordinator:
         while has_undelivered and monotonic() < until:
             has_undelivered = self.recovery.has_undelivered  # Check before the sleep, which lets the last reply go out.
             await asyncio.sleep(_END_SECONDS)
-        # If the shards hold parameters, they outlive the accumulator and terminate themselves later.
+        # Shards that also store the model's parameters outlive the accumulator and terminate themselves later.
         if not self.recovery.binding.status.is_bound:
             for actor in self._actors:
                 ray.kill(actor)
@@ -372,22 +377,26 @@ class Coordinator:
             raise ClosedError("this handle has been closed; make a new accumulator or group to continue")
         return session, handle
 
-    # Applies
+    # Submitting gradients
 
     @_rpc
     async def offer(
         self, token: bytes, incarnation: int, number: int, offers: bytes, *stored: Failure | Void | None
     ) -> PackedAnswers | Void:
-        """Accept or reject a batch of gradients. Ray calls this once the shards' replies, `stored`, have arrived."""
+        """Accept or reject a batch of gradients. An *offer* is the metadata of one gradient.
+
+        `stored` holds the replies of the shards that were sent the rows. Ray delays this call until they have arrived.
+        """
         return await self._applies.process_offers(self._get(token, incarnation, number), token, offers, stored)
 
     @_rpc
     async def withdraw_offer(self, token: bytes, number: int) -> None:
-        """Cancel the offer of the gradient with this `number`. If it is waiting for memory, it is answered now."""
+        """Cancel the offer of the gradient with this `number`. If the offer is waiting for memory, answer it now."""
         if token in self._sessions:
             self._applies.withdraw(self._sessions[token], number)
 
-    # Takes
+    # Takes. A *take* is one `take_grad` call, and the argument `take` is the client's number for that call.
+    # `TakeQueue` documents these methods.
 
     @_on_handle
     async def take(
@@ -419,7 +428,7 @@ class Coordinator:
     async def give_back(self, token: bytes, take: int) -> bool | Void:
         return await self._takes.give_back(token, take)
 
-    # Parameters
+    # Updating the model's parameters, if the shards store them
 
     @_on_handle
     async def update(self, session: Session, handle: Handle, take: int, request: UpdateRequest) -> UpdateAnswer | Void:
@@ -447,7 +456,7 @@ class Coordinator:
 
     @_rpc
     async def leave(self, token: bytes, incarnation: int, worker: Worker) -> Void | None:
-        """Make a worker leave, even if the handle through which it joined is closed."""
+        """Record that a worker has left. This needs no handle, because the worker's handle may be closed already."""
         session = self._sessions.get(token)
         if session is None or incarnation != self.recovery.incarnation:
             return self.recovery.void()

@@ -1,8 +1,10 @@
 """The coordinator's side of `apply_grad`: accepts or rejects gradients whose rows are already on the shards.
 
-The coordinator receives only a gradient's metadata, an `Offer`, and replies with a `Judged`, which holds the receipt.
-If an actor's death has rolled the accumulator back and started a new *incarnation*, the reply is `Void` instead. A
-*session* is one client process.
+The *shards* are the Ray actors that store the rows. The *coordinator* is the actor that tracks the gradients. It
+receives only a gradient's metadata, an `Offer`. Its reply, a `Judged`, says whether the gradient was accepted.
+
+When an actor dies, the accumulator rolls back to an earlier state. The period between two rollbacks is an
+*incarnation*. An offer that was sent to an incarnation that has ended gets the reply `Void`.
 """
 
 from __future__ import annotations
@@ -23,14 +25,14 @@ from gradquorum.targets.ray.protocol.codec import PackedAnswers, pack_judged, un
 from gradquorum.targets.ray.protocol.messages import Failure, Judged, Offer, Void
 
 _NO_VERSION = -1
-"""A placeholder for the accumulator's version (its count of changes) after an offer that changed nothing."""
+"""The version returned for an offer that changed nothing. A real version counts the accumulator's changes."""
 
 
 class ApplyHandler:
     """The handler for offers. Only the coordinator's event loop calls it."""
 
     def __init__(self, recovery: Recovery, leases: Leases, *, may_wait: bool) -> None:
-        """Create the handler. `may_wait` says whether there is a memory budget, on which an apply can block."""
+        """Create the handler. `may_wait` says whether an offer can block until memory is available."""
         self._recovery = recovery
         self._leases = leases
         self._may_wait = may_wait
@@ -42,11 +44,12 @@ class ApplyHandler:
         offers: bytes,
         stored: Sequence[Failure | Void | None],
     ) -> PackedAnswers | Void:
-        """Accept or reject each gradient in a batch of offers from one handle.
+        """Accept or reject each gradient in a batch of offers from one client.
 
         Args:
-            caller: the session and handle, or None if the offers were sent to an incarnation that has ended.
-            token: the session's token.
+            caller: the client process (`Session`) and its open accumulator object (`Handle`). This is None if the
+                offers were sent to an incarnation that has ended.
+            token: the random id of the client process.
             offers: the result of `pack_offers`.
             stored: the replies of the shards that received the rows.
 
@@ -55,7 +58,7 @@ class ApplyHandler:
 
         Raises:
             GradQuorumError: a shard could not store the rows. No gradient has been processed.
-            UnavailableError: the gradients were processed, but the accumulator could not be saved.
+            UnavailableError: the gradients were processed, but the accumulator's checkpoint could not be written.
         """
         recovery, incarnation, writer = self._recovery, self._recovery.incarnation, self._recovery.writer
         for reply in stored:
@@ -75,18 +78,19 @@ class ApplyHandler:
             answers.append(answer)
             versions.append(version)
         if writer is not None and not await writer.save():
+            # A rollback has interrupted the checkpoint write, and has undone the offers that were not written.
             is_saved = [version <= writer.version for version in versions]
             answers = [answer if saved else recovery.void() for answer, saved in zip(answers, is_saved, strict=True)]
         return recovery.void() if all(isinstance(answer, Void) for answer in answers) else pack_judged(answers)
 
     def withdraw(self, session: Session, number: int) -> None:
-        """Cancel an offer. If it is waiting for memory, end the wait. If it has not arrived yet, reject it later."""
+        """Cancel an offer. If it is waiting for memory, end the wait. If it has not arrived, reject it on arrival."""
         shards, key, deadline = self._recovery.shards, (session.token, number), session.waiting.get(number)
         if deadline is not None:
             self._recovery.host.round.budget.end_wait(deadline)
         elif key not in shards.pins:
             session.cancelled.append(number)
-            shards.freed.append((key, shards.indices))  # The offer may never arrive.
+            shards.freed.append((key, shards.indices))  # Free the rows now, as the offer may never arrive.
 
     async def _process_offer(
         self, session: Session, handle: Handle, offer: Offer
@@ -94,9 +98,9 @@ class ApplyHandler:
         """Accept or reject one gradient. Return the reply, and the accumulator's version afterwards."""
         recovery, options = self._recovery, offer.options
         host, incarnation = recovery.host, recovery.incarnation
-        parts: Any = offer.parts  # The host treats these as validated gradients, and only our reducers read them.
-        pin = recovery.shards.offered(offer.key, offer.shards)  # The shards keep the rows while the pin is referenced.
-        serial, number = host.round.serial, offer.key[1]
+        parts: Any = offer.parts  # These stand in for validated gradients in `host.apply`, but hold no values.
+        pin = recovery.shards.offered(offer.key, offer.shards)  # The shards keep the rows while this object is alive.
+        serial, number = host.round.serial, offer.key[1]  # A round is one step's gradients, and `serial` is its number.
         try:
             if number in session.cancelled:
                 raise CancelledError("apply was cancelled")
@@ -116,7 +120,8 @@ class ApplyHandler:
             session.waiting.pop(number, None)
             del pin
         receipt, version = applied
-        if incarnation != recovery.incarnation:  # After a rollback, the old state cannot tell what was delivered.
+        # The last two fields of `Judged` tell the client which of its earlier gradients no rollback can lose any more.
+        if incarnation != recovery.incarnation:  # A rollback has happened meanwhile, so report none.
             return Judged(receipt, serial, 0, None), version
         marks = None if options.worker is None else recovery.committed.final_marks(options.worker)
         return Judged(receipt, serial, recovery.committed.final_watermark(host.round.oldest_serial), marks), version

@@ -1,8 +1,8 @@
-"""The coordinator's copy of the status of the `Parameters` tables, which are stored on the shards.
+"""Keeps the step of an accumulator on Ray equal to the step of the tables that its gradients update.
 
-This module keeps the accumulator's step equal to the step of the tables. Tables get a new *generation* whenever they
-are initialized or loaded, and the accumulator gets a new *incarnation* whenever an actor dies. A *round* is the
-gradients of one step. To *publish* a step is to announce it to the waiting workers.
+The *shards* are the Ray actors that store the tables' rows. This code runs in the *coordinator*, the actor that decides
+which gradients belong to each step. A *round* is the gradients of one step. To *publish* a step is to announce it to
+the waiting workers.
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ class Binding:
     """The link between the accumulator and the tables on the shards. Only the coordinator's event loop calls it.
 
     Attributes:
-        status: the combined status of all shards.
+        status: the combined status of all shards. Its `is_bound` says whether the accumulator has tables, even lost
+            ones. Its `version` holds the tables' step, and is None if they are missing or inconsistent.
         stamp: the identifier of the last update that was sent to the shards. Lookups use it to wait for that update.
         first_serial: the number of the first round after the last checkpoint load. Earlier rounds have gradients of
             the old parameters.
@@ -32,15 +33,15 @@ class Binding:
         self.stamp: Stamp = (0, 0)
         self.first_serial = 0
         self._is_new = False
-        """Whether the shards have a new generation of tables whose step the accumulator has not adopted yet."""
+        """Whether the tables were just initialized or loaded, and the accumulator has not adopted their step yet."""
 
     @property
     def is_lost(self) -> bool:
-        """Whether the accumulator has parameters, and they are missing or inconsistent."""
+        """Whether the accumulator's tables are missing, or the shards have different versions of them."""
         return self.status.is_bound and self.status.version is None
 
     def check_not_lost(self) -> None:
-        """Raise if the parameters are permanently lost, so that no update can ever follow."""
+        """Raise if the tables are lost and there is no checkpoint to restore them from."""
         if self.is_lost and not self.status.is_recoverable:
             raise parameters_lost()
 
@@ -56,15 +57,21 @@ class Binding:
         else:
             self.status = TableStatus()
         if (version := self.status.version) is not None:
+            # `generation` changes whenever the tables are initialized or loaded.
             self._is_new |= before.version is None or before.version.generation != version.generation
 
     def begin(self, incarnation: int, round_: Round, own_handle: Handle, committed: CommittedState) -> None:
-        """Make a new incarnation continue from the step of the shards' tables."""
+        """Make the accumulator continue from the tables' step, at startup or after an actor has died.
+
+        `incarnation` numbers these starts. `round_` is the accumulator's state, and `own_handle` is the coordinator's
+        reference to it. `committed` records which gradients have been used or discarded.
+        """
         self.stamp, self.first_serial, self._is_new = (incarnation, 0), 0, False
         if self.status.is_bound:
             round_.bind_parameters(own_handle)
         if (version := self.status.version) is not None:
-            undelivered = round_.snapshot(own_handle).undelivered  # The checkpoint file may have held such rounds.
+            # The accumulator's checkpoint may have held complete rounds that no caller has received yet.
+            undelivered = round_.snapshot(own_handle).undelivered
             if version.step != min((batch.step for batch in undelivered), default=round_.step):
                 self._roll_back(version.step, round_, own_handle, committed)
             round_.publish(own_handle, version.step)
@@ -76,7 +83,7 @@ class Binding:
             return False
         self._is_new = False
         round_.bind_parameters(own_handle)
-        if version.is_drawn:
+        if version.is_drawn:  # The tables were initialized, not loaded from a checkpoint.
             round_.publish(own_handle, version.step)
         else:
             self._roll_back(version.step, round_, own_handle, committed)

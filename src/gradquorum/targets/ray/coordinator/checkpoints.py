@@ -1,8 +1,11 @@
 """The checkpoint file of an accumulator with ``durability="checkpoint"``.
 
-The coordinator writes every change to the file before the client gets its reply. When an actor dies, a new
-*incarnation* of the accumulator starts from the file. The file also lists the latest *delivered takes*, which are the
-`take_grad` calls whose results were acknowledged, so that a client can safely repeat an acknowledgment.
+On Ray, the *shards* are the actors that store the gradients' rows. The *coordinator* is the actor that tracks the
+gradients. It writes every change to the file before the client gets its reply. When an actor dies, the accumulator
+restarts from the file. Each such start begins a new *incarnation*.
+
+A *delivered take* is a `take_grad` call whose result the client has acknowledged. The file lists the latest ones, so
+that a client can safely repeat an acknowledgment after a restart.
 """
 
 from __future__ import annotations
@@ -65,10 +68,10 @@ class CheckpointFile:
         The coordinator then has exclusive use of the file until its process ends.
 
         Args:
-            seconds: how long to wait for a killed predecessor to release the lock.
+            seconds: how long to wait for the file lock, which a killed coordinator may still hold.
 
         Raises:
-            InvalidArgumentError: the file belongs to another job, or was not written by the Ray target.
+            InvalidArgumentError: the file belongs to another job, or is not from an accumulator on Ray.
         """
         if self._lock_descriptor is None:
             self._lock_descriptor = self._acquire_file_lock(seconds)
@@ -132,9 +135,9 @@ class CheckpointFile:
 class CheckpointWriter:
     """The checkpoint writer for one incarnation. Writes run one at a time, and one write can serve many `save` calls.
 
-    When an incarnation ends, `own_handle`, the coordinator's handle on the accumulator, is closed, and no further write
-    starts. The next incarnation reads the file after the last write. Snapshots are taken in the event loop, so changes
-    with no `await` between them are saved atomically. Only the coordinator's event loop calls this class.
+    `own_handle` is the coordinator's handle on the accumulator. It is closed when the incarnation ends, and no write
+    starts after that. The next incarnation reads the file after the last write. Snapshots are taken in the event loop,
+    so changes with no `await` between them are saved atomically. Only the coordinator's event loop calls this class.
     """
 
     def __init__(
@@ -170,20 +173,21 @@ class CheckpointWriter:
                 return self.version >= wanted or await self._write()
         except GradQuorumError as error:
             if not self._own_handle.closed:
-                await asyncio.sleep(_NOTICE_SECONDS)  # If a shard has died, a rollback will close the handle.
+                await asyncio.sleep(_NOTICE_SECONDS)  # If a shard has died, the incarnation ends during this wait.
             if not self._own_handle.closed:
                 self._checkpoint.saves.failed(error)
                 raise UnavailableError(f"{error}. The call took effect in memory only", outcome_known=False) from error
             return False
 
     async def wait_for_write(self) -> bool:
-        """Wait for writes in progress. Return False if the incarnation has ended, so that changes may be lost."""
+        """Wait for writes in progress. Return False if the incarnation has ended and may have lost changes."""
         async with self._checkpoint.io_lock:
             return not self._own_handle.closed
 
     async def _write(self) -> bool:
         version = -1
-        # Retry until the snapshot matches `version`. Gradients that waited for memory are applied in other threads.
+        # Retry until the snapshot matches `version`. The version can change meanwhile, because other threads add the
+        # gradients that had to wait for free memory.
         while version != self._round.version:
             if self._own_handle.closed:
                 return False

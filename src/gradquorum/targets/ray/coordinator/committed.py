@@ -1,11 +1,13 @@
-"""The state that the coordinator rolls back to when an actor dies.
+"""The state that an accumulator on Ray rolls back to when one of its actors dies.
 
-A rollback loses the gradients that `take_grad` has not returned yet, and workers resend them. To tell lost gradients
-from used ones, this module tracks which gradients have been *delivered* by a *take* (one `take_grad` call) or
-discarded. It stores them as one `Marks` object for each worker: the set of that worker's recent sequence numbers.
+The accumulator's logic runs in one actor, the *coordinator*. A *take* is one `take_grad` call. It delivers a *round*,
+the gradients of one step.
 
-A *round* is the gradients of one step. An *incarnation* is the period between two rollbacks, and a round's *serial* is
-its number within the incarnation.
+A rollback loses the undelivered gradients, and workers resend them. So this module tracks which gradients were already
+delivered or discarded. Each worker gives its gradients sequence numbers. A worker's *marks* are the recent sequence
+numbers of its delivered or discarded gradients.
+
+An *incarnation* is the period between two rollbacks. A round's *serial* is its number within the incarnation.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from gradquorum.core.values.receipts import ApplyStatus
 from gradquorum.targets.ray.protocol.messages import RollbackPoint, TakeKey
 
 _MAX_DELIVERED = 64
-"""How many delivered takes are remembered, so that a client can repeat its acknowledgment after a restart."""
+"""How many delivered takes are remembered, so that a client can acknowledge a result again after a rollback."""
 _MAX_REVERTIBLE = 64
 """Only this many of the latest deliveries can be reverted."""
 _MAX_WATERMARKS = 64
@@ -45,15 +47,17 @@ class _Delivery:
         self.is_final = is_final
         """Whether the delivery can no longer be reverted."""
         self.is_recorded = False
-        """Whether the delivery is stored on the shards or in the checkpoint file."""
+        """Whether the delivery is stored outside the coordinator: on the other actors or in the checkpoint file."""
 
 
 class CommittedState:
     """The sequence numbers of all delivered or discarded gradients, and the step that training has reached.
 
-    A delivery is *provisional* until it is stored outside the coordinator and can no longer be reverted. (A client
-    reverts a delivery if its take is interrupted.) `marks` includes provisional deliveries, but replies to workers use
-    `final_marks`, which does not. Otherwise a worker would stop tracking a gradient that it may still have to resend.
+    A delivery can still be undone in two ways. A client reverts the delivery if its take is interrupted, and a rollback
+    loses the delivery if only the coordinator has stored it. While either can happen, the delivery is *provisional*.
+
+    `marks` includes provisional deliveries. Replies to workers use `final_marks`, which omits them. A worker forgets a
+    gradient that a reply reports as delivered, and could then no longer resend it.
 
     Only the coordinator's event loop calls this class.
     """
@@ -66,10 +70,10 @@ class CommittedState:
         self.marks: dict[Worker, Marks] = {} if recorded is None else dict(recorded.marks)
         """Each worker's sequence numbers whose gradients were delivered or discarded."""
         self._is_live: dict[Worker, bool] = {} if recorded is None else dict(recorded.members)
-        """Each worker that has ever joined, and whether it is live."""
+        """Each worker that has ever joined, and whether it is still there."""
         self._delivered = deque(() if recorded is None else recorded.delivered, _MAX_DELIVERED)
         self.watermark: dict[int, int] = {} if recorded is None else dict(recorded.watermark)
-        """The serial of the oldest round that was neither delivered nor discarded, by incarnation."""
+        """For each incarnation, the serial of the oldest round that was neither delivered nor discarded."""
         self._deliveries: dict[Any, _Delivery] = {}
         """The oldest provisional delivery and all later deliveries, in order. The key is the delivery's take."""
 
@@ -78,7 +82,7 @@ class CommittedState:
     def commit(
         self, contributions: Iterable[Contribution], serial: int, take: TakeKey | None, *, is_final: bool
     ) -> None:
-        """Add a round's gradients to the marks. `take` has delivered them, or is None if they were discarded."""
+        """Add the gradients that `take` has delivered to the marks. If `take` is None, they were discarded."""
         delivery = _Delivery(serial, is_final=is_final)
         delivery.sequences.extend(sequences_in(contributions))
         self._deliveries[object() if take is None else take] = delivery
@@ -150,7 +154,10 @@ class CommittedState:
         return self.marks.get(worker)
 
     def final_watermark(self, serial: int) -> int:
-        """Return the serial of the oldest provisional or undelivered round, given the oldest undelivered `serial`."""
+        """Return the serial of the oldest round that is provisional or undelivered.
+
+        `serial` is that of the oldest undelivered round.
+        """
         return min([serial, *[delivery.serial for delivery in self._deliveries.values()]])
 
     def provisional_of(self, worker: Worker) -> dict[int, int]:
@@ -165,7 +172,7 @@ class CommittedState:
     # Rollback points
 
     def capture(self, host: RoundHost, own_handle: Handle) -> None:
-        """Copy the accumulator's current steps and workers into this state.
+        """Copy the accumulator's workers, its step, and the last step announced to the workers into this state.
 
         A rollback loses the undelivered rounds, so the step to return to is the step of the oldest such round.
         """
@@ -180,7 +187,8 @@ class CommittedState:
     def record(self) -> tuple[RollbackPoint, list[Any]]:
         """Return a new rollback point, and the deliveries to pass to `mark_recorded` once it is stored.
 
-        A rollback point is the full state and never a delta, because calls may arrive out of order.
+        A rollback point is a full copy of this state and never a delta, because actors may receive the points
+        out of order.
         """
         self._version += 1
         recorded = RollbackPoint(
@@ -206,7 +214,10 @@ class CommittedState:
         self._deliveries.clear()
 
     def snapshot(self, num_members: int) -> Snapshot:
-        """Return the state from which a new incarnation starts. It has no gradients for its `num_members` arrays."""
+        """Return the state from which a new incarnation starts. It holds no gradients.
+
+        `num_members` is the number of parameters for which the accumulator collects gradients.
+        """
         nothing: Any = (None,) * num_members
         return Snapshot(
             self._step, self._published, 0, [], 0, nothing, {}, (), [], dict(self.marks), dict(self._is_live)
@@ -227,5 +238,5 @@ def sequences_in(contributions: Iterable[Contribution]) -> Iterable[tuple[Worker
         if contribution.worker is not None and contribution.sequence is not None:
             yield contribution.worker, contribution.sequence
         elif contribution.worker is None:
-            # This may be several gradients that were merged to save memory. Its `RemoteBlock` lists them.
+            # This may be the sum of several gradients, made to save memory. `offered` lists their (worker, sequence).
             yield from contribution.blocks[0].offered

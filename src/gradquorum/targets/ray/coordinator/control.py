@@ -1,7 +1,10 @@
-"""The coordinator's side of control operations, such as reading the step or discarding gradients, and of `load_state`.
+"""Handles `load_state` and control operations, such as reading the step or discarding gradients, on Ray.
 
-If an actor dies during a call, the accumulator rolls back and starts a new *incarnation*, and the reply is `Void`. So
-an operation that changes the accumulator also stores the state to roll back to, before it replies.
+This code runs in the *coordinator*, the actor that tracks an accumulator's gradients. If any of the accumulator's
+actors dies, the accumulator rolls back to its last stored state. So an operation that changes the accumulator stores
+the new state before it replies. A call that a rollback has aborted gets the reply `Void`.
+
+An *incarnation* is the period between two rollbacks. A *round* is the gradients of one step.
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ class ControlHandler:
         self._recovery = recovery
 
     async def run(self, handle: Handle, operation: Operation[Any]) -> Any:
-        """Run a control operation, and return its result."""
+        """Run a control operation, and return its result. `handle` identifies the caller's accumulator object."""
         if isinstance(operation, LastSequence):
             return await self._progress(handle, operation.worker)
         round_ = self._recovery.host.round
@@ -42,7 +45,7 @@ class ControlHandler:
         return result if not operation.mutates or await self._recovery.record() else self._recovery.void()
 
     async def wait_published(self, handle: Handle, step: int, timeout: float | None) -> Published | Void:
-        """Wait until the workers may start `step`. Return the latest announced step."""
+        """Wait until the parameters for `step` are ready. Return the latest step whose parameters are ready."""
         recovery, incarnation = self._recovery, self._recovery.incarnation
         recovery.binding.check_not_lost()
         try:
@@ -54,11 +57,15 @@ class ControlHandler:
         return Published(published, recovery.binding.stamp)
 
     async def _progress(self, handle: Handle, worker: Worker) -> WorkerProgress | Void:
-        """Return a worker's highest sequence number, and its gradients that a rollback could still lose."""
+        """Return a worker's highest sequence number, and its gradients that a rollback could still lose.
+
+        A worker numbers its gradients with sequence numbers, so that a resent gradient is not counted twice.
+        """
         round_ = self._recovery.host.round
         sequence, snapshot = round_.last_sequence(handle, worker), round_.snapshot(handle)
         undelivered = self._recovery.committed.provisional_of(worker)
         rounds = [(batch.serial, batch.contributions) for batch in snapshot.undelivered]
+        # A serial is a round's number. `log` holds the current round's gradients, and `deferred` the next round's.
         for serial, contributions in (*rounds, (round_.serial, snapshot.log), (round_.serial + 1, snapshot.deferred)):
             undelivered.update({found: serial for who, found in sequences_in(contributions) if who == worker})
         progress = WorkerProgress(sequence, undelivered, self._recovery.incarnation)
@@ -73,5 +80,6 @@ class ControlHandler:
             return self._recovery.void()
         self._recovery.committed.adopt(self._recovery.host.round.snapshot(handle))
         is_recorded = await self._recovery.record()
+        # The loaded gradients survive a rollback only if there is a checkpoint file.
         is_kept = self._recovery.checkpoint is not None or incarnation == self._recovery.incarnation
         return None if is_recorded and is_kept else self._recovery.void()

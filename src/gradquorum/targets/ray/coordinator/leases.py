@@ -1,7 +1,10 @@
-"""The coordinator's tracking of which workers are live.
+"""Tracks which workers are still running, or *live*.
 
-Each client process (a *session*) through which a worker has joined holds a *lease* on that worker. The worker leaves
-when the last of these processes dies. A worker can also be tied to a Ray call, and then leaves when the call ends.
+This code runs in the *coordinator*, the Ray actor that decides which gradients belong to each step.
+
+A *session* stands for one client process. A session that uses a worker's name holds a *lease* on that worker. When its
+last lease ends, the worker *leaves*: the accumulator stops expecting gradients from it. A worker can also be tied to a
+Ray call, and then leaves when the call ends.
 """
 
 from __future__ import annotations
@@ -35,7 +38,7 @@ class Leases:
                 self._recovery.host.round.leave(worker)
 
     def end(self, worker: Worker, why: str | None = None) -> None:
-        """Make a worker leave, whichever sessions hold a lease on it."""
+        """End all leases on a worker, and make it leave. `why` is the reason to show in error messages."""
         self._recovery.forget_worker(worker)
         self._table.revoke(worker)
         self._recovery.host.round.leave(worker, why)

@@ -1,7 +1,9 @@
-"""The creation of an accumulator's shards.
+"""Creates the *shards* of an accumulator on Ray: the actors that each store and sum a part of the gradients' rows.
 
-A shard's name contains its coordinator's actor id. So a restarted coordinator finds its own shards again, and never the
-shards of another accumulator, which may differ in their settings, number or resources.
+This code runs in the accumulator's *coordinator*, the actor that decides which gradients are summed.
+
+A shard's name contains its coordinator's actor id. That id survives a restart, so a restarted coordinator finds its own
+shards again. It never finds those of an earlier accumulator with the same name, whose settings may differ.
 """
 
 from __future__ import annotations
@@ -29,6 +31,8 @@ _NAMED_OPTIONS = ("num_cpus", "num_gpus", "memory", "accelerator_type", "schedul
 def make_shards(shared_name: str, spec: RoundSpec, target: Any) -> tuple[Any, ...]:
     """Return the shards of the calling coordinator, creating them if necessary.
 
+    `target` is the user's `Target`, which gives the number of shards and their resources.
+
     Raises:
         InvalidArgumentError: Ray rejects the target's resources.
     """
@@ -55,7 +59,7 @@ def make_shards(shared_name: str, spec: RoundSpec, target: Any) -> tuple[Any, ..
 
 
 def is_shard_gone(shared_name: str, index: int) -> bool:
-    """Return whether a shard of the calling coordinator is known to be dead, and Ray will not restart it."""
+    """Return whether a shard of the calling coordinator is known to be permanently dead."""
     try:
         return find_actor(_shard_name(shared_name, index)) is None
     except UnavailableError:
@@ -67,9 +71,10 @@ def _shard_name(shared_name: str, index: int) -> str:
 
 
 def _kill_orphans(shared_name: str, coordinator_id: str) -> None:
-    """Kill the shards that earlier coordinators with this name created but Ray never started.
+    """Kill the shards that belong to earlier coordinators with this name and that Ray never started.
 
-    Running shards exit by themselves. They are not killed, because they may still hold the tables of `Parameters`.
+    A running shard is not killed, because it may still store tables for `gradquorum.Parameters`, our parameter server.
+    Such a shard exits by itself once it is no longer needed.
     """
     import ray
 

@@ -1,11 +1,11 @@
-"""The coordinator's recovery from actor failures.
+"""Recovery from actor failures, for an accumulator on Ray.
 
-An *incarnation* is the accumulator's life between two failures. A failure loses the gradients that no `take_grad` call
-has returned ("delivered") yet. The next incarnation starts from the `CommittedState`, which lists the delivered
-gradients, or from the checkpoint file if there is one. Calls from the old incarnation get the reply `Void`.
+The *shards* are the actors that store the gradients' rows. The *coordinator* is the actor that tracks the gradients and
+runs this code. An *incarnation* is the accumulator's life between two failures.
 
-A *round* is the gradients of one step. A *session* is one client process. A *key* identifies one gradient's rows on the
-shards.
+A gradient is *delivered* once a `take_grad` call has returned it. A failure loses all undelivered gradients. The next
+incarnation starts from the checkpoint file if there is one. Without a file, it starts from the `CommittedState`, the
+record of delivered gradients. Calls from the old incarnation get the reply `Void`, which means that they were aborted.
 """
 
 from __future__ import annotations
@@ -57,6 +57,12 @@ class Recovery:
     """The accumulator's current incarnation, and the rollback that starts the next one.
 
     Only the coordinator's event loop calls this class. Each incarnation replaces the public attributes.
+
+    Args:
+        actors: the shards.
+        bounds: the ids at which the table is split among the shards, or None to split by hash.
+        sessions: the state of each client process, by the token that identifies the process.
+        is_gone: returns whether Ray has given up on restarting a shard.
     """
 
     def __init__(
@@ -83,7 +89,7 @@ class Recovery:
         self._watches: list[asyncio.Future[None]] = []
         self._tasks: set[asyncio.Future[Any]] = set()
         self._unneeded: dict[int, list[Key]] = {}
-        """The keys that each shard must free after its current `free` call has returned."""
+        """For each shard, the keys of the gradients to free in its next `free` call."""
         self._freeing: set[int] = set()
         """The shards with a `free` call in flight."""
         self._is_updating = False
@@ -100,13 +106,13 @@ class Recovery:
         self.unanswered: set[int] = set()
         """The shards that a starting incarnation is still waiting for."""
         self.binding = Binding()
-        """The status of the `Parameters` tables on the shards. It is the same object in all incarnations."""
+        """The status of the embedding tables, if the shards store any. It is the same object in all incarnations."""
         self.incarnation = 0
         self.committed: CommittedState
         self.shards: Shards
         self.host: RoundHost
         self.own_handle: Handle
-        """The coordinator's own handle, which keeps the accumulator open when clients die."""
+        """The coordinator's own handle. It keeps the accumulator open even if all clients with a handle die."""
 
     async def ready(self, timeout: float | None = None) -> None:
         """Wait until an incarnation has started. For the first incarnation, only the clients enforce a timeout.
@@ -134,7 +140,7 @@ class Recovery:
         self.is_lost = True
 
     def _start(self, beginning: Coroutine[Any, Any, None]) -> None:
-        """Start an incarnation in the background. If that fails, set `is_lost`, so clients need a new accumulator."""
+        """Start an incarnation in the background. If that fails, set `is_lost`: the failure is permanent."""
 
         async def begin() -> None:
             try:
@@ -200,7 +206,7 @@ class Recovery:
 
     @property
     def has_undelivered(self) -> bool:
-        """Whether a round has been assigned to a `take_grad` call whose client has not acknowledged it yet."""
+        """Whether a `take_grad` call has been assigned gradients that its client has not acknowledged yet."""
         return self._has_begun and self.host.round.oldest_serial < self.host.round.serial
 
     def stop(self) -> None:
@@ -219,7 +225,7 @@ class Recovery:
         while True:
             # Use the clock, so that incarnation numbers never repeat, even if no actor remembers the previous one.
             committed.incarnation = self.incarnation = max(self.incarnation, committed.incarnation + 1, time.time_ns())
-            self._watch_all()  # Watch first, or a shard that dies right after `begin` would be missed.
+            self._watch_all()  # Do this before calling `begin`, or a shard's death right after it would be missed.
             self.binding.learn(await self._call_all("begin", committed.record()[0]))
             if self.binding.is_lost:
                 await self._call_all("on_tables", ShardTables.lose, self.binding.status.is_recoverable)
@@ -339,7 +345,7 @@ class Recovery:
             await self.ready()
 
     async def record(self) -> bool:
-        """Store the committed state on the shards, or in the checkpoint file. Return False if `save` returns False.
+        """Store `self.committed` on the shards, or in the checkpoint file. Return False if `save` returns False.
 
         This is a no-op for a closed accumulator, which is never rolled back.
         """
@@ -363,7 +369,7 @@ class Recovery:
             committed.mark_recorded(deliveries)
         return True
 
-    # Helpers of the remote methods
+    # Helpers for the methods that clients call on the coordinator
 
     def void(self) -> Void:
         """Return the reply to a call whose incarnation has ended."""
@@ -394,10 +400,10 @@ class Recovery:
 
     @contextlib.contextmanager
     def updating(self) -> Iterator[dict[int, list[Key]]]:
-        """Yield the keys that each shard should free after it has updated its tables. `flush` is a no-op meanwhile.
+        """Yield the keys of the gradients that each shard should free after it has updated its embedding tables.
 
-        Sending the keys with the update saves a call. A separate `free` call could also overtake the update, and free
-        rows that the update needs.
+        The caller sends the keys with the update, which saves a call. `flush` is a no-op inside the context, because a
+        separate `free` call could overtake the update, and free rows that the update needs.
         """
         self._is_updating = True
         try:
@@ -415,7 +421,7 @@ class Recovery:
         return by_shard
 
     async def _free(self, shard: int, call: Any) -> None:
-        """Wait for a shard's `free` call, and then send the keys that have accumulated since as one batch."""
+        """Wait for a shard's `free` call, and then send all keys that were queued meanwhile in one call."""
         try:
             await _ignore_death(call)
             while keys := self._unneeded.pop(shard, None):
@@ -424,7 +430,7 @@ class Recovery:
             self._freeing.discard(shard)
 
     def forget_worker(self, worker: Worker) -> None:
-        """Remove a worker from all sessions, so that the next incarnation does not rejoin it."""
+        """Remove a worker from all sessions, so that the next incarnation does not register it again."""
         for session in self._sessions.values():
             session.workers.discard(worker)
 

@@ -1,11 +1,12 @@
-"""The coordinator's reducers and compactor, which plan the arithmetic and leave it to the shards.
+"""Plans the summing of gradients for an accumulator on Ray.
 
-`RoundHost` uses one *reducer* to merge the gradients of each *member* (one named array of an accumulator group). The
-reducer wraps each gradient as a *block*, and a member's list of blocks is its *log*. *Compaction* merges the start of a
-log early, to save memory.
+The *shards* are the actors that store the gradients' rows and do the arithmetic. This code runs in the *coordinator*,
+the actor that tells the shards which gradients to sum.
 
-Here a block is only a reference to rows that the shards store under a key, and merging a log only makes a `Plan` for
-the shards. Methods that need the shards' replies wait in `Shards.call`, so they must run in threads.
+A *member* is one parameter of the accumulator, such as a table. A *block* is one member's rows from one gradient, or
+the sum of several such blocks. The shards store each block under a key, and the coordinator holds only a reference.
+
+Methods that need the shards' replies wait for them, so these methods must not run on the event loop.
 """
 
 from __future__ import annotations
@@ -45,11 +46,12 @@ class Pin:
 
 
 class RemoteBlock:
-    """A reference to the rows of one member of a gradient, or of a compacted prefix of a log."""
+    """A reference to a block that the shards store."""
 
     __slots__ = ("entry", "finite", "num_bytes", "offered", "pin", "row_shape")
 
     lent = False
+    """Whether the block borrows the caller's array. A remote block never does."""
 
     def __init__(
         self,
@@ -62,16 +64,17 @@ class RemoteBlock:
         finite: bool = True,
     ) -> None:
         self.entry = entry
+        """The block's key and weight, and the shards that hold its rows."""
         self.num_bytes = num_bytes
         self.pin = pin
         self.row_shape = row_shape
         self.offered = offered
-        """The (worker, sequence number) pairs of the gradients in this block. A gradient may have no such pair."""
+        """The (worker, sequence number) pair of each gradient in this block that was submitted with both."""
         self.finite = finite
 
 
 class Shards:
-    """An accumulator's shard actors, as the coordinator sees them in one incarnation (between two actor failures)."""
+    """An accumulator's shard actors during one *incarnation*, which is the period between two actor failures."""
 
     def __init__(
         self,
@@ -84,12 +87,13 @@ class Shards:
         self.actors = tuple(actors)
         self.incarnation = incarnation
         self.bounds = bounds
+        """The ids at which shards 1, 2, ... begin, or None if ids are assigned to shards by hash."""
         self.freed: deque[tuple[Key, tuple[int, ...]]] = deque()
         """Keys that are no longer referenced. Finalizers append to this from any thread."""
         self.pins: weakref.WeakValueDictionary[Key, Pin] = weakref.WeakValueDictionary()
-        """The pins of the clients' gradients that are still referenced."""
+        """The live pins of the gradients that workers have submitted, by key."""
         self._wait = wait
-        # An incarnation number is a time in nanoseconds, so the keys of earlier incarnations do not repeat.
+        # An incarnation number is a time in nanoseconds, so counting up from it repeats no earlier key.
         self._numbers = itertools.count(incarnation)
 
     def offered(self, key: Key, shards: tuple[int, ...]) -> Pin:
@@ -137,9 +141,10 @@ class Shards:
 
 
 class RemoteReducer:
-    """The reducer for one member. It builds plans instead of doing arithmetic."""
+    """Plans the sums of one member. A `Plan` lists the blocks that the shards must sum, or *merge*."""
 
     plain_block = None
+    """An optional fast path for `block`. This class has none."""
 
     def __init__(self, spec: RoundSpec, member: int, shards: Shards) -> None:
         self._member = member
@@ -170,7 +175,7 @@ class RemoteReducer:
         return self.merge(blocks, shape, len(blocks))
 
     def compacted(self, blocks: Sequence[RemoteBlock], pin: Pin, num_bytes: int) -> RemoteBlock:
-        """Return a reference to the compaction of `blocks`, which the shards hold under the pin's key."""
+        """Return a reference to the sum of `blocks`. The shards already hold that sum under the pin's key."""
         offered = tuple(itertools.chain.from_iterable(block.offered for block in blocks))
         where = None if self._is_sparse else (self._dense_shard,)
         return RemoteBlock(Entry(pin.key, 1.0, where), num_bytes, pin, self.log(blocks).shape, offered)
@@ -200,11 +205,14 @@ class RemoteReducer:
 def compacted(
     shards: Shards, reducers: Sequence[RemoteReducer], logs: Sequence[list[RemoteBlock]], num_bytes: int, growth: float
 ) -> tuple[tuple[RemoteBlock, ...] | None, int]:
-    """Compact logs on the shards. Return one new block for each member, and the total bytes of the distinct rows.
+    """Have the shards *compact* each member's blocks: sum them early, to save memory.
 
-    The blocks are None unless `num_bytes`, the size of the logs, exceeds `growth` times the size of the distinct rows.
-    Each shard first applies this test to its own rows. If the total passes the test, a second call makes the remaining
-    shards compact too.
+    `logs` has one list of blocks for each member, and `num_bytes` is the size of all these blocks. Their *distinct
+    size* is the size that they would have with only one row per id. Compaction pays off if `num_bytes` exceeds `growth`
+    times the distinct size. Each shard first applies this test to its own rows, and compacts them if they pass. If the
+    totals pass too, a second call makes the remaining shards compact their rows.
+
+    Return one new block for each member, or None if compaction does not pay off. Also return the distinct size.
     """
     key = shards.new_key()
     pin = Pin(key, shards.indices, shards.freed)
@@ -235,9 +243,9 @@ def _split(parts: SparseParts, shards: Shards) -> list[SparseParts]:
 def _joined(each: Sequence[SparseParts]) -> SparseParts:
     """Join the shards' parts of a block's content."""
     order = np.argsort(np.concatenate([parts.indices for parts in each]), kind="stable")
-    # A shard that summed nothing keeps the member's dtype, and a shard without rows may not know the row width.
+    # Sums may have a wider dtype than gradients, and some shards may have summed nothing.
     wide = max((parts.rows.dtype for parts in each), key=lambda dtype: dtype.itemsize)
-    width = max(parts.rows.shape[1] for parts in each)
+    width = max(parts.rows.shape[1] for parts in each)  # A shard without rows may not know the width.
     rows = [parts.rows.astype(wide, copy=False).reshape(len(parts.indices), width) for parts in each]
     counts = [parts.counts for parts in each if parts.counts is not None]
     late = [parts.late for parts in each if parts.late is not None]
@@ -252,7 +260,7 @@ def _joined(each: Sequence[SparseParts]) -> SparseParts:
 
 
 class RemoteCompactor(Compactor):
-    """A compactor that runs in a background thread, because it has to wait for the shards."""
+    """Compacts the gradients of the current step in a background thread, because compaction waits for the shards."""
 
     def __init__(self, spec: RoundSpec, reducers: Sequence[RemoteReducer], shards: Shards, threads: Executor) -> None:
         super().__init__(spec, reducers)
@@ -262,9 +270,9 @@ class RemoteCompactor(Compactor):
         """Whether a compaction is running. It needs no lock: at worst a second thread finds nothing to do."""
 
     def compact_large(self, round_: Round) -> None:
-        # A log of n gradients is at most n times as large as its distinct rows, so compacting at most `_growth`
-        # gradients cannot pay off. Without this test, the thread would keep rechecking a single large gradient, which
-        # is never compacted.
+        # `have` is the number of gradients so far. Summing n gradients shrinks them by a factor of at most n, so
+        # compaction can pay off only if n exceeds `_growth`. Without this test, the thread would keep rechecking a
+        # single large gradient, which is never compacted.
         if not self._is_compacting and round_.wait_stats().have > self._growth:
             self._is_compacting = True
             self._threads.submit(self._try_to_compact, round_)
@@ -277,9 +285,9 @@ class RemoteCompactor(Compactor):
     def _try_to_compact(self, round_: Round) -> None:
         try:
             self.compact(round_)
-        except Exception as error:  # The log is unchanged. If a shard has died, the round is about to be aborted.
+        except Exception as error:  # The blocks are unchanged. Recovery from a dead shard happens elsewhere.
             _logger.info("a round was not compacted: %s", error)
             self._is_compacting = False
             return
         self._is_compacting = False
-        self.look(round_)  # More gradients may have arrived.
+        self.look(round_)  # Compact again if enough gradients have arrived meanwhile.

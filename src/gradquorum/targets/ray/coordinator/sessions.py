@@ -1,7 +1,7 @@
-"""The coordinator's record of one client process, or *session*.
+"""The record that an accumulator on Ray keeps of each client process, or *session*.
 
-A session has *handles* (its accumulator objects), *takes* (its `take_grad` calls) and workers. The client numbers its
-handles, takes and gradients. A *round* is the gradients that one take returns.
+The records live in the *coordinator*, the actor that decides which gradients are averaged. A *handle* is one of the
+client's accumulator objects. A *take* is one `take_grad` call. The client numbers its handles, takes and gradients.
 """
 
 from __future__ import annotations
@@ -18,14 +18,21 @@ _MAX_CANCELLED = 1024
 
 
 class Take:
-    """One take of a session. It is tracked until the client can no longer undo it."""
+    """One take of a session. It is tracked until the client can no longer undo it.
+
+    A client undoes a take if it is interrupted before `take_grad` returns. The gradients then go to another take.
+    """
 
     def __init__(self, ticket: Ticket, decided: asyncio.Event, deadline: Deadline, incarnation: int) -> None:
         self.ticket = ticket
+        """The take's entry in the accumulator's queue. `ticket.batch` holds the gradients assigned to the take."""
         self.decided = decided
+        """Set when the take gets its gradients, fails or is withdrawn."""
         self.deadline = deadline
         self.incarnation = incarnation
+        """A number that changes whenever an actor dies. The take is invalid once the number has changed."""
         self.withdrawn = False
+        """Whether the client has canceled or undone the take."""
         self.delivered = False
         """Whether the client has acknowledged the result. The client can still undo that until its next take."""
         self.is_answered = False
@@ -33,7 +40,7 @@ class Take:
 
 
 class Session:
-    """A client process, which is alive while its `keepalive` call is pending. Only the event loop uses it."""
+    """The state of one client process. Only the coordinator's event loop uses this object."""
 
     def __init__(self, token: bytes) -> None:
         self.token = token
@@ -42,7 +49,7 @@ class Session:
         """The numbers of the handles that are waiting for the accumulator to be ready."""
         self.takes: dict[int, Take] = {}
         self.cancelled: deque[int] = deque(maxlen=_MAX_CANCELLED)
-        """The numbers of handles, takes and gradients that were canceled before they arrived. Ray may reorder calls."""
+        """The numbers of handles, takes and gradients whose cancellation arrived first, since Ray may reorder calls."""
         self.waiting: dict[int, Deadline] = {}
         """The deadline of each gradient that may be waiting for memory, by the gradient's number."""
         self.workers: set[Worker] = set()
@@ -52,11 +59,11 @@ class Session:
 
     @property
     def is_live(self) -> bool:
-        """Whether the process has registered, so that its death would be noticed, and has not died."""
+        """Whether `watch` has been started and the session has not ended."""
         return self.watch is not None and not self.ended.is_set()
 
     def forget_take(self, number: int) -> None:
-        """Forget a take and release its round. The take can then no longer be undone."""
+        """Forget a take and release its gradients. The take can then no longer be undone."""
         self.takes.pop(number).ticket.batch = None
 
     def forget_delivered(self) -> list[int]:

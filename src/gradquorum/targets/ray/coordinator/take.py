@@ -1,8 +1,11 @@
-"""The coordinator's side of a *take*, which is one `take_grad` call.
+"""The handling of `take_grad` calls, or *takes*, in the Ray actor that tracks an accumulator's gradients.
 
-A take waits in a queue until its *round*, the gradients of one step, is complete. The client then has the shards merge
-the round, and acknowledges the result, which makes the round *delivered*. An interrupted client can undo that until the
-delivery is *final*. If an actor's death has started a new *incarnation* of the accumulator, the reply is `Void`.
+A take waits in a queue until it gets a *round*, the gradients of one step. The rows are stored in other actors, the
+*shards*. The client asks the shards to sum or average the rows, and then acknowledges the result. The round now counts
+as delivered. If the client is interrupted, for example by Ctrl-C, it can undo the delivery with `give_back`.
+
+When an actor dies, the accumulator rolls back to its last saved state and increments its `incarnation` number. Takes
+that were pending get the reply `Void`, which means that they were aborted.
 """
 
 from __future__ import annotations
@@ -21,7 +24,10 @@ from gradquorum.targets.ray.protocol.messages import Detached, Void
 
 
 class TakeQueue:
-    """The pending takes of all client processes (sessions). Only the coordinator's event loop calls this."""
+    """The pending takes of all client processes. Only the actor's event loop calls these methods.
+
+    A `Session` is the record of one client process. `token` identifies the session, and `number` one of its takes.
+    """
 
     def __init__(self, recovery: Recovery, sessions: Mapping[bytes, Session]) -> None:
         self._recovery = recovery
@@ -36,7 +42,7 @@ class TakeQueue:
         timeout: float | None,
         exact: bool,
     ) -> None:
-        """Put a take in the queue, unless it is already there or has been canceled."""
+        """Put a take in the queue, unless it is already there or its cancellation has arrived first."""
         if take in session.takes or take in session.cancelled:
             return
         self._finalize(session)
@@ -51,7 +57,7 @@ class TakeQueue:
         session.takes[take] = Take(ticket, decided, Deadline(timeout), self._recovery.incarnation)
 
     async def wait(self, token: bytes, number: int) -> Detached | Void | None:
-        """Wait for a queued take. Return None if it is withdrawn or canceled."""
+        """Wait for a queued take, and describe its round in a `Detached` reply. Return None if the client cancels."""
         session = self._sessions.get(token)
         take = None if session is None else session.takes.get(number)
         if session is not None and take is None and number in session.cancelled:
@@ -82,13 +88,14 @@ class TakeQueue:
         return Detached(tuple(merged.members), merged.num_gradients, merged.step, merged.workers, merged.left_out)
 
     async def withdraw(self, token: bytes, number: int) -> bool:
-        """Remove a take from the queue. Return False if it already has a round or an error."""
+        """Cancel a take by removing it from the queue. Return False if it already has a round or an error."""
         session = self._sessions.get(token)
         take = None if session is None else session.takes.get(number)
         if session is not None and take is None and self._recovery.checkpoint is not None:
             if self._recovery.committed.was_delivered((token, number)):
                 return False
-            session.cancelled.append(number)  # After a rollback, the client is about to requeue the take.
+            # A rollback has dropped the take, so the client will send it again. Make `enqueue` ignore that retry.
+            session.cancelled.append(number)
             return True
         if take is None or take.incarnation != self._recovery.incarnation:
             return False
@@ -98,7 +105,10 @@ class TakeQueue:
         return take.withdrawn
 
     async def deliver(self, token: bytes, number: int, final: bool) -> Void | None:
-        """Handle a client's acknowledgment of a round. Unless `final`, the client can undo it until its next take."""
+        """Handle a client's acknowledgment of a round.
+
+        A `final` delivery cannot be undone. The client can undo any other delivery until its next take.
+        """
         if self._recovery.committed.was_delivered((token, number)):
             # This is a retry, and the first call may not have recorded the delivery yet.
             return await self._record_deliveries()
@@ -129,7 +139,7 @@ class TakeQueue:
         return None if await self._recovery.record() else self._recovery.void()
 
     def _finalize(self, session: Session) -> None:
-        """Make a session's acknowledged deliveries final."""
+        """Make a session's acknowledged deliveries final, so that they can no longer be undone."""
         for number in session.forget_delivered():
             self._recovery.committed.finalize((session.token, number))
 
@@ -141,7 +151,7 @@ class TakeQueue:
                 self._recovery.host.round.abandoned.append(take.ticket)
 
     async def give_back(self, token: bytes, number: int) -> bool | Void:
-        """Keep a round for the next take, because the client did not receive it or was interrupted afterwards.
+        """Undo a take whose result never reached the caller of `take_grad`. Keep its round for the next take.
 
         Returns:
             False if it is too late, because the delivery is final.

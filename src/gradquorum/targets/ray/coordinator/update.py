@@ -1,9 +1,11 @@
-"""The coordinator's side of an update of `Parameters`.
+"""Runs the updates of `Parameters`, our parameter server, on Ray.
 
-The *chief*, which is the process that created the `Parameters`, requests each update. The request waits like a
-`take_grad` call (a *take*) until the *round*, the gradients of one step, is complete. The shards then merge the round
-and apply it to their tables, following one `Plan` for each table (*member*). If an actor's death has started a new
-*incarnation* of the accumulator, the reply is `Void`.
+The *shards* are the actors that store the tables' rows. This code runs in the *coordinator*, the actor that counts the
+gradients. Each update is requested by the *chief*, the process that created the `Parameters`. The request waits for a
+complete *round*, the gradients of one step. The shards then combine these gradients and update their tables.
+
+If an actor dies, the accumulator rolls back to its last recorded state, and `Recovery.incarnation` increases. A call
+that began before this rollback is aborted, with the reply `Void`.
 """
 
 from __future__ import annotations
@@ -44,12 +46,15 @@ class UpdateHandler:
 
     def __init__(self, spec: RoundSpec, recovery: Recovery, takes: TakeQueue) -> None:
         self._members = tuple(spec.members.items())
+        """The name and spec of each table. `Plan.member` is an index into this tuple."""
         self._recovery = recovery
         self._binding = recovery.binding
+        """The coordinator's record of the tables' status, and of the last update that it sent."""
         self._takes = takes
         self._update_lock = asyncio.Lock()
         """The lock that an update holds until all shards have applied it. A pause holds it until `resume`."""
         self._paused_by: tuple[bytes, int] | None = None
+        """The session token and request number of the current pause, if any."""
         self._unawaited: set[asyncio.Future[Any]] = set()
         """The updates in progress that their chief does not wait for."""
 
@@ -60,7 +65,8 @@ class UpdateHandler:
     ) -> UpdateAnswer | Void:
         """Wait for a round, and make the shards apply it.
 
-        Return None if the round was dropped or the request was canceled. The chief then retries with a new `number`.
+        `number` identifies the request within the chief's session. Return None if the round was dropped or the request
+        was canceled. The chief then retries with a new `number`.
         """
         recovery, incarnation, key = self._recovery, self._recovery.incarnation, (session.token, number)
         last = self._binding.status.last_update
@@ -78,7 +84,7 @@ class UpdateHandler:
         if not isinstance(detached, Detached):
             return detached
         if request.members is None or request.step not in (None, detached.step):
-            return RatesWanted(detached.step)
+            return RatesWanted(detached.step)  # The chief must ask again, with the learning rates for this step.
         steps = request.members
 
         async def apply(sent: asyncio.Future[Published] | None) -> Update | Void | None:
@@ -97,15 +103,15 @@ class UpdateHandler:
         return task.result() if task.done() else sent.result()
 
     def _forget(self, task: asyncio.Future[Any]) -> None:
-        """Forget a finished update. If it failed, the tables are lost, and the next call reports that."""
+        """Forget a finished update. If it failed, the next call reports that the tables must be reloaded."""
         self._unawaited.discard(task)
         if not task.cancelled():
             task.exception()
 
     async def norms(self, handle: Handle, num_required: int, order: float) -> dict[str, float] | Void:
-        """Return each member's p-norm in the current round, which must be complete. The round is left in place."""
+        """Return the p-norm of each table's gradient in the current round. The round must be complete, and is kept."""
         recovery, incarnation = self._recovery, self._recovery.incarnation
-        held = recovery.host.round.snapshot(handle)  # The snapshot keeps the rows on the shards.
+        held = recovery.host.round.snapshot(handle)  # While `held` lives, the shards do not free these gradients.
         if held.num_gradients < num_required:
             have = held.num_gradients
             raise DeadlineExceededError(f"norms: have {have}, need {num_required}", have=have, need=num_required)
@@ -118,7 +124,7 @@ class UpdateHandler:
         return {name: p_norm(np.array([norms.get(name, 0.0) for norms in each]), order) for name in names}
 
     def _valid_version(self) -> Version:
-        """Return the tables' version. Raise if the tables are lost."""
+        """Return the tables' version, which includes their step. Raise if the tables are missing or inconsistent."""
         if self._binding.status.version is None:
             raise parameters_lost()
         return self._binding.status.version
@@ -129,6 +135,7 @@ class UpdateHandler:
         The tables must then adopt that step. Otherwise workers would read the old step, and send stale gradients.
         """
         round_ = self._recovery.host.round
+        # The steps also differ while a complete round awaits its update. `oldest_serial == serial` rules that out.
         return round_.step != self._valid_version().step and round_.oldest_serial == round_.serial
 
     async def _apply(
@@ -146,7 +153,7 @@ class UpdateHandler:
         names = {i: name for i, (name, _) in enumerate(self._members) if name in steps and i not in detached.left_out}
         plans = tuple([plan for plan in detached.plans if plan.member in names])
         self._check_shapes(plans)
-        if request.is_custom:
+        if request.is_custom:  # Do a dry run of user-defined optimizers, so that an error in one loses no gradients.
             arguments = ShardTables.try_steps, {name: steps[name].rate for name in names.values()}
             if await self._ask_shards(lambda _, shard: shard.on_tables.remote(*arguments)) is None:
                 return recovery.void()
@@ -163,8 +170,8 @@ class UpdateHandler:
             steps = {name: step._replace(factor=factor) for name, step in steps.items()}
         batch = None if session.ended.is_set() else self._takes.commit(session, number, final=True)
         if batch is None or batch.serial < self._binding.first_serial:
-            return None
-        del batch  # Drop the reference, so that the update also frees the round's rows.
+            return None  # The round is gone, or it predates a checkpoint load.
+        del batch  # Once nothing refers to the gradients, the update below also tells the shards to free them.
         record = Update(detached.step, detached.num_gradients, detached.workers)
         is_applied = await self._send_update(detached.step + 1, plans, steps, (key, record), sent)
         return record if is_applied else recovery.void()
@@ -183,9 +190,10 @@ class UpdateHandler:
         update: tuple[TakeKey, Update] | None = None,
         sent: asyncio.Future[Published] | None = None,
     ) -> bool:
-        """Send the shards an update, and announce its step to workers at once. Return False if a rollback comes first.
+        """Send an update to the shards, and wait until they have applied it. Return False after a rollback.
 
-        If `sent` is given, it is resolved without waiting for the shards' replies.
+        The new step is announced to the workers, and through the future `sent`, before the shards reply. A worker's
+        lookups still see the new rows, because they wait for the update's id, `binding.stamp`.
         """
         recovery, binding, committed = self._recovery, self._binding, self._recovery.committed
         binding.stamp = (recovery.incarnation, binding.stamp[1] + 1)
@@ -194,9 +202,10 @@ class UpdateHandler:
         if not recovery.own_handle.closed:
             recovery.host.round.publish(recovery.own_handle, step)
             committed.capture(recovery.host, recovery.own_handle)
-            recorded, deliveries = committed.record()
+            recorded, deliveries = committed.record()  # The shards store `recorded`, the state to roll back to.
         order = Order(binding.stamp, step, plans, members, update, recorded)
-        if sent is not None:  # `update` wakes at our next `await`, by which time the calls below have been sent.
+        if sent is not None:
+            # `self.update` cannot reply before our next `await`. By then, `order` has been sent to every shard.
             sent.set_result(Published(step, binding.stamp))
         try:
             with recovery.updating() as freed:
@@ -268,7 +277,7 @@ class UpdateHandler:
             await self.resume(session, self._paused_by[1])
 
     async def _sync_with_shards(self) -> bool:
-        """Sync the accumulator with the status of the shards' tables. Return False if the incarnation has ended."""
+        """Sync the accumulator with the status of the shards' tables. Return False during or after a rollback."""
         recovery, binding = self._recovery, self._binding
         if recovery.is_beginning:
             return False

@@ -1,16 +1,19 @@
 """Serialization of the most frequent messages as typed msgpack. Array buffers are sent separately.
 
-Ray passes bytes through unchanged, but would pickle records one by one, which costs more than accepting a gradient.
+Ray passes bytes through unchanged, but would pickle named tuples one by one. That takes longer than the work of
+accepting a gradient.
 
-A client sends a gradient's rows to the shards, and its metadata (an `Offer`) to the coordinator, which replies with a
-`Judged`. A `Plan` tells a shard which stored gradients to merge. A *member* is one named array of an accumulator group,
-and a *session* is the token of a client process.
+A client sends a gradient's rows to the *shards*, the Ray actors that store them. It then sends the gradient's metadata,
+an `Offer`, to the *coordinator* actor. The coordinator accepts or rejects the gradient, and replies with a `Judged`.
+
+A gradient has one array for each table or dense parameter, which is called a *member*. A `session` argument is the
+token that identifies a client process. `messages.py` describes the messages and their fields.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from pickle import PickleBuffer  # This only marks memory, so that Ray sends it zero-copy.
+from pickle import PickleBuffer  # Nothing is pickled with this. It makes Ray send a buffer without copying.
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -48,6 +51,7 @@ class _PartMetadata(NamedTuple):
     num_bytes: int
     finite: bool
     late_error: bytes | None
+    """The message of a validation error that the client found and the coordinator must raise."""
     row_shape: tuple[int, ...] | None
 
 
@@ -61,6 +65,7 @@ class _Offer(NamedTuple):
     sequence: int | None
     weight: float
     lend: bool
+    """Whether the caller passed ``copy=False``."""
     timeout: float | None
     metadata: list[_PartMetadata]
 
@@ -70,8 +75,11 @@ class _Judged(NamedTuple):
 
     receipt: tuple[int, int, int, int, int | None]
     serial: int
+    """The number of the round that was open when the gradient arrived. A round is the gradients of one step."""
     watermark: int
+    """The number of the oldest round whose gradients the client must still track."""
     marks: Marks | None
+    """The sequence numbers of the worker's gradients that the client can stop tracking."""
 
 
 class _Part(NamedTuple):
@@ -125,7 +133,7 @@ def unpack_offers(session: bytes, data: bytes) -> list[Offer]:
 
 
 def pack_judged(answers: list[Judged | Failure | Void]) -> PackedAnswers:
-    """Serialize the replies to offers. A list that contains a `Failure` or `Void` is left for Ray to pickle."""
+    """Serialize the replies to offers. A list with an error reply (`Failure` or `Void`) is left for Ray to pickle."""
     packed = []
     for answer in answers:
         if not isinstance(answer, Judged):
@@ -136,7 +144,7 @@ def pack_judged(answers: list[Judged | Failure | Void]) -> PackedAnswers:
 
 
 def unpack_judged(packed: PackedAnswers) -> list[Judged | Failure | Void]:
-    """Deserialize the result of `pack_judged`. If the whole reply is one `Void`, the caller must handle it instead."""
+    """Deserialize the result of `pack_judged`. The caller must first check for a reply that is a bare `Void`."""
     if not isinstance(packed, bytes):
         return packed
     return [
@@ -146,7 +154,7 @@ def unpack_judged(packed: PackedAnswers) -> list[Judged | Failure | Void]:
 
 
 def pack_plans(plans: Sequence[Plan]) -> bytes:
-    """Serialize plans."""
+    """Serialize plans. A `Plan` tells a shard which of its stored gradients to combine."""
     return _encode(plans)
 
 
@@ -171,9 +179,9 @@ def pack_rows(items: Sequence[tuple[int, Mapping[int, Part]]]) -> tuple[bytes, l
 def unpack_rows(
     session: bytes, data: bytes, buffers: Sequence[Any], dtypes: Sequence[np.dtype[Any]]
 ) -> dict[Key, dict[int, Rows]]:
-    """Deserialize the result of `pack_rows`, by key and member. The arrays are views of the buffers.
+    """Deserialize the result of `pack_rows`. The arrays are views of the buffers.
 
-    `dtypes` has the dtype of each member.
+    The result is indexed by ``(session, gradient number)``, and then by member. `dtypes` has the dtype of each member.
     """
     unpacked, rest = {}, iter(buffers)
     for number, of_gradient in _decode_rows(data):
@@ -185,7 +193,7 @@ def unpack_rows(
 
 
 def _rows(num_rows: int | None, shape: tuple[int, ...], buffers: Sequence[Any], dtype: np.dtype[Any]) -> Rows:
-    """Return `Rows` as views of `buffers`. A sparse member has its ids and values in one buffer, or in one each."""
+    """Return `Rows` as views of `buffers`. Ids and values either share one buffer or have one buffer each."""
     if num_rows is None:
         return Rows(None, _array(shape, dtype, *buffers))
     indices = _array((num_rows,), _INT64, buffers[0])

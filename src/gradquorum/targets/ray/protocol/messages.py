@@ -1,29 +1,33 @@
-"""The messages between clients, the coordinator and the shards.
+"""The messages between an accumulator's Ray actors and its clients, the processes that use it.
 
-A gradient has one array for each *member* of its accumulator group, and is sent in two steps. First its rows go to the
-shards, as `Rows` under a `Key`. Once all rows have arrived, an `Offer` with the metadata goes to the coordinator, which
-accepts or rejects the gradient without seeing any values.
+The *shards* are the actors that store the gradients' rows. The *coordinator* is the actor that tracks their metadata.
 
-A *take* is one `take_grad` call, and a *round* is the gradients that it returns. The coordinator answers a take with a
-`Plan` for each member, which lists the *blocks* (the stored rows of each gradient) to merge. The client has the shards
-merge these blocks, joins their results in id order, and acknowledges the round. The round is then *delivered*. The
+A gradient has one array for each table or dense parameter, called a *member*. A client first sends the rows to the
+shards, as `Rows` under a `Key`. Once all rows have arrived, it sends an `Offer` with the metadata to the coordinator,
+which accepts or rejects the gradient without seeing any values.
+
+A *take* is one `take_grad` call. A *round* is the set of gradients that a take merges, by averaging or summing them.
+The coordinator answers a take with a `Plan` for each member, which lists the gradients to merge. The client sends the
+plans to the shards, joins their results in id order, and acknowledges the round. The round is then *delivered*. The
 coordinator stores a new `RollbackPoint` on every shard, and the shards free the rows.
 
     message                      how many                                            bytes
     rows to a shard              1 for each gradient and shard that gets rows        rows / shards
-    offer, and its receipt       1 for each call; a pipeline batches gradients       about 500 a gradient
-    take, acknowledgment         2 for each round                                    about 100 a block
-    plan to a shard              1 for each round and shard                          about 100 a block
+    offer, and its receipt       1 for each call; a `Pipeline` batches gradients     about 500 a gradient
+    take, acknowledgment         2 for each round                                    about 100 a plan entry
+    plan to a shard              1 for each round and shard                          about 100 a plan entry
     the shard's result           1 for each round and shard                          merged rows / shards
     compaction, keys to free     1 each for each shard and compaction                about 50 a gradient
     rollback point to a shard    1 for each round, `publish` and `set_global_step`   about 200 a worker
 
+A *compaction* sums gradients before the take, to save memory. `publish` tells workers that new parameters are ready.
+
 When an actor dies, the accumulator returns to the rollback point, and workers must resend their undelivered gradients.
 So each client tracks its gradients until their delivery is *final*: stored on every shard, and impossible to undo.
-Ctrl-C or a cancellation can undo a take until its process starts the next one.
+Ctrl-C or a cancellation can still undo a take until the same client starts its next take.
 
-An *incarnation* is the period between two rollbacks, and a round's *serial* is its number within the incarnation. A
-worker's `Marks` are the set of its recent sequence numbers, with which duplicates are detected.
+An *incarnation* is the period between two rollbacks. A round's *serial* is its number within the incarnation. Workers
+number their gradients, so that duplicates can be detected. `Marks` is a set of one worker's recent sequence numbers.
 """
 
 from __future__ import annotations
@@ -38,11 +42,11 @@ from gradquorum.core.system.clock import Deadline
 from gradquorum.core.values.receipts import ApplyReceipt
 
 Key = tuple[bytes, int]
-"""A gradient's identifier: the token of the sending process, and a number that is unique within that process."""
+"""A gradient's identifier: the random token of the sending process, and a number that is unique within that process."""
 TakeKey = tuple[bytes, int]
-"""A take's identifier: the token of the calling process, and the number that this process gave to the take."""
+"""A take's identifier: the random token of the calling process, and the number that this process gave to the take."""
 Stamp = tuple[int, int]
-"""The identifier of a `Parameters` update: its incarnation, and the number of updates sent in that incarnation."""
+"""A parameter update's identifier: its incarnation, and the number of updates sent in that incarnation."""
 
 
 class Rows(NamedTuple):
@@ -62,7 +66,7 @@ class Part(NamedTuple):
     shape: tuple[int, ...]
     """The shape of a row, or of the whole array for a dense member."""
     buffers: tuple[Any, ...]
-    """The data, without empty arrays. A sparse member has `PackedRows.memory`, or separate ids and values."""
+    """The data, without empty arrays. A sparse member's ids and values are in one packed buffer or in two buffers."""
 
 
 class PartMetadata(NamedTuple):
@@ -73,7 +77,7 @@ class PartMetadata(NamedTuple):
     num_bytes: int
     finite: bool
     late_error: str | None
-    """A validation error. It is raised by the coordinator, which must first check for a conflicting row shape."""
+    """A shape error for the coordinator to raise. A mismatch with the round's row shape is reported first."""
     row_shape: tuple[int, ...] | None
 
 
@@ -87,14 +91,15 @@ class Prepared(NamedTuple):
     parts: Mapping[int, Mapping[int, Part]]
     """The serialized rows, by shard and member."""
     deadline: Deadline | None = None
-    """The deadline of the apply, which spans all retries."""
+    """The deadline for submitting the gradient, including all retries."""
 
 
 class OfferedPart(NamedTuple):
-    """One member of a gradient, with the attributes that the coordinator's `RoundHost` expects of a local gradient."""
+    """One member of an offer. It mimics an in-process gradient, so the coordinator can reuse the in-process code."""
 
     content: OfferedContent
     borrowed: bool
+    """Whether the values share the caller's memory. This is always False on the coordinator."""
     late_error: str | None
     row_shape: tuple[int, ...] | None
 
@@ -123,7 +128,7 @@ class Offer(NamedTuple):
 
 
 class Entry(NamedTuple):
-    """One block of a plan."""
+    """One gradient in a plan, or the sum of several after a compaction."""
 
     key: Key
     weight: float
@@ -132,7 +137,7 @@ class Entry(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """The blocks to merge for one member, in order."""
+    """The gradients to merge for one member, in order."""
 
     member: int
     entries: tuple[Entry, ...]
@@ -152,9 +157,10 @@ class Detached(NamedTuple):
 
 
 class Opened(NamedTuple):
-    """The reply to a client that opens a handle, as each accumulator object does when it is created."""
+    """The reply to a client that opens the accumulator, as each accumulator object does when it is created."""
 
     engine_name: str
+    """Which code does the arithmetic: "native" (C++) or "reference" (NumPy)."""
     spec: Any
     """The accumulator's `RoundSpec`: its members' dtypes and shapes, and its options."""
     incarnation: int
@@ -163,11 +169,11 @@ class Opened(NamedTuple):
     bounds: tuple[int, ...] | None
     """The id boundaries between shards, or None for hash partitioning. See `parts_of`."""
     num_workers: int
-    """The number of workers that were already live."""
+    """The number of workers that had already joined, and had not left."""
 
 
 class Abandoned(NamedTuple):
-    """The reply to a client that abandons its attempt to open a handle."""
+    """The reply to a client that abandons its attempt to open the accumulator."""
 
     is_ending: bool
     """Whether the accumulator's actors are about to exit."""
@@ -181,6 +187,7 @@ class Judged(NamedTuple):
     """The coordinator's reply to one offer: the receipt, and which earlier gradients the client can stop tracking."""
 
     receipt: ApplyReceipt
+    """Whether the gradient was accepted, and if not, why."""
     serial: int
     """The serial of the round that was open when the gradient arrived."""
     watermark: int
@@ -210,7 +217,7 @@ class RollbackPoint(NamedTuple):
     marks: Mapping[Worker, Marks]
     """Each worker's sequence numbers whose gradients were delivered or discarded."""
     members: Mapping[Worker, bool]
-    """Each worker that has ever joined, and whether it is live. These are not the members of an accumulator group."""
+    """Each worker that has ever joined, and whether it is still there. Here, "member" does not mean a table."""
     delivered: tuple[TakeKey, ...]
     """The most recently delivered takes."""
     watermark: Mapping[int, int]
@@ -225,14 +232,15 @@ class Resumed(NamedTuple):
     marks: Mapping[Worker, Marks]
     """The sequence numbers of the delivered or discarded gradients, for each worker that the client asked about."""
     watermark: int | None
-    """The serial of the oldest round that was lost with the client's last incarnation, or None if unknown."""
+    """The serial of the oldest round that was lost when the client's last incarnation ended, or None if unknown."""
     is_durable: bool
     """Whether the accumulator has a checkpoint file, so that nothing was lost."""
     has_parameters: bool = False
+    """Whether the shards also store the model's parameters."""
 
 
 class Published(NamedTuple):
-    """The published step, with the stamp that lookups must wait for in order to see that step."""
+    """The step whose parameters are ready. To read them, a lookup must wait until its shard has applied `stamp`."""
 
     step: int
     stamp: Stamp

@@ -1,17 +1,18 @@
-"""The messages about the tables of `Parameters`.
+"""The messages of `Parameters` on Ray. That class stores and updates tables, like a parameter server.
 
-The *chief* is the process that created the `Parameters`. A *round* is the gradients of one step, and each table is one
-*member* of the accumulator group.
+The *shards* are the actors that store the tables' rows. The *coordinator* is the actor that counts the gradients and
+starts each update. The *chief* is the process that created the `Parameters`.
 
 In each step, a worker calls each shard twice (to look up rows and to send its gradient's rows) and the coordinator
 twice (to send the gradient's metadata and to wait for the next step). The chief's `UpdateRequest` waits at the
-coordinator, as a `take_grad` call would. When the round is complete, the coordinator sends each shard one `Order`, and
-the shard merges the gradients and updates its rows in place. Keyed tables need one earlier call to each shard, which
-reserves their memory.
+coordinator until enough gradients have arrived. The coordinator then sends each shard one `Order`, and the shard
+combines the gradients and updates its rows in place. For keyed tables, the coordinator first calls each shard to
+reserve memory for new rows.
 
-The coordinator announces ("publishes") the next step to the workers as soon as it has sent the update, which the shards
-may not have applied yet. So the update and the published step carry the same `Stamp`, and a lookup waits at a shard for
-the latest stamp that its process has seen. The step cannot serve this purpose, because it can decrease.
+The coordinator announces the next step to the workers as soon as it has sent the update. A worker could thus look up
+rows before a shard has applied the update. To prevent that, the update and the announcement carry the same `Stamp`, an
+increasing id. A lookup waits until the shard has applied the latest stamp that the calling process has seen. The step
+number cannot replace the stamp, because the step can decrease.
 
 To initialize, assign, save or load, the chief asks the coordinator to pause updates, and then calls the shards
 directly. These direct calls also work after the accumulator has closed. After each pause and each failure, the
@@ -40,14 +41,14 @@ class Version(NamedTuple):
     """A random value that changes whenever the tables are initialized or loaded."""
     step: int
     is_drawn: bool
-    """Whether the generation started from initial values rather than from a checkpoint."""
+    """Whether the tables were initialized, rather than loaded from a checkpoint."""
 
 
 class TableStatus(NamedTuple):
     """The status of the parameters on one shard, or the coordinator's summary of all shards."""
 
     is_bound: bool = False
-    """Whether the accumulator has parameters, even if they are lost."""
+    """Whether a chief has created parameters for this accumulator. It stays True if a failure destroys the tables."""
     is_closed: bool = False
     """Whether the accumulator had parameters, and their last chief has closed them."""
     is_recoverable: bool = False
@@ -55,9 +56,9 @@ class TableStatus(NamedTuple):
     version: Version | None = None
     """The tables' version, or None if they are missing or inconsistent."""
     last_update: tuple[TakeKey, Update] | None = None
-    """The latest update and its request's key. A chief gets it again if the coordinator died before replying."""
+    """The id of the latest request, and its reply. The reply is resent if the coordinator died before sending it."""
     history: History | None = None
-    """The checkpoints that belong to this training run, for a chief that attaches later."""
+    """The checkpoints that belong to this training run. A chief that takes over the run needs this record."""
 
 
 class MemberStep(NamedTuple):
@@ -67,40 +68,41 @@ class MemberStep(NamedTuple):
     factor: float | None = None
     """The factor that scales the gradient, if it is clipped."""
     optimizer: RowOptimizer | None = None
-    """An optimizer of the same kind that replaces the table's optimizer."""
+    """A replacement for the table's optimizer, or None. Both optimizers must be of the same kind."""
 
 
 class UpdateRequest(NamedTuple):
     """The chief's request for an update."""
 
     num_required: int
+    """The number of gradients to wait for."""
     timeout: float | None
     max_norm: float | None
     members: dict[str, MemberStep] | None
-    """The members to update; the gradients of other members are dropped.
+    """The settings of each table to update, by name. The gradients of other tables are dropped.
 
-    This is None if the learning rates depend on the step, which the chief does not know yet.
+    This is None if the learning rates depend on the step and the chief does not know the step yet.
     """
     step: int | None
     """The step for which `members` is valid, or None for any step."""
     is_custom: bool = False
     """Whether any optimizer is user-defined. If so, the shards do a dry run first, so an error loses no gradients."""
     waits: bool = True
-    """Whether to wait for the shards. If False, the reply may be `Published`, sent once the update is dispatched."""
+    """Whether to reply only after the shards have applied the update. If False, the reply may be just the new step."""
 
 
 class RatesWanted(NamedTuple):
-    """The reply to a request that lacks the learning rates for `step`. The round is kept for the next request."""
+    """The reply to a request that lacks the learning rates for `step`. The gradients are kept for a retry."""
 
     step: int
 
 
 UpdateAnswer = Update | Published | RatesWanted | None
-"""The reply to an `UpdateRequest`. It is None if the round predates a checkpoint load."""
+"""The reply to an `UpdateRequest`, or None if the request was canceled or its gradients predate a checkpoint load."""
 
 
 class Order(NamedTuple):
-    """The coordinator's command to a shard: merge the gradients that `plans` list, and update the tables with them."""
+    """The coordinator's command to a shard: combine the gradients that `plans` lists, and update the tables."""
 
     stamp: Stamp
     step: int
@@ -110,7 +112,7 @@ class Order(NamedTuple):
     update: tuple[TakeKey, Update] | None = None
     """The new value of `TableStatus.last_update`."""
     recorded: RollbackPoint | None = None
-    """The state that an actor failure would roll back to. It lists this update's gradients as used.
+    """The accumulator state to restore if an actor dies. This state lists the update's gradients as already used.
 
-    The shard stores it in the same call that applies the update, so a resent gradient cannot be applied twice.
+    The shard stores the state in the call that applies the update, so a resent gradient cannot be applied twice.
     """

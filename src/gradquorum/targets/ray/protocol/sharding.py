@@ -1,4 +1,4 @@
-"""Helpers that choose the shard for a dense array, and that join the shards' merged gradients."""
+"""Helpers for *shards*, the Ray actors that each store and sum a part of the gradients."""
 
 from __future__ import annotations
 
@@ -12,12 +12,15 @@ _INT64 = np.dtype(np.int64)
 
 
 def dense_shard(member: int, num_shards: int) -> int:
-    """Return the shard that holds a dense array. `member` is the array's index in its accumulator group."""
+    """Return the shard that holds a dense array. `member` is the array's index among the accumulator's tensors."""
     return member % num_shards
 
 
 def owned_copy(array: NDArray[Any], dtype: np.dtype[Any]) -> NDArray[Any]:
-    """Return a writable copy of an array from Ray, with NumPy's own dtype object instead of the unpickled one."""
+    """Return a writable copy of an array from Ray.
+
+    The copy uses the given `dtype` object. An unpickled array's dtype is equal to NumPy's, but is a separate object.
+    """
     copied = np.empty(array.shape, dtype)
     copied[...] = array
     return copied
@@ -26,12 +29,15 @@ def owned_copy(array: NDArray[Any], dtype: np.dtype[Any]) -> NDArray[Any]:
 def join_results(
     results: Sequence[tuple[NDArray[np.int64], NDArray[Any], NDArray[np.int64]]], dtype: np.dtype[Any]
 ) -> tuple[NDArray[np.int64], NDArray[Any], NDArray[np.int64]]:
-    """Join each shard's ``(ids, rows, counts)`` into new arrays, sorted by id. No id may occur on two shards."""
+    """Join each shard's ``(ids, rows, counts)`` into new arrays, sorted by id. No id may occur on two shards.
+
+    `counts` holds the number of gradients that contained each id.
+    """
     if len(results) == 1:
         indices, values, counts = results[0]
         return owned_copy(indices, _INT64), owned_copy(values, dtype), owned_copy(counts, _INT64)
     together = np.concatenate([indices for indices, _, _ in results])
-    order = np.argsort(together, kind="stable")  # A stable sort merges the runs that are already sorted.
+    order = np.argsort(together, kind="stable")  # Each shard's ids are sorted, which makes a stable sort fast.
     position = np.empty(len(order), np.intp)
     position[order] = np.arange(len(order))
     values = np.empty((len(order), *results[0][1].shape[1:]), dtype)

@@ -1,1 +1,1 @@
-"""The parts of a `WorkerPool` on one machine, which keeps parameters and gradients in shared memory."""
+"""The code for a `WorkerPool` on one machine. Such a pool keeps parameters and gradients in shared memory."""

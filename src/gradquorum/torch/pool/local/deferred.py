@@ -1,4 +1,4 @@
-"""Deferred Adam updates in a pool on one machine.
+"""Deferred Adam updates in a worker pool on one machine.
 
 After `sparsify`, the chief (the user's process) defers a row's updates until the row is needed, so the stored row may
 be outdated. The table's *backlog* records the steps that each row has missed. Workers map the table, its Adam moments
@@ -49,13 +49,15 @@ class SharedDeferredUpdates:
         self._storages = storages
         self._rows: dict[str, ChiefDeferredUpdates] = {}
         self._sent: dict[str, Places] = {}
+        """The content of `_parcel`: the locations of each table's weight, moments and backlog in shared memory."""
         self._parcel = Parcel(encode(self._sent))
         _instances.add(self)
 
     def follow(self, parameters: Mapping[str, Tensor]) -> None:
         """Track the sparsified weights among `parameters`, and stop tracking any others.
 
-        Call this before their storages move, because it applies the deferred updates of added and removed weights.
+        This applies the deferred updates of each weight that it starts or stops tracking. Deferred updates refer to the
+        weight's current memory, so call this before the storages move into or out of shared memory.
         """
         weights = {name: one for name, one in parameters.items() if type(one) is SparsifiedWeight}
         for name, weight in self.weights.items():
@@ -74,7 +76,7 @@ class SharedDeferredUpdates:
     def closing(self) -> Iterator[None]:
         """Return a context manager around closing the storages. It stops tracking all tables on entry.
 
-        On exit, it lets tables that are still in the pool's former memory defer their updates again.
+        Closing may leave a table in memory that the pool allocated. On exit, such a table may defer updates again.
         """
         weights = [one for one in self.weights.values() if type(one) is SparsifiedWeight and self.has(one)]
         self.follow({})
@@ -86,10 +88,11 @@ class SharedDeferredUpdates:
     def after_fork(self) -> None:
         """In a forked child, either keep reading the chief's live tables, or treat the child's copies as private."""
         for name, weight in self.weights.items():
-            restore_class(self._rows.pop(name))  # Only the chief announces writes to the table.
+            restore_class(self._rows.pop(name))  # Undo `take_over`, because the child is not the chief.
             if type(weight) is not SparsifiedWeight:
                 continue
             weight.policy.sharing = _ClosedPool(weight)
+            # `is_following` means that the child got no copy of the table, and so sees the chief's writes.
             if self._storages.is_following(weight) and weight.dtype in (torch.float32, torch.float64):
                 ForkedDeferredUpdates.take_over(weight)
         self.weights = {}
@@ -108,7 +111,7 @@ class SharedDeferredUpdates:
         return Backlog(last.numpy(), plans.numpy())
 
     def parcel(self) -> Parcel:
-        """Return a parcel with the shared-memory locations of each table that currently has deferred updates."""
+        """Return a message that tells the workers where each table with deferred updates is in shared memory."""
         places = {name: rows.places for name, rows in self._rows.items() if rows.table is not None}
         if places != self._sent:
             self._parcel = Parcel(encode(places))
@@ -116,7 +119,10 @@ class SharedDeferredUpdates:
         return self._parcel
 
     def record_full_reads(self, uses: Mapping[str, str]) -> None:
-        """Record the operation that read all rows of each of these tables. Their next update is not deferred."""
+        """Record that workers have read all rows of some tables, so that these tables' next update is not deferred.
+
+        `uses` maps each table's name to the operation that read it.
+        """
         for name, use in uses.items():
             self.weights[name].deferred.whole_use = use
 
@@ -127,10 +133,11 @@ def _chief_updates(weight: SparsifiedWeight) -> ChiefDeferredUpdates:
 
 
 class _ClosedPool:
-    """Stands in for a closed pool as a table's `policy.sharing`, so that the table can still defer updates.
+    """A stand-in for a closed pool, which lets a table keep deferring updates in the memory that the pool left behind.
 
-    A table normally defers only in memory that PyTorch allocated, because other code might read any other memory
-    directly. This class declares the memory that the pool left behind to be safe too.
+    A table normally defers updates only in memory that PyTorch allocated. Any other memory might have outside readers,
+    which would see outdated rows. A table in a pool instead asks `policy.sharing.has` whether its memory is safe. This
+    class keeps answering that question after the pool has closed.
     """
 
     def __init__(self, weight: SparsifiedWeight) -> None:
@@ -167,7 +174,7 @@ class WorkerDeferredUpdates(DeferredUpdates):
         if places is not None and places != self._places:
             self._shared = map_deferred(places)
             self._places = places
-        # Reset here rather than after a batch, because pickling the batch's output may still read the table.
+        # Reset before each batch, not after it. A batch's output is pickled later, which may read the table again.
         self._drop_copy()
         self.table = self.whole_use = None
         if places is not None and self._shared is not None:
@@ -227,4 +234,4 @@ def _after_fork() -> None:
         deferred.after_fork()
 
 
-at_fork(after_in_child=_after_fork)  # This runs after the hook of `storages`, registered earlier.
+at_fork(after_in_child=_after_fork)  # This runs after the fork hook of `segments.py`, which sets `is_following`.

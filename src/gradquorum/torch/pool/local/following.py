@@ -1,8 +1,11 @@
-"""Lets forked `DataLoader` workers read a table with deferred updates while a pool's chief is training it.
+"""Lets forked `DataLoader` workers read an embedding table while a `WorkerPool` is training it.
 
-The chief is the user's process, and the table is in shared memory. A stored row may be outdated, so a reader computes
-the current row from the table, its Adam moments and its *backlog*, the record of the steps that each row has missed. A
-`Board` (a seqlock) tells the reader where these arrays are, and makes it retry a read that overlapped a write.
+The table is in shared memory. It is updated by the *chief*, the user's process, which defers a row's Adam updates until
+the row is needed. The *backlog* records the steps that each row has missed. So a reader computes the current row from
+the stored row, its Adam moments and the backlog.
+
+A `Board` is a seqlock with a small message, its *payload*. The payload tells the reader where the chief's arrays are.
+The seqlock makes the reader retry a read that overlapped a write.
 """
 
 from __future__ import annotations
@@ -42,10 +45,10 @@ def map_deferred(places: Places) -> tuple[AdamTable, Backlog]:
 class ChiefDeferredUpdates(DeferredUpdates):
     """The chief's side: announces each write to a table, so that forked readers can detect it and retry.
 
-    A table's `DeferredUpdates` object is converted to this class in place, because other tensors refer to it too.
+    `take_over` changes the class of a table's `DeferredUpdates` object in place, because several tensors share it.
 
     Attributes:
-        board: announces the writes. While updates are deferred, it also holds the weight's address and `places`.
+        board: announces the writes. While updates are deferred, its payload is the weight's address and `places`.
         places: the shared-memory locations of the arrays that are passed to `begin`.
     """
 
@@ -82,7 +85,7 @@ class ChiefDeferredUpdates(DeferredUpdates):
 class ForkedDeferredUpdates(DeferredUpdates):
     """The forked child's side. A lookup computes the up-to-date rows from the chief's memory.
 
-    While updates are deferred, any other use gives the child a private copy of the table.
+    While updates are deferred, any operation other than a lookup gives the child a private copy of the table.
     """
 
     owns_table = False
@@ -101,16 +104,17 @@ class ForkedDeferredUpdates(DeferredUpdates):
         self.lock = new_rlock()
         self._parameter = weight
         self._weight = weight.memory().numpy()
-        # Tensors that share this object compare their memory with `table.weight`, so `table` must be set. Without a
-        # backlog, `table` is never updated.
+        # Other code compares a tensor's memory with `table.weight` to recognize the weight, so `table` must be set.
+        # Nothing updates `table`, because `backlog` is None.
         self.table = AdamTable(self._weight, self._weight[:0], self._weight[:0])
         self.backlog = None
 
     def _has_own_memory(self) -> bool:
-        """Return whether the weight has moved. PyTorch moves it when a `DataLoader` worker returns a view of it."""
+        """Return whether PyTorch has moved the weight's storage, as it does when a worker returns a view of it."""
         return self._parameter.memory().data_ptr() != self._weight.ctypes.data
 
     def read(self, ids: NDArray[np.int64]) -> Floats | None:
+        """Return the up-to-date rows for `ids`, or None if the caller should read the weight directly."""
         if self._has_own_memory():
             return None
         rows = np.empty((len(ids), self._weight.shape[1]), self._weight.dtype)
@@ -120,13 +124,13 @@ class ForkedDeferredUpdates(DeferredUpdates):
         return rows
 
     def _current(self, ids: NDArray[np.int64], payload: bytes) -> Floats:
-        """Return the up-to-date rows for `ids`. `payload` is the board's content."""
+        """Return the up-to-date rows for `ids`. `Board.read` supplies `payload`."""
         if chiefs := self._map(payload):
             return get_engine().current_rows(*chiefs, ids, 1)
         return get_engine().gather_rows(self._weight, ids, 1)
 
     def _map(self, payload: bytes) -> tuple[AdamTable, Backlog] | None:
-        """Return the chief's arrays, or None if the memory that this child maps has no deferred updates."""
+        """Return the chief's arrays, or None if the chief defers no updates for the weight that this child sees."""
         if not payload:
             return None
         if payload != self._mapped_payload:
@@ -138,7 +142,7 @@ class ForkedDeferredUpdates(DeferredUpdates):
         return self._chiefs
 
     def use_whole(self, tensor: Tensor, what: str) -> None:
-        """Write up-to-date rows to this child's private pages, before the operation `what` uses all rows."""
+        """Give this child an up-to-date private copy of the table, because the operation `what` uses all rows."""
         with self.lock:
             if type(self) is not ForkedDeferredUpdates or self._has_own_memory() or self.board.read(self._map) is None:
                 return

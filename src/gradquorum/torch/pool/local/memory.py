@@ -1,8 +1,8 @@
-"""Tensor storages in shared memory, which a pool's chief (the user's process) writes and its workers can only read.
+"""Tensor storages in shared memory. The user's process writes them, and the workers of a `WorkerPool` only read them.
 
 Workers map the memory privately and read-only, so a write kills the worker without corrupting anything. To find out
-which parameter was written, a worker allows writes for one batch. The kernel then copies each written page, and the
-copies show up in /proc/self/pagemap.
+which parameter was written, another worker repeats the batch with writes allowed. Linux then makes a private copy of
+each written page, and the copies show up in /proc/self/pagemap.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from gradquorum.core.system.memfd import MemoryFile, MemoryHandle
 
 _PAGE = mmap.PAGESIZE
 _PRESENT, _SWAPPED, _OF_FILE = 4, 2, 1
-"""The highest three bits of an entry of /proc/self/pagemap."""
+"""The highest three bits of an entry of /proc/self/pagemap. A private copy of a page lacks `_OF_FILE`."""
 
 
 class Address(NamedTuple):
@@ -60,10 +60,10 @@ _mappings = weakref.WeakValueDictionary[str, _Mapping]()
 
 
 def shared_tensor(address: Address, *geometry: Any) -> torch.Tensor:
-    """Return a tensor in a worker that views the chief's memory."""
+    """Return a tensor that views the shared storage at `address`. Call this in a worker."""
     mapping = _mappings.get(address.file.name) or _mappings.setdefault(address.file.name, _Mapping(address))
     memory = mapping.memory[address.offset : address.offset + address.num_bytes]
-    weakref.finalize(memory, id, mapping).atexit = False  # This keeps the mapping alive as long as the tensor.
+    weakref.finalize(memory, id, mapping).atexit = False  # A no-op that holds `mapping` until the tensor dies.
     return view_of(torch.from_numpy(memory).untyped_storage(), *geometry)
 
 
@@ -74,7 +74,7 @@ def tracing_writes(addresses: Iterable[Address]) -> Iterator[list[Address]]:
     found = [(address, _mappings[address.file.name]) for address in addresses]
     try:
         pagemap = os.open("/proc/self/pagemap", os.O_RDONLY)
-    except OSError:  # Some sandboxes have no pagemap. There, a write still crashes the worker.
+    except OSError:  # Some sandboxes have no pagemap. The memory then stays read-only, so a write crashes the worker.
         yield written
         return
     mappings = {mapping for _, mapping in found}
@@ -86,7 +86,7 @@ def tracing_writes(addresses: Iterable[Address]) -> Iterator[list[Address]]:
         for address, mapping in found:
             start, length = mapping.memory.ctypes.data + address.offset, pages.whole_pages(address.num_bytes)
             flags = np.frombuffer(os.pread(pagemap, length // _PAGE * 8, start // _PAGE * 8), np.uint64) >> 61
-            if np.isin(flags, (_PRESENT, _SWAPPED)).any():
+            if np.isin(flags, (_PRESENT, _SWAPPED)).any():  # Some page is a private copy.
                 written.append(address)
                 pages.discard(start, length, is_shared=False)
         os.close(pagemap)

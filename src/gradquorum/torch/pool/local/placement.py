@@ -1,8 +1,10 @@
-"""A pool on one machine: the parameters and the large gradients are in shared memory.
+"""Keeps the parameters and the large gradients of a worker pool in shared memory, on one machine.
 
-`SharedPlacement` runs in the chief (the user's process), and `_Link` is its counterpart in each worker. The *members*
-are the parameters whose gradients are summed through shared memory: embedding tables and large dense parameters. Each
-batch of a step writes these gradients to its own *slot* of that memory.
+`SharedPlacement` runs in the *chief*, the user's process. `_Link` is its counterpart in each worker.
+
+Each batch of a step has its own *slot*, a region of shared memory. A worker writes the gradients of embedding tables
+and large dense parameters to its batch's slot, and the chief sums the slots. Each gradient that has a place in the
+slots is called a *member*. A worker sends all other gradients in its reply to the chief.
 """
 
 from __future__ import annotations
@@ -34,15 +36,20 @@ from gradquorum.torch.weights.keyed import KeyedWeight
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
 _MEMBER_BYTES = 1 << 17
-"""Dense gradients below this size are cheaper to send in the worker's answer than through shared memory."""
+"""Dense gradients below this size are cheaper to send in the worker's reply than through shared memory."""
 _ROWS_SUFFIX = ", rows"
-"""A sparsified table can get a sparse gradient from one batch and a dense one from another, so it has two members.
+"""The suffix in the name of the member that holds a table's `TableGradient`, the sparse gradient from `sparsify`.
 
-The name of the member for its sparse gradients (`TableGradient`) has this suffix.
+After `sparsify`, a table can get a `TableGradient` from one batch and a dense gradient from another. So the table has
+two members.
 """
 
 _Report = tuple[Bytes | None, dict[str, str]]
-"""A batch's report: the result of `SharedSums.offer`, and for each fully read table the operation that read it."""
+"""What a worker tells the chief about one batch.
+
+The first item is None, or the serialized gradients if they could not be written to the slot. The second item lists the
+tables of which the batch read all rows. It maps each table's name to the operation that read them.
+"""
 
 
 class SharedPlacement(AbstractPlacement):
@@ -67,7 +74,7 @@ class SharedPlacement(AbstractPlacement):
                     f"{parameter.device}; call model.cpu(). Tables on the meta device need a Ray target"
                 )
         self._parameters = dict(parameters)
-        self._deferred.follow(parameters)
+        self._deferred.follow(parameters)  # Track the tables that may defer their updates.
         self._storages.share(parameters)
         addresses = self._storages.addresses()
         return tuple(self._deferred.weights), tuple(
@@ -77,7 +84,7 @@ class SharedPlacement(AbstractPlacement):
 
     def link(self) -> _Link:
         tables, members = sparse_tables(self._model), dict[str, SparseSpec | DenseSpec]()
-        # Include frozen parameters: once unfrozen, they must be summed the same way, or rounding would differ.
+        # Include frozen parameters, which may be unfrozen later. A sum outside the slots would round differently.
         for name, one in self._parameters.items():
             if one.dtype in (torch.float32, torch.float64) and id(one) in tables:
                 members[name] = sparse_spec(one, one.dtype, "SUM")
@@ -87,7 +94,7 @@ class SharedPlacement(AbstractPlacement):
             if name in members:
                 members[name + _ROWS_SUFFIX] = sparse_spec(one, one.dtype, "SUM")
         self._slots = self._slots or Slots.create(self._num_slots)
-        # The chief's merge uses all cores, because the workers are idle meanwhile. The workers split the cores.
+        # The chief sums on all cores, because the workers are idle meanwhile. Each worker gets a share of the cores.
         cores = num_cores()
         self._sums = SharedSums(self._slots, members, cores)
         make_sums = functools.partial(SharedSums, self._slots, members, max(cores // self._num_slots, 1))
@@ -108,6 +115,7 @@ class SharedPlacement(AbstractPlacement):
         return self._step
 
     def parcels(self) -> Mapping[Hashable, Parcel]:
+        """Return the data that each worker needs for this step: the locations of the deferred updates."""
         if not self._deferred.weights:
             return {}
         return {"deferred": self._deferred.parcel()}
@@ -155,7 +163,9 @@ class _Link(AbstractLink):
         self._make_sums = make_sums
         self._names = names
         self._places: dict[str, Places] = {}
+        """For each table with deferred updates, the locations of its arrays in shared memory."""
         self._whole_uses: dict[str, str] = {}
+        """For each table of which the last batch read all rows, the operation that read them."""
 
     @functools.cached_property
     def _sums(self) -> SharedSums:

@@ -1,9 +1,10 @@
-"""Shared memory through which a pool's workers pass gradients to the chief (the user's process), one slot per batch.
+"""Shared memory through which worker processes pass gradients to the *chief*, the user's process.
 
-Several workers may compute the same batch. The first to finish locks the slot, writes the gradients, and then stamps
-the slot with the step number. A stamped slot is not written again until a later step, so the chief needs no lock.
+Each batch of a step has its own region of that memory, its *slot*. Several workers may compute the same batch. The
+first to finish locks the slot, writes the gradients, and then stamps the slot with the step number. A stamped slot is
+not written again until a later step, so the chief reads it without a lock.
 
-No process ever waits for a lock. The kernel releases a dead worker's lock. A worker that finds the slot locked sends
+No process ever waits for a lock. Linux releases a dead worker's lock. A worker that finds the slot locked sends
 its gradients to the chief in a message instead.
 """
 
@@ -52,10 +53,11 @@ class Slots:
         return _find, (self._file.handle(), self._slot_bytes)
 
     def put(self, slot: int, step: int, num_bytes: int, write: Callable[[Bytes], None]) -> Bytes | None:
-        """Call `write` to fill a slot, unless it has been filled for this step or a later one. Steps start at 1.
+        """Call `write` to fill a slot, unless the slot is stamped with this step or a later one. Steps start at 1.
 
         Returns:
-            None, or the content if the slot is too small or locked. The caller must then send the content to the chief.
+            Normally None. If the slot is too small or locked, `write` fills a new array, which is returned. The caller
+            must send that array to the chief.
         """
         if _STAMP.size + num_bytes > self._slot_bytes or not try_lock_byte(self._descriptor, slot):
             content = np.zeros(num_bytes, np.uint8)
@@ -101,5 +103,5 @@ def _find(handle: MemoryHandle, slot_bytes: int) -> Slots:
 
 @functools.cache
 def _attach(handle: MemoryHandle, slot_bytes: int) -> Slots:
-    """Open the file once for all jobs of a worker, because closing any descriptor of it would release the lock."""
+    """Open the file once per process. Closing a second descriptor of the file would release the process's locks."""
     return Slots(MemoryFile.attach(handle, mmap.PAGESIZE), slot_bytes)

@@ -1,8 +1,10 @@
 """Moves a model's tensor storages into shared memory for a pool's workers and back out, without a second full copy.
 
-This code runs in the chief, the user's process. A *segment* is one shared-memory file, and a *region* is the part of it
-that holds one storage. Before a fork, a segment is normally copied for the child (a *snapshot*). If that would cost too
-much, the child instead *follows* the segment: it sees the chief's later writes.
+This code runs in the *chief*, the user's process. A *segment* is one shared-memory file. A *region* is the part of a
+segment that holds one storage.
+
+Shared memory is not copy-on-write. So before the chief forks, each segment is normally copied for the child. This copy
+is the *snapshot*. If it would cost too much, the child instead *follows* the segment: it sees the chief's later writes.
 """
 
 from __future__ import annotations
@@ -33,6 +35,7 @@ class Region:
         self.segment = segment
         self.address = Address(segment.handle, len(segment.memory), segment.allocate(num_bytes), num_bytes)
         self._array: Callable[[], object] = lambda: None
+        """A weak reference to the NumPy array behind the latest storage. The array lives as long as that storage."""
         weakref.finalize(self, segment.free, self.address.offset).atexit = False
 
     @property
@@ -44,12 +47,12 @@ class Region:
         """Return a new storage that uses the region's memory."""
         array = self.segment.memory[self.address.offset :][: self.address.num_bytes]
         self._array = weakref.ref(array)
-        weakref.finalize(array, id, self).atexit = False  # This keeps the region alive as long as the storage.
+        weakref.finalize(array, id, self).atexit = False  # The finalizer keeps `self` alive until the array dies.
         return torch.from_numpy(array).untyped_storage()
 
 
 class SharedStorages:
-    """Keeps the storages of a set of named tensors in shared memory. The tensor objects keep their identity."""
+    """Keeps the storages of the *named* tensors, those passed to `share`, in shared memory. No tensor is replaced."""
 
     def __init__(self, find_views: Callable[[], Iterable[Tensor]]) -> None:
         """`find_views` returns tensors that may be views of the named tensors. Such views move with their storage."""
@@ -79,7 +82,7 @@ class SharedStorages:
                 segment.close_file()
 
     def adopt(self, tensor: Tensor) -> Address:
-        """Move an unnamed tensor's storage into shared memory, where it stays until the storage is freed.
+        """Move the storage of a tensor that was not passed to `share` into shared memory, until the storage is freed.
 
         The tensor must not have any views yet, because they would not move with it.
         """
@@ -135,7 +138,7 @@ class SharedStorages:
     def _move_in(self) -> None:
         """Move the storages that are not shared yet into shared memory.
 
-        If a tensor has a new storage, as after ``weight.data = ...``, reuse its old region if nothing else uses that.
+        If a tensor has a new storage, as after ``weight.data = ...``, reuse its old region if the region is unused.
         """
         names = {_address(one): name for name, one in self._tensors.items() if _address(one) not in self._regions}
         by_storage = self._tensors_by_storage()
@@ -152,7 +155,8 @@ class SharedStorages:
             tensors = by_storage[address]
             target = region.new_storage()
             self._regions[target.data_ptr()] = region
-            # If a tensor gets new values at every step, keep the old pages, because the allocator will reuse them.
+            # A tensor that returns to its old region may get a new storage in every step. Do not release that storage's
+            # pages to the OS, because the allocator will reuse them.
             is_new = region is not self._regions_by_name.get(names[address])
             frees = is_new and _owns_memory(tensors[0]) and _are_only_users(tensors)
             _move(tensors, target, frees=frees, is_shared=False)
@@ -176,7 +180,7 @@ class SharedStorages:
     def after_fork(self) -> None:
         """In a forked child that has no snapshot, make any use of the shared tensors raise an error.
 
-        Their values would otherwise change as the chief trains. `DataLoader` workers are allowed to see that.
+        The tensors' values would change as the chief trains. `DataLoader` workers are exempt, and see the changes.
         """
         for tensor in self._tensors.values():
             if self.is_following(tensor) and not forks.is_loaders_worker():
@@ -185,7 +189,7 @@ class SharedStorages:
 
 
 def _address(tensor: Tensor) -> int:
-    # Bypass `__torch_function__`, or a table with deferred updates would treat this as a read of all its rows.
+    # Bypass `__torch_function__`, or a sparsified table would count this as a read and bring all rows up to date.
     with _compat.unguarded():
         return tensor.untyped_storage().data_ptr()
 
@@ -211,7 +215,10 @@ def _are_only_users(tensors: list[Tensor]) -> bool:
 
 
 def _move(tensors: list[Tensor], target: UntypedStorage, *, frees: bool, is_shared: bool) -> None:
-    """Move tensors to the storage `target`. With `frees`, release each chunk of the old storage once it is copied."""
+    """Move tensors to the storage `target`. With `frees`, release each chunk of the old storage once it is copied.
+
+    `is_shared` says whether the old storage is in shared memory.
+    """
     old, new = (
         view_of(one, torch.uint8, 0, (target.nbytes(),), (1,)) for one in (tensors[0].untyped_storage(), target)
     )

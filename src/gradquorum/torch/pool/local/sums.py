@@ -1,8 +1,10 @@
-"""Sums the sparse and the large dense gradients of a pool on one machine.
+"""Sums the sparse gradients and the large dense gradients that a worker pool computes on one machine.
 
-Each batch of a step has a *slot* in shared memory. A worker writes the batch's gradients there, and the chief (the
-user's process) sums all slots without copying them. A *member* is a parameter whose gradients are summed this way, and
-its *spec* gives their dtype and shape. A *block* is one gradient in the form that the summing kernels read.
+Each batch of a step has its own *slot*, a region of shared memory. A worker writes the batch's gradients to the slot.
+The user's process then sums all slots without copying them.
+
+A *member* is a parameter whose gradients are summed this way. A *block* is one gradient in the form that the summing
+kernels read.
 """
 
 from __future__ import annotations
@@ -51,12 +53,12 @@ class _SparseMember:
         self._name = name
         self._spec = spec
         self._shape = tuple(-1 if size is None else size for size in spec.shape or ())
-        """A keyed table has -1 as its number of rows, which tells the kernels that any id is valid."""
+        """The table's shape. A keyed table has -1 rows, which tells the kernels that any id is valid."""
         self._row = self._shape[1:]
         self._reducer = get_engine().sparse_reducer(ReducerSpec(spec.dtype, spec.dtype, "SUM", num_threads))
 
     def piece(self, gradient: Tensor) -> _Piece | None:
-        """Prepare a gradient for writing. Return None if it is not sparse by rows."""
+        """Prepare a gradient for writing. Return None unless it is sparse in its first dimension only."""
         if isinstance(gradient, RowGradient):
             ids, rows = gradient.ids, gradient.rows
         elif gradient.is_sparse and gradient.sparse_dim() == 1:
@@ -133,7 +135,8 @@ class SharedSums:
         A dense gradient for a sparse member, or the reverse, stays in `gradients`.
 
         Returns:
-            None, or the serialized gradients if the slot was locked or too small. Pass it to `SharedSums.take`.
+            None if the gradients are in the slot. If the slot was locked or too small, the serialized gradients. In
+            both cases, pass the result to `SharedSums.take`.
         """
         index: list[int] = []
         pieces: list[tuple[int, _Piece]] = []

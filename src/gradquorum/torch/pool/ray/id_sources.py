@@ -21,16 +21,19 @@ Path = tuple[Hashable, ...]
 Arrays = dict[Path, NDArray[Any]]
 
 _MAX_PARTS = 2048
-"""The maximum number of objects to search in a batch, and the maximum length of an axis to split into columns."""
+"""At most this many objects in a batch are searched. Also, an axis that is longer than this is never sliced."""
 _MAX_COLUMNS = 16
 """Ids are matched against a combination of an array's columns only if the array has at most this many columns."""
 _SAMPLE = 8
-"""The number of examples to compare first. With fewer, a constant offset could be a coincidence."""
+"""The number of examples that are compared first. Offsets are trusted only if a batch has at least this many."""
 _DTYPES = (torch.int64, torch.int32, torch.int16, torch.uint8, torch.uint64, torch.float32, torch.float64)
 
 
 class IdSource(NamedTuple):
-    """The hypothesis that the ids are ``array[cut] + offsets``, where `array` is found at `path` in each batch."""
+    """The hypothesis that the ids are ``array[cut] + offsets``, where `array` is found at `path` in each batch.
+
+    The offsets are nonzero if several input fields share one table, each field with its own range of rows.
+    """
 
     path: Path
     cut: tuple[slice, ...] = ()
@@ -107,15 +110,12 @@ def _slices_of_size(array: NDArray[Any], size: int) -> Iterator[tuple[slice, ...
         width, rest = divmod(size * length, array.size)
         if array.ndim > 1 and length <= _MAX_PARTS and not rest:
             for start in range(length - width + 1):
-                # The stop counts from the end, so that `tokens[:, :-1]` fits batches of any length.
+                # The stop counts from the end, as in `tokens[:, :-1]`, so the slice fits any sequence length.
                 yield *[slice(None)] * axis, slice(start, start + width - length or None)
 
 
 def _offsets(part: NDArray[Any], ids: Ids) -> Ids | None:
-    """Return `ids - part` if it is the same for all examples, otherwise None.
-
-    Such offsets occur when several input fields share one table, each with its own range of rows.
-    """
+    """Return `ids - part` if the difference is the same for all examples (along the first axis), otherwise None."""
     offsets: Ids = ids[:1] - _as_ids(part[:1])
     for stop in _SAMPLE, None:
         if not np.array_equal(_as_ids(part[:stop]) + offsets, ids[:stop]):

@@ -1,7 +1,8 @@
-"""Prefetches the embedding rows that a pool's worker on Ray will probably need for its next batches.
+"""Prefetches the embedding rows that a worker process on Ray will probably need for its next batches.
 
-The tables are split across actors (shards), and prefetching needs only one call to each. A *member* is a table's name
-on the shards. A *source* (`IdSource`) is the part of a batch that seems to hold a table's ids.
+The tables are split across actors (shards), and prefetching needs only one call to each shard. A *member* is a table's
+name on the shards. A *source* (`IdSource`) is the part of a batch that seems to hold a table's ids. A *miss* is a
+lookup that needs rows that were not prefetched.
 """
 
 from __future__ import annotations
@@ -31,6 +32,8 @@ class _Guess(NamedTuple):
 
 
 class _Fetched(NamedTuple):
+    """The prefetched rows of one table, their sorted distinct ids, and the lookups that they were fetched for."""
+
     distinct: Ids
     rows: NDArray[Any]
     guesses: list[_Guess]
@@ -60,12 +63,13 @@ class Lookahead:
 
     @contextlib.contextmanager
     def serving(self, batches: Sequence[object]) -> Iterator[None]:
-        """Return a context manager around `batches[0]`. If no rows are cached, prefetch them for all `batches`."""
+        """Wrap the computation on `batches[0]`. If no rows are cached, first prefetch the rows of all `batches`."""
         if not self._fetched and any(self._sources.values()):
             self._fetch([arrays_in(batch) for batch in batches])
         before = None
         if self._weights and (self._num_misses + 1).bit_count() == 1:
-            # The arrays are copied, because `loss_of` may write to them.
+            # Sources are learned only at the 1st, 2nd, 4th, 8th, ... batch with a miss. Learning needs a copy of the
+            # batch, because the user's loss function may write to the batch.
             before = {path: array.copy() for path, array in arrays_in(batches[0]).items()}
         self._calls = []
         self._missed = set()

@@ -1,7 +1,7 @@
 """Prevents the placeholder for a lost table from being saved over a good checkpoint.
 
-A pool on Ray stores tables on actors (shards). If a shard dies, the tables are lost. Closing the pool then leaves a
-placeholder in the model: a table full of NaN, or an empty keyed table.
+A worker pool on Ray splits its tables across actors called *shards*. If a shard dies, the tables are lost. Closing the
+pool then leaves a placeholder in the model: a table full of NaN, or an empty keyed table.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _is_metadata_only = ContextVar("is_metadata_only", default=False)
 
 @contextlib.contextmanager
 def metadata_only() -> Iterator[None]:
-    """Allow `state_dict` on a lost table inside a context that needs only keys and shapes."""
+    """Temporarily allow `state_dict` on a lost table, for callers that need only its keys and shapes."""
     token = _is_metadata_only.set(True)
     try:
         yield
@@ -48,9 +48,12 @@ def guard_module(name: str, module: nn.Module) -> None:
 
 
 def guard_optimizer(name: str, optimizer: Optimizer, weight: Tensor) -> None:
-    """Make an optimizer's `state_dict` raise until its state for a lost table is replaced. No-op without such state."""
+    """Make an optimizer's `state_dict` raise until the optimizer's state for the lost table `weight` is replaced.
+
+    Do nothing if the optimizer has no state for `weight`.
+    """
     if placeholder := optimizer.state.get(weight):
-        # Replacing the state removes this flag. It is a tensor, because PyTorch's optimizers expect tensor state.
+        # Replacing the state removes this flag. The flag is a tensor, because PyTorch's optimizers expect tensors.
         placeholder["is_lost"] = torch.tensor(True)
 
         def is_lost() -> bool:

@@ -1,7 +1,8 @@
-"""Converts PyTorch optimizers and their state for a pool on Ray, whose tables are stored on actors (shards).
+"""Converts PyTorch optimizers and their state for a `WorkerPool` on Ray.
 
-The shards update a table with a *row optimizer* (also called `rule`), our equivalent of a PyTorch optimizer. They store
-a table as named *columns*: one matrix for the weight, and one for each kind of optimizer state.
+Such a pool stores its embedding tables on Ray actors, the *shards*. The shards update a table with a *row optimizer*,
+our equivalent of a PyTorch optimizer. Arguments named `rule` are row optimizers. The shards store a table as named
+*columns*: one matrix for the weight, and one for each kind of optimizer state.
 """
 
 from __future__ import annotations
@@ -18,10 +19,11 @@ from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.tables.optimizers import SGD, Adagrad, RowOptimizer, RowWiseAdagrad, SparseAdam
 
 _KINDS = {kind.kind: kind for kind in (SGD, Adagrad, SparseAdam, RowWiseAdagrad)}
+"""The row optimizer classes, by the name of the equivalent PyTorch class."""
 _UNSUPPORTED_OPTIONS = ("momentum", "lr_decay", "maximize", "differentiable")
 """Optimizer options that the shards do not support."""
 _WITH_COUPLED_DECAY = (SGD, Adagrad)
-"""PyTorch adds weight decay to these optimizers' gradient, which changes all rows. The shards cannot do that."""
+"""In PyTorch, the weight decay of these optimizers changes all rows in every step. The shards cannot do that."""
 DENSE_HINT = "to keep an nn.Embedding in this process instead, create it with sparse=False"
 """The workaround at the end of error messages about tables that the shards do not support."""
 
@@ -69,7 +71,7 @@ def row_optimizer(name: str, optimizer: Any, group: Mapping[str, Any]) -> RowOpt
 
 
 def state_rule(optimizer: torch.optim.Optimizer, group: Mapping[str, Any]) -> RowOptimizer | None:
-    """Return a row optimizer with the same state as `optimizer` keeps for `group`, or None if there is none."""
+    """Return a row optimizer that keeps the same kinds of state as `optimizer`, or None if there is none."""
     if isinstance(optimizer, torch.optim.Adagrad):
         return Adagrad(initial_accumulator_value=optimizer.defaults["initial_accumulator_value"])
     if isinstance(optimizer, torch.optim.SparseAdam):
@@ -103,7 +105,7 @@ def columns_of(name: str, weight: Any, state: Mapping[str, Any], rule: RowOptimi
 
 
 def num_updates_of(state: Mapping[str, Any]) -> int:
-    """Return the step count in an optimizer state. Non-empty state without a count is taken to be at step 1."""
+    """Return the step count in an optimizer state. Without a count, return 1, or 0 if the state is empty."""
     return int(state.get("step", bool(state)))
 
 

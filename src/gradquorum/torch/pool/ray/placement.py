@@ -1,8 +1,10 @@
-"""A pool on Ray: the embedding tables and their accumulator are on actors called shards.
+"""Keeps a model's parameters where the workers of a `WorkerPool` on Ray can read them.
 
-All other parameters stay in the chief (the user's process), and are sent to the workers whenever they change, as
-*parcels* of bytes. `RayPlacement` runs in the chief, and `_Link` is its counterpart in each worker. A table's *member
-name* is its name in the accumulator group.
+The embedding tables and their gradients are split across actors called *shards*. All other parameters stay in the
+*chief*, the user's process. Whenever these parameters change, the chief sends their bytes to the workers in a `Parcel`.
+
+`RayPlacement` runs in the chief, and `_Link` is its counterpart in each worker. The tables share one
+`AccumulatorGroup`. A table's name in that group is its *member name*.
 """
 
 from __future__ import annotations
@@ -35,11 +37,11 @@ from gradquorum.torch.weights.keyed import is_keyed
 from gradquorum.torch.weights.sharded import reporting_deaths
 
 _STAMP = "stamp"
-"""The key of the parcel that says which update a worker's lookups must wait for."""
+"""The key of the parcel that holds the id of the tables' latest update. A worker's lookups wait for that update."""
 
 
 class RayPlacement(AbstractPlacement):
-    """Sums the tables' gradients in an accumulator on the shards. Other gradients return in the workers' answers."""
+    """Sums the tables' gradients in an accumulator on the shards. The workers send other gradients to the chief."""
 
     def __init__(self, model: Any, target: Any, optimizer: Any, seed: int) -> None:
         if not isinstance(target, Target) and not (isinstance(target, str) and target == "ray"):
@@ -48,6 +50,7 @@ class RayPlacement(AbstractPlacement):
             )
         tables = choose_tables(model, check_optimizers(optimizer))
         self._members = {id(table.weight): name for name, table in tables.items()}
+        """The member name of each table, keyed by the `id` of its weight."""
         self._split_parameters(dict(model.named_parameters()))
         self._tables = ShardedTables(tables, target, seed) if tables else None
         self._bundles: dict[str, _Bundle] = {}
@@ -61,7 +64,7 @@ class RayPlacement(AbstractPlacement):
         return self._tables.params
 
     def _split_parameters(self, parameters: Mapping[str, Any]) -> None:
-        """Split the parameters into sharded tables, mapped to their member names, and those that stay in the chief."""
+        """Set `_names` to the tables' member names, and `_others` to the other parameters, both by parameter name."""
         self._names = {name: self._members[id(one)] for name, one in parameters.items() if id(one) in self._members}
         self._others = {name: one for name, one in parameters.items() if name not in self._names}
         for name, one in self._others.items():
@@ -83,13 +86,12 @@ class RayPlacement(AbstractPlacement):
         return tuple((one.shape, one.dtype) for one in self._others.values())
 
     def link(self) -> _Link:
-        # A bundle is sent whole if any part changes, so keep frozen parameters apart from trained ones. The initial
-        # values need no parcel, because they are pickled with the model.
+        # A `_Bundle` is sent whole if any of its parameters changes, so keep frozen parameters apart from trained ones.
         self._bundles = {
             key: _Bundle({name: one for name, one in self._others.items() if one.requires_grad is is_trained})
             for key, is_trained in (("trained", True), ("frozen", False))
         }
-        self._parcels = {}
+        self._parcels = {}  # The initial values need no parcel, because they are pickled with the model.
         return _Link(None if self._tables is None else self._tables.group, self._names, self._bundles)
 
     def reduce(self, thing: Any) -> Any:
@@ -129,7 +131,7 @@ class RayPlacement(AbstractPlacement):
 
 
 class _Bundle:
-    """Parameters that are sent together, with their bytes at the time they were last sent."""
+    """Parameters that are sent in one parcel. `_content` is a copy of their bytes from when they were last sent."""
 
     def __init__(self, parameters: dict[str, Any]) -> None:
         self._parameters = parameters
@@ -168,11 +170,13 @@ class _Link(AbstractLink):
     def __init__(self, group: AccumulatorGroup | None, members: dict[str, str], bundles: dict[str, _Bundle]) -> None:
         self._group = group
         self._members = members
+        """The member name of each table, keyed by parameter name."""
         self._bundles = bundles
         self._lookahead: Lookahead | None = None
         self._batches: list[object] = []
-        """The current batch, followed by the remaining batches of its request."""
+        """The current batch, followed by the remaining batches that the chief sent with it."""
         self._queued: list[tuple[CheckedGradient, ApplyOptions]] = []
+        """The tables' gradients that `together` submits when it exits."""
 
     def receive(self, key: Any, content: bytes) -> None:
         if key == _STAMP and self._group is not None:
@@ -206,7 +210,7 @@ class _Link(AbstractLink):
                 raise write_error(name)
 
     def submit(self, gradients: dict[str, Any], task: Task) -> list[str]:
-        """Queue the tables' gradients for submission, and return the names of the tables that got one."""
+        """Queue the tables' gradients for submission, and return the names of the tables that have a gradient."""
         reached = [name for name in self._members if name in gradients]
         if self._group is not None:
             slices = {self._members[name]: as_slices(gradients.pop(name)) for name in reached}

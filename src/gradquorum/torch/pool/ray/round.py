@@ -1,8 +1,8 @@
-"""Tracks the gradients of a pool's tables on Ray, from their accumulation until the optimizers apply them.
+"""Tracks the embedding gradients of a worker pool on Ray, from their accumulation until the optimizers apply them.
 
-This code runs in the chief, the user's process. The tables and their gradients stay on actors called shards, and a
-table's `.grad` is only a handle (`ShardedGradient`). A *round* is the gradients of one step, for all tables. A table's
-*member name* is its name in the accumulator group.
+This code runs in the *chief*, the process with the user's training loop. The tables and their gradients stay on Ray
+actors called *shards*. In the chief, a table's `.grad` is only a placeholder (`ShardedGradient`). A *round* is the
+gradients of one step, for all tables. One accumulator, an `AccumulatorGroup`, collects the round.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ class TableRound:
 
     An update on the shards consumes the gradients of all tables at once, but the tables may have different optimizers.
     So `optimizer.step()` only requests an update, which runs once every table with a gradient has a request. If the
-    tables are needed before that, the gradients without a request are fetched into the chief as ordinary tensors. They
-    are sent back when their optimizer steps.
+    tables are read earlier, the requested updates must run at once. The other gradients are then fetched into the chief
+    as ordinary tensors, and are sent back when their optimizer steps.
 
     Attributes:
         store: the storage of the tables.
-        stamp: identifies the last update. The chief does not wait for that update to finish, but workers' lookups do.
-        pending: the gradients in the round that have been neither applied nor dropped, by member name.
+        stamp: the id of the last update. The chief does not wait for that update to finish, but workers' lookups do.
+        pending: the gradients in the round that have been neither applied nor dropped, by table name.
     """
 
     def __init__(self, group: AccumulatorGroup, params: Parameters, weights: Mapping[str, Any]) -> None:
@@ -49,7 +49,9 @@ class TableRound:
         self._steps: dict[str, MemberStep] = {}
         """The updates that optimizers have requested and the shards have not applied yet."""
         self._norms: dict[float, dict[str, float]] = {}
+        """The cached norms of the gradients, by the order of the norm and by table name."""
         self._num_loads = 0
+        """The number of checkpoint loads that this object has noticed."""
 
     def begin(self) -> int:
         """Apply the requested updates, drop all other gradients, and return the step of a new, empty round."""
@@ -60,7 +62,7 @@ class TableRound:
             return self._open()
 
     def complete(self, num_gradients: int, reached: Iterable[str]) -> None:
-        """Record that the round has all its gradients. `reached` names the tables that got one."""
+        """Record that the round has all its gradients. `reached` names the tables that got a gradient."""
         self._num_gradients, self._norms = num_gradients, {}
         self.pending = {name: ShardedGradient(self._weights[name]) for name in reached}
 
@@ -85,6 +87,7 @@ class TableRound:
             if not self.pending:
                 self.make_steps()
             return
+        # At least one gradient is an ordinary tensor in the chief, so update these tables from the chief.
         self.fetch_gradients()
         grads = {name: grad for name in grads if (grad := self._weights[name].grad) is not None}
         self._update_from_chief(grads, {name: _member_step(optimizers[name], 1.0) for name in grads})
@@ -143,7 +146,7 @@ class TableRound:
         return known
 
     def _reset_if_loaded(self) -> None:
-        """Detect a `Parameters.load`, which discards the round and sets the accumulator's step."""
+        """Forget the round if a checkpoint was loaded. A load discards the gradients and sets the step."""
         if self._num_loads != self.store.num_loads:
             self._reset()
             self._is_empty, self._num_loads = False, self.store.num_loads

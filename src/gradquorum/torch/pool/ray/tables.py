@@ -1,8 +1,10 @@
 """Moves a model's embedding tables to the shards and back, for a pool on Ray.
 
-The *shards* are the actors that store the tables, and the *chief* is the user's process. The parameter objects keep
-their identity: only their class and content change, so the user's optimizers still refer to them. A table is
-transferred as named *columns*: one matrix for the weight, and one for each kind of optimizer state.
+The *shards* are the Ray actors that store the tables. The *chief* is the user's process. A table is transferred as
+named *columns*: one matrix for the weight, and one for each kind of optimizer state.
+
+Moving a table changes the `__class__` and the data of its `nn.Parameter` in place. The parameter remains the same
+Python object, so the user's optimizers still refer to it.
 """
 
 from __future__ import annotations
@@ -58,7 +60,7 @@ class MovedTable(NamedTuple):
     rule: RowOptimizer
     """The shards' equivalent of `optimizer`. It determines which optimizer state they keep."""
     meta_state: dict[str, Any] | None
-    """The optimizer's state, if the table was on ``meta``."""
+    """The optimizer's state if the table was created on the ``meta`` device, and None for any other table."""
     keying: Keying | None
     """The settings of a keyed table."""
     policy: DeferralPolicy | None
@@ -165,7 +167,8 @@ class ShardedTables:
     def gathered(self, *, meta: bool) -> Iterator[None]:
         """Return a context manager that moves the tables into the chief on entry, and back on exit.
 
-        If `meta` is False, tables that were created on the ``meta`` device stay on the shards.
+        If `meta` is False, tables that were created on the ``meta`` device stay on the shards. Inside the
+        block, `state_dict` returns ``meta`` tensors for them, which is what `passes_for_meta` enables.
         """
         if self._is_closed:
             yield
@@ -187,11 +190,11 @@ class ShardedTables:
                 self._is_gathered = was_gathered
 
     def close(self) -> None:
-        """Restore the model and its optimizers permanently, and stop the shards. If interrupted, call it again.
+        """Move the tables back into the model for good, and stop the shards. If interrupted, call this again.
 
         Raises:
-            UnavailableError: the tables are lost. They are then filled with NaN, or empty if keyed, and saving them
-                raises until a checkpoint is loaded.
+            UnavailableError: the tables are lost, for example because a shard died. Keyed tables are then empty, and
+                the other tables are filled with NaN. Saving them raises an error until a checkpoint is loaded.
         """
         if self._is_closed:
             return
@@ -293,7 +296,10 @@ class ShardedTables:
                 self._install(name, *content)
 
     def _read(self, name: str) -> tuple[Part, int, ModuleTable | None]:
-        """Fetch a table from the shards. Return its columns, its number of updates, and its storage if it is keyed."""
+        """Fetch a table from the shards. Return its columns, its number of updates, and a `ModuleTable` or None.
+
+        Only a keyed table gets a `ModuleTable`, which holds its ids, rows and optimizer state in the chief.
+        """
         columns = self._new_columns(name, 0.0)
 
         def receive(part: Part) -> None:
@@ -306,7 +312,7 @@ class ShardedTables:
             return columns, store.read_table(name, own.table.restore if own else receive), own
 
     def _new_keyed(self, name: str, keying: Keying | None, clock: int = 0) -> ModuleTable | None:
-        """Return empty storage in the chief for a keyed table, or None if the table is not keyed."""
+        """Return an empty `ModuleTable` for a keyed table, or None if the table is not keyed."""
         if keying is None:
             return None
         own = ModuleTable.of(tables_of(self.params)[name], keying, clock)
@@ -318,7 +324,7 @@ class ShardedTables:
         spec = tables_of(self.params)[name]
         widths = TableLayout(spec, self._tables[name].rule).widths
         dtype = DTYPES[spec.dtype]
-        num_rows = max(spec.shape[0], 0)  # A keyed table stores its columns itself, so it gets empty ones here.
+        num_rows = max(spec.shape[0], 0)  # This is 0 for a keyed table, whose `ModuleTable` holds the columns.
         return {
             column: torch.full((num_rows, width), value, dtype=dtype, device="cpu").numpy()
             for column, width in widths.items()
@@ -326,7 +332,7 @@ class ShardedTables:
 
     @torch.inference_mode(False)
     def _install(self, name: str, columns: Part, num_updates: int, own: ModuleTable | None) -> None:
-        """Make `columns`, or the keyed storage `own`, the content of the user's parameter and its optimizer state."""
+        """Set the user's parameter and its optimizer state from `columns`, or from `own` for a keyed table."""
         table = self._tables[name]
         state = state_of(columns, num_updates, table.rule)
         if own is not None:
