@@ -156,17 +156,20 @@ def test_pytorchs_clipping_scaler_hooks_and_anomaly_detection_see_the_gradient()
 
 @pytest.mark.linux
 @pytest.mark.parametrize(
-    "make_optimizer",
+    ("make_optimizer", "words"),
     [
-        *(getattr(torch.optim, name) for name in ("SGD", "Adagrad", "Adam", "SparseAdam")),
-        lambda parameters: optim.SGD(parameters, momentum=0.9),
-        lambda parameters: optim.Adagrad(parameters, weight_decay=0.1),
+        *(
+            (getattr(torch.optim, name), r"gradquorum\.torch\.optim")
+            for name in ("SGD", "Adagrad", "Adam", "SparseAdam")
+        ),
+        (lambda parameters: optim.SGD(parameters, momentum=0.9), r"momentum=0\.9 is not supported"),
+        (lambda parameters: optim.Adagrad(parameters, weight_decay=0.1), r"weight_decay=0\.1 is not supported"),
     ],
 )
-def test_other_optimizers_and_options_are_rejected(make_optimizer):
+def test_other_optimizers_and_options_are_rejected(make_optimizer, words):
     model = Model()
     before, optimizer = copy.deepcopy(model.state_dict()), make_optimizer(list(model.parameters())[::-1])
-    with pytest.raises(gq.InvalidArgumentError, match=r"gradquorum\.torch\.optim"):
+    with pytest.raises(gq.InvalidArgumentError, match=words):
         train(model, optimizer, BATCHES)
     assert_same(model.state_dict(), before)
 

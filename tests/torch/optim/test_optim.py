@@ -201,7 +201,7 @@ def test_out_of_range_id_raises_and_changes_no_table_or_state(name, outside):
     good, bad = table_with_gradient(), table_with_gradient(ids=(0, outside))
     optimizer = getattr(optim, name)([good, bad])
     before = copy.deepcopy(optimizer.state_dict())
-    with pytest.raises(gq.InvalidArgumentError, match=r"from 0 to 5, .* shape \[6, 20\], got"):
+    with pytest.raises(gq.InvalidArgumentError, match=r"from 0 to 5 .* shape \[6, 20\], got"):
         optimizer.step()
     torch.testing.assert_close([good, bad], [table_with_gradient()] * 2, rtol=0, atol=0)
     torch.testing.assert_close(optimizer.state_dict()["state"], before["state"], rtol=0, atol=0)
