@@ -13,6 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.released.old_tests.wording import ignore_wording
+
 HERE = Path(__file__).parent
 ROOT = HERE.parents[2]
 RELEASES = sorted(file.stem for file in HERE.glob("*.toml"))
@@ -70,22 +72,18 @@ REPLACEMENTS = {
     "expected the parameters that the optax transformation is to change": "required with an optax transformation",
     "(1 so far): the round 'emb'": "(1 so far): the accumulator 'emb'",
     '"round of a Server"': '"target=gradquorum.Server()"',
-    '"may have arrived"': '"may already have been delivered"',
     "the round 'dropped' ended": "the last handle on the accumulator 'dropped' was dropped",
-    "a round has arrived, but its server may not know": "could not acknowledge the merged gradients",
+    "give threads_per_worker": "pass threads_per_worker",
+    "hooks outlast": "hooks survive",
+    "expected a PyTorch that has torch": ".* lacks the required torch",
     "GiB; the most is 4": "GiB; the limit is 4",
     "pairs of neighbours": "pairs of neighbors",
     "a study compares regimes of threads": "a study uses only threads",
-    "only a study has several:": "only a study has several seeds:",
-    "give --study too": "add --study",
     "give --workers instead": "use --workers instead",
     "give one of the two": "--workers or --processes, not both",
-    "no round has ended in": "no round finished within",
     "(the extra cli)": "(the 'cli' extra)",
     "step 5 end unsaved": "step 5 were not saved",
-    "9 files of rows but": "9 row files but",
     "Parameters: no memory for": "Parameters: not enough memory for",
-    "is live over another connection, too": "is already active on another connection",
     "only by the process that made it": "only by the process that created it",
     "6 trainings of": "6 training runs of",
     "2.00 times as fast as all": "a speedup of 2.00 vs. all",
@@ -95,10 +93,6 @@ REPLACEMENTS = {
     "it did not pay: it was slower": "it was slower",
     "(3 is out)": "(3 is published)",
     "runs without us (": "runs without gradquorum (",
-    "nobody asked for its steps": "its steps were never iterated",
-    "several threads step it": "several threads update it",
-    "take gradquorum.torch.optim": "use gradquorum.torch.optim",
-    "where it lives does not know": "could not be confirmed",
     "[1mround": "[1maccumulator",
     "hears of state_dict": "intercepts state_dict",
 }
@@ -114,7 +108,7 @@ def export(release, folder):
         sys.exit(f"The tests of {release} are in commit {commit}. Run this in a clone with the whole history.")
     subprocess.run(["tar", "-x"], cwd=folder, input=archive.stdout, check=True)
     for file in (folder / "tests").rglob("*.py"):
-        content = file.read_bytes()
+        content = ignore_wording(file.read_bytes())
         for old, new in REPLACEMENTS.items():
             content = content.replace(old.encode(), new.encode())
         file.write_bytes(content)
