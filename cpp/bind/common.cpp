@@ -125,8 +125,8 @@ constexpr char native_order = '<';
 /// nanobind class. A PyCapsule would be as fast, but lacks the buffer protocol. NumPy can make a read-only array
 /// writable again only if the array's owner supports that protocol.
 struct Memory {
-  PyObject head;      ///< The Python object header.
-  gq::Buffer buffer;  ///< The owned memory.
+  PyObject head;
+  gq::Buffer buffer;
 };
 
 int export_memory(PyObject* self, Py_buffer* view, int flags) {
@@ -137,7 +137,7 @@ int export_memory(PyObject* self, Py_buffer* view, int flags) {
 
 Py_ssize_t size_of_memory(PyObject* self) { return static_cast<Py_ssize_t>(memory_in(self).size()); }
 
-/// Deallocates a Memory object.
+/// The `tp_dealloc` of Memory.
 void end_memory(PyObject* self) {
   PyTypeObject* const type = Py_TYPE(self);
   memory_in(self).~Buffer();
@@ -170,6 +170,7 @@ Unlocked::~Unlocked() {
   --num_unlocked;
 }
 
+// Runs at exit, and waits for all `Unlocked` objects. Reacquiring the GIL during shutdown could abort the process.
 void Unlocked::end_calls() {
   ending = true;
   while (num_unlocked != 0) {
@@ -276,6 +277,7 @@ void find_numpy() {
   if (memory_type == nullptr) throw nb::python_error();
 }
 
+// Returns a pointer that keeps the array alive. Any thread may drop the pointer.
 std::shared_ptr<const void> lend(ArrayIn array) {
   const auto give_up = [](const ArrayIn* lent) {
     if (!Py_IsInitialized()) return;  // The interpreter and its objects are already gone.

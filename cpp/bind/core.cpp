@@ -15,16 +15,16 @@ void salt_hashes() {
   std::memcpy(&gq::hash_salt, random.c_str(), sizeof gq::hash_salt);
 }
 
-/// Initializes function-local static variables now, instead of on first use. On first use, one thread could be
-/// initializing them without the GIL while another thread forks. The child would wait forever for that initialization.
+/// Initializes function-local static variables now, instead of on first use. A first use may run without the GIL, so
+/// another thread could fork in the middle of it. The child would wait forever for the initialization to finish.
 void make_shared_state() {
   gq::MemoryPool::instance();
   gq::InstructionSet::wide();
-  gq::ThreadPool::spare(1);  // No thread is started.
+  gq::ThreadPool::spare(1);  // Creates the thread pool, but starts no thread.
 }
 
-/// Lets our parallel jobs use the threads of PyTorch's OpenMP runtime, and returns whether that runtime was found. The
-/// search covers the global symbols, and then PyTorch's dependencies, because in some builds OpenMP is not global.
+/// Lets our parallel jobs use the threads of PyTorch's OpenMP runtime, and returns whether that runtime was found.
+/// Some builds of PyTorch do not load OpenMP's symbols globally, so PyTorch's dependencies are searched too.
 /// GOMP_parallel is GCC's entry point, but the other runtimes provide it too.
 bool adopt_openmp() {
   gq::OpenMpTeam::Runtime runtime{};
@@ -77,9 +77,9 @@ NB_MODULE(_native, m) {
   m.def("end_calls", &Unlocked::end_calls,
         "Wait for all native calls that have released the GIL, and make later calls keep the GIL. Call this at exit: "
         "a daemon thread that reacquires the GIL during shutdown would abort the process.");
-  // Entering and leaving are separate functions, because one function with a callback would keep a nanobind frame on
-  // the stack while Python code runs. The interpreter unwinds daemon threads at shutdown, and unwinding through
-  // nanobind's frames crashes.
+  // Two separate functions set and restore the floating-point modes. One function with a callback would keep a
+  // nanobind frame on the stack while Python code runs. The interpreter unwinds daemon threads at shutdown, and
+  // unwinding through nanobind's frames crashes.
   m.def("enter_float_modes", &gq::FloatModes::enter,
         "Set this thread's floating-point modes to the defaults, which keep subnormal numbers. Return the previous "
         "modes.");

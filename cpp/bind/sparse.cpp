@@ -4,7 +4,7 @@
 /// blocks in the order of summation. `core/engine/interface.py` documents the methods of `SparseReducer`.
 ///
 /// If the argument `lends` is true and the ids are already sorted and unique, a new block refers to the caller's rows
-/// instead of copying them.
+/// instead of copying them. The argument `weight` is the gradient's weight in a weighted mean.
 #include <nanobind/stl/optional.h>
 #include <nanobind/stl/string_view.h>
 #include <nanobind/stl/tuple.h>
@@ -26,8 +26,7 @@ struct SparseBlock {
 using SparseLog = Log<SparseBlock, gq::Block>;
 
 /// We keep the GIL for a gradient that needs no copy and has at most this many ids. Processing that many ids takes
-/// about 25 microseconds, which is faster than passing the GIL to a sleeping thread and getting it back. A process that
-/// serves many workers would otherwise leave cores idle during those handoffs.
+/// about 25 microseconds. Passing the GIL to a sleeping thread and getting it back would take longer.
 constexpr std::size_t locked_ids = 8192;
 
 /// Returns whether the dims after the first equal the tuple `row_shape`.
@@ -43,7 +42,7 @@ bool ends_in(const ArrayIn& values, nb::handle row_shape) {
   return true;
 }
 
-/// Builds and sums the blocks of one sparse parameter. A reducer is immutable.
+/// Builds and sums the blocks of one sparse parameter. It is immutable.
 class SparseReducer {
  public:
   SparseReducer(std::string_view dtype, std::string_view accumulate, std::string_view reduction,

@@ -316,8 +316,8 @@ nb::object current_rows(nb::tuple arrays, nb::handle last, nb::handle plans, nb:
   return array_on(std::move(out), in.table.type, false, shape);
 }
 
-/// `cells` is the hash index, and `salt` seeds its hash function. Each used cell points to a row of `entries`, which is
-/// the record of one id (`KeyEntry` in `keyed.hpp`). An *entry number* is a row number in `entries`.
+/// `cells` holds the buckets of the hash index, and `salt` seeds its hash function. `entries` has one row per id
+/// (`KeyEntry` in `keyed.hpp`). A used bucket holds an *entry number*, which is a row number in `entries`.
 nb::tuple find_keys(nb::handle cells, std::uint64_t salt, nb::handle entries, nb::handle indices, std::int64_t oldest) {
   const ArrayIn words = ids_arg(cells), table = array_arg("entries", entries, gq::DType::i64), ids = ids_arg(indices);
   if (table.ndim() != 2 || table.dim(1) != 3) throw nb::value_error("entries: expected three columns");

@@ -37,7 +37,7 @@ struct ExchangeApi {
   const ExchangeApi* previous;            ///< The API of an older version.
   void* allocate;                         ///< Not used here.
   void* managed_from_object;              ///< Not used here.
-  int (*make)(Managed* managed, void** object); ///< Creates a tensor. Owns `managed`, even on failure.
+  int (*make)(Managed* managed, void** object); ///< Creates a tensor. Always takes ownership of `managed`.
   int (*read)(void* object, Tensor* out); ///< Optional. Fills in a view that is valid while the object lives.
   void* current_stream;                   ///< Not used here.
 };
@@ -155,10 +155,10 @@ std::optional<std::pair<TensorMemory, TensorMemory>> coo_memory(nb::handle indic
   return std::pair{std::move(*ids), std::move(*rows)};
 }
 
-/// An array whose memory a tensor borrows.
+/// Keeps a NumPy array alive while a framework tensor uses the array's memory.
 struct Lent {
   Managed managed;                   ///< The struct that the framework receives.
-  ArrayIn array;                     ///< Owns the memory.
+  ArrayIn array;                     ///< Holds the array's buffer.
   std::int64_t shape[max_dims + 1];  ///< Sizes.
   std::int64_t strides[max_dims + 1]; ///< Strides in elements.
 };

@@ -146,8 +146,8 @@ __all__ = [
     "string_ids",
 ]
 
-_legacy_names.install_aliases()
-_lazy_names.offer_modules(
+_legacy_names.install_aliases()  # Keep the import paths of earlier releases working.
+_lazy_names.offer_modules(  # Make `gq.core.errors`, for example, work without an import.
     __name__, ["api", "core", "core.host", "core.inputs", "core.rounds", "core.system", "core.values", "targets"]
 )
 
@@ -159,7 +159,7 @@ def __dir__() -> list[str]:
     return sorted([*__all__, *[name for name, package in _MODULES.items() if importlib.util.find_spec(package)]])
 
 
-if not TYPE_CHECKING:  # Otherwise a type checker would accept any misspelled name.
+if not TYPE_CHECKING:  # A type checker that saw `__getattr__` would accept any misspelled name.
 
     def __getattr__(name: str) -> object:
         """Load a name on first use, because `gradquorum run` must start without importing NumPy."""

@@ -1,6 +1,6 @@
 """Initializers for `Parameters`, our class that stores and updates tables.
 
-A random initial value depends only on the seed, the table, the row's id and the column.
+A random initial value depends only on the seed, the table's name, the row's id and the column.
 """
 
 from gradquorum.tables.initializers import Initializer, Normal, Uniform

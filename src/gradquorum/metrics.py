@@ -74,9 +74,9 @@ _WORKER_METRICS: dict[str, tuple[str, Callable[[WorkerStats], float | None]]] = 
 class ServerCollector(Collector):  # type: ignore[misc] # mypy skips its package
     """A prometheus_client collector for the accumulators on a server.
 
-    Each metric's name starts with ``gradquorum_``. The label ``round`` identifies the accumulator by the `shared_name`
-    that it was created with. Accumulators without a shared name are omitted. ``gradquorum_up`` has no label, and is 0
-    while the server does not respond. A registry can hold only one such collector, so use one registry per server.
+    Each metric's name starts with ``gradquorum_``. Despite its name, the label ``round`` holds the accumulator's
+    `shared_name`. Accumulators without a shared name are omitted. ``gradquorum_up`` has no label, and is 0 while the
+    server does not respond. A registry can hold only one such collector, so use one registry per server.
 
     Args:
         address: the path of the server's socket (`Server.address`).

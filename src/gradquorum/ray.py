@@ -35,8 +35,8 @@ class Pipeline:
     """Sends gradients to an accumulator asynchronously. Ray calls overlap, and queued gradients are sent in batches.
 
     Each gradient gets a *receipt*, which says whether the accumulator accepted it. Exiting a ``with`` block waits for
-    all receipts. Gradients may be processed out of submission order. Duplicates are still detected if you pass `worker`
-    and `sequence` to `submit_apply`.
+    all receipts. Gradients may be processed out of submission order. Duplicates are still detected if you pass
+    `submit_apply` the worker's name as `worker`, and the gradient's sequence number as `sequence`.
 
     Args:
         accumulator: an accumulator or group on Ray.
@@ -55,7 +55,7 @@ class Pipeline:
         if not 1 <= number <= 64:
             raise InvalidArgumentError(f"max_in_flight: expected 1 to 64, got {number}")
         target = _on_ray(accumulator)
-        self._handle = target  # Keep the target alive, because it closes when it is garbage collected.
+        self._handle = target  # This handle on the Ray actors would close if it were garbage collected.
         self._target = target.new_pipeline(number)
         self._accumulator = with_target(accumulator, self._target)
         weakref.finalize(self, self._target.end).atexit = False
@@ -103,7 +103,7 @@ class ShardedGradient(NamedTuple):
     step: int
     """The global step at which these gradients were collected."""
     workers: tuple[Worker, ...]
-    """The named workers that contributed."""
+    """The `worker` names that were passed with these gradients."""
 
 
 def take_shards(
@@ -126,7 +126,7 @@ def take_shards(
 
 
 def watch(accumulator: AbstractAccumulator[Any], calls: Mapping[W, Any]) -> None:
-    """Tell the accumulator that each worker is running for as long as its Ray call is pending.
+    """Make the accumulator monitor workers. Each worker counts as running until its Ray call finishes.
 
     For a task, pass the task's own reference. For an actor, pass the reference of any pending call.
 
@@ -139,7 +139,7 @@ def watch(accumulator: AbstractAccumulator[Any], calls: Mapping[W, Any]) -> None
 
     Raises:
         InvalidArgumentError: a value in `calls` is not an `ObjectRef`. No worker is then watched.
-        ClosedError: this handle is closed.
+        ClosedError: `accumulator` is closed.
     """
     target = _on_ray(accumulator)
     from ray import ObjectRef
@@ -153,7 +153,7 @@ def watch(accumulator: AbstractAccumulator[Any], calls: Mapping[W, Any]) -> None
 
 
 def _on_ray(accumulator: AbstractAccumulator[Any]) -> RayTarget:
-    """Return the target of an accumulator on Ray."""
+    """Return the accumulator's target, the object through which it calls its Ray actors."""
     from gradquorum.targets.ray.client.target import RayTarget
     from gradquorum.targets.ray.client.unpickling import PendingTarget
 

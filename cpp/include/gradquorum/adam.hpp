@@ -24,9 +24,9 @@ inline void check_merged(const OwnIds& ids, const Table& table) {
   if (!ids.ascend()) throw std::invalid_argument("indices: expected strictly ascending ids");
 }
 
-/// Calls task(begin, end) on slices of the rows, possibly in parallel. Unlike our other kernels, the task keeps the
-/// caller's floating-point modes, such as flush-to-zero, as PyTorch's Adam does. A program may enable flush-to-zero
-/// because weight decay shrinks unused rows to subnormal numbers, which are slow.
+/// Calls task(begin, end) on slices of the rows, possibly in parallel. The task keeps the caller's floating-point
+/// modes, as PyTorch's Adam does; our other kernels do not. Weight decay shrinks unused rows to subnormal numbers,
+/// which are slow, so a program may have enabled flush-to-zero.
 template <class Task>
 void write_pieces(std::size_t num_threads, std::size_t num_rows, std::size_t row_bytes, Task&& task) {
   const std::uint64_t callers = FloatModes::current();
@@ -79,7 +79,7 @@ bool extend(Plan<T>& plan, const AdamStep& step) {
     const double root = std::sqrt(plan.decay2);
     const double rate = step.lr * plan.decay1 / root, ratio = step.eps / root / plan.center;
     double rest = rate;
-    if (ratio < 2) {  // From 2 on, the series diverges, and the whole step counts as error.
+    if (ratio < 2) {  // If ratio >= 2, the series diverges, and the whole step counts as error.
       for (double& term : plan.terms) {
         term += rest;
         rest *= 1 - ratio;

@@ -24,7 +24,7 @@ struct IdGroups {
 
 /// Groups arbitrary int64 ids. Throws std::bad_alloc or std::length_error.
 inline IdGroups group_ids(const std::int64_t* ids, std::size_t count) {
-  const OwnIds own(ids, count);
+  const OwnIds own(ids, count);  // Copy the ids, because another thread could modify them.
   // GroupedRows sorts row addresses by id. With first address 0 and stride 1, each address is an index into `ids`.
   const GroupedRows grouped(own.data(), count, 0, 1);
   const std::size_t bytes = count * sizeof(std::int64_t), size = grouped.size();
@@ -46,8 +46,8 @@ inline IdGroups group_ids(const std::int64_t* ids, std::size_t count) {
   return out;
 }
 
-/// Returns the index of the first bag that starts once `work` units of work are done. Each id and each bag costs one
-/// unit. sum_bags uses this to give its threads equal amounts of work.
+/// Returns how many leading bags it takes to reach a total cost of `work`. A bag costs one plus its number of ids.
+/// sum_bags uses this function to split the bags evenly among its threads.
 inline std::size_t bag_after(const BagsTask& task, std::size_t work) {
   const std::int64_t* const bounds = task.bounds;
   const auto is_before = [&](const std::int64_t& bound) { return static_cast<std::size_t>(bound + (&bound - bounds)) < work; };

@@ -28,12 +28,12 @@ namespace gradquorum {
 struct Block {
   std::size_t num_rows = 0;             ///< Number of ids.
   std::size_t width = 0;                ///< Elements per row.
-  DType dtype = DType::f32;             ///< Type of the values: storage or accumulate.
+  DType dtype = DType::f32;             ///< Type of the values: the storage type or the accumulate type.
   bool compacted = false;               ///< Whether the rows are compacted sums, with the weights already applied.
   bool finite = true;                   ///< False if check_finite was set and found an infinity or NaN.
   double weight = 1.0;                  ///< The weight in a weighted mean. A compacted block has the total weight.
   std::uint64_t num_gradients = 1;      ///< Number of gradients in the block.
-  std::size_t core = 0;                 ///< The CPU core that ran the compaction.
+  std::size_t core = 0;                 ///< The CPU core that ran the compaction, and may still cache the values.
   Buffer ids;                           ///< int64 [num_rows], ascending, unique.
   Buffer owned;                         ///< The values, unless they are borrowed.
   IdSketch sketch;                      ///< For estimating the number of distinct ids in a log. Empty in small blocks.
@@ -59,7 +59,7 @@ struct Gradient {
   std::size_t width = 0;                  ///< Elements per row.
   double weight = 1.0;                    ///< Must be exactly representable in the accumulate type.
   bool check_finite = false;              ///< Whether to look for infinities and NaN.
-  std::shared_ptr<const void> lender;     ///< Owns the values. If set, they are borrowed if the ids strictly ascend.
+  std::shared_ptr<const void> lender;     ///< The owner of `values`, or null to forbid borrowing them.
 };
 
 /// Sums the rows of each distinct id into `out`, in parallel. Returns false if `check` is set and a sum is infinite or
@@ -105,7 +105,8 @@ inline void order_block(const Spec& spec, const Gradient& gradient, Buffer ids, 
   block.finite = sum_groups(spec, *grouped, gradient.width, block.dtype, block.owned.bytes(), gradient.check_finite);
 }
 
-/// Coalesces a gradient into a block, which copies or borrows the values. Throws std::bad_alloc without side effects.
+/// Coalesces a gradient into a block. Throws std::bad_alloc without side effects.
+/// The block borrows the values if `gradient.lender` is set and the ids are already sorted and unique.
 /// Calls `before_values` once before it reads any values, so that the bindings can release the GIL. The callback is
 /// skipped if no values are read, which happens if they are borrowed and `check_finite` is off.
 template <class BeforeValues>

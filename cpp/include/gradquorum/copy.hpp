@@ -19,10 +19,10 @@ namespace gradquorum {
 
 /// The size of a *piece*, the number of bytes that one thread processes at a time.
 inline constexpr std::size_t piece_bytes = threshold(1 << 18);
-/// A smaller piece size, for short jobs such as `apply_grad`. A thread that has run out of pieces spins briefly before
-/// it sleeps. Pieces of this size are short enough that the other threads finish while it is still spinning.
+/// A smaller piece size, for short jobs such as `apply_grad`. A thread that waits for the others spins briefly, and
+/// then sleeps. Small pieces end the wait before the thread sleeps, which saves a slow wake-up.
 inline constexpr std::size_t short_piece_bytes = piece_bytes / 4;
-/// The minimum total size of the rows in a sum at which they are prefetched.
+/// A sum prefetches its input rows if they total at least this many bytes.
 inline constexpr std::size_t fetch_bytes = threshold(1 << 19);
 /// The minimum size at which results are streamed.
 inline constexpr std::size_t stream_bytes = threshold(1 << 22);
@@ -30,9 +30,9 @@ inline constexpr std::size_t stream_bytes = threshold(1 << 22);
 inline constexpr std::size_t cache_bytes = threshold(1 << 24);
 /// The minimum size at which a result is computed by several threads.
 inline constexpr std::size_t spread_bytes = threshold(1 << 20);
-/// The minimum size at which a copy also uses those threads of the pool that are idle but still awake.
+/// The minimum size at which a copy also uses idle threads that are still spinning.
 inline constexpr std::size_t spread_copy_bytes = threshold(1 << 19);
-/// The minimum size at which a copy also wakes the pool's sleeping threads.
+/// The minimum size at which a copy also wakes sleeping threads.
 inline constexpr std::size_t wake_copy_bytes = threshold(1 << 21);
 
 /// Returns whether a copied gradient would be evicted from the caches before it is summed. That happens if the gradient
@@ -69,7 +69,7 @@ inline bool copy_values(const Spec& spec, const unsigned char* from, unsigned ch
   return copy_values(spec, from, to, bytes, check, [] {});
 }
 
-/// Calls `work`, while a spare thread loads `values` into the shared cache.
+/// Calls `work`. Meanwhile another thread, if one is free, loads `values` into the shared CPU cache.
 template <class Work>
 void fetch_during(const Spec& spec, const unsigned char* values, std::size_t bytes, Work&& work) {
   if (bytes < wake_copy_bytes) return work();

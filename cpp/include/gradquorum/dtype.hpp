@@ -88,8 +88,8 @@ struct Spec {
   }
 };
 
-/// Returns the element size in bytes to use when estimating the size of a sum of gradients. To save memory, the
-/// accumulator replaces stored gradients with their sum, and the estimate decides when to do so.
+/// Returns the bytes per element for estimating the size of a sum of gradients. The accumulator uses this estimate to
+/// decide when it should replace its stored gradients with their sum to save memory.
 inline std::size_t kept_bytes(const Spec& spec) {
   const std::size_t half_sum = item_bytes(spec.accumulate) / 2;
   return item_bytes(spec.storage) > half_sum ? item_bytes(spec.storage) : half_sum;

@@ -109,7 +109,7 @@ GRADQUORUM_FN void store(unsigned char* to, const Wide<A>& from, bool stream) {
     const Vector<std::uint32_t, n> bits = (Vector<std::uint32_t, n>)from;
     const Vector<std::uint32_t, n> rounded = (bits + 0x7fffu + ((bits >> 16) & 1u)) >> 16;
     const Vector<std::uint32_t, n> mask =
-        (Vector<std::uint32_t, n>)((bits & 0x7fffffffu) > 0x7f800000u);  // All ones where it is NaN.
+        (Vector<std::uint32_t, n>)((bits & 0x7fffffffu) > 0x7f800000u);  // All ones in the NaN lanes.
     const Vector<std::uint32_t, n> chosen = (rounded & ~mask) | (((bits >> 16) | 0x40u) & mask);
     write(to, __builtin_convertvector(chosen, Vector<std::uint16_t, n>), stream);
 #if GRADQUORUM_VECTOR == 32
@@ -194,7 +194,7 @@ GRADQUORUM_TARGET bool finite_run(const unsigned char* from, std::size_t count, 
 /// Copies with non-temporal prefetches and stores, which avoid filling the caches. `to` must be aligned to 64 bytes,
 /// and `bytes` must be a multiple of 64.
 GRADQUORUM_TARGET inline void stream_copy(unsigned char* to, const unsigned char* from, std::size_t bytes) {
-  // This is an integer and not a pointer, because the address runs past the end of the array.
+  // The prefetch address can lie past the end of the array, so it is an integer and not a pointer.
   const std::uintptr_t ahead = reinterpret_cast<std::uintptr_t>(from) + 1024;
   for (std::size_t i = 0; i < bytes; i += 64) {
     __builtin_prefetch(reinterpret_cast<const char*>(ahead + i), 0, 0);

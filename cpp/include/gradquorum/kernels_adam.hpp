@@ -30,8 +30,8 @@ GRADQUORUM_FN void step_elements(const AdamStep& step, const T* __restrict g, st
   const T lr = static_cast<T>(step.lr), eps = static_cast<T>(step.eps), keep = static_cast<T>(step.keep);
   const T beta2 = static_cast<T>(step.beta2), rate2 = static_cast<T>(1 - step.beta2);
   const T penalty = static_cast<T>(step.penalty), smallest = smallest_moment<T>(step.eps);
-  // The new mean lies between the old mean and the gradient. Start from whichever is nearer, so that a beta1 of 0 gives
-  // exactly the gradient.
+  // The new mean interpolates between the old mean and the gradient. Start from the one with the larger weight, so that
+  // a beta1 of 0 gives exactly the gradient.
   const bool from_mean = step.beta1 > 0.5;
   const T rate1 = static_cast<T>(from_mean ? 1 - step.beta1 : -step.beta1);
   for (std::size_t j = 0; j < count; ++j) {
@@ -60,7 +60,8 @@ GRADQUORUM_TARGET void step_adam_rows(const AdamStep& step, const Table& table, 
 }
 
 /// Applies a plan's deferred steps to the row `w`. `m` and `v` are the row's moments from before those steps.
-/// The sum of the steps is approximated by a polynomial in `u`, whose coefficients are `terms` (see docs/internals.md).
+/// Each step has a slightly different eps after bias correction, and `center` is close to all these values. A series
+/// expansion around `center` approximates the sum of the steps as a polynomial in `u` (see docs/internals.md).
 template <class T>
 GRADQUORUM_FN void move_row(const Plan<T>& plan, std::size_t width, T* __restrict w, const T* __restrict m,
                             const T* __restrict v) {

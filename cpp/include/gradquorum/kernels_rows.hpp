@@ -5,8 +5,8 @@
 // tasks.hpp) lists the groups that one call sums.
 //
 // S is the element type of the gradients. A is the *accumulate type*, in which sums are computed. D is the element type
-// of the result. Wide<A> is a SIMD vector with lanes<A> elements. An input row may be an earlier sum, and thus have the
-// type A. If A differs from S, the lowest bit of such a row's address (`accumulated_tag`) is set.
+// of the result. Wide<A> is a SIMD vector with lanes<A> elements. An input row has the type S, or the type A if it is
+// an earlier sum. If the types differ, an earlier sum is marked by the lowest bit of its address (`accumulated_tag`).
 
 namespace gradquorum {
 namespace GRADQUORUM_ISA {
@@ -134,7 +134,7 @@ GRADQUORUM_FN A divisor_of(const RowsTask& task, std::size_t group, std::size_t 
 template <class A, int K, Fetch F>
 GRADQUORUM_FN void sum_short_rows_fetching(const RowsTask& task) {
   constexpr std::size_t bytes = K * sizeof(Wide<A>);
-  constexpr std::size_t ahead = 2048 / bytes;
+  constexpr std::size_t ahead = 2048 / bytes;  // The prefetch distance, in rows.
   const std::size_t fetch_until = F != Fetch::nothing && task.num_rows > ahead ? task.num_rows - ahead : 0;
   std::size_t i = 0;
   for (std::size_t group = 0; group < task.num_groups; ++group) {
@@ -163,8 +163,8 @@ GRADQUORUM_FN void sum_short_rows(const RowsTask& task) {
   }
 }
 
-/// Sums a task's groups for any row width. With FetchAlong, upcoming rows are prefetched incrementally, because
-/// prefetching a long row all at once stalls the sums.
+/// Sums a task's groups for any row width. With FetchAlong, upcoming rows are prefetched piece by piece in the loop
+/// over the columns, because prefetching a long row all at once stalls the sums.
 template <class S, class A, class D, bool Weighted, bool FetchAlong = false>
 GRADQUORUM_FN void sum_any_rows(const RowsTask& task) {
   constexpr std::size_t n = lanes<A>;
@@ -202,8 +202,8 @@ GRADQUORUM_FN void sum_any_rows(const RowsTask& task) {
   }
 }
 
-/// Sums a task's groups. The task is passed by value, because a vector store could alias a referenced task. The
-/// compiler would then reload the task's fields after each store.
+/// Sums a task's groups. The task is passed by value, because with a reference the compiler would assume that a vector
+/// store may change the task, and would reload the task's fields after each store.
 template <class S, class A, class D, bool Weighted>
 GRADQUORUM_TARGET void sum_rows(const RowsTask task) {
   if constexpr (std::is_same_v<S, float> && std::is_same_v<A, float> && !Weighted) {  // The common case for embeddings.

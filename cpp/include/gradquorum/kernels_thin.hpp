@@ -11,7 +11,7 @@ namespace gradquorum {
 namespace GRADQUORUM_ISA {
 
 /// Adds row i of `from` to row `rank[i]` of `sums`, for each i. Integer sums must start at 0. Float sums must start at
-/// -0.0, because 0.0 + -0.0 would lose the sign. A `Width` of 0 means that the width is known only at run time.
+/// -0.0, because starting at 0.0 would turn a value of -0.0 into 0.0. If `Width` is 0, `width` is used instead.
 template <class S, class A, bool Weighted, int Width>
 GRADQUORUM_FN void scatter_fixed(const unsigned char* from, const std::uint32_t* rank, std::size_t rows,
                                  std::size_t width, A weight, A* sums) {
@@ -44,7 +44,7 @@ GRADQUORUM_TARGET void scatter_rows(const unsigned char* from, const std::uint32
 template <class A, class D>
 GRADQUORUM_TARGET void finish_thin(const RowsTask& task, const A* sums, const std::uint32_t* sizes) {
   const std::size_t width = task.width;
-  if (task.denominator.by_touched && task.touched == nullptr && width == 1) {
+  if (task.denominator.by_touched && task.touched == nullptr && width == 1) {  // Fast path: the divisor is sizes[i].
     for (std::size_t i = 0; i < task.num_groups; ++i) {  // sizes[i] is below 2^31, so the cast to int32 is safe.
       const D result = narrow<A, D>(static_cast<A>(sums[i] / static_cast<A>(static_cast<std::int32_t>(sizes[i]))));
       std::memcpy(task.out + i * sizeof(D), &result, sizeof(D));

@@ -5,7 +5,8 @@
 namespace gradquorum {
 namespace GRADQUORUM_ISA {
 
-/// The hyperparameters of one optimizer step, converted to the table's type. `Update` in tasks.hpp describes them.
+/// The hyperparameters of one optimizer step, converted to the table's type.
+/// Weight decay scales a row by `keep`. `rate1` and `rate2` are Adam's 1 - beta1 and 1 - beta2.
 template <class T>
 struct Factors {
   T lr, eps, keep, rate1, rate2;
@@ -24,7 +25,7 @@ GRADQUORUM_FN T sum_of_squares(const T* __restrict g, std::size_t width) {
 }
 
 /// Updates the row `w` with its gradient `g`. `a` and `b` are the row's optimizer state, if any: Adagrad's sum of
-/// squares, or Adam's two moments. `f.keep` is the factor by which weight decay scales the row.
+/// squares, or Adam's two moments.
 template <class T, Rule rule>
 GRADQUORUM_FN void update_row(const Factors<T> f, const T* __restrict g, std::size_t width, T* __restrict w,
                               [[maybe_unused]] T* __restrict a, [[maybe_unused]] T* __restrict b) {

@@ -19,12 +19,12 @@
 
 namespace gradquorum {
 
-/// A keyed table's record for one id. The writer stores `place` before `last`, so a reader that sees a recent `last`
-/// also sees the matching `place`. An id may get its row only after several updates.
+/// A keyed table's record for one id. A table can require an id to appear in several updates before it gets a row.
+/// The writer stores `place` before `last`, so a reader that sees a recent `last` also sees the matching `place`.
 struct KeyEntry {
   std::int64_t id;     ///< Written before the cell that points to this entry.
   std::int64_t last;   ///< The table's update count when this id was last updated.
-  std::int64_t place;  ///< If positive, the slot of the id's row. If negative, the id's update count, negated.
+  std::int64_t place;  ///< If positive, the id's slot. A value of -n means n updates so far, and no row yet.
 };
 
 /// The size and the hash function of an index.

@@ -35,9 +35,9 @@ inline Merged merge_log(const Spec& spec, const Block* const* blocks, std::size_
   return merge_blocks(spec, blocks, num_blocks, options);
 }
 
-/// The result size from which a compaction bypasses the cache (with non-temporal stores), if the previous compaction
-/// ran on another CPU core. The result reuses memory that is still in that core's cache, so a normal store would first
-/// have to fetch each cache line from that core. `threshold` returns its argument, except in fuzzing builds.
+/// If the previous compaction ran on another CPU core, a result of at least this size uses non-temporal stores.
+/// The result reuses memory that the other core still caches, so normal stores would first have to fetch each cache
+/// line from that core. `threshold` returns its argument, except in fuzzing builds.
 inline constexpr std::size_t moving_stream_bytes = threshold(1 << 19);
 
 /// Sums a prefix of a log into one block that can replace the prefix.

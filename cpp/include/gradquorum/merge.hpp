@@ -1,5 +1,5 @@
-/// Merging of sparse gradients, which sums the rows that have the same id. Only the ids are sorted, and the much larger
-/// rows are then gathered once.
+/// Merges sparse gradients by summing the rows that have the same id. Only the ids are sorted. The rows, which are much
+/// larger, are read once and never moved by the sort.
 ///
 /// The input is a list of blocks. A *block* holds the sorted ids and the rows of one gradient, or of the sum of
 /// several. The ids of all blocks are partitioned into *ranges*. A *span* is the rows of one block within one range.
@@ -49,8 +49,9 @@ inline constexpr std::size_t thin_bytes = 16;
 /// Scratch memory for sorting rows. Each range uses the slice that corresponds to its rows.
 class Scratch {
  public:
-  /// Reserves `place_bytes` per row, a multiple of 8. They hold the row's address, or a sum if rows are thin. `counted`
-  /// adds room for each id's gradient count, and `weighted` for the index of each row's weight. Throws std::bad_alloc.
+  /// Allocates the arrays of a sort. Throws std::bad_alloc.
+  /// `place_bytes`, a multiple of 8, is the room for each row's address, or for a sum if the rows are thin.
+  /// `counted` adds room for each id's gradient count. `weighted` adds room for the index of each row's weight.
   Scratch(std::size_t num_rows, std::size_t place_bytes, bool counted, bool weighted)
       : place_size_(place_bytes / sizeof(RowAddress)),
         memory_(Buffer::scratch(checked_mul(num_rows, place_bytes + sizeof(std::int64_t) * (counted ? 2 : 1) +
@@ -80,6 +81,7 @@ class Scratch {
 };
 
 /// One merge, with the state that is kept between its two phases.
+/// A *group* is all rows with the same id. A *piece* is a run of groups that one thread sums in phase two.
 class Merger {
  public:
   /// Prepares the merge. Throws std::bad_alloc.
@@ -106,7 +108,6 @@ class Merger {
     const std::size_t num_ranges = partition_.num_ranges();
     const std::size_t n = partition_.num_rows();
     ThreadPool::run(n >= 2 * range_rows ? spec_.num_threads : 1, num_ranges, [&](std::size_t r) { order(r); });
-    // A *group* is all rows with the same id. A *piece* is the consecutive groups that one task of phase two sums.
     std::size_t num_pieces = 0;
     const std::size_t groups = piece_groups();
     for (std::size_t r = 0; r < num_ranges; ++r) {
@@ -128,8 +129,8 @@ class Merger {
       if (range.state == State::counted) return order_and_gather(r, out);
       const std::size_t begin = (i - range.first_piece) * groups;
       gather(range, part(r), begin, std::min(groups, range.distinct - begin), out);
-      // Give the pages of finished ranges back to the OS, but only about as many as the result takes up. Each such page
-      // costs the next step a page fault. If some blocks hold sums (`counted()`), discard() frees only their pages.
+      // Give the pages of finished ranges back to the OS. Each page costs the next step a page fault, so stop at about
+      // the result's size. If some blocks hold sums (`counted()`), free the pages of only those blocks, with no limit.
       const bool may_discard = options_.consume && (partition_.counted() || partition_.rows_before(r) < out.num_rows);
       if (may_discard && left_.as<std::atomic<std::size_t>>()[r].fetch_sub(1) == 1) partition_.discard(r);
     });
@@ -205,8 +206,7 @@ class Merger {
     }
   }
 
-  /// Sums the thin rows of a range whose ids are close enough together for a bitmap. Returns the number of distinct
-  /// ids.
+  /// Sums a range's thin rows, using a bitmap of its ids instead of a sort. Returns the number of distinct ids.
   template <class S, class A>
   std::size_t add_thin(const SpanList& list, const Ordered& out, A* sums) const {
     const RangeBitmap map(list);
@@ -230,7 +230,7 @@ class Merger {
     return distinct;
   }
 
-  /// Adds the rows of a span to the sums.
+  /// Adds row `i` of a span to sum number `rank[i]`. `S` is the type of the rows, and `A` is the type of the sums.
   template <class S, class A>
   void scatter(const unsigned char* from, const std::uint32_t* rank, const Span& span, A* sums) const {
     const std::size_t width = options_.width;

@@ -33,9 +33,9 @@ class OpenMpTeam {
     main_thread_.store(os::main_thread_id(), std::memory_order_release);
   }
 
-  /// Returns the team's size if the caller's job should run on the team, and 0 otherwise. The team is spinning if the
-  /// CPU time of one of its threads is advancing. We get that thread's clock when the team first runs a job of ours.
-  /// Without that clock, the team is used only if `may_start` is set.
+  /// Returns the team's size if the caller's job should run on the team, and 0 otherwise. We detect spinning by
+  /// checking whether the CPU clock of one team thread advances. run() obtains that clock. If the clock is not
+  /// available, as before the first run(), the team is used only if `may_start` is set.
   static std::size_t available(bool may_start) {
     if (!is_main_thread() || at_work_) return 0;
     const int size = runtime_.max_threads();

@@ -2,8 +2,6 @@
 ///
 /// A *block* holds one gradient's sorted ids and rows. A *compacted* block holds the sum of several gradients, and
 /// records how many of them touched each row. A *span* is the rows of one block within one range.
-///
-/// `threshold(n)` is just n, except in fuzzing builds, which scale it down.
 #pragma once
 
 #include <algorithm>
@@ -23,6 +21,7 @@
 namespace gradquorum {
 
 /// The target number of rows per range, chosen so that sorting a range fits in the L2 cache.
+/// `threshold(n)` is n, except in fuzzing builds, which scale it down.
 inline constexpr std::size_t range_rows = threshold(8192);
 
 /// The minimum average number of rows per span. Finding where a span begins costs as much as sorting several rows.
@@ -35,7 +34,7 @@ static_assert(samples_per_range <= range_rows, "a sample has no row twice");
 /// A list of blocks, partitioned into ranges of ids. Empty blocks are left out.
 class Partition {
  public:
-  /// Partitions blocks, given in the order of summation. Throws std::invalid_argument if a width or type is wrong.
+  /// Partitions blocks, which will be summed in this order. Throws std::invalid_argument if a width or type is wrong.
   Partition(const Spec& spec, const Block* const* blocks, std::size_t num_blocks, std::size_t width) {
     spans_ = Buffer(checked_mul(num_blocks, sizeof(Span)));
     for (std::size_t b = 0; b < num_blocks; ++b) {
@@ -93,8 +92,8 @@ class Partition {
 
   /// Gives the pages of a range's values back to the OS. Call this once the values have been summed.
   ///
-  /// If some blocks are compacted, only those blocks give up their pages. They are large, so their pages are cheap to
-  /// fault in again. The other blocks keep their pages, which the next step's gradients can reuse without page faults.
+  /// If some blocks are compacted, only those blocks give up their pages. Large blocks request huge pages, which are
+  /// cheap to fault in again. The other blocks keep their pages, so the next step reuses them without page faults.
   void discard(std::size_t range) const noexcept {
     for (std::size_t b = 0; b < num_spans_; ++b) {
       const Span span = part(range, b);

@@ -57,8 +57,8 @@ class MemoryPool {
   /// The shelf that all cores share, for all sizes. A shelf is identified by the index of its first list in free_.
   static constexpr std::size_t common_shelf = 0;
 
-  /// Returns the shelf for scratch memory. Medium sizes, which fit in a core's caches, use the calling core's own
-  /// shelf. All other sizes use the common shelf.
+  /// Returns the shelf for scratch memory: the calling core's own shelf for medium sizes, and the common shelf for all
+  /// other sizes. A medium-sized piece fits in the core's caches.
   static std::size_t scratch_shelf(std::size_t bytes) noexcept {
     if (bytes < own_from_bytes || bytes >= exact_bytes) return common_shelf;
     return num_classes + os::current_core() % num_own_shelves * num_own_classes;
@@ -168,7 +168,7 @@ class MemoryPool {
   static constexpr std::size_t num_classes = 256;   ///< Enough for 2^56 bytes.
   /// The number of classes that allocate() tries, smallest first. A reused piece may be 1.7 times the size needed.
   static constexpr std::size_t search_classes = 3;
-  static constexpr std::size_t exact_bytes = std::size_t{1} << 20; ///< From this size on, the class must match exactly.
+  static constexpr std::size_t exact_bytes = std::size_t{1} << 20; ///< From this size on, allocate() tries one class.
   static constexpr std::size_t huge_bytes = std::size_t{1} << 22;  ///< From this size on, huge pages are requested.
   /// The minimum size for a core's own shelf. Smaller pieces are cheap to fetch from another core's cache.
   static constexpr std::size_t own_from_bytes = std::size_t{1} << 14;
@@ -241,7 +241,7 @@ class MemoryPool {
 
   std::mutex mutex_;                                 ///< Held only briefly.
   std::array<Free*, num_lists> free_{};              // Guarded by: mutex_
-  /// For each free list, the value of clock_ when its class was last allocated. clock_ counts allocations.
+  /// For each free list, the value of clock_ at the last allocation for that list. clock_ counts allocations.
   std::array<std::uint64_t, num_lists> used_at_{};   // Guarded by: mutex_
   std::uint64_t clock_ = 0;                          // Guarded by: mutex_
   std::size_t kept_bytes_ = 0;                       // Guarded by: mutex_

@@ -30,7 +30,7 @@ inline std::uint64_t hash_id(std::int64_t id, std::uint64_t salt) {
 /// A small hash set of ids, with a fixed capacity.
 class IdSet {
  public:
-  /// The maximum number of ids, which is also the number of rows in the largest block without a sketch.
+  /// The maximum number of ids. A block with more ids than this gets a sketch.
   /// `threshold(n)` is n, except in fuzzing builds, which scale it down.
   static constexpr std::size_t capacity = threshold(2048) - 1;
 

@@ -1,4 +1,4 @@
-/// Stable sorting of gradient rows by id. Only the rows' addresses move.
+/// Stable sorting of gradient rows by id. It reorders pointers to the rows, and copies no values.
 ///
 /// A *block* holds one gradient's ids and rows, or the sum of several gradients. One call sorts a *range*: the rows,
 /// from all blocks, whose ids lie in one interval. A *span* is the part of one block that lies in a range.
@@ -26,8 +26,8 @@ struct Span {
   std::size_t count = 0;                     ///< Number of rows.
   RowAddress row = 0;                        ///< The address of the first row.
   std::size_t stride = 0;                    ///< Bytes from row to row.
-  const std::uint32_t* counts32 = nullptr;   ///< Gradients summed into each row. 1 if counts64 is null too.
-  const std::int64_t* counts64 = nullptr;    ///< The 64-bit alternative to counts32.
+  const std::uint32_t* counts32 = nullptr;   ///< The number of gradients summed into each row, or null.
+  const std::int64_t* counts64 = nullptr;    ///< The same in 64 bits. If both are null, every count is 1.
   std::uint32_t number = 0;                  ///< The block's index among the non-empty blocks.
   double weight = 1.0;                       ///< The factor that the rows are multiplied by.
 
@@ -66,8 +66,8 @@ inline std::uint64_t bitmap_words(std::int64_t low, std::int64_t high) {
   return ((static_cast<std::uint64_t>(high) - static_cast<std::uint64_t>(low)) >> 6) + 1;
 }
 
-/// Returns whether a bitmap is faster than sorting for this range. For evenly spread ids, the bitmap wins if the
-/// interval has up to about 100 ids per row. Clustered ids slow bucket sort down, so their limit is several hundred.
+/// Returns whether a bitmap is faster than sorting for this range. For evenly spread ids, the bitmap wins while
+/// `(high - low) / num_rows` is below about 100. For clustered ids, it wins up to a ratio of several hundred.
 inline bool is_dense(const SpanList& list) {
   const std::uint64_t words = bitmap_words(list.low, list.high);
   return words <= max_bitmap_words && words <= 64 + 2 * static_cast<std::uint64_t>(list.num_rows);
@@ -182,7 +182,7 @@ inline Entry* merge_runs(Entry* from, Entry* to, std::size_t* ends, std::size_t 
   return from;
 }
 
-/// Stably sorts by the key bytes that vary. Returns the buffer that holds the result.
+/// Stably sorts by key, skipping the bytes that all keys share. Returns the buffer that holds the result.
 inline Entry* radix_sort(Entry* from, Entry* to, std::size_t count, std::uint64_t max_key) {
   for (unsigned shift = 0; shift < 64 && (max_key >> shift) != 0; shift += 8) {
     std::size_t places[256] = {};

@@ -87,9 +87,9 @@ inline void join_at_exit([[maybe_unused]] Hook join) noexcept {
 #endif
 }
 
-/// Looks up a function as Linux's loader does: first in the global symbols, then in `library` and its dependencies, if
-/// that library is already loaded. The library then stays loaded. Returns null if the function is not found, and on
-/// other systems.
+/// Looks up a function, first in the global symbols, and then in `library` and its dependencies. Returns null if the
+/// function is not found, or if the system is not Linux. This call never loads `library`, but keeps it from being
+/// unloaded.
 inline void* find_function([[maybe_unused]] const char* name, [[maybe_unused]] const char* library) noexcept {
 #if defined(__linux__)
   void* const loaded = dlopen(library, RTLD_LAZY | RTLD_NOLOAD);

@@ -12,8 +12,8 @@
 namespace gradquorum {
 
 /// An update or a lookup uses several threads if its rows total at least this many bytes. Threads pay off at such a
-/// small size because scattered rows take several times as long to access as contiguous memory. `threshold` returns its
-/// argument, except in fuzzing builds.
+/// small size because scattered rows take several times as long to access as contiguous memory. `threshold` lowers the
+/// value when fuzzing, and otherwise does nothing.
 inline constexpr std::size_t spread_table_bytes = threshold(1 << 18);
 
 /// Splits `num_rows` rows into pieces, and calls task(begin, end) for each. Large inputs use several threads.
@@ -57,7 +57,7 @@ class OwnIds {
   const bool ascend_;        ///< See ascend().
 };
 
-/// Runs the optimizer's kernel on the rows of one task. GRADQUORUM_DISPATCH picks the kernel's build for this CPU.
+/// Runs the optimizer's kernel on the rows of one task. GRADQUORUM_DISPATCH picks the best variant for this CPU.
 template <class T>
 void update_piece(const Update& update, const UpdateTask& task) {
   switch (update.rule) {
@@ -74,7 +74,7 @@ template <class T>
 void update_unordered(const Update& update, const Table& table, const GroupedRows& grouped, std::size_t num_threads) {
   constexpr std::size_t few_bytes = threshold(1 << 14);
   const std::size_t row_bytes = table.width * sizeof(T), few = std::max<std::size_t>(1, few_bytes / row_bytes);
-  // Rows that do not fit in `sums` are summed here. Allocate now, because nothing may fail once the update has begun.
+  // Holds the sums if one row is too long for the stack buffer below. Allocate now, so the update cannot fail midway.
   const Buffer long_rows(row_bytes > few_bytes ? grouped.size() * row_bytes : 0);
   for_pieces_of_rows(num_threads, grouped.size(), row_bytes, [&](std::size_t begin, std::size_t end) {
     alignas(64) T sums[few_bytes / sizeof(T)];

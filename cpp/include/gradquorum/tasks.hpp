@@ -21,8 +21,8 @@ namespace gradquorum {
 using RowAddress = std::uintptr_t;
 inline constexpr RowAddress accumulated_tag = 1;
 
-/// The size of a *burst*, an aligned stretch of memory that is prefetched at once. That is much faster than prefetching
-/// its rows one by one.
+/// The size of a *burst*, an aligned stretch of memory that is prefetched at once. Prefetching a whole burst is much
+/// faster than prefetching its rows one by one.
 inline constexpr std::size_t burst_bytes = 1024;
 
 /// The prefetch mode.
@@ -42,8 +42,8 @@ struct Denominator {
 struct RowsTask {
   const RowAddress* rows = nullptr;            ///< The rows, group by group, in the order of summation.
   std::size_t num_rows = 0;                    ///< Number of rows.
-  const std::uint32_t* ends = nullptr;         ///< For each group, `skipped` plus the index in `rows` where it ends.
-  std::uint32_t skipped = 0;                   ///< The number of rows before `rows`, which other tasks sum.
+  const std::uint32_t* ends = nullptr;         ///< Group g ends at index `ends[g] - skipped` of `rows`.
+  std::uint32_t skipped = 0;                   ///< The number of earlier rows, which belong to other tasks.
   std::size_t num_groups = 0;                  ///< Number of groups.
   const std::uint32_t* weight_of = nullptr;    ///< For each row, an index into `weights`. Null if unweighted.
   const double* weights = nullptr;             ///< The gradients' weights, already rounded to the accumulate type.
@@ -98,9 +98,9 @@ struct UpdateTask {
 /// One step of dense Adam; `dense_adam.py` has the formula.
 struct AdamStep {
   double lr = 0.0;       ///< Learning rate, with both bias corrections.
-  double eps = 0.0;      ///< Added to the square root in the denominator. It includes the second bias correction.
-  double beta1 = 0.0;    ///< Decay of the mean.
-  double beta2 = 0.0;    ///< Decay of the mean square.
+  double eps = 0.0;      ///< Added to the square root in the denominator. It includes the bias correction for beta2.
+  double beta1 = 0.0;    ///< Decay rate of exp_avg.
+  double beta2 = 0.0;    ///< Decay rate of exp_avg_sq.
   double keep = 1.0;     ///< The factor by which decoupled weight decay scales a row.
   double penalty = 0.0;  ///< The L2 penalty: the multiple of a row that is added to its gradient.
 };

@@ -49,7 +49,7 @@ class [[maybe_unused]] FloatModes {
     return modes;
   }
 
-  /// Sets our default modes without an object. Returns the previous modes, to pass to leave().
+  /// Sets our default modes, as the constructor does. Returns the previous modes, to pass to leave().
   static std::uint64_t enter() {
     const std::uint64_t before = current();
 #if defined(__x86_64__)
@@ -75,7 +75,7 @@ class [[maybe_unused]] FloatModes {
 
 /// How long a thread spins (busy-waits) before it sleeps. Waking a thread takes about this long on a busy VM host.
 inline constexpr std::chrono::microseconds spin_time{200};
-/// A job that starts within this time after the previous one wakes the helpers, since more jobs are likely to follow.
+/// If the gap between two jobs is shorter than this, more jobs are likely to follow, so the helpers are woken.
 inline constexpr std::chrono::microseconds series_gap{50};
 
 /// Spins until done() returns true, for at most spin_time.
@@ -94,7 +94,8 @@ void spin_until(Done&& done) {
   }
 }
 
-/// A special value of `num_threads`: use the caller, plus the team if it is spinning. This occupies no extra cores.
+/// A special value of `num_threads`: use only cores that are already busy. The job runs on the calling thread, and also
+/// on the team if the team is spinning. OpenMP's threads spin for milliseconds after each PyTorch operation.
 inline constexpr std::size_t idle_threads = 0;
 
 /// Runs the pieces of a job on the calling thread, and on lazily started helper threads or OpenMP's spinning threads.
@@ -126,13 +127,12 @@ class ThreadPool {
     if (job.error) std::rethrow_exception(job.error);
   }
 
-  /// Returns how many of `num_threads` threads a caller can use without competing with running jobs. It is at least 1.
+  /// Returns `num_threads` minus the number of threads that are already working on jobs, but at least 1.
   static std::size_t spare(std::size_t num_threads) {
     const std::size_t working = current().working_.load(std::memory_order_relaxed);
     return num_threads > working + 1 ? num_threads - working : 1;
   }
 
-  /// The maximum number of helper threads per process.
   static constexpr std::size_t max_helpers = 255;
 
  private:
@@ -216,7 +216,6 @@ class ThreadPool {
     return error;
   }
 
-  /// Runs the job on OpenMP's threads.
   void run_on_team(Job& job) {
     OpenMpTeam::run([this, &job](std::size_t number) {
       if (number > job.helpers) return;

@@ -49,6 +49,7 @@ class ConditionalAccumulatorBase(AbstractAccumulator[R], Generic[R]):
         """Open the accumulator. `arguments` holds the keyword-only arguments of the subclass's constructor."""
         self._member = member
         options = Options(**{option: arguments[option] for option in Options._fields})
+        # A spec can describe several named tensors, its members. This accumulator has one, with an empty name.
         super().__init__(RoundSpec(type(self).__name__, {"": member}, options), shared_name, name, arguments["target"])
 
     @classmethod
@@ -97,9 +98,9 @@ class ConditionalAccumulatorBase(AbstractAccumulator[R], Generic[R]):
                 Requires ``compact=False``.
 
         Returns:
-            A `SparseGradient` with the `r` distinct ids as indices `[r]`, their rows as values `[r, *row]`, and the
-            table's shape. A dense accumulator returns an array with the shape of the gradients. The values have the
-            accumulator's dtype, and the caller owns them.
+            A `SparseGradient` with the distinct ids, one row of values per id, and the table's shape. A dense
+            accumulator returns an array with the shape of the gradients. The values have the accumulator's dtype, and
+            the caller owns them.
 
         Raises:
             InvalidArgumentError: `num_required` or `exact` is invalid. Nothing has changed.
@@ -163,8 +164,9 @@ class ConditionalAccumulatorBase(AbstractAccumulator[R], Generic[R]):
         example after `set_global_step`, that later step stays published.
 
         The loop ends after `num_rounds` rounds, or when this handle is closed. If you leave it early, as with `break`,
-        an exception or `islice`, the last iteration publishes nothing. So a new `rounds` loop, in any process, starts
-        by publishing the current step, unless a later step is already published or `num_undelivered` is nonzero.
+        an exception or `islice`, the last iteration publishes nothing, and the workers keep waiting. To release them,
+        a new `rounds` loop in any process starts by publishing the current step. It skips this if a later step is
+        already published, or if an interrupted take has left a round behind (see `num_undelivered`).
 
         Run only one loop at a time on an accumulator. A second loop that starts while the first is updating the
         parameters would publish a step whose parameters are not ready.
@@ -225,8 +227,8 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase[SparseGradient]):
         accumulate_dtype: the dtype in which to sum. Use ``"float64"`` for more precision with float16, bfloat16 or
             float32, and ``"complex128"`` with complex64.
         on_nonfinite: the handling of a gradient that contains NaN or infinity: ``"keep"``, ``"skip"`` or ``"raise"``.
-        expected_workers: the number of workers that will join. Suppose that `max_per_worker` is also set and all these
-            workers have joined. A take then fails immediately if so many have left that its quorum cannot be reached.
+        expected_workers: the number of workers that will join. Once all have joined, a take fails immediately if too
+            few workers remain to reach its quorum. This check also requires `max_per_worker`.
         max_per_worker: the maximum number of gradients from one worker in a round. Further gradients get the status
             `REFUSED`. Requires `worker` in every apply.
         max_bytes: the memory budget for gradients that no take has returned yet.

@@ -45,7 +45,7 @@ class Autosave:
         """The value of `_content` when the tables last had no unsaved changes, or None."""
         self._finalizer = weakref.finalize(owner, self._finish_in_thread)
         self._finalizer.atexit = False
-        atexit.register(self._finish_unclosed)  # Handlers run in reverse order, so the store will still be open.
+        atexit.register(self._finish_unclosed)  # It runs before the store's exit handler, which was registered earlier.
 
     def _content(self) -> tuple[int, int]:
         """Return a value that changes whenever the tables may have changed."""
@@ -79,7 +79,7 @@ class Autosave:
     def finish(self) -> None:
         """Save any unsaved changes. If `every` is set, only warn that those changes are lost.
 
-        If the save raises `CheckpointError`, the next call does not retry. So a second `Parameters.close` succeeds.
+        After a `CheckpointError`, the changes count as saved, so that a second `Parameters.close` can succeed.
         """
         if self._saved == (content := self._content()):
             return
@@ -95,7 +95,7 @@ class Autosave:
         except CheckpointError:
             self._saved = content
             raise
-        except ParametersClosedError:  # A failed load has closed the parameters.
+        except ParametersClosedError:  # An earlier load failed and closed the store, so there is nothing to save.
             pass
 
     def stop(self) -> None:

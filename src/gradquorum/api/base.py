@@ -79,7 +79,7 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
     """
 
     _last_recording: Recording | None = None
-    """The final statistics. They are stored when `SyncReplicas` closes its group, so that `stats` still works."""
+    """The final statistics, which keep `stats` working after the training loop `SyncReplicas` has closed its group."""
 
     def __init__(
         self, spec: RoundSpec, shared_name: str | None, name: str, target: TargetLike | AbstractTarget | None
@@ -88,7 +88,7 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
             raise InvalidArgumentError(f"name: expected a string, got {name!r}")
         if shared_name is not None and not isinstance(shared_name, str):
             raise InvalidArgumentError(f"shared_name: expected a string, got {shared_name!r}")
-        if shared_name in REDUCTIONS:  # A likely mistake, because `SparseSpec` has the reduction in third place.
+        if shared_name in REDUCTIONS:  # A likely mistake: the third argument of `SparseSpec` is the reduction type.
             raise InvalidArgumentError(
                 f"shared_name: expected a name, got the reduction type {shared_name!r}; pass it as reduction_type= "
                 "(for a group, in each member's spec)"
@@ -99,7 +99,7 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
         reattach_after_fork(self)
         self._warned_stale = False
         self._newest_workers: weakref.WeakValueDictionary[int | str, _WorkerHandle] = weakref.WeakValueDictionary()
-        """For each worker name, the latest object that was created to submit that worker's gradients."""
+        """The object that `worker(name)` last returned, for each name."""
         self._needs_worker = spec.options.needs_worker
         self._weight_dtypes = [dtype for dtype in spec.weight_dtypes() if dtype is not None]
 
@@ -168,7 +168,7 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
     def set_global_step(self, new_global_step: int, name: str | None = None) -> None:
         """Set the global step. This keeps the accumulated gradients and does not change `published_step`.
 
-        Lowering the step is allowed but logs a warning, as TensorFlow documents.
+        Lowering the step is allowed but logs a warning.
 
         Args:
             new_global_step: any int64.
@@ -221,7 +221,7 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
 
     @property
     def num_workers(self) -> int:
-        """The number of workers that have joined under a name and have not left."""
+        """The number of named workers that have joined and have not left."""
         return self._target.control(control.NumWorkers())
 
     def wait_for_workers(self, num_workers: int, *, timeout: float | None = None) -> int:
@@ -278,8 +278,8 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
         The snapshot contains:
 
         * the global step and the published step;
-        * every gradient that is accumulated, deferred, or taken but not yet returned (even if a take is about to return
-          it), with its counts and weight;
+        * every gradient that the accumulator holds, including stale ones that are kept for the next round, and those
+          that a running take is about to return;
         * the workers' sequence numbers, and which workers have joined and left.
 
         It does not contain blocked calls or recorded arrival times. All values are plain NumPy arrays, so you can store
@@ -302,7 +302,7 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
         return self._target.state()
 
     def load_state_dict(self, state: Mapping[str, object]) -> None:
-        """Restore a snapshot from `state_dict`. Takes then return results bitwise identical to the original's.
+        """Restore a snapshot from `state_dict`. Takes then return bitwise the same results as on the saved object.
 
         The snapshot may come from the C++ or the NumPy engine. Loading replaces the steps and sequence numbers. It
         never overwrites gradients, so the accumulator must be empty. Workers that have already joined stay. Blocked
@@ -528,7 +528,7 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
                 options = replace(options, lend=False)
             receipt = self._target.apply_plain(indices, values, options)
         except InvalidArgumentError:
-            return None  # Let the slow path raise, so that an error in the gradient precedes one in the options.
+            return None  # Let the slow path raise, because it checks the gradient before the options.
         if local_step == 0 and warn_stale and receipt is not None and receipt.status is ApplyStatus.STALE:
             self._warn_stale(receipt)
         return receipt

@@ -115,19 +115,19 @@ class AccumulatorGroup(AbstractAccumulator[GroupGradient]):
         copy: bool = True,
         timeout: float | None = None,
     ) -> ApplyReceipt:
-        """Submit one gradient that has a part for each member. It is accepted or dropped as a whole, and counts once.
+        """Submit one gradient for the whole group. It is accepted or dropped as a whole, and counts once.
 
         Args:
             gradients: a mapping from member names to gradients. A sparse member accepts the same forms as
                 `SparseConditionalAccumulator.apply_indexed_slices_grad`, and a dense member accepts an array. You can
                 omit members. The ``"MEAN"`` of a dense member covers only the gradients that included that member.
-                You can also pass the result of another group's `take`. A member then counts as omitted if every
-                gradient in that take omitted it.
+                You can also pass the result of another group's `take`. A member that received no gradient in
+                that round counts as omitted.
             local_step: the step of the parameters from which the gradient was computed. See
                 `SparseConditionalAccumulator.apply_grad` for details of this argument and the following ones.
             worker: the worker's name.
             sequence: the worker's number for this gradient. A gradient that repeats a number does not count again.
-            weight: the weight for ``"MEAN_BY_WEIGHT"`` members: a finite, non-negative number or 0-d tensor.
+            weight: the weight in the ``"MEAN_BY_WEIGHT"`` reduction: a finite, non-negative number or 0-d tensor.
             copy: if False, keep references to the arrays instead of copying them.
             timeout: the maximum wait for memory under ``on_full="block"``, in seconds.
 
@@ -169,7 +169,7 @@ class AccumulatorGroup(AbstractAccumulator[GroupGradient]):
     def rounds(
         self, num_required: int, *, num_rounds: int | None = None, timeout: float | None = None
     ) -> Generator[GroupGradient, None, None]:
-        """Yield the result of each round, and publish the next step after each iteration of the loop.
+        """Yield the result of each round, and publish the next step after each iteration of the caller's loop.
 
         Publishing a step tells the workers that its parameters are ready. See `SparseConditionalAccumulator.rounds`.
         """

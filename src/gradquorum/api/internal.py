@@ -1,11 +1,11 @@
-"""The internal interface of accumulators, groups and workers, for the higher layers.
-
-The framework adapters and `training` call these functions instead of accessing private members. The public classes
-therefore need no extra public attributes.
+"""Functions through which the rest of gradquorum reaches the private attributes of accumulators and workers.
 
 A *group* is an accumulator for several tables, its *members*. A plain accumulator has one member. An accumulator's
 *target* is where its state is stored: in this process, on a server or on Ray. Several objects, called *handles*, can
-share that state. A *round* is the gradients that one `take_grad` call averages.
+share that state.
+
+A *round* is the gradients that one `take_grad` call averages. A worker object, from `accumulator.worker(name)`, submits
+gradients under that name.
 """
 
 from __future__ import annotations
@@ -40,17 +40,17 @@ def spec_of(accumulator: AbstractAccumulator[Any]) -> RoundSpec:
 
 
 def member_of(accumulator: object) -> SparseSpec | DenseSpec | None:
-    """Return the spec of a plain accumulator's member, given the accumulator or one of its workers, or else None."""
+    """Return the dtype, shape and options of a plain accumulator or its worker. Return None for any other object."""
     return accumulator._member if isinstance(accumulator, AbstractReceiver) else None
 
 
 def members_of(accumulator: object) -> Mapping[str, SparseSpec | DenseSpec]:
-    """Return the member specs of an accumulator, a group or a worker. Return an empty mapping for any other object."""
+    """Return the dtype, shape and options of each member of an accumulator, group or worker, or else `{}`."""
     return accumulator._spec.members if isinstance(accumulator, AbstractReceiver) else {}
 
 
 def tables_of(parameters: Parameters) -> dict[str, TableSpec]:
-    """Return the shape and dtype of each table. `parameters` may be read-only, as it is in a worker process."""
+    """Return the shape and dtype of each table in a `Parameters`, our parameter server, even if it is read-only."""
     return dict(parameters._tables)
 
 
@@ -60,14 +60,14 @@ def target_of(accumulator: AbstractAccumulator[Any]) -> AbstractTarget:
 
 
 def with_target(accumulator: AbstractAccumulator[Any], target: object) -> Any:
-    """Return a view of an accumulator whose calls go to another target, without opening another handle."""
+    """Return a shallow copy of an accumulator. The copy sends its calls to `target`."""
     view = object.__new__(type(accumulator))  # `copy.copy` would open another handle.
     view.__dict__.update(accumulator.__dict__, _target=target)
     return view
 
 
 def offer(accumulator: object, gradient: object, options: Mapping[str, object]) -> ApplyReceipt:
-    """Apply a gradient, given as one object, to an accumulator, a group, or any kind of worker handle.
+    """Apply a gradient, given as one object, to an accumulator, a group, or a worker object.
 
     Raises:
         InvalidArgumentError: `accumulator` is none of these, or its apply method rejects the gradient. Nothing has
@@ -88,13 +88,13 @@ def offer(accumulator: object, gradient: object, options: Mapping[str, object]) 
 def apply_quietly(
     group: AbstractAccumulator[Any], gradients: Mapping[str, object], local_step: int, worker: int, weight: float
 ) -> ApplyReceipt:
-    """Apply a gradient to a group. Skip the usual warning if the gradient is stale and its `local_step` is 0."""
+    """Apply a gradient to a group, without the usual warning about a stale gradient from step 0."""
     checked = check_group(group._spec.members, gradients)
     return group._apply(checked, local_step, worker, None, weight, True, None, warn_stale=False)
 
 
 def begin_at(worker: AbstractWorker, step: int) -> int:
-    """Record that a worker's next gradients belong to `step`. Unlike `begin`, do not ask the target for the step."""
+    """Record that a worker's next gradients belong to `step`. In contrast, `worker.begin()` looks the step up."""
     return worker._begin_at(step)
 
 
@@ -143,7 +143,7 @@ def submit_take_if(
     """Queue a `take_grad` call, and pass its result to `accept` before the future completes.
 
     If `accept` raises, the round is kept for the next call. `accept` may block only if the target runs each queued call
-    in its own thread, as the target for a server does.
+    in its own thread. That is the case for an accumulator on a server.
     """
 
     def build(merged: Merged) -> R:

@@ -1,7 +1,7 @@
 """`Parameters`: the tables that an `AccumulatorGroup` trains, with their optimizer.
 
-The tables are stored where the group is: in this process, in shared memory or on Ray. Each table is a *member* of the
-group. A *round* is the gradients of one step. To *publish* a step is to tell the workers that its parameters are ready.
+A group is an accumulator for several tables, called its *members*. A *round* is the gradients of one step. To *publish*
+a step is to tell the workers that its parameters are ready.
 
 Every `Parameters` object has a `_reader` for lookups. Only the process that created the parameters also has a `_store`,
 which writes them.
@@ -47,14 +47,14 @@ class Parameters:
     are split across actors called *shards*. In both cases, pickling this object gives a read-only *handle*, which is a
     `Parameters` object that reads the same tables.
 
-    A group with `Parameters` drops a gradient as stale even if its step is ahead of the group's step. Such a gradient
-    must have been computed before a `load` set the step back.
+    `load` can set the group's step back. A gradient computed before the load may then be ahead of that step, so a group
+    with `Parameters` drops such gradients as stale too.
 
     On Ray, the group may already have parameters, for example after its chief has died. The constructor then uses the
-    existing tables instead of initializing new ones. The tables last until every chief has closed them.
+    existing tables instead of initializing new ones. If several chiefs share the tables, the last `close` frees them.
 
     If a Ray shard dies, all shards roll back to the last checkpoint. The next `update` then raises `UnavailableError`,
-    whose `step` is the checkpoint's. `assign`, `export` and `save` raise the same error until you call `update`. If
+    with `step` set to the restored step. `assign`, `export` and `save` raise the same error until you call `update`. If
     `checkpoint` is not set, a shard's death loses the parameters, and every call raises until you call `load`.
 
     Args:
@@ -66,8 +66,8 @@ class Parameters:
         seed: any integer. A random initial value depends only on the seed, the member, the id and the column.
         max_norm: if set, clip the combined gradient of each round to this norm, computed over all members.
         checkpoint: a folder that only this training run uses. If it contains a checkpoint, that is loaded and `init` is
-            ignored. On Ray, all nodes must be able to access the folder, and the first `update` saves if the folder is
-            empty.
+            ignored. On Ray, all nodes must be able to access the folder, and the first `update` writes a checkpoint if
+            there is none.
         checkpoint_every: save to `checkpoint` whenever the step is a multiple of this number. If None, changes are
             saved on `close`, on garbage collection or at exit. An automatic save raises `CheckpointError` rather than
             overwrite another run's checkpoint, or overwrite finite values with NaN or infinity.
@@ -168,7 +168,7 @@ class Parameters:
                 inserts an id.
 
         Returns:
-            A mapping of writable arrays `[*ids.shape, *row]`. Its `step` attribute is the step of the oldest row.
+            A mapping of writable arrays `[*ids.shape, *row_shape]`. Its `step` attribute is the step of the oldest row.
 
         Raises:
             InvalidArgumentError: a member is unknown, or an id is out of range.
@@ -192,7 +192,7 @@ class Parameters:
             raise _no_memory("the rows", error) from error
 
     def export(self, name: str) -> NDArray[Any]:
-        """Return a copy of a member's whole table, `[rows, *row]`. On the chief, all rows are from the same step.
+        """Return a copy of a member's whole table. On the chief, all rows are from the same step.
 
         The errors are the same as for `lookup`.
         """
@@ -250,7 +250,8 @@ class Parameters:
     def update(self, num_required: int, *, timeout: float | None = None) -> Update:
         """Wait for a round of gradients, update the members that have a gradient in it, and publish the next step.
 
-        Every later lookup sees the update.
+        Every later lookup sees the update. If `AccumulatorGroup.take` or a learning rate function raises, the group
+        keeps the round's gradients.
 
         Args:
             num_required: the number of gradients to wait for, at least 1.
@@ -260,8 +261,7 @@ class Parameters:
             A record with the round's `step`, `num_gradients` and `workers`.
 
         Raises:
-            InvalidArgumentError: an argument is invalid, or this handle is read-only. Nothing has changed. If
-                `AccumulatorGroup.take` or a learning rate function raises, the group also keeps the round's gradients.
+            InvalidArgumentError: an argument is invalid, or this handle is read-only. Nothing has changed.
             OSError: the update was applied and published, but its checkpoint could not be written, or was rejected with
                 `CheckpointError`. The old checkpoint is unchanged. The first update checks that the folder is writable
                 before it takes a round.
@@ -291,12 +291,12 @@ class Parameters:
     def assign(self, name: str, ids: TensorLike | None, rows: TensorLike) -> None:
         """Overwrite rows of a member, for example for a warm start. The step and the optimizer state do not change.
 
-        A keyed member gives the ids rows regardless of `admit_after`, and restarts their `evict_after` countdown.
+        A keyed member inserts missing ids regardless of `admit_after`, and restarts each id's `evict_after` countdown.
 
         Args:
             name: the member's name.
             ids: integer ids of any shape, or None for all rows. If an id repeats, its last row is used.
-            rows: the new values, `[*ids.shape, *row]`. They are cast to the member's dtype.
+            rows: the new values, `[*ids.shape, *row_shape]`. They are cast to the member's dtype.
 
         Raises:
             InvalidArgumentError: the arguments do not fit the table, or this handle is read-only. Nothing has changed.
@@ -329,7 +329,7 @@ class Parameters:
 
     @contextlib.contextmanager
     def _editing(self) -> Iterator[None]:
-        """Record an `assign` or `remove`, so that automatic saves and the workers' copies of the model detect it."""
+        """Count an `assign` or `remove`. They change rows but not the step, so other code watches the count."""
         self._num_assigns += 1
         try:
             yield

@@ -57,8 +57,8 @@ class Server(AbstractServer):
     a client that dies loses only a gradient that it was still sending.
 
     An accumulator closes when its last handle is closed. If the process with the last handle dies, an accumulator with
-    a `shared_name` stays open. It keeps its step, and still recognizes retried gradients. It closes when a new handle
-    attaches and is closed, or when the server closes.
+    a `shared_name` stays open. That accumulator keeps its step, and still recognizes retried gradients. It closes when
+    a process opens a new handle and closes that handle, or when the server closes.
 
     An accumulator without a `shared_name` can be reached only through the handle that created it and pickled copies of
     that handle. The names of accumulators and workers are limited to 256 KiB, and a group is limited to 4096 tensors.
@@ -87,9 +87,9 @@ class Server(AbstractServer):
 
     Threads:
         All methods are thread-safe. Each connection has one thread, which uses no CPU while idle. In the server's own
-        process, a finalizer or signal handler can interrupt the server's code. It may then call `close` or a worker's
-        `leave`, which run in the background. Any other call that it makes over the socket would deadlock, and so raises
-        an error.
+        process, a finalizer or signal handler can interrupt the server's code. Such a handler may call `close`, or
+        `leave` to unregister a worker. Both then run in the background. Any other call over the socket would deadlock,
+        so it raises an error instead.
 
     Example:
         >>> import gradquorum as gq
@@ -100,10 +100,10 @@ class Server(AbstractServer):
         [3]
 
     Children:
-        With ``spawn`` or ``forkserver``, a custom `authkey` is passed to a child only while that child is starting. The
-        workers of a `multiprocessing.Pool` therefore need ``initializer=connect, initargs=(address, authkey)``.
+        With ``spawn`` or ``forkserver``, only handles that are passed to a starting child carry a custom `authkey`.
+        The workers of a `multiprocessing.Pool` therefore need ``initializer=connect, initargs=(address, authkey)``.
 
-        A forked child inherits the authentication keys, and the default server that `connect` has set. The child uses
+        A forked child inherits the authentication keys, and any default target set by `gq.connect`. The child uses
         an inherited `Server` through the socket. When the child calls `close` or exits, only its own handles close. If
         the child inherits a `SyncReplicas` training loop, it can call the loop's `worker` method, but not `run`.
 
@@ -114,7 +114,7 @@ class Server(AbstractServer):
           the ids are copied. A worker keeps one or two shared buffers for reuse, until their memory is needed.
         * A request for 16 MiB or more of shared memory, for a gradient or a result, is rejected if it exceeds the free
           memory of the machine, the process's cgroup or a parent cgroup (v1 and v2). The page cache counts as free, but
-          swap does not. An array from `shared_table` uses memory only when its pages are first written, so it is
+          swap does not. A shared array from `gq.shared_table` uses memory only for pages that are written, so it is
           rejected only if it exceeds the machine's total memory or the cgroup's limit.
         * If shared memory or a process's file descriptors run out, the call raises `ResourceExhaustedError`. Nothing
           has changed, and a completed round is kept for the next take. If the server runs out of descriptors, a call
@@ -125,13 +125,13 @@ class Server(AbstractServer):
         that, the next take returns the round. A blocking take waits for the server to confirm the acknowledgment, but
         an async take does not. If the client hangs after acknowledging, the round counts as delivered after 30 s.
 
-        If Ctrl-C arrives right after the acknowledgment, the client retracts the acknowledgment, and the next take
-        returns the round. However, the round is lost if a signal handler runs for more than 0.1 s before it raises.
+        For 0.1 s, the client can still retract its acknowledgment. It does so if Ctrl-C interrupts the take, and the
+        next take then returns the round. If a signal handler runs for longer before it raises, the round is lost.
 
     Saves:
-        A take causes two or three saves, and only the first contains the taken gradients. With ``checkpoint_every=0``,
-        gradients and changes to steps and workers are appended to a journal, so the bytes written are proportional to
-        the bytes applied. Concurrent gradients share one journal record. A full snapshot is then written only:
+        A take saves the checkpoint two or three times, and only the first save contains the taken gradients. With
+        ``checkpoint_every=0``, a journal records gradients and changes to steps and workers, so the bytes written are
+        proportional to the bytes applied. Concurrent gradients share one record. A full snapshot is then written only:
 
         * for a take, `discard` or `load_state_dict`;
         * after a restart or a failed save;

@@ -26,9 +26,9 @@ _logger = logging.getLogger("gradquorum")
 
 
 class AbstractWorker(AbstractReceiver):
-    """A worker's handle to an accumulator or `AccumulatorGroup`. It numbers gradients, so no retry counts twice.
+    """A worker's handle to an accumulator, or to an `AccumulatorGroup`, which accumulates for several parameters.
 
-    If an apply raises, you can safely apply the same gradient again, because the next apply reuses the sequence number.
+    If an apply raises, you can safely retry it. The retry has the same sequence number, so the gradient counts once.
     Exiting a ``with`` block calls `leave`.
 
     Use a handle from one thread at a time, and use only one handle per name. Two handles with the same name use the
@@ -85,10 +85,10 @@ class AbstractWorker(AbstractReceiver):
         return step
 
     def leave(self) -> None:
-        """Unregister the worker. A `take_grad` that cannot reach its quorum without this worker then raises.
+        """Unregister the worker. If too few workers remain to reach the quorum, `take_grad` raises.
 
-        Leaving again is a no-op. If you have replaced this handle by calling `worker(name)` again on the same
-        accumulator object, the worker stays registered until the new handle leaves.
+        Leaving again is a no-op. If the same accumulator object has since returned a newer handle with this name, the
+        worker stays registered until the newer handle leaves.
         """
         if self._live:
             newest = self._accumulator._newest_workers.get(self._name, self)
@@ -114,14 +114,14 @@ class AbstractWorker(AbstractReceiver):
         try:
             return self._accumulator._apply(gradients, self._step, *options, warn_stale=False)
         except InvalidArgumentError:
-            # The accumulator rejects a number that is more than `WINDOW` below the worker's highest. Retry only then.
+            # Retry only if our sequence number was too old: more than `WINDOW` below the worker's highest number.
             if self._accumulator.last_sequence(self._name) <= self._sequence + WINDOW:
                 raise
         self._skip_used_sequences()
         return self._apply_next(gradients, weight, copy, timeout)
 
     def _skip_used_sequences(self) -> None:
-        """Skip the sequence numbers that are already used. Loading a checkpoint can leave this handle behind."""
+        """Skip the sequence numbers that the accumulator has already seen, for example in a loaded checkpoint."""
         self._sequence = max(self._sequence, self._accumulator.last_sequence(self._name) + 1)
 
     def _record(self, receipt: ApplyReceipt) -> ApplyReceipt:

@@ -34,7 +34,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if words[:1] == ["run"]:
         return run(words[1:])
 
-    # Importing this module earlier would delay `run`.
+    # This import comes late so that `gradquorum run` starts faster.
     from gradquorum.cli.memory import brief_memory_errors, explain_out_of_memory
 
     try:

@@ -70,7 +70,7 @@ def doctor() -> None:
 
 
 def _merge(engine: Any, target: str = "local") -> bytes:
-    """Average two gradients, and return the mean's bytes. They are large enough to reach a server by shared memory."""
+    """Return the mean of two gradients, as bytes. The gradients are large enough to test a server's shared memory."""
     rng = np.random.default_rng(0)
     with gq.SparseConditionalAccumulator("float32", (None, 64), engine=engine, target=target) as acc:
         for _ in range(2):

@@ -23,7 +23,7 @@ from gradquorum.pool.processes import ProcessBackend
 from gradquorum.targets.ray.local_cluster import local_cluster
 
 Place = gq.Server | Literal["ray"] | None
-"""Where the accumulator and its workers run: a server, a local Ray cluster, or this process (None)."""
+"""Where the accumulator lives: in a server (for worker processes), on Ray (for actors), or here (None, for threads)."""
 
 _OPTIONS = [
     click.option("--workers", type=click.IntRange(1, 64), show_default="4", help="Number of worker threads."),
@@ -88,9 +88,9 @@ def launch_workers(
 ) -> Iterator[list[Any]]:
     """Start the workers, and wait until each has registered by calling `accumulator.worker(name)`.
 
-    A worker must register first, and must return once the accumulator is closed. The accumulator is closed when the
-    context exits, after `seconds`, or as soon as a worker fails or dies. The context yields an empty list, and fills
-    it with the workers' results on exit.
+    A worker must register before it does anything else, and must return once the accumulator is closed. Three events
+    close the accumulator: the context exits, `seconds` have passed, or a worker fails or dies. The context yields an
+    empty list, and fills it with the workers' results on exit.
 
     Raises:
         Exception: any exception from a worker. All threads and processes have ended by then.

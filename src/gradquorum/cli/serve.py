@@ -109,7 +109,7 @@ def serve(
             if metrics is not None:
                 _say(f"gradquorum serve: metrics at {_serve_metrics(server.address, authkey, *metrics)}")
             _say(f"gradquorum serve: listening at {server.address}")
-            # Wake up every second. If a signal arrives just before a wait, its handler runs only after that wait.
+            # Use a timeout. If a signal arrives just before a wait, Python runs the handler only when that wait ends.
             while not stopped.wait(1.0):
                 pass
     except GradQuorumError as error:  # This is an error of the server itself. Errors of a request go to its client.

@@ -1,7 +1,8 @@
 """`gradquorum top`: a live view of the accumulators and workers of a server or a Ray cluster.
 
-In `Status` and in the JSON output, the field `rounds` holds one entry per accumulator. A step is *published* when the
-workers are told that its parameters are ready.
+The field `rounds`, in `Status` and in the JSON output, has one entry per accumulator. The *published* step is the step
+whose parameters the workers can read now. A worker is *missing* if it has no gradient in the current step. A mean is
+*undelivered* if its gradients have been taken but no caller has received it yet.
 """
 
 from __future__ import annotations
@@ -82,7 +83,7 @@ def top(address: str, authkey_file: Path | None, once: bool, as_json: bool) -> N
 
 @contextlib.contextmanager
 def _watching(address: str, authkey_file: Path | None) -> Iterator[Callable[[], Status]]:
-    """Connect, and yield a function that fetches the status. ``ray`` means Ray, unless a socket file has that name."""
+    """Connect to a server or to Ray, and yield a function that fetches the status."""
     if address == "ray" and not Path(address).is_socket():
         from gradquorum.targets.ray.client import status
 

@@ -132,7 +132,7 @@ def real_dtype(dtype: np.dtype[Any]) -> np.dtype[Any]:
 
 
 def round_weight(weight: float, dtype: np.dtype[Any]) -> float:
-    """Round a gradient's weight in the mean to `dtype`. It becomes infinite on overflow and 0 on underflow."""
+    """Round one weight of a weighted mean to `dtype`. The result is infinite on overflow and 0 on underflow."""
     with np.errstate(over="ignore", under="ignore"):
         return float(dtype.type(weight))
 

@@ -90,7 +90,7 @@ class CancelledError(GradQuorumError, concurrent.futures.CancelledError):
 
 
 class ClosedError(GradQuorumError, RuntimeError):
-    """The accumulator, group or worker handle is closed, or belongs to another process."""
+    """The object, such as an accumulator, is closed or belongs to another process."""
 
 
 class ParametersClosedError(ClosedError):
@@ -207,9 +207,9 @@ def parameters_lost() -> ParametersLostError:
 
 
 class StaleGradientWarning(UserWarning):
-    """A gradient was dropped as stale, because the caller did not say in which step it was computed.
+    """A gradient was dropped as stale, and the caller did not say in which step it was computed.
 
-    Pass the step of the parameters as `local_step`, which defaults to 0. If you submit through a worker handle, call
+    Pass the step of the parameters as `local_step`, which defaults to 0. With ``worker = acc.worker(name)``, call
     `worker.begin()` before you read the parameters. Each accumulator warns once.
     """
 

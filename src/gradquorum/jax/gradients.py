@@ -62,10 +62,10 @@ def apply_grad(accumulator: Any, grad: Any, **options: Any) -> Any:
 
     Args:
         accumulator: a `SparseConditionalAccumulator`, a `ConditionalAccumulator` or an `AccumulatorGroup`. To
-            submit as a particular worker, pass the result of their `worker(name)`, or a worker of `SyncReplicas`.
+            submit as a particular worker, pass `accumulator.worker(name)`, or the result of `SyncReplicas.worker`.
         grad: `(ids, rows)` with shapes `[n]` and `[n, *row]`, or a BCOO matrix with one sparse dimension. In a BCOO
             matrix, an id equal to the number of rows marks padding. A dense accumulator takes an array, and a group
-            takes a mapping by member.
+            takes a mapping from member names to gradients.
         **options: the options of the accumulator's own method: `local_step`, `worker`, `sequence`, `weight`, `copy` and
             `timeout`. Numeric options may be traced values.
 
@@ -120,7 +120,7 @@ def take_grad(
         num_required: the number of gradients to wait for, at least 1.
         size: pad the result to this number of rows, which must be at least the number of rows in the round. It is
             required under tracing, where shapes must be static. None adds no padding. For a group, pass one number for
-            all sparse members, or a mapping by member.
+            all sparse members, or a mapping from their names to numbers.
         timeout: the maximum wait in seconds. 0 does not block, and None waits indefinitely.
         exact: if True, take only the first `num_required` accepted gradients and leave the rest for the next round.
             The accumulator must have been created with ``compact=False``, so that it does not sum gradients early.

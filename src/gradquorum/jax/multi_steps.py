@@ -1,8 +1,8 @@
 """Gradient accumulation for optax: a transformation that merges the gradients of several micro-batches.
 
-The gradients are accumulated outside JAX, in a mutable buffer that the optimizer state refers to, its *window*. (That
-class is unrelated to `gq.Window`.) Traced code reaches the window through a host callback. The window's `Form`
-describes the gradients' shapes and dtypes. It also holds an `AccumulatorGroup`, an accumulator for several arrays.
+The gradients are accumulated outside JAX, in a mutable buffer called the *window*. The optimizer state refers to the
+window, and traced code reaches it through a host callback. The window's `Form` describes the gradients' shapes and
+dtypes. The form also holds an `AccumulatorGroup`, an accumulator for several arrays.
 """
 
 from __future__ import annotations
@@ -202,7 +202,7 @@ class MultiSteps:
         return AccumulatorGroup(members, name="multi_steps", target="local", on_nonfinite=self._on_nonfinite)
 
     def _form_of(self, window: Window, layout: list[Leaf], structure: Any) -> Form:
-        """Return the window's form, or a new form if it has none. The window stores a form once a gradient is valid."""
+        """Return the window's form, or else a new one. The window keeps a new form only if the gradient is valid."""
         if window.form is not None:
             check_layout(window.form.layout, layout)
             return window.form
@@ -251,7 +251,7 @@ class MultiSteps:
             built = build_result(group, merged)
             return use([narrow_and_pad(name, spec, built[name], size) for name, spec in group.members.items()])
 
-        return take_as(group, 1, 0.0, False, build)
+        return take_as(group, 1, 0.0, False, build)  # Take all accumulated gradients, without waiting.
 
     def _step(self, state: MultiStepsState, params: Any, extra: Any) -> tuple[Any, MultiStepsState]:
         """Run the inner transformation on the accumulated gradients. If it raises, the gradients are kept."""

@@ -55,7 +55,7 @@ class RowStepper:
         self._table_of_state = self._find_per_row_state(self._leaves_of(params))
         """For each array of `inner`'s state that has one row per table row, the index of that table in `layout`."""
         self._is_row_wise: dict[Any, bool] = {}
-        """Cached results of `is_row_wise`, keyed by array shapes, because `inner` may select parameters by size."""
+        """Cached results of `is_row_wise`, by array shapes. `inner` may treat arrays of other sizes differently."""
         self._has_warned = False
 
     def step(self, inner: Any, merged: list[Any], inner_state: Any, params: Any, extra: Any) -> tuple[list[Any], Any]:
@@ -74,6 +74,7 @@ class RowStepper:
         values = [each[1] if leaf.sparse else each for leaf, each in zip(self._layout, merged, strict=True)]
         states, state_structure = jax.tree.flatten(inner_state)
         state_ids = [ids[self._table_of_state[k]] if k in self._table_of_state else None for k in range(len(states))]
+        # `others` holds the inputs that are not gradients. `other_ids` holds the touched ids of each, or None.
         others = states if params is None else states + self._leaves_of(params)
         other_ids = state_ids if params is None else state_ids + ids
 
@@ -142,7 +143,7 @@ class RowStepper:
         return found
 
     def _find_per_row_state(self, params: list[Any]) -> dict[int, int]:
-        """Find the state arrays that have one row per table row, by resizing each table and comparing state shapes."""
+        """Find the state arrays that have one row per table row. Resize each table, and see which shapes change."""
         for leaf, param in zip(self._layout, params, strict=True):
             if getattr(param, "shape", None) != leaf.shape:
                 raise InvalidArgumentError(

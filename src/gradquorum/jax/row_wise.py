@@ -1,7 +1,8 @@
 """Checks whether an optax transformation gives the same result on the touched rows of a table as on the whole table.
 
-The transformation is traced twice, with whole tables and with rows, and nothing is computed. It is *row-wise* if both
-traces are the same expression, and untouched rows affect no other value. An unknown operation fails the check.
+The check computes nothing. It traces the transformation twice: with whole tables, and with only the touched rows. The
+transformation is *row-wise* if both traces apply the same operations, and no untouched row affects a value outside that
+row. An unknown operation fails the check.
 
 The caller is `MultiSteps`, our version of `optax.MultiSteps`. If the check fails, it passes whole tables to the
 transformation, which is slower but gives the same result.
@@ -89,7 +90,7 @@ class _Expressions:
         return self._numbers.setdefault(parts, len(self._numbers))
 
     def results(self, closed: Any, inputs: Sequence[_Value]) -> list[_Value]:
-        """Return the descriptions of a closed jaxpr's outputs, given those of its inputs."""
+        """Describe the outputs of the traced program `closed`, given the descriptions of its inputs."""
         jaxpr = closed.jaxpr
         values = dict(zip(jaxpr.invars, inputs, strict=True))
         values.update(zip(jaxpr.constvars, map(self._constant, closed.consts), strict=True))

@@ -29,6 +29,7 @@ Options:
 
 _HUGE_PAGES_VARIABLE = "THP_MEM_ALLOC_ENABLE"
 _STARTUP_FOLDER = os.path.join(os.path.dirname(os.path.abspath(__file__)), "startup")
+"""Holds a `sitecustomize.py`, which Python imports at startup if this folder is on `PYTHONPATH`."""
 
 
 def run(words: list[str]) -> int:
@@ -54,7 +55,7 @@ def run(words: list[str]) -> int:
 def _launch(command: list[str], options: list[str]) -> int:
     """Start the program. If it runs as a child process, wait for it.
 
-    The program normally prints a report of what was sped up. If a child succeeds without a report, print the reason.
+    The program normally prints a report of what was sped up. If a child succeeds without one, print why it is missing.
     """
     notes_path = _create_notes()
     status = None

@@ -13,7 +13,7 @@ import os
 import sys
 
 OPTIONS_VARIABLE = "GRADQUORUM_RUN"
-"""This environment variable holds "on", the command's options, and `HUGE_PAGES` if the command enabled huge pages."""
+"""An environment variable with the word "on" and the command's options. Enabling huge pages appends `HUGE_PAGES`."""
 HUGE_PAGES = "huge-pages"
 HUGE_PAGES_SUFFIX = "; huge pages were switched on"
 PATH_VARIABLE = "GRADQUORUM_RUN_NOTES"
@@ -24,7 +24,7 @@ PROCESS_VARIABLE = "GRADQUORUM_RUN_PID"
 PATH = os.environ.get(PATH_VARIABLE, "")
 """The status file of the run that this process belongs to. It is empty outside `gradquorum run`."""
 
-# The kinds of entries.
+# The kinds of entries. An entry is its kind, followed by an optional text, the *detail*.
 STARTED = "started"  # A Python process has started.
 OTHER_PYTHON = "other-python"  # PyTorch was imported by an interpreter that lacks gradquorum.
 FAILED = "failed"  # Enabling gradquorum raised an exception, and a warning was printed.
@@ -45,10 +45,7 @@ _FINAL_MESSAGES = {
     "their own optimizers",
     STARTED: _NOTHING + "the program never imported PyTorch",
 }
-"""The final message for each kind of entry. The first of these kinds that occurs in the file is used.
-
-The entry's *detail*, the text after its kind, fills the braces.
-"""
+"""The final message for each kind of entry, from highest to lowest priority. The entry's detail fills the braces."""
 _NO_PYTHON = _NOTHING + "the command started no Python that reads our PYTHONPATH (-I, -E and -S disable gradquorum)"
 
 
@@ -63,7 +60,7 @@ def has_huge_pages() -> bool:
 
 
 def add(kind: str, detail: str = "") -> bool:
-    """Append an entry and return True. If the file already has an entry of this kind, return False instead."""
+    """Append an entry. Return False, without writing, only if the file already has an entry of this kind."""
     try:
         if kind in _read(PATH):
             return False

@@ -1,7 +1,8 @@
 """Finds the program that the user has named, and starts it.
 
 If the program runs on the same Python interpreter as `gradquorum run`, this process becomes the program through `exec`.
-The program then keeps the process id and receives signals directly. If nothing was sped up, it prints why at exit.
+The program then keeps the process id and receives signals directly.
+
 Any other program, and every program on Windows, is started as a child process, and this process waits for it.
 """
 

@@ -24,7 +24,7 @@ from gradquorum.targets.ray.shutdown import while_connected
 _SMALL_BYTES = 100_000
 """Ray sends call arguments up to this size inline. We put larger parcels in the object store, for workers to share."""
 _MAX_PIECES = 64
-"""Split a request into at most this many inline arguments. With a single reader, they outperform the object store."""
+"""Split a request into at most this many inline arguments. For data that only one worker reads, inline is faster."""
 
 _logger = logging.getLogger("gradquorum")
 
@@ -32,7 +32,7 @@ _logger = logging.getLogger("gradquorum")
 def actor_options(num_threads: int, worker_options: Mapping[str, Any] | None) -> dict[str, Any]:
     """Return the Ray options for a pool's actors.
 
-    A larger `num_cpus` does not give a worker more threads, because the number of threads affects rounding.
+    A worker uses `num_threads` threads even if `num_cpus` is larger, because the thread count affects rounding.
     """
     options = {"num_cpus": num_threads, **(worker_options or {})}
     num_cpus = options["num_cpus"]
@@ -48,8 +48,6 @@ def actor_options(num_threads: int, worker_options: Mapping[str, Any] | None) ->
 
 
 class _Actor:
-    """The Ray actor that wraps one `Worker`."""
-
     def __init__(self) -> None:
         self._worker, self._raylet = Worker(), os.getppid()  # The parent process is the node's Ray daemon.
 
@@ -59,6 +57,7 @@ class _Actor:
         The first `num_pieces` items of `contents` are pieces of the pickled request. The other items are its parcels,
         with the job last. Ray has already replaced object references with their values.
         """
+        # `task` and `further` are the batches to run. `program` describes the user's modules.
         task, further, program, has_job, keys = decode(b"".join(contents[:num_pieces]))
         parcels = [Parcel(content) for content in contents[num_pieces:]]
         job = parcels.pop() if has_job else None
@@ -75,7 +74,7 @@ class _Actor:
 class ActorBackend(AbstractBackend):
     """Creates one actor per worker. The actors exit with the process that created them."""
 
-    max_tasks = 8
+    max_tasks = 8  # The maximum number of batches in one request.
 
     def __init__(self, options: Mapping[str, Any], environment: Mapping[str, str] | None = None) -> None:
         self._ray = connected_ray()

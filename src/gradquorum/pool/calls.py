@@ -1,6 +1,6 @@
 """Runs one function call on each worker process or actor, and waits for the results.
 
-Unlike a pool, this has no timeout, retries nothing, and does not replace dead workers.
+Unlike a training `WorkerPool`, this module has no timeout, retries nothing, and does not replace dead workers.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ _POLL_SECONDS = 1.0
 
 
 class _Caller(AbstractJob):
-    """Makes a worker call the function that it receives in place of a batch."""
+    """A job for a worker. `task.batch` holds a pickled function instead of training data, and `run` calls it."""
 
     def run(self, task: Task) -> Answer:
         [call] = unpack(task.batch)
@@ -44,6 +44,7 @@ def call_each(backend: AbstractBackend, calls: Sequence[Callable[[], Any]]) -> l
 
     for worker, call in enumerate(calls):
         backend.start(worker)
+        # The task's seed, step and weight are placeholders.
         backend.send(worker, Request(job, {}, Task((0, 0, worker), 0, 1.0, Packer().add(call, "call").finish())))
         while backend.is_sending:  # A call may hold a whole dataset, so keep only one serialized copy at a time.
             listen()

@@ -63,8 +63,8 @@ class Dispatcher:
     def __init__(self, backend: AbstractBackend, num_workers: int) -> None:
         self.backend = backend
         self._clock: Callable[[], float] = monotonic
-        if not backend.is_inline:  # Time during which the chief is suspended does not count toward timeouts.
-            self._clock = RunningClock(2 * _POLL_SECONDS)
+        if not backend.is_inline:  # The workers are other processes.
+            self._clock = RunningClock(2 * _POLL_SECONDS)  # This clock stops while the chief is suspended.
         self._schedule = Schedule(num_workers, backend.max_tasks)
         self._workers = [_WorkerState() for _ in range(num_workers)]
         self._job: Parcel | None = None
@@ -155,7 +155,7 @@ class Dispatcher:
             has.job, has.parcels, has.dirty = job, {}, set()
         outline = None
         if job is not None and not self.backend.is_inline:
-            outline = self._program.outline(has.sources)
+            outline = self._program.outline(has.sources)  # `sys.argv`, and the source code that the worker lacks.
             has.sources |= outline.sources
         parcels = {}
         if slot is not None:
@@ -167,8 +167,8 @@ class Dispatcher:
         self.backend.send(worker, Request(job, parcels, has.task, outline, further))
 
     def _listen(self, seconds: float, plan: Plan | None, results: dict[int, bytes]) -> None:
-        """Handle the answers and worker deaths within `seconds`. If `plan` is None, failures are not raised."""
-        # Messages are transferred only during `receive`, so postpone the hang deadlines by the time spent outside it.
+        """Wait up to `seconds` for answers and worker deaths, and handle them. Raise failures only with a `plan`."""
+        # Messages move only during `receive`, so the time since the last call must not make a worker count as hung.
         self._schedule.excuse(self._clock() - self._listened_at)
         errors, events = [], self.backend.receive(max(seconds, 0.0))
         self._listened_at = self._clock()
@@ -222,8 +222,8 @@ class Dispatcher:
     def _continue(self, worker: int, answer: Answer, plan: Plan | None) -> None:
         """Reply to a worker that needs the chief's global variables before it can finish its request.
 
-        If the answer has a `survey`, the checksums of the worker's variables, send the values that differ. If it has
-        none, send the job and the task again. A request that is no longer needed is dropped.
+        `answer.survey` holds the checksums of the worker's variables. The chief sends the values that differ. Without a
+        survey, the chief sends the job and the task again. A request that is no longer needed is dropped.
         """
         has = self._workers[worker]
         if answer.survey is not None and has.job is self._job:

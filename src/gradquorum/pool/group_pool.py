@@ -47,9 +47,9 @@ class WorkerPool(AbstractPool):
 
     Args:
         group: receives the gradients. It must be created with ``order="worker"`` and ``max_per_worker=1``. The workers
-            are processes if the group is on a server, and actors if it is on Ray.
-        num_workers: 0 or more. With 0, everything runs in this process, which helps debugging, and the group may be
-            local.
+            are processes if the group is on a `gradquorum.Server`, and actors if it is on Ray.
+        num_workers: 0 or more. With 0, everything runs in this process, which helps debugging. The group then needs
+            no server.
         batches_per_step: the number of batches in a step; by default one per worker. It affects the training result.
         seed: 0 or more. For each batch, the global random generators are seeded from this value, the step number and
             the batch's index within the step.
@@ -110,8 +110,8 @@ class WorkerPool(AbstractPool):
         Args:
             gradient_of: a function that returns a batch's gradient in the form that `AccumulatorGroup.apply` accepts,
                 or ``(gradient, anything)``. This call sends the workers a copy of the function and of the variables
-                that it captures. To see updates, the function must therefore read the parameters from `Parameters` or a
-                `shared_table`. It may run twice for one batch.
+                that it captures. To see updates, the function must therefore read the parameters from `Parameters` or
+                from shared memory (`shared_table`). The function may run twice for one batch.
             batches: any iterable of picklable objects. If it has a `len`, the returned iterator has one too.
             weight: a function that returns a batch's weight, for accumulators that use ``"MEAN_BY_WEIGHT"``.
                 It runs in this process.
@@ -210,7 +210,7 @@ class _Work(AbstractWork[PoolStep]):
     def __init__(self, round_: _Round, gradient_of: Callable[[Any], Any], is_inline: bool) -> None:
         self._round, self._is_inline = round_, is_inline
         job = _Job(round_.group, gradient_of, is_inline)
-        if is_inline:  # Skip pickling, so that local parameters work.
+        if is_inline:  # There are no workers. Skip pickling, so that the parameters need not be shareable.
             self.job = Parcel(job)
             return
         packer = Packer(is_job=True)
@@ -264,9 +264,9 @@ class _Job(AbstractJob):
 
 
 def submit(group: AccumulatorGroup, gradient: Mapping[str, Any], task: Task, weight: float = 1.0) -> ApplyStatus:
-    """Submit the gradient of one batch, using the batch's index within the step as the worker name.
+    """Submit the gradient of one batch, under the worker name `task.slot`, the batch's index within the step.
 
-    The group accepts one gradient per worker name and step, so it rejects a second gradient for the same batch. It
-    drops a gradient for a finished step as stale.
+    The group accepts one gradient per worker name in each step, so it rejects a second gradient for the same batch.
+    It drops a gradient for a finished step as stale.
     """
     return apply_quietly(group, gradient, task.local_step, task.slot, weight).status

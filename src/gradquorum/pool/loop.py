@@ -62,7 +62,7 @@ class AbstractWork(ABC, Generic[S]):
     def parcels(self, wanted: set[Hashable]) -> Mapping[Hashable, Parcel]:
         """Return the parcels whose data has changed since the job was pickled.
 
-        Also return the parcel for each key in `wanted`. A worker has modified its copy of that data.
+        Also return the parcel for each key in `wanted`, because a worker has modified that data and needs a fresh copy.
         """
         return {}
 
@@ -89,7 +89,7 @@ class Steps(StaysInChief, Iterator[S]):
 
     def __init__(self, steps: Generator[S, None, None]) -> None:
         self._steps = steps
-        # `_is_open` blocks a new loop on the pool. A `break` or an error clears it, but does not set `_is_closed`.
+        # While `_is_open`, the pool refuses to start another loop. After a `break` or an error, both flags are False.
         self._is_open, self._is_closed = True, False
 
     def __next__(self) -> S:
@@ -101,7 +101,7 @@ class Steps(StaysInChief, Iterator[S]):
         return step
 
     def __iter__(self) -> Iterator[S]:
-        """Return a separate generator. A `break` finalizes it, even if a progress bar keeps `self` alive."""
+        """Return a new generator, so that a `break` clears `_is_open` even if a progress bar keeps `self` alive."""
         try:
             yield from iter(self.__next__, None)
         finally:

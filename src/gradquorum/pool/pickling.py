@@ -72,8 +72,8 @@ class Call(NamedTuple):
 class StaysInChief:
     """The base class of objects that unpickle as None in a worker.
 
-    The pool is such an object. If the loss function is a method of a trainer object that holds the pool, the trainer
-    can then be pickled without the pool.
+    The pool is such an object, so a trainer that holds a pool can still be pickled. That is necessary if the loss
+    function is one of the trainer's methods.
     """
 
 
@@ -160,8 +160,8 @@ class Packer(cloudpickle.Pickler):  # type: ignore[misc]
                 code = Call(script.same_code, (code,))
                 its_globals = Call(script.script_globals, (its_globals,))
             else:
-                # This copy has its own globals. If they included `__name__`, `torch.compile` would use the globals of
-                # the worker's `__main__` module instead, and those belong to the job.
+                # Outside a job, a function is sent with its own globals. Omit `__name__`, or `torch.compile` would look
+                # up globals in the worker's `__main__` module, which holds the job's globals.
                 its_globals.pop("__name__", None)
         return make, (code, its_globals, *others), *rest
 

@@ -3,7 +3,7 @@
 The *chief* is the user's process. It talks to each worker over a non-blocking socket, so no worker can block the chief.
 Workers are forked from the *template*, a helper process that has already imported the modules that they need.
 
-When a worker is replaced, the new process gets the same worker number. So each process also has a unique `serial`.
+A worker's replacement reuses the worker's number, so the template identifies processes by a unique `serial` instead.
 """
 
 from __future__ import annotations
@@ -51,19 +51,20 @@ at_fork(after_in_child=_close_private_files)
 
 
 def _socket_pair(kind: int = socket.SOCK_STREAM) -> tuple[socket.socket, socket.socket]:
-    """Return a connected pair of sockets: the chief's end, then the peer's end."""
+    """Return a connected pair of sockets: one for the chief, and one for the template or a worker."""
     ours, theirs = socket.socketpair(type=kind)
     _private_files.update((ours, theirs))
     return ours, theirs
 
 
 class _Template:
-    """The chief's handle to the template process, from which workers are forked. See `template.py`."""
+    """The chief's handle to the template process. See `template.py`."""
 
     def __init__(self, modules: Sequence[str], environment: Mapping[str, str]) -> None:
         # `control` carries commands. `lifeline` carries nothing: when it closes, the template and its workers die.
         (self._control, control), (self._lifeline, lifeline) = _socket_pair(socket.SOCK_SEQPACKET), _socket_pair()
         self._control.settimeout(_TEMPLATE_SECONDS)
+        # `unbound` and dropping `BINDING_VARIABLES` keep the workers from inheriting OpenMP's pinning to cores.
         inherited = {name: value for name, value in os.environ.items() if name not in BINDING_VARIABLES}
         with control, lifeline, unbound():
             arguments = control.fileno(), lifeline.fileno(), list(modules)

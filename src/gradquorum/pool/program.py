@@ -1,4 +1,4 @@
-"""Gives the global variables of the user's modules the same values in a pool's workers as in the user's process.
+"""Copies the global variables of the user's modules to the workers of a pool.
 
 The user's process is called the *chief*. A worker imports the user's modules afresh, so it misses later assignments in
 the chief, such as ``config.dropout = 0.1``. The chief sends the values that differ, and warns if one cannot be sent.
@@ -6,7 +6,7 @@ the chief, such as ``config.dropout = 0.1``. The chief sends the values that dif
 The exchange happens once per *job*, the pickled code and data for one training loop. The worker gets an `Outline` with
 the job. Unpickling the job imports some of the user's modules, and the worker answers with a `Survey`: a digest
 (checksum) of each of their variables. The chief replies with an `Update`. If the update imports more modules, the
-worker surveys those modules too. Both sides pickle variables by the job's rules, which a `Dialect` holds.
+worker surveys those modules too. A `Dialect` holds the pickling options that both sides use for the job.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class Outline(NamedTuple):
     modules: frozenset[str]
     """The names of the user's modules that the chief has imported."""
     sources: dict[str, Source]
-    """The sources that this worker lacks."""
+    """The source code that this worker lacks, by module name."""
 
 
 class Survey(NamedTuple):
@@ -47,7 +47,10 @@ class Value(NamedTuple):
     digest: Digest | None
     content: bytes
     is_definition: bool
-    """Whether the value holds the function that was defined under this name. Other pickles refer to it by name only."""
+    """Whether `content` holds the code of the function that was defined under the variable's name, as in ``def name``.
+
+    All other pickles refer to that function only by name.
+    """
     refers_to_job: bool
     """Whether the value refers to a part of the job, such as the model."""
 
@@ -254,7 +257,7 @@ class WorkerProgram:
         if len(sys.modules) == self._num_modules:
             return {}
         self._num_modules = len(sys.modules)
-        # Skip modules loaded by path. Each worker may load a different file, which would look like an edited source.
+        # Skip modules loaded by path. Workers may load different files under one name, which would look like an edit.
         sources = {
             name: source
             for name, source in read_sources().items()

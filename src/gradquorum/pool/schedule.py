@@ -17,7 +17,7 @@ from typing import NamedTuple
 MAX_DEATHS = 3
 """Give up when this many workers die on one batch, or when one worker dies this often in a row during startup."""
 _FIRST_REPEAT_SECONDS = 5.0
-"""Repeat a batch after this many seconds while the usual duration is unknown, because no batch has finished yet."""
+"""How long to wait before repeating a batch, if no batch has finished yet and so the usual duration is unknown."""
 _SLACK = 0.002
 """Extra seconds to wait before repeating a batch. Without them, timing noise would trigger repeats of short batches."""
 _JOINED_SECONDS = 1.0
@@ -76,7 +76,7 @@ class Schedule:
         """Idle workers that must be prepared before they get a slot."""
         self._working: dict[int, _Work] = {}
         self._hung_at: dict[int, float] = {}
-        """The time at which a busy worker counts as hung. A worker whose result is still needed has no entry."""
+        """The time at which a busy worker counts as hung. A worker that is computing an open slot has no entry."""
         self._job = self._step = 0
         self._jobs = [0] * num_workers
         """The job for which each worker was last prepared."""
@@ -86,7 +86,7 @@ class Schedule:
         self._early_deaths = Counter[int]()
         """How often each worker has died while being prepared, since the last result from any worker."""
         self._longest = 0.0
-        """The duration of the slowest request so far. A new worker may take that long again, for example to compile."""
+        """The duration of the slowest request so far. A new worker may be as slow, for example if it compiles code."""
         self._hangs = Counter[int]()
         """How often each worker was replaced as hung since its last result. Each replacement doubles its time limit."""
         self._open: dict[int, set[int]] = {}
@@ -233,7 +233,7 @@ class Schedule:
         return [slot for slot in work.slots if slot in self._open]
 
     def answered(self, worker: int, now: float, *, num_results: int = 1, has_failed: bool = False) -> list[int]:
-        """Record an answer with results for a worker's first `num_results` slots. Return the newly completed slots."""
+        """Record that a worker has finished its first `num_results` slots. Return the newly completed slots."""
         awaited = self.awaited_slots(worker)
         work = self._working.pop(worker)
         self._hung_at.pop(worker, None)
@@ -271,7 +271,7 @@ class Schedule:
             self._hangs[worker] += 1
         self._restarts[worker] += 1
         if has_died:
-            # Idle workers may have died too. Prepare them again to find out, so that no batch is blamed for that.
+            # Idle workers may have died too. Check them now, or their deaths would be blamed on their next batches.
             self.prepare_again()
         if worker in self._idle:
             self._idle.remove(worker)

@@ -25,7 +25,7 @@ _classes: dict[str, type] = {}
 
 CachedFunction = type(functools.cache(len))
 _DISPATCHING = functools.singledispatch(len).__code__  # type: ignore[attr-defined]
-_INTERNAL = re.compile(r"__|.*_\d{6,}_c\d")
+_INTERNAL = re.compile(r"__|.*_\d{6,}_c\d")  # Python's dunder names, and names that `torch.compile` generates.
 
 
 def is_internal(name: str) -> bool:
@@ -34,7 +34,7 @@ def is_internal(name: str) -> bool:
 
 
 def script_globals(basics: Mapping[str, object]) -> dict[str, Any]:
-    """Install `_script` as this worker's `__main__`, add the variables in `basics`, and return its globals."""
+    """Make `_script` this worker's `__main__`. Return its globals, after adding `basics`, such as `__name__`."""
     sys.modules["__main__"] = _script
     vars(_script).update(basics)
     return vars(_script)

@@ -3,9 +3,9 @@
 The *chief*, the user's process, reads each file once. So all workers run the same code even if the file is edited
 during training.
 
-A freshly imported module lacks any changes that the chief has made to its global variables. `program.py` copies these
-changes to a worker before it computes a batch, but only for the modules that the worker has imported by then. If the
-batch imports another module, this file interrupts the batch with `LateImport`.
+The chief may have changed a module's global variables since importing the module. Before each batch, `program.py`
+copies these changes to the worker, but only for the modules that the worker has already imported. If the worker imports
+another module during the batch, `Importer` interrupts the batch with `LateImport`.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ def read_sources() -> dict[str, Source]:
 
 
 class LateImport(BaseException):
-    """Interrupts a batch that has imported a module whose global variables may have other values in the chief.
+    """Interrupts a batch that has just imported a module. The chief may have changed that module's global variables.
 
     The chief then sends its values of these variables, and the worker runs the batch again from the start.
     """

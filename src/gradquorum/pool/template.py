@@ -65,7 +65,7 @@ def main(control_descriptor: int, lifeline: int, modules: list[str]) -> None:
 def _preload(modules: list[str]) -> None:
     """Import modules, and exempt their objects from garbage collection.
 
-    A collection writes to each object that it visits, so copy-on-write would copy the objects' pages in every worker.
+    The collector writes to each object that it visits, which would make every forked worker copy the object's page.
     """
     gc.disable()
     for name in modules:
@@ -132,7 +132,7 @@ def _read(connection: socket.socket, num_bytes: int) -> bytes:
 
 
 def _adopt_context(path: list[str], folder: str, routes: dict[str, Route]) -> None:
-    """Adopt the chief's `sys.path` and working directory. `routes` says how to connect to its accumulator servers."""
+    """Adopt the chief's `sys.path` and working directory. `routes` locates the accumulator servers in the chief."""
     follow_routes(routes)
     sys.path[:] = path
     importlib.invalidate_caches()

@@ -158,7 +158,7 @@ class _Digester(pickle.Pickler):
         """The serial number of each visited object. Holding the object keeps its `id` from being reused."""
 
     def reducer_override(self, thing: Any) -> Any:
-        if thing is tuple:  # Every reduction below names `tuple` as its callable, so describing it would recurse.
+        if thing is tuple:  # Every result below contains the class `tuple`, so describing it would recurse.
             return NotImplemented
         if id(thing) in self._seen:
             return tuple, (self._seen[id(thing)][0],)
@@ -172,7 +172,7 @@ class _Digester(pickle.Pickler):
 
     def _describe(self, thing: Any) -> Any:
         """Return the parts of an object that determine whether it is equal in two processes."""
-        if id(thing) in self._dialect.known.places:  # Both processes have this part of the job, so its index suffices.
+        if id(thing) in self._dialect.known.places:  # Both processes have this object, so its index identifies it.
             return "known", self._dialect.known.places[id(thing)]
         if isinstance(thing, type):
             if is_importable(thing):
@@ -243,8 +243,8 @@ class VariablePacker(Packer):
     """Pickles the value of one variable.
 
     Attributes:
-        is_definition: whether the value holds the function that was defined under the variable's name. This pickle
-            contains the function itself, and all other pickles contain only its name.
+        is_definition: whether the value holds the function that was defined under the variable's name. If so, this
+            pickle contains the function's code. All other pickles refer to the function by name.
         refers_to_job: whether the value refers to a part of the job, such as the model.
         has_generator: whether the value holds a random generator that the user created. The pool seeds only the global
             generators.

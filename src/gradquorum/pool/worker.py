@@ -1,8 +1,9 @@
 """A pool's worker, and the messages that it exchanges with the chief (the user's process).
 
 A worker answers each request once, in order. It first loads a *job*, the code and data for one training loop, and then
-runs *tasks*, one per batch. Before the first task, it sends the chief a `Survey` with checksums of the global variables
-in the user's modules, and gets an `Update` with the values that differ.
+runs *tasks*, one per batch. The global variables of the user's modules must have the same values as in the chief. So
+before the first task, the worker sends their checksums in a `Survey`. The chief replies with an `Update`, which holds
+the values that differ.
 """
 
 from __future__ import annotations
@@ -34,12 +35,12 @@ class Task(NamedTuple):
     seed: tuple[int, int, int]
     """The pool's seed, the step's number, and the batch's index within the step."""
     local_step: int
-    """The step number with which the gradient is submitted. It may differ from the step number that the user sees."""
+    """The step number by which the accumulator detects a stale gradient. It may differ from the number in `seed`."""
     weight: float
     """The batch's weight in the mean of the step's gradients."""
     batch: bytes
     is_suspect: bool = False
-    """Whether a worker has died while computing this batch."""
+    """Whether a worker died during an earlier attempt at this batch."""
 
     @property
     def slot(self) -> int:
@@ -69,13 +70,13 @@ class Request(NamedTuple):
     """The work for a worker: a job to load, then parcels to load, then tasks to run. Each part is optional."""
 
     job: Parcel | None
-    """A parcel of pickled objects. The last object is the `AbstractJob` for this task and for later tasks."""
+    """The new job, or None to keep the current one. The `AbstractJob` is the last pickled object in the parcel."""
     parcels: dict[Hashable, Parcel]
     task: Task | None
     program: Outline | Update | None = None
-    """With a job, an `Outline`: the chief's `sys.argv`, and the names and sources of the user's modules.
+    """An `Outline` comes with a job. It holds the chief's `sys.argv`, and the names and sources of the user's modules.
 
-    An `Update` is sent alone. It resumes the request that the worker answered with a `Survey`.
+    An `Update` comes in an otherwise empty request. It resumes the request that the worker answered with a `Survey`.
     """
     further: Sequence[Task] = ()
     """More tasks of the same step. The worker may stop before any of them."""
@@ -134,7 +135,7 @@ class Answer(NamedTuple):
     starts_over: bool = False
     """Whether the chief must resend the job and the task.
 
-    This happens if the task imported one of the user's modules whose variables were not yet compared with the chief's.
+    This happens if the task imported one of the user's modules that no `Survey` has covered yet.
     """
     sources: dict[str, Source] | None = None
     """The source code of the user's modules that only the worker has imported."""
@@ -182,7 +183,7 @@ class Worker:
         """The request whose job is being loaded."""
         self._load_error: Exception | None = None
         self._earlier: list[Answer] = []
-        """The answers to the current request's tasks before the running one."""
+        """The answers to the finished tasks of the current request."""
         self._num_modules = 0
         """The size of `sys.modules` at the last `gc.freeze`."""
         self._garbage_bytes = 0

@@ -48,10 +48,10 @@ _PART_ROWS = 1 << 20
 _PIECE_BYTES = 1 << 19
 """The size of the pieces in which a file's rows are copied into a table."""
 SPLIT_BYTES = 1 << 20
-"""The size from which a tensor in `rest` is split. Tensors are stored as byte arrays, with numbers as their names."""
+"""Tensors in `rest` of at least this size are split. `rest` holds each tensor as a uint8 array named "0", "1", etc."""
 _SPLIT_PART_BYTES = 16_000_000
 TABLE_PREFIX = "table:"
-"""The name prefix of the arrays in `rest` that `gradquorum.load_tables` returns. These arrays are always split."""
+"""The name prefix of the embedding weights that are stored in `rest`. These arrays are always split."""
 
 _Count = Annotated[int, msgspec.Meta(ge=0)]
 
@@ -60,6 +60,7 @@ class Storable(Protocol):
     """The subset of `AbstractTable`'s interface that saving and loading use."""
 
     layout: TableLayout
+    """The table's shape, dtype and optimizer, and its share of the ids."""
     num_updates: int
 
     def parts(self, num_rows: int) -> Iterator[dict[str, NDArray[Any]]]:
@@ -116,7 +117,7 @@ class Manifest(msgspec.Struct, omit_defaults=True):
     writer: str = "another program"
     """Who saved the checkpoint, for error messages."""
     rest: Part | None = None
-    """The file with a model's arrays other than its tables. Only the framework code that wrote it can interpret it."""
+    """The file with a model's arrays that are not in `tables` or `split`. This module does not interpret them."""
     split: dict[str, SplitArray] = {}
 
     @property
@@ -288,7 +289,7 @@ def verify_tables(tables: Mapping[str, Storable], folder: str, manifest: Manifes
     """
     for name, table in tables.items():
         if isinstance(table, KeyedTable):
-            counts = Counter[bool]()  # The number of ids, by whether they have a row yet.
+            counts = Counter[bool]()  # Counts ids with and without a row. An id gets a row once seen often enough.
             for piece in _read_pieces(folder, manifest.tables[name], table.layout):
                 counts["rows" in piece] += len(piece["ids"][table.layout.share.find(piece["ids"])])
             table.reserve_anew(counts.total(), counts[True])
@@ -307,7 +308,7 @@ def verify_tables(tables: Mapping[str, Storable], folder: str, manifest: Manifes
 
 
 def load_tables(tables: Mapping[str, Storable], folder: str, manifest: Manifest) -> None:
-    """Copy a verified checkpoint into the tables. The caller must hold the folder's lock, through `folder.opened`."""
+    """Copy a verified checkpoint into the tables. The caller must hold the folder's lock (see `folder.py`)."""
     for name, table in tables.items():
         saved = manifest.tables[name]
         # Keep the table's current settings for adding and evicting ids, which may differ from the saved ones.

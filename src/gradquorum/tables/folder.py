@@ -1,7 +1,7 @@
 """Atomic replacement of the parameter checkpoint in a folder, and the rules for which run may replace it.
 
-A checkpoint consists of row files and a *manifest* that lists them. A save creates its manifest under a temporary name,
-writes the rows to new files, and renames the manifest last. The folder therefore always holds one complete checkpoint.
+A checkpoint stores the tables' rows in *row files*. Its *manifest* lists those files. A save creates a temporary
+manifest, writes new row files, and renames the manifest last. So the folder always holds one complete checkpoint.
 
 If the file system supports locks, a lock serializes saves. Without locks, two saves may overlap. Save A may then
 mistake the row files of save B for leftovers of a crash, and delete them. But A deletes B's temporary manifest first.
@@ -86,7 +86,7 @@ def save(
             while it runs.
         history: the history of this training run.
         is_automatic: True unless the user requested this save. An automatic save fails if the checkpoint belongs to
-            another run, or if a table has more NaNs and infinities than it has in the checkpoint.
+            another run, or if a table has gained NaNs or infinities since the checkpoint.
         rest: other arrays to save with the tables, such as a model's dense parameters.
 
     Raises:
@@ -153,7 +153,7 @@ def _own_manifest(folder: str, history: History) -> Manifest | None:
 def _check_finite(folder: str, old: Manifest | None, new: Manifest) -> None:
     """Reject tables that have more NaNs and infinities than their checkpoint.
 
-    The counts are compared because some non-finite values may be intended, as in a mask.
+    Non-finite values are not rejected outright, because some may be intended, as in a mask.
     """
     for name, table in new.tables.items():
         if not table.num_nonfinite:
@@ -182,8 +182,8 @@ def _half_written_in(folder: str) -> list[str]:
 def _remove_unlisted(folder: str, may_have_none: bool) -> None:
     """Delete temporary files, and row files that the manifest does not list.
 
-    If the manifest is missing or unreadable, no row files are deleted. A first save sets `may_have_none`, so that all
-    row files are deleted if the manifest is missing.
+    If the manifest is missing or unreadable, no row files are deleted. The exception is a folder's first save, which
+    sets `may_have_none`: a missing manifest then counts as empty.
     """
     with contextlib.suppress(OSError, InvalidArgumentError):
         rows = _row_files_in(folder)
@@ -198,7 +198,7 @@ def _remove_unlisted(folder: str, may_have_none: bool) -> None:
 
 
 def _set_orphans_aside(folder: str) -> None:
-    """Rename row files whose manifest is missing, to preserve them. Skip those of an interrupted first save."""
+    """Preserve row files that have no manifest by renaming them, unless an interrupted first save wrote them."""
     if not _half_written_in(folder):
         for name in _row_files_in(folder):
             os.rename(os.path.join(folder, name), os.path.join(folder, name + _ORPHAN_SUFFIX))
@@ -260,8 +260,7 @@ def _locked(folder: str, shared: bool) -> Iterator[None]:
 def waiting_for_lock(function: Callable[P, R]) -> Callable[P, R]:
     """Decorate a function so that, if it finds its folder locked, it is called again once the lock is free.
 
-    The wait happens outside the function. So the waiting thread holds no other lock that the function acquires, and
-    Ctrl-C can interrupt the wait.
+    The function exits before the wait, and so releases its other locks. Ctrl-C can interrupt the wait.
     """
 
     @functools.wraps(function)

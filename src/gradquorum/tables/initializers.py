@@ -81,7 +81,7 @@ class Normal(Initializer, frozen=True):
 
 
 DISTRIBUTIONS: tuple[type[Uniform] | type[Normal] | None, ...] = (None, Uniform, Normal)
-"""The initializers that a keyed table supports. None means zeros."""
+"""The supported initializers. None means zeros. Keyed tables store an initializer as its index in this tuple."""
 
 
 def key_of(seed: int, member: str) -> int:
@@ -94,7 +94,7 @@ def draw_into(
 ) -> None:
     """Write the initial rows of `ids` directly to ``table[slots]``. They equal the result of `Initializer.draw`.
 
-    `key` comes from `key_of`. `engine` provides a kernel for the uniform distribution.
+    `key` comes from `key_of`. `engine` is the C++ or NumPy backend, which has a kernel for `Uniform`.
     """
     if type(initializer) is Uniform:
         low, high = float(initializer.low), float(initializer.high)

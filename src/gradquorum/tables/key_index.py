@@ -29,11 +29,11 @@ Ints = NDArray[np.int64]
 _VERSION, _SALT, _NUM_ENTRIES, _NUM_SLOTS, NUM_WORDS = range(5)
 """The header words that the index uses. `_SALT` seeds the hash function.
 
-The lowest byte of `_VERSION` is log2 of the number of cells. The higher bytes are a counter, whose parity selects the
-region of the current cells.
+The lowest byte of `_VERSION` is log2 of the number of cells. The higher bytes are a counter. The current cells are in
+region 0 if the counter is even, and in region 1 if it is odd.
 """
 _ENTRIES, NUM_REGIONS = 2, 3
-"""The regions that the index uses. Regions 0 and 1 take turns holding the current cells and the next cells."""
+"""The regions that the index uses. Regions 0 and 1 hold cells: readers use one while a sweep fills the other."""
 _AT_ONCE = 1 << 16
 _SWEEP_GROWTH, _SWEEP_FROM = 1.15, 1024
 """A table with eviction is swept once it exceeds ``_SWEEP_GROWTH * size_after_last_sweep + _SWEEP_FROM``."""
@@ -42,8 +42,8 @@ _LARGE = 1 << 18
 _NEARLY_FULL = 0.68
 """The load factor at which a large table starts a sweep."""
 _PACE = 20
-"""The number of entries to sweep for each new id. A whole sweep costs less than two passes over the entries. The table
-therefore grows by less than 2 / `_PACE` (10%) during a sweep, so a nearly full index does not overflow."""
+"""The number of entries to sweep for each new id. Sweeping n entries costs less than 2n such steps, so the sweep ends
+within 2n / `_PACE` new ids. That growth of 10% still fits into a nearly full index."""
 _FREED_BYTES = 1 << 22
 """The number of bytes of the previous index that are returned to the system at a time."""
 
@@ -147,7 +147,7 @@ class KeyIndex:
         return num_entries - self._entries.num_used
 
     def reserve(self, count: int, oldest: int) -> None:
-        """Make room for `count` more ids. Reserving for some of them again, in the same update, allocates nothing.
+        """Make room for `count` more ids. A second call for the same ids in the same update allocates nothing.
 
         Raises:
             ResourceExhaustedError: memory ran out. Nothing visible has changed.

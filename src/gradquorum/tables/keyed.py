@@ -5,10 +5,10 @@ from `evict_after` consecutive updates. Admission and eviction depend only on th
 bitwise identical regardless of sharding and checkpoints.
 
 The table stores several arrays, its *columns*: one for the embedding rows, and one for each kind of optimizer state. An
-id's *slot* is its position in these arrays. The columns live in one shared-memory file with a header of int64 words.
+id's *slot* is its position in these arrays. Each is a region of one shared-memory file with a header of int64 words.
 
-`KeyIndex` maps each id to a number, its *place*. A positive place is the id's slot. A place of -n means that the id has
-appeared in n updates, but is not admitted yet. A place of 0 means that the id is absent.
+`KeyIndex` has one entry per id, which holds a number, the id's *place*. A positive place is the id's slot. A place of
+-n means that the id has appeared in n updates, but is not admitted yet. A place of 0 means that the id is absent.
 """
 
 from __future__ import annotations
@@ -51,15 +51,15 @@ _NEVER = -(2**63)
 class KeyedRows(NamedTuple):
     """A full or incremental export of a keyed table's rows, sorted by id. The caller owns the arrays.
 
-    You can use incremental exports to maintain a copy of the table. Store each row with its `last`, and then evict the
-    ids for which ``clock - last >= evict_after``. If you also delete the ids that are passed to the table's `remove`,
-    your copy is identical to the table.
+    You can use incremental exports to maintain a copy of the table. Store each row with its `last` value, and then
+    evict the ids for which ``clock - last >= evict_after``. If you also delete the ids that are passed to the table's
+    `remove`, your copy is identical to the table.
 
     Attributes:
         ids: the ids, int64 `[n]`.
         rows: the rows, `[n, *row]`.
-        last: the table's number of updates just after each id was last updated or assigned, int64 `[n]`.
-        clock: the table's number of updates. Pass it as `since` in the next export.
+        last: the value of `clock` just after each row was last written, int64 `[n]`.
+        clock: the number of updates to the table so far. Pass it as `since` in the next export.
         evict_after: the table's eviction setting, or None if it never evicts.
     """
 
@@ -196,7 +196,7 @@ class KeyedTable(AbstractTable):
         return ascending
 
     def export_rows(self, since: int | None, *, with_rows: bool = True) -> KeyedRows:
-        """Return the rows whose last update is at least `since`. Without `with_rows`, the rows have width 0."""
+        """Return the rows that were last written at ``clock >= since``. If not `with_rows`, the rows have width 0."""
 
         def read() -> KeyedRows:
             clock = self.clock  # Read the clock first, so that the next export includes rows updated during this one.
@@ -245,7 +245,7 @@ class KeyedTable(AbstractTable):
         self._columns(self._index.slots.end_after(num_rows), reserve=True)
 
     def _find_for_write(self, ids: Ints, num_new_ids: int, num_new_rows: int) -> tuple[Ints, Ints]:
-        """Reserve memory for the new ids and rows, and return each id's entry number in the index and its place."""
+        """Reserve memory for the new ids and rows. Return each id's entry number and place, as two arrays."""
         # Reserve first. Reserving may rebuild the index, which invalidates the entry numbers of evicted ids.
         self._reserve(num_new_ids, num_new_rows)
         return self._index.find(ids, self._oldest())

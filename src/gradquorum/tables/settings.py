@@ -50,7 +50,7 @@ class Keying(Struct, frozen=True):
     admit_after: Annotated[int, Meta(ge=1)]
     """An id gets a row once it has appeared in this many updates."""
     evict_after: Annotated[int, Meta(ge=1, le=2**63 - 1)] | None
-    """An id is removed after this many updates without it. None means never."""
+    """An id is removed once it has been absent from this many consecutive updates. None means never."""
 
     @classmethod
     def of(cls, init: Any, seed: int, member: str, admit_after: Any, evict_after: Any) -> Keying:
@@ -86,7 +86,7 @@ Init = Initializer | NDArray[Any] | None
 def check_tables(members: Mapping[str, SparseSpec | DenseSpec]) -> dict[str, TableSpec]:
     """Validate the members of a group, and return the table spec of each."""
     for name, member in members.items():
-        # The number of rows of a keyed member is None, so the slice skips it.
+        # A keyed (hash) table has None as its first size. The slice skips that size, because True counts as 1.
         if not member.shape or None in member.shape[member.keyed :]:
             raise InvalidArgumentError(
                 f"group: {name}: expected a shape whose sizes are all known, got {member.describe()}; pass the table's "

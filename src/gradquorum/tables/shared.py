@@ -42,10 +42,11 @@ def shared_table(shape: Any, dtype: Any, *, consistent: bool = False) -> SharedT
     function requires Linux.
 
     By default the table is a `numpy.ndarray`, which is read and written in place without a lock. A read that overlaps a
-    write can be *torn*: it mixes old and new elements. (Individual elements are never torn, except in complex128.) This
-    is harmless when you train with an accumulator. The table is then written by the *chief*, the process that takes the
-    mean gradient. The accumulator advances its step before the chief writes. So a gradient computed from a torn read
-    belongs to an earlier step, and is dropped as stale.
+    write can be *torn*: it mixes old and new elements. (Individual elements are never torn, except in complex128.)
+
+    Torn reads are harmless when you train with an accumulator. The only writer is the *chief*, the process that takes
+    the mean gradient. Taking the mean advances the accumulator's step before the chief writes. So a worker whose read
+    is torn is still on an earlier step, and its gradient is dropped as stale.
 
     With ``consistent=True`` the table is double-buffered, so other readers, such as an evaluation or a checkpoint,
     never see a torn read. `table[index]` returns a copy from a single version. `table[index] = values` creates the next
@@ -59,8 +60,8 @@ def shared_table(shape: Any, dtype: Any, *, consistent: bool = False) -> SharedT
     Args:
         shape: `[rows, *row]`, or a single integer. Sizes may be 0, and `()` is a scalar.
         dtype: float16, bfloat16, float32, float64, complex64, complex128, int32 or int64, as for accumulators.
-        consistent: whether to use two buffers. This doubles the memory, and each write must also copy the rows that
-            the previous write changed in the other buffer.
+        consistent: whether to use two buffers. This doubles the memory, and each write also copies the previous
+            write's rows from one buffer to the other.
 
     Returns:
         A `numpy.ndarray` of zeros or, with `consistent`, a table that has indexing, `shape`, `dtype` and `version`.

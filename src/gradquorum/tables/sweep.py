@@ -1,9 +1,8 @@
 """A *sweep*: an incremental rebuild of a keyed table's hash index, while the table stays in use.
 
 `KeyIndex` runs a sweep to grow the index or to free evicted ids. The index is an array of hash *cells*, which point to
-numbered *entries*. An entry holds an id, the time of the id's last update, and the id's *place*. A positive place is
-the position of the id's row, also called its slot. The place is negative if the id has no row yet, and 0 if the id was
-removed.
+numbered *entries*. An entry holds an id, the time of the id's last update, and the id's *place*. The place is 0 if the
+id was removed, and negative if the id has no row yet. A positive place is the *slot* (row number) of the id's row.
 
 An id is evicted if its last update is before the time `oldest`. An id is live if it is neither removed nor evicted.
 """
@@ -21,7 +20,7 @@ from gradquorum.core.system.growing import GrowingFile
 Ints = NDArray[np.int64]
 
 PIECE = 1 << 15
-"""The number of entries that one piece of work moves. Counting and clearing are cheaper, so their pieces are larger."""
+"""The number of entries that one `Sweep.advance` call moves. Counting and clearing use larger pieces."""
 _MAX_CELLS = 1 << 32
 
 
@@ -53,7 +52,7 @@ class Sweep:
     def __init__(self, file: GrowingFile, region: int, engine: AbstractEngine, salt: int, room: int) -> None:
         """Start a new index in the unused `region` of `file`, with capacity for the live ids plus `room` more.
 
-        `engine` provides the kernel that inserts ids, and `salt` seeds its hash function.
+        `region` is the number of one of the file's arrays. `engine` inserts ids, and `salt` seeds its hash function.
         """
         self._file, self._region, self._engine, self._salt = file, region, engine, salt
         self.cells = np.empty(0, np.int64)
@@ -102,7 +101,7 @@ class Sweep:
     def keep(self, ids: Ints, numbers: Ints, places: Ints) -> None:
         """Add ids to the new index, given their entry `numbers` and their `places`.
 
-        Call this whenever entries are written during the sweep, because the sweep may already have passed them.
+        Call this for every entry that is written during the sweep, because the sweep may already be past that entry.
         """
         if self._end is None:
             return

@@ -76,7 +76,7 @@ class AbstractTable(ABC):
 
     @abstractmethod
     def lookup(self, ids: NDArray[np.int64] | None, draws_missing: bool = True) -> NDArray[Any]:
-        """Return copies of rows, `[*ids.shape, *row]`, or all rows if `ids` is None.
+        """Return copies of rows, with shape `[*ids.shape, *row_shape]`, or all rows if `ids` is None.
 
         An id that is absent from a keyed table gets its initial values if `draws_missing` is set, and otherwise zeros.
         """
@@ -100,7 +100,7 @@ class AbstractTable(ABC):
 
     @abstractmethod
     def update(self, step: RowUpdate, ids: NDArray[np.int64] | None, values: NDArray[Any], threads: int | None) -> None:
-        """Update the rows with the combined gradient of one step. If `ids` is None, the gradient is dense."""
+        """Update the rows with the gradient `values`, which is dense if `ids` is None. `step` is from `next_step`."""
 
     @abstractmethod
     def parts(self, num_rows: int) -> Iterator[Part]:
@@ -170,7 +170,7 @@ class Table(AbstractTable):
 
 
 def as_matrix(values: NDArray[Any]) -> NDArray[Any]:
-    """Return a contiguous array `[n, *row]` as a plain `ndarray` view `[n, width]`."""
+    """Return a contiguous array `[n, *row_shape]` as a plain `ndarray` view `[n, width]`."""
     return np.asarray(values).reshape(len(values), math.prod(values.shape[1:]))
 
 

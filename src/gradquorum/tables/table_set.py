@@ -34,8 +34,8 @@ class TableSet(dict[str, AbstractTable]):
     ) -> None:
         """Create the tables.
 
-        `memory` may map a table's name to an existing buffer for its rows. For a keyed table, the value is instead the
-        `handle` of an existing table, which is then opened for reading.
+        `memory` may map a table's name to an existing buffer for its rows. A keyed table's name maps instead to a
+        shared-memory handle (`KeyedTable.handle`). The table behind that handle is opened for reading.
         """
         engine, self._num_threads = get_engine(options.engine), options.num_threads
         for name, layout in layouts.items():

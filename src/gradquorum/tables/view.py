@@ -64,7 +64,7 @@ class Rows(Mapping[str, NDArray[Any]]):
 
 
 class AbstractReader(ABC):
-    """The interface for reading tables. A reader can be pickled if the tables' accumulator is on a server or on Ray."""
+    """The interface for reading tables. A reader can be pickled if the tables are in shared memory or on Ray."""
 
     @property
     @abstractmethod
@@ -80,9 +80,9 @@ class AbstractReader(ABC):
 
     @abstractmethod
     def export_rows(self, name: str, since: int | None) -> KeyedRows:
-        """Return the rows of a keyed table that changed in update number `since` or later.
+        """Return the rows of a keyed table that changed since an earlier export, or all rows if `since` is None.
 
-        If `since` is None, return all rows.
+        `since` is the `clock` of that export, which counts the table's updates.
         """
 
     @abstractmethod
@@ -106,7 +106,7 @@ class TableView(AbstractReader):
     Three int64 header words precede the rows: the step, a flag that is set on close, and a counter of loads.
 
     Attributes:
-        tables: the tables. Only the creating process writes them and the header. Only it has the optimizer state.
+        tables: the tables. Only the creating process has the optimizer state, and writes the rows and the header.
     """
 
     def __init__(
@@ -116,7 +116,7 @@ class TableView(AbstractReader):
         shared: _Shared | None = None,
         keyed: Mapping[str, MemoryHandle] | None = None,
     ) -> None:
-        """Create the tables, or open another process's tables from its `shared` memory and `keyed` handles."""
+        """Create or open the tables. `shared` holds the header and the fixed-size tables. `keyed` locates the rest."""
         self._specs = {name: layout.spec for name, layout in layouts.items()}
         self._options, self._shared, self._process = options, shared, os.getpid()
         self._is_frozen = False
@@ -186,7 +186,7 @@ class TableView(AbstractReader):
         self._words[0] = step
 
     def freeze(self, step: int) -> None:
-        """Set the final step and mark the rows as immutable, which lets forked children read them too."""
+        """Set the final step. The rows never change afterward, so even a forked child's copy of them stays valid."""
         self.step, self._is_frozen = step, True
 
     def end(self) -> None:

@@ -1,8 +1,8 @@
 """The non-blocking forms of `take_grad` (`submit_take` and `take_async`), for an accumulator in this process.
 
 Each such request is called a *take*. It waits in the accumulator's queue as a `Ticket`. Once enough gradients have
-arrived, the accumulator assigns them to the ticket. These gradients are called a *round*. A background thread then
-*merges* them: it computes their mean or sum.
+arrived, the accumulator assigns them to `ticket.batch`. A background thread then *merges* them: it computes their mean
+or sum. `host.round` is the accumulator's state machine, which holds the queue.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ Finish = Callable[[Ticket, T | None, BaseException | None], None]
 class Withdrawn(Exception):
     """The error that a canceled take's ticket gets.
 
-    The background thread sees this error and ends the take, even if Ctrl-C interrupts the future's `cancel` method.
+    Failing the ticket wakes a background thread, which ends the take even if Ctrl-C interrupts `future.cancel`.
     """
 
 
 class BackgroundTake(Generic[T]):
-    """A non-blocking take. A background thread calls this object once its ticket has a round or an error."""
+    """A non-blocking take. A background thread calls this object once its ticket has gradients or an error."""
 
     def __init__(
         self,
@@ -62,7 +62,7 @@ class BackgroundTake(Generic[T]):
         self._watch(deadline)
 
     def withdraw(self, ticket: Ticket) -> bool:
-        """Dequeue the ticket and fail it with `Withdrawn`. Return False if it already has a round or an error."""
+        """Dequeue the ticket and fail it with `Withdrawn`. Return False if it already has gradients or an error."""
         return self._host.round.withdraw(ticket, Withdrawn())
 
     def stop(self) -> None:

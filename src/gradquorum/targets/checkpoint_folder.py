@@ -1,7 +1,7 @@
 """File naming and removal in the folder where a gradquorum server or a Ray cluster saves its accumulators.
 
-Each file is named after its accumulator's `shared_name`, percent-encoded. The file names are part of the stored format:
-changing them would hide existing checkpoints.
+Clients open an accumulator by its `shared_name`. Its files have that name too, percent-encoded. Do not change this
+naming, or existing checkpoints will no longer be found.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ def shared_name_of(folder: str, name: str) -> str | None:
 
 
 def is_same_file(descriptor: int, path: str) -> bool:
-    """Return whether `path` still names the open file. A lock on a file that was replaced protects nothing.
+    """Return whether `path` still names the open file. Callers use this to detect a replaced lock file.
 
     Raises:
         FileNotFoundError: `path` does not exist.

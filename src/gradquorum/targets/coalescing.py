@@ -1,4 +1,4 @@
-"""Coalescing of a sparse gradient in the worker, so that each row is sent to a server or to Ray only once."""
+"""Coalesces a sparse gradient in the worker, so that each row is sent to a remote accumulator only once."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ def coalesce(merger: Any, gradient: CheckedSparse) -> tuple[Any, Any]:
 
     Args:
         merger: the object that sorts and sums the rows, or None to leave the gradient unchanged.
-        gradient: the gradient to coalesce. It is not modified. Its `row_shape` is None if it is empty.
+        gradient: the gradient to coalesce. It is not modified. An empty gradient has no `row_shape`.
     """
     indices, values = gradient.indices, gradient.values
     if merger is not None and gradient.row_shape is not None and not is_coalesced(indices):
-        # `block` sorts and sums, and `merge` returns the result as arrays.
+        # `block` sorts and sums (`lend` allows it to avoid a copy). `merge` converts the result to arrays.
         indices, values, _ = merger.merge([merger.block(indices, values, lend=True)], gradient.row_shape, 1)
     return indices, values

@@ -67,7 +67,7 @@ class SteadyFuture(concurrent.futures.Future[T]):
 
     def __init__(self) -> None:
         super().__init__()
-        # Replace the base class's condition variable. Ctrl-C can leave it locked, which would hang our thread.
+        # Ctrl-C can leave the base class's `threading.Condition` locked, which would hang our thread. Ours is safe.
         self._condition: Any = Condition()
 
     def set_result(self, result: T) -> None:
@@ -109,8 +109,8 @@ class TakeFuture(SteadyFuture[T]):
     def end(self) -> None:
         """Mark the future as canceled after its take has left the queue. This is idempotent."""
         if super().cancel():
-            with self._condition:  # Several threads may cancel at once, and Ctrl-C may have interrupted one of them.
-                self._condition.notify_all()
+            with self._condition:  # Several threads may cancel at once.
+                self._condition.notify_all()  # Ctrl-C may have stopped an earlier `cancel` before it woke the waiters.
                 if self._state == "CANCELLED":
                     self.set_running_or_notify_cancel()
 

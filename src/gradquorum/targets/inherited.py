@@ -1,8 +1,8 @@
 """Access from a forked child to an accumulator that is stored on a server.
 
-A *handle* is the object through which a process calls such an accumulator. A child must not use the handle that it
-inherits. That handle uses the parent's connections or, if the server runs in the parent, a forked copy of the server's
-state. So `InheritedTarget` replaces it. The new handle contacts the server only on first use.
+A process calls an accumulator through a *handle*, an `AbstractTarget`. A child must not use an inherited handle, which
+would use the parent's connections. If the server runs in the parent, the handle would use a forked copy of the server's
+state instead. So the child replaces the handle with an `InheritedTarget`, which contacts the server only on first use.
 """
 
 from __future__ import annotations

@@ -35,8 +35,8 @@ PRIVATE = "gradquorum-private-"
 class AbstractTarget(ABC):
     """One open handle on an accumulator. All methods are thread-safe.
 
-    After the handle is closed, every method except `close` and `leave` raises `ClosedError`. As an exception, `control`
-    may still read the steps and counters that the public classes expose as properties.
+    After the handle is closed, its methods raise `ClosedError`. Only `close` and `leave` still work, and `control` may
+    still read the steps and counters that the public classes expose as properties.
     """
 
     engine_name: str
@@ -45,7 +45,7 @@ class AbstractTarget(ABC):
     """The address at which other processes find the accumulator by `shared_name`, or None if they cannot."""
     shared_name: str | None = None
     num_workers_found: int = 0
-    """The number of workers that were live when this handle was opened. A restarted chief may find such workers."""
+    """The number of workers that were live when this handle was opened, for example after the chief restarted."""
     is_inheritable = False
     """Whether a forked child process can open its own handle on the same accumulator."""
     keeps_tables = False

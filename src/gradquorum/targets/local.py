@@ -1,6 +1,6 @@
 """An accumulator that lives in this process and is shared by its threads.
 
-A `RoundHost` does the accumulator's arithmetic. Its attribute `round` holds the accumulator's state across all steps.
+A `RoundHost` does the accumulator's arithmetic. Its attribute `round` is the accumulator's state machine.
 A *handle* is one open reference to an accumulator. A *spec* describes the accumulator's tensors and options.
 
 A *take* is a call such as `take_grad`. It waits in a queue as a `Ticket`, until `ticket.batch` is set to the gradients
@@ -143,10 +143,11 @@ class LocalTarget(AbstractTarget):
             return None  # The caller falls back from this fast path to `apply`, which raises the error.
         return self._host.apply_plain(self._handle, indices, values, options)
 
-    # Takes. An interrupted take must not lose its gradients. So on any exception the ticket is appended to `abandoned`,
-    # which tells the accumulator to keep the gradients for the next take. The append is a single C call, so a second
-    # Ctrl-C cannot interrupt it. `deliver` tells the accumulator that the caller has the result. No function is called
-    # between `deliver` and `return`, so Ctrl-C cannot lose a result that was already marked as delivered.
+    # Takes. An interrupted take must not lose its gradients:
+    # - On any exception, append the ticket to `abandoned`, so that the next take gets the gradients. The append is a
+    #   single C call, so a second Ctrl-C cannot interrupt it.
+    # - After `deliver`, the accumulator forgets the gradients. So call no function between `deliver` and `return`,
+    #   because Ctrl-C can interrupt a call.
 
     def take(self, num_required: int, timeout: float | None, exact: bool, build: Callable[[Merged], T]) -> T:
         host, round_ = self._host, self._host.round
@@ -257,7 +258,7 @@ class LocalTarget(AbstractTarget):
 
     def join(self, worker: int | str) -> bool:
         self._round.join(self._handle, worker)
-        return False  # No other process can be running this worker.
+        return False  # The result says whether another process runs a worker with this name.
 
     def leave(self, worker: int | str) -> None:
         if not self._is_foreign:

@@ -43,7 +43,8 @@ class LocalStore(AbstractStore):
     def __init__(self, take: Callable[..., Any], ask: Callable[..., Any], settings: Settings, is_shared: bool) -> None:
         """Create zero-filled tables at the accumulator's step.
 
-        `take` waits for the accumulator's averaged gradients. `ask` runs a `control` operation on the accumulator.
+        `take` waits for the accumulator's averaged gradients. `ask` sends the accumulator a request, such as
+        `control.GlobalStep()`, and returns the answer.
         """
         layouts = {
             name: TableLayout(spec, settings.optimizers[name], keying=settings.keyings.get(name))
@@ -62,7 +63,7 @@ class LocalStore(AbstractStore):
             self.restore(folder)
         else:
             self._tables.initialize(inits, seed)
-            self._ask(control.BindParameters())
+            self._ask(control.BindParameters())  # The accumulator now rejects future steps and wrong row shapes.
             self._ask(control.Publish(self._view.step))
         return True
 
@@ -95,15 +96,16 @@ class LocalStore(AbstractStore):
         Workers label their gradients with the tables' step, so an outdated step would make all gradients stale.
         """
         step = self._ask(control.GlobalStep())
-        # An interrupted update also advances the accumulator's step, but its gradients must still be applied.
+        # An interrupted update also advances the accumulator's step, and leaves its gradients undelivered. Do not adopt
+        # that step, because the tables still need those gradients.
         if step != self._view.step and not self._ask(control.NumUndelivered()):
             self._publish(step)
 
     def _prepare(self, merged: Merged, signals: HeldSignals) -> tuple[Update, list[Callable[[], None]]]:
         """Prepare the writes of an update, and do all the work that can fail.
 
-        `_take` calls this before the accumulator discards the gradients. So after an error or Ctrl-C, the gradients are
-        still there for the next update.
+        `merged.members` holds one averaged gradient per table. `_take` calls this method before the accumulator
+        discards the gradients. So after an error or Ctrl-C, the gradients are still there for the next update.
         """
         self._view.check()
         settings, members = self._settings, zip(self._tables, merged.members, strict=True)
@@ -112,13 +114,13 @@ class LocalStore(AbstractStore):
             check_round_fits(name, settings.tables[name].shape[1:], split(gradient)[1].shape[1:])
         rates = {name: settings.optimizers[name].learning_rate(merged.step) for name, _ in gradients}
         factor = None if settings.max_norm is None else norm_of(gradients).factor(settings.max_norm)
-        signals.hold()
+        signals.hold()  # Defer Ctrl-C and other signals until the update is complete.
         with self._lock:  # A keyed table may grow here.
             writes = list(self._tables.prepare(gradients, rates, factor))
         return Update(merged.step, merged.num_gradients, merged.workers), writes
 
     def _was_taken_after_load(self, step: int) -> bool:
-        """Return whether the gradients of `step` were taken after the last `restore`, and so fit the restored rows."""
+        """Return whether the gradients of `step` left the accumulator after the last `restore`, and are still valid."""
         return step == self._view.step and self._ask(control.GlobalStep()) == step + 1
 
     def _publish(self, step: int) -> None:

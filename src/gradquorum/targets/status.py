@@ -34,7 +34,7 @@ class Status(NamedTuple):
     rounds: dict[str, RoundStatus]
     """The accumulators that are running."""
     unavailable: dict[str, str]
-    """The accumulators that are not running, with the reason. On a server, their checkpoints failed to load."""
+    """Why each remaining accumulator is not running. On a server, the cause is a checkpoint that failed to load."""
 
 
 class SaveLog:

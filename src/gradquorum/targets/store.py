@@ -47,8 +47,8 @@ class AbstractStore(ABC):
         """Load the tables from their checkpoint, or initialize them if there is none. Then publish their step number.
 
         Returns:
-            False if the shards already held the tables, and True otherwise. Existing tables keep their values, which
-            may be newer than any checkpoint.
+            True, unless the shards already hold the tables. In that case nothing is loaded or initialized, because the
+            shards' values may be newer than any checkpoint.
 
         Raises:
             ResourceExhaustedError: the tables do not fit in memory.
@@ -57,7 +57,8 @@ class AbstractStore(ABC):
     def lookup(self, ids: Wanted, timeout: float | None, draws_missing: bool = True) -> Rows:
         """Return copies of the rows with the given ids, by table name.
 
-        An id that is absent from a keyed table gets zeros, or its initial values if `draws_missing` is set.
+        For an id that is absent from a keyed table, return zeros. With `draws_missing`, return the values that its row
+        would be initialized with.
         """
         return self.reader.lookup(ids, timeout, draws_missing)
 
@@ -97,7 +98,7 @@ class AbstractStore(ABC):
 
     @abstractmethod
     def restore(self, folder: str) -> None:
-        """Verify a checkpoint, load it into the tables, and roll the accumulator back to its step."""
+        """Verify a checkpoint, load it into the tables, and reset the accumulator to the checkpoint's step."""
 
     @abstractmethod
     def close(self) -> None:

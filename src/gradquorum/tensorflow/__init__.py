@@ -5,7 +5,7 @@ A *conditional* accumulator averages gradients, and drops the stale ones.
 Change ``tf.compat.v1.SparseConditionalAccumulator`` to ``gradquorum.tensorflow.SparseConditionalAccumulator``, and the
 same program accepts ids in any order, repeated or not, in eager mode, in `tf.function` and in a graph with a session.
 Importing this module imports TensorFlow; importing `gradquorum` does not. ``docs/from-tensorflow.md`` lists the main
-differences from TensorFlow 2.21. The others follow.
+differences from TensorFlow 2.21. This page lists the others.
 
 These match TensorFlow: the arguments and their defaults, the names of operations, the rule for stale gradients, and the
 order in which waiting `take_grad` calls are served. Closing the session raises `CancelledError`, exceeding
@@ -17,7 +17,7 @@ gradquorum's own code for summing gradients. *Stock* operations are those that c
 
 # Which implementation is used
 
-| where the object is created | accumulators | `SyncReplicasOptimizer` | package |
+| where the object is created | accumulators | `SyncReplicasOptimizer` | implementing subpackage |
 |---|---|---|---|
 | eager mode or `tf.function` | a gradquorum accumulator | rejected | `eager` |
 | a graph, on a local device | our engine, in each session | threads that share a session | `session` |
@@ -25,7 +25,7 @@ gradquorum's own code for summing gradients. *Stock* operations are those that c
 | a graph, on a cluster's device or with ``target="graph"`` | stock operations | a session for each worker | `cluster` |
 
 The optimizer has two implementations. In a cluster, it stores every gradient of a round separately, so that a worker
-can die at any moment without leaving half a step in the sums. A single session does not need that, so it sums dense
+can die at any moment without leaving some of its gradients in a sum. The single-session implementation sums dense
 gradients as they arrive, and averages sparse ones with our engine.
 
 # Dtypes and reductions
@@ -58,9 +58,10 @@ gradients as they arrive, and averages sparse ones with our engine.
 * For a dense accumulator, `shape=[]` means no constraint in eager mode and `tf.function`. In a graph it means scalars,
   as in TensorFlow.
 * `dtype` cannot be an enum number, and `reduction_type` cannot be bytes or None. Write `tf.float32` and `"MEAN"`. The
-  error for an invalid value lists the allowed ones. In a graph, that error is also a `ValueError`, and for `dtype` a
-  `TypeError`.
-* With a server, or in a `tf.function`, `num_required` may be an int64, but not a bool. TensorFlow raises `TypeError`.
+  error for an invalid value lists the allowed ones. In a graph, `except ValueError` catches that error. For an invalid
+  `dtype`, so does `except TypeError`.
+* With a server, or in a `tf.function`, `num_required` may be an int64, for which TensorFlow raises `TypeError`. A bool
+  is rejected.
 * If a placeholder feeds several elements to `num_required`, a sparse accumulator raises
   `tf.errors.InvalidArgumentError`. TensorFlow's process crashes.
 
@@ -74,10 +75,11 @@ gradients as they arrive, and averages sparse ones with our engine.
 
 # Errors
 
-An eager call raises TensorFlow's error classes. A `tf.function`, or a graph with a server, raises those classes for
-invalid arguments, exhausted memory, and takes that are canceled or time out. For a closed accumulator or a lost server,
-both raise `tf.errors.UnknownError`. Raising `tf.errors.UnavailableError` instead would make a `MonitoredSession` try to
-recover, which cannot succeed.
+An eager call raises TensorFlow's error classes. A `tf.function`, or a graph with a server, raises:
+
+* TensorFlow's classes for invalid arguments, exhausted memory, and takes that are canceled or time out.
+* `tf.errors.UnknownError` for a closed accumulator or a lost server. `tf.errors.UnavailableError` would make a
+  `MonitoredSession` try to recover, which cannot succeed.
 
 # Control flow
 
@@ -96,14 +98,14 @@ On a cluster's device, everything is built from stock TensorFlow operations, so 
 "Inside a graph" does not apply. ``target="graph"`` selects this implementation without a device, for example for a
 bare ``Session("grpc://...")``.
 
-* Complex and integer dtypes work only if the parameter server runs in this process. If that server is known to run
-  elsewhere, the constructor rejects them.
+* Complex and integer dtypes work only if the parameter server runs in this process. The constructor rejects them
+  if it can tell that the parameter server runs elsewhere.
 * A dense accumulator also supports bfloat16, and sums half precision in float32. Subnormal numbers are flushed to zero.
 * A stale gradient is dropped without a warning. The shape of a stale dense gradient is not validated.
 * If a take's `Session.run` is aborted just after enough gradients have arrived, that round is lost, as in TensorFlow.
 * Reusing a `shared_name` with different arguments, such as another dtype, fails when the graph runs.
-* `accumulator_ref` is a stock TensorFlow accumulator, which is float32 for half precision. `tf.raw_ops` may read its
-  count and set its step, but must not apply or take gradients.
+* `accumulator_ref` is a stock TensorFlow accumulator. It uses float32 if `dtype` is half precision. `tf.raw_ops` may
+  read its count and set its step, but must not apply or take gradients.
 
 # Inside a graph
 
@@ -127,7 +129,7 @@ milliseconds. If the connection breaks before then, the round is delivered again
 result that is complete but not yet returned is lost in these cases:
 
 * The session times out. It rarely does so at just that moment, unless the timeout is only a few milliseconds.
-* A `tf.function` is cancelled, and an operation after the take detects the cancellation.
+* A `tf.function` is canceled, and an operation after the take detects the cancellation.
 * The user presses Ctrl-C. The session's run continues, and the interrupt is raised afterwards, sometimes as a
   `RuntimeError`.
 """

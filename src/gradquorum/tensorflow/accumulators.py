@@ -1,7 +1,7 @@
 """The public accumulator classes, which have TensorFlow's interface.
 
 Each accumulator delegates to a *backend*, which implements its operations for eager mode, for a local session or for a
-cluster. `_open_backend` chooses the backend.
+cluster. A `gradquorum.Server` hosts accumulators for other processes on the same machine.
 """
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ class ConditionalAccumulatorBase:
         op = getattr(self._backend.reference, "op", None)
         if op is not None:
             name = op.name
-        elif isinstance(self._backend, OperationsBackend):  # a graph whose accumulator is on a server
+        elif isinstance(self._backend, OperationsBackend):  # in a graph, with a `gradquorum.Server`
             name = tf.compat.v1.get_default_graph().unique_name(name)
         self._name = name.rsplit("/", 1)[-1]
 
@@ -133,10 +133,9 @@ class ConditionalAccumulatorBase:
 class SparseConditionalAccumulator(ConditionalAccumulatorBase):
     """`gradquorum.SparseConditionalAccumulator` with TensorFlow's interface, for eager mode, functions and graphs.
 
-    The accumulator's state depends on where it is created. In eager mode, the state belongs to this process, and can be
-    used eagerly and in any `tf.function`. In a TensorFlow 1 graph, each session has its own state. On a cluster's
-    device, such as ``/job:ps``, the state is on that parameter server, and only built-in TensorFlow operations are
-    used.
+    An accumulator created in eager mode keeps its state in this process, and works eagerly and in any `tf.function`.
+    One created in a TensorFlow 1 graph has a separate state in each session. One created on a cluster's device, such as
+    ``/job:ps``, keeps its state on that parameter server, and uses only built-in TensorFlow operations.
 
     Args:
         dtype: as for `gradquorum.SparseConditionalAccumulator`.
@@ -152,8 +151,8 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase):
             ``"local"`` everywhere else.
 
     Raises:
-        ValueError: an argument is invalid. Eager mode raises `tf.errors.InvalidArgumentError` instead. An invalid
-            `shape` is the exception: it raises ValueError or TypeError in all modes.
+        ValueError: an argument is invalid. Eager mode raises `tf.errors.InvalidArgumentError` instead. However, an
+            invalid `shape` raises ValueError or TypeError in all modes.
 
     Example:
         >>> import gradquorum.tensorflow as gqtf

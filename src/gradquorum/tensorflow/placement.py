@@ -24,8 +24,8 @@ def is_in_cluster(device: str | None) -> bool:
 def is_served_here(device: str) -> bool | None:
     """Return whether a device belongs to a `tf.distribute.Server` in this process.
 
-    The result is None if no server in this process knows the job of the device. TensorFlow keeps no list of servers, so
-    this function finds them through the garbage collector.
+    The result is None if the device's job, such as "ps", is not in the cluster of any server in this process.
+    TensorFlow keeps no list of servers, so this function finds them through the garbage collector.
     """
     spec = tf.DeviceSpec.from_string(device)
     servers = [one.server_def for one in gc.get_referrers(tf.distribute.Server) if type(one) is tf.distribute.Server]
@@ -37,7 +37,8 @@ def is_served_here(device: str) -> bool | None:
 
 
 def current_device() -> str:
-    """Return the device of the next operation. Create a no-op to find out, as `tf.device` may choose per op."""
+    """Return the device that a new operation would be placed on."""
+    # `tf.device` accepts a function that picks a device for each operation, so we must create an operation to find out.
     return str(tf.no_op(name="device_probe").device)
 
 
@@ -48,7 +49,7 @@ def host_of(device: str) -> str:
 
 @contextlib.contextmanager
 def on_device(device: str) -> Iterator[None]:
-    """Build operations on exactly this device, ignoring the caller's device functions and colocations."""
+    """Build operations on exactly this device, ignoring any enclosing `tf.device` or `colocate_with` scope."""
     graph = tf.compat.v1.get_default_graph()
     with graph.colocate_with(None, ignore_existing=True), graph.device(None), graph.device(device):
         yield

@@ -1,7 +1,7 @@
 """A drop-in replacement for TensorFlow 1's `SyncReplicasOptimizer`, and its hook.
 
-This module holds the public interface. A `ClusterReplica` or a `SessionReplica` builds the graph operations. The
-optimizer creates one such object for each set of variables that it trains, so one optimizer may have several.
+The optimizer delegates building its graph operations to a `ClusterReplica` or a `SessionReplica`. It creates one such
+*replica object* for each set of variables that it trains.
 """
 
 from __future__ import annotations
@@ -45,13 +45,13 @@ class SyncReplicasOptimizer(_TensorFlowClass):  # type: ignore[misc, valid-type]
 
     Differences from TensorFlow's class:
 
-    * An update averages exactly `replicas_to_aggregate` gradients, and all variables use the gradients of the same
-      replica steps. TensorFlow may average more, and may drop a step's gradients for only some of the variables.
+    * An update averages exactly `replicas_to_aggregate` gradients. A replica's step counts either for all variables
+      or for none. TensorFlow may average more, and may drop a step's gradients for only some of the variables.
     * No part of an update runs before its round is full. TensorFlow decays Adam's moments while it waits.
     * `variable_averages` are updated before the replicas continue, not concurrently.
     * When a hook stops the session, waiting replicas return and the chief's threads end. In TensorFlow, they may hang.
     * Control dependencies around `minimize` apply to the replica's step, not to the chief's update.
-    * Assigning to the variable `sync_rep_local_step` has no effect. A separate count of rounds decides what is stale.
+    * Assigning to the variable `sync_rep_local_step` does not change which gradients are dropped as stale.
     * A blocked step logs the likely cause every 45 seconds, to the logger ``gradquorum``.
 
     In a cluster:
@@ -266,7 +266,7 @@ class SyncReplicasOptimizer(_TensorFlowClass):  # type: ignore[misc, valid-type]
                 return apply_averages(self._variable_averages, variables)
 
     def _expose(self, latest: AbstractReplica, worker: str) -> None:
-        """Set the attributes that TensorFlow's `apply_gradients` sets. The operations cover all replicas."""
+        """Set the attributes that TensorFlow's `apply_gradients` sets. The operations cover all replica objects."""
         replicas = list(self._replicas.values())
         self._gradients_applied = True
         self._local_step = latest.local_step
@@ -281,16 +281,16 @@ class SyncReplicasOptimizer(_TensorFlowClass):  # type: ignore[misc, valid-type]
         self.ready_for_local_init_op.mark_used()  # Otherwise TensorFlow logs an error if a program does not run it.
 
     def _built_replicas(self, what: str) -> list[AbstractReplica]:
-        """Return the replicas, or raise if `apply_gradients` has not been called. `what` names the caller."""
+        """Return the replica objects, or raise if `apply_gradients` has not been called. `what` names the caller."""
         if not self._replicas:
             raise InvalidArgumentError(f"{what}: call minimize or apply_gradients first")
         return list(self._replicas.values())
 
 
 class _Hook(tf.compat.v1.train.SessionRunHook):  # type: ignore[misc]
-    """Initializes the replicas, and then forwards each session event to the hook of each replica.
+    """Initializes the optimizer's replica objects, and then forwards each session event to their hooks.
 
-    A program may create this hook before `apply_gradients`, so the replicas are looked up only in `begin`.
+    A program may create this hook before `apply_gradients`, so the replica objects are looked up only in `begin`.
     """
 
     def __init__(self, optimizer: SyncReplicasOptimizer, is_chief: bool, num_tokens: int) -> None:

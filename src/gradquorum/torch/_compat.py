@@ -6,8 +6,9 @@ missing name raise `ImportError`. All of `torch.jit` counts as private, because 
 Some names are documented despite their underscore, so this module omits them. They are `_indices`, `_values` and `_nnz`
 of sparse tensors, and the methods that subclasses of `Module` and `Optimizer` override.
 
-The last argument of `_function` and `_attribute` names the gradquorum features that need the API. It appears in the
-`ImportError`. The feature `enable` is the function that patches PyTorch for `gradquorum run`.
+The last argument of `_function` and `_attribute` names the features that need the API, for the `ImportError`. Among
+them, `enable` patches PyTorch for `gradquorum run`. `fuse` makes `EmbeddingBag` produce coalesced gradients. A
+*replica* is a worker's copy of a model.
 """
 
 from __future__ import annotations
@@ -94,7 +95,7 @@ undispatched: Callable[[], AbstractContextManager[None]] = _function("_C._Disabl
 has_storage: Callable[[Tensor], bool] = _function("_C._has_storage", "sparsify")
 """Returns whether a tensor has a storage. Tensors inside `vmap` have none."""
 STATE_DICT_CODE = _function("nn.Module._save_to_state_dict", "sparsify").__code__
-"""The code object with which our tensor subclasses recognize that `state_dict` is the caller of `detach`."""
+"""The code that calls `detach` in `state_dict`. Our override of `detach` compares its caller with this code object."""
 _use_count = _function("_C._storage_Use_Count", "sparsify, and moving a table in pieces")
 _handle_of = _attribute("_cdata", "sparsify, and moving a table in pieces")
 _READS_USE_COUNT = not hasattr(torch._C, "_storage_Use_Count") and torch.__version__.startswith("2.6.")  # noqa: SLF001
@@ -473,7 +474,7 @@ def call_hooks(module: nn.Module) -> list[OrderedDict[int, Hook]]:
 
 
 def set_forward_hooks(module: nn.Module, key: int, before: Hook, after: Hook) -> None:
-    """Register a forward pre-hook and a forward hook, with kwargs, under `key`. `after` precedes user hooks."""
+    """Register a forward pre-hook and a forward hook, with kwargs, under `key`. `after` runs before user hooks."""
     for name in "_forward_pre_hooks_with_kwargs", "_forward_hooks_with_kwargs":
         _attribute(name, "fuse")(module)[key] = True
     hooks_before, hooks_after, _, _ = call_hooks(module)

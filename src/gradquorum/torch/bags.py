@@ -1,4 +1,4 @@
-"""Gathering rows and summing them into bags, as `nn.EmbeddingBag` does, with our own kernels (the *engine*).
+"""Gathering rows and summing them into bags, as `nn.EmbeddingBag` does, with our own kernels, the *engine*.
 
 Summing rows into bags is a multiplication by a sparse matrix. A gather is the special case with one id in each bag. The
 backward pass multiplies by the transposed matrix: for each unique id, it sums the gradients of the bags that contain
@@ -36,7 +36,7 @@ class Bags(NamedTuple):
         return Bags(self.ids[kept], kept.searchsorted(self.bounds), _select_weights(self.weights, kept))
 
     def transposed(self, groups: IdGroups) -> Bags:
-        """Return the transpose: for each unique id in `groups`, the bags that contain that id."""
+        """Return, for each unique id, the bags that contain that id. `groups` is `self.ids` grouped by value."""
         owners = groups.order
         if self.bounds is not None:
             owners = np.bincount(self.bounds[1:], minlength=len(owners)).cumsum().take(owners)

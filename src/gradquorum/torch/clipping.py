@@ -86,7 +86,7 @@ def is_finite(grad: Any) -> bool:
 
 
 def _norm_of(values: Any) -> Norm:
-    """Return the 2-norm as a scale and the norm of ``values / scale``. Their product may not fit in a float."""
+    """Return the 2-norm as two factors, ``scale`` and ``norm(values / scale)``, because their product may overflow."""
     norm = float(torch.linalg.vector_norm(values, dtype=torch.float64))
     if 1e-140 < norm < 1e140:
         return Norm(1.0, norm)

@@ -30,15 +30,15 @@ def freeze(model: nn.Module) -> nn.Module:
 
     The copy computes the same outputs as the model in `eval()` mode, except that embedding bags may differ by rounding.
     `torch.export` and `torch.onnx.export` accept the copy, also with a dynamic batch size, and the exported model runs
-    without gradquorum. The copy is in `eval()` mode and requires no gradients. It has none of the training speedups
-    that `gq.torch.fuse` and `sparsify` add. Its modules keep their classes. The `assign` and `remove` methods of its
-    keyed embeddings are no-ops that log a warning.
+    without gradquorum. The copy is in `eval()` mode and requires no gradients. It has none of gradquorum's training
+    speedups. Its modules keep their classes. The `assign` and `remove` methods of its keyed embeddings are no-ops that
+    log a warning.
 
     An exported embedding bag does not validate its offsets. With `include_last_offset`, a `torch.export` program
     requires at least two bags, as it does for `nn.EmbeddingBag`.
 
     In PyTorch versions that have TorchScript, `torch.jit.trace` accepts the copy, but `torch.jit.script` does not. A
-    trace of the original model, as made by TensorBoard's `add_graph`, reads the live tables and cannot be saved.
+    trace of the original model, as made by TensorBoard's `add_graph`, reads the hash tables and cannot be saved.
 
     Args:
         model: any module, including the model of an open `WorkerPool`. Its tables must fit into this process's memory.
@@ -73,7 +73,7 @@ def freeze(model: nn.Module) -> nn.Module:
             copy.deepcopy(owner, memo)._use_frozen_table(table)  # noqa: SLF001
     for module in frozen.modules():
         for hooks in _compat.call_hooks(module):
-            if HOOK_KEY in hooks:
+            if HOOK_KEY in hooks:  # We added this hook to speed up the training of an embedding bag.
                 del hooks[HOOK_KEY]
     frozen.requires_grad_(False)
     frozen.train(False)

@@ -45,22 +45,21 @@ def apply_grad(accumulator: Any, parameter_or_grad: Any, **options: Any) -> Appl
 
     Args:
         accumulator: a `SparseConditionalAccumulator`, a `ConditionalAccumulator`, or an `AccumulatorGroup` (for a
-            mapping or a model). It can also be the handle through which one worker submits: the result of their
-            `worker(name)` method, or a worker of a `gradquorum.SyncReplicas`.
+            mapping or a model). You can also pass one worker's handle: the result of `accumulator.worker(name)`, or a
+            worker of a `gradquorum.SyncReplicas`.
         parameter_or_grad: a parameter, whose `.grad` is used, or a gradient. Both kinds of accumulator accept dense and
             sparse COO tensors. A sparse accumulator uses only the nonzero rows of a dense gradient. A tensor on another
             device is copied to the CPU. For a group, pass a whole model, or a mapping by member name, such as
             ``dict(model.named_parameters())``. Entries that are None or have no gradient are skipped.
             Names may have the prefixes that `torch.compile` and `DistributedDataParallel` add.
-        **options: passed to the accumulator's own method: `local_step`, `worker`, `sequence`, `weight`, `timeout` and
+        **options: passed on to the accumulator: `local_step`, `worker`, `sequence`, `weight`, `timeout` and
             `copy`. Tensors are copied even with ``copy=False``.
 
     Returns:
         A receipt that says whether the gradient was accepted.
 
     Raises:
-        InvalidArgumentError: there is no gradient, or the accumulator's own method rejects it as invalid. Nothing has
-            changed.
+        InvalidArgumentError: there is no gradient, or the accumulator rejects it as invalid. Nothing has changed.
 
     Threads:
         Thread-safe, like the accumulator's own method.
@@ -80,7 +79,7 @@ def apply_grad(accumulator: Any, parameter_or_grad: Any, **options: Any) -> Appl
         type(grad) is _Tensor
         and type(member) is SparseSpec
         and grad.shape == member.shape
-        and not grad.requires_grad  # Otherwise it may be a sparse parameter, not a gradient.
+        and not grad.requires_grad  # A tensor that requires grad may be a sparse parameter, not a gradient.
     ):
         # Fast path. A sparse tensor's `_values()` need no `detach()`, `resolve_conj()` or `resolve_neg()`.
         try:
@@ -162,8 +161,8 @@ def take_grad(
 
     Raises:
         InvalidArgumentError: an argument is invalid, the device does not exist, or the highest id is too large for a
-            tensor. The accumulator keeps the gradients for the next call, as it does if the device runs out of memory.
-            All other errors come from the accumulator's own method.
+            tensor. The gradients are kept for the next call. They are also kept if the device runs out of memory.
+            Any other error comes from the accumulator's own `take_grad`, or a group's `take`.
 
     Threads:
         Blocks, like the accumulator's own method.

@@ -1,7 +1,7 @@
 """Conversion of gradients between the dense and the sparse layout, before they go into an accumulator.
 
 PyTorch may give a parameter a dense gradient in one backward pass and a sparse one in the next. But an accumulator
-expects a fixed layout for each of its *members*, the parameters. A member's `spec` declares its layout.
+expects a fixed layout for each parameter, which the parameter's `spec` declares.
 
 In all functions, `what` names the gradient in error messages.
 """
@@ -21,7 +21,7 @@ from gradquorum.torch.weights.gradients import KeyedGradient, as_slices
 
 
 def for_member(what: str, grad: Any, spec: SparseSpec | DenseSpec | None) -> Any:
-    """Convert a dense or sparse COO gradient to a form that the member accepts. Other layouts pass through."""
+    """Convert a dense or sparse COO gradient to the layout in `spec`. A gradient of another layout is unchanged."""
     if isinstance(spec, DenseSpec):
         return as_dense(what, grad)
     return grad if spec is None else as_rows(what, grad)

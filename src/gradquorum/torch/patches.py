@@ -23,7 +23,7 @@ _GLOBALS = vars(ModuleType)["__dict__"]
 
 
 class ImportedFunction:
-    """A PyTorch function that programs import with ``from ... import``. A patch of its module misses those imports.
+    """A PyTorch function that programs import with ``from ... import``, so patching its own module is not enough.
 
     Attributes:
         wrapper: the replacement for the function. It calls `around`, or the original if `around` is None.
@@ -82,16 +82,16 @@ class Patches(ExitStack):
                         self.replace(module, name, wrappers[id(value)])
 
     def intercept(self, function: ImportedFunction, around: Function) -> None:
-        """Patch a function like `wrap`, in every module that has already imported the function."""
+        """Patch a function as `wrap` does, in every module that has already imported the function."""
         self.rebind(function)
         function.around = around
         self.callback(setattr, function, "around", None)
 
     def wrap_inside(self, decorated: Function, around: Function) -> bool:
-        """Patch like `wrap`, but replace the undecorated function in the closure of its innermost decorator.
+        """Patch the function underneath the decorators of `decorated`. Return False if that is not possible.
 
-        `decorated` stays the same object, so the patch also affects code that has stored it or wrapped it in hooks.
-        Return False if there is no such closure.
+        The innermost decorator holds that function in a closure cell, which this method overwrites. `decorated` stays
+        the same object, so the patch also affects code that has stored it or wrapped it in hooks.
         """
         original = inspect.unwrap(decorated)
         innermost = inspect.unwrap(decorated, stop=lambda one: one.__wrapped__ is original)  # type: ignore[attr-defined]

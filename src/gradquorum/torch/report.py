@@ -1,8 +1,7 @@
 """`explain`: how each table was updated, and why some updates were not sparse.
 
-Each table's updates are counted by a `TableLog`, which writes to `ledger`, the one store of counts in this process. A
-*sparse* update processes only the rows that have a gradient. A *full* update processes all rows, either in our fused
-kernel or in PyTorch's own optimizer.
+A *sparse* update processes only the rows that have a gradient. A *full* update processes all rows, either in our fused
+kernel or in PyTorch's own optimizer. Each table has a `TableLog`, which counts its updates in the global `ledger`.
 
 The tables come from `sparsify(model)` or from `enable()`. `gradquorum run` calls `enable`, which hooks into PyTorch's
 optimizers and finds the large tables automatically.
@@ -39,7 +38,7 @@ TOUCHES_MOST = "a step touches most of its rows, so there is no gain from sparsi
 
 @dataclasses.dataclass(frozen=True)
 class TableReport:
-    """The updates of one table. Tables with the same name and shape share a report if trained one after another.
+    """The updates of one table, or of tables with the same name and shape that were trained one after another.
 
     Attributes:
         name: the table's name in its model.
@@ -62,7 +61,7 @@ class TableReport:
 
 @dataclasses.dataclass(frozen=True)
 class ExchangeReport:
-    """The exchange of the tables' gradients under `DistributedDataParallel`.
+    """How much gradient data the ranks of `DistributedDataParallel` exchanged for the tables.
 
     Attributes:
         num_ranks: the size of the process group.
@@ -182,7 +181,7 @@ class _Counts:
     reasons: Counter[str] = dataclasses.field(default_factory=Counter)
     """The number of full updates, by reason."""
     streak: tuple[Streak, str] | None = None
-    """A shared counter of steps that fell back to PyTorch, and the reason. `reasons` does not include these steps."""
+    """The latest consecutive steps that fell back to PyTorch, and why. `reasons` does not include these steps yet."""
 
     def with_streak(self) -> _Counts:
         """Return a copy whose counts include the steps of the streak."""
@@ -312,7 +311,7 @@ class Ledger:
         """The exchange statistics. The byte fields hold sums here, not means."""
 
     def expect_exchanges(self, num_ranks: int) -> None:
-        """Record that DDP has wrapped a model with tables, so that the report can tell if the wrapper is not called."""
+        """Record that DDP has wrapped a model with tables, so that the report can warn if nothing is exchanged."""
         self._exchange = dataclasses.replace(self._exchange, num_ranks=num_ranks)
 
     def count_exchange(self, num_ranks: int, sent_bytes: float, dense_bytes: float) -> None:

@@ -35,8 +35,8 @@ class Assigns:
 
     Attributes:
         chief: the thread that last called `run`. Initially, it is the thread that created this object.
-        threads: for each worker in this process, the thread that last began a step, or None if the worker has left. The
-            chief never waits for a worker in its own thread, because that would deadlock.
+        threads: for each worker in this process, the thread of its latest step, or None if the worker has left. The
+            chief never waits for a worker that runs in the chief's thread, because that would deadlock.
     """
 
     _of_parameters: ClassVar[weakref.WeakKeyDictionary[Parameters, Assigns]] = weakref.WeakKeyDictionary()

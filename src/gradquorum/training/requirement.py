@@ -51,13 +51,13 @@ class Requirement(NamedTuple):
                 raise self._unreachable_error(error, group) from None
         while True:
             number = self.num_workers
-            # A worker that is not live may have left, or may not have joined yet. Only the accumulator knows which, so
-            # try smaller and smaller quorums, with a timeout of 0, until one is reachable.
+            # Lower `number` to the largest reachable quorum. A worker that is not live may have left, or may still
+            # join. Only the accumulator knows which, so probe it with a timeout of 0.
             while group.num_workers < self.num_workers:
                 try:
                     return take(number, 0.0)  # This succeeds if `number` gradients have already arrived.
                 except DeadlineExceededError:
-                    break  # This quorum is reachable.
+                    break  # The call would have waited, so this quorum is reachable.
                 except UnavailableError as error:
                     number = min(number - 1, _largest_reachable(error, group))
                     if number < 1:
@@ -65,7 +65,7 @@ class Requirement(NamedTuple):
             try:
                 return take(max(number - self.spare, 1), seconds)
             except UnavailableError as error:
-                if error.live is None:
+                if error.live is None:  # The connection to the accumulator broke.
                     raise
                 # A worker has just left, so compute the quorum again.
 

@@ -2,7 +2,7 @@
 
 The *chief* is the caller of `run`. A *round* is the set of gradients for one step. To *take* a round is to get its
 *merged* gradient from the accumulator, which is the mean by default. To *publish* a step is to tell the workers that
-its parameters are ready.
+its parameters are ready. The *global step* is the step whose gradients the accumulator is collecting.
 """
 
 from __future__ import annotations
@@ -219,7 +219,7 @@ class SyncReplicas:
     def _before_step(self, worker: int, timeout: float | None) -> None:
         """If this worker runs in the chief's thread, drop the gradients that `Parameters.assign` has made outdated.
 
-        If this were left to the next `run`, it would also drop the valid gradient that this worker is about to compute.
+        The next `run` would be too late: it would also drop the valid gradient that this worker is about to compute.
         """
         if self._assigns is not None and self._is_chief:
             thread = self._assigns.threads[worker] = threading.get_ident()
@@ -301,7 +301,7 @@ class SyncReplicas:
             self._running.release()
 
     def _run(self, update: AbstractUpdate | Parameters, rounds: int | None, timeout: float | None) -> int:
-        # This thread may also run a worker. Clearing `turn.token` invalidates the parameters that the worker cached.
+        # A worker in this thread may have cached the parameters. Clearing `turn.token` makes it fetch them again.
         made, turn.token = 0, None
         self._forget_outdated()
         if not self._has_shards:

@@ -6,7 +6,7 @@ Frameworks are detected without importing them. A PyTorch optimizer is recognize
 loaded, and an optax `GradientTransformation` by its `init` and `update` functions.
 
 An `AccumulatorGroup` collects the gradients of several parameters. It has one *member* per parameter, with the same
-name. A member's *spec* gives its shape and dtype. A `group` argument may also be a single accumulator, with one member.
+name. A member's *spec* gives its shape and dtype. Below, a single accumulator counts as a `group` with one member.
 """
 
 from __future__ import annotations
@@ -51,8 +51,8 @@ class AbstractUpdate(ABC):
 def make_update(group: AbstractAccumulator[Any], update: Any, params: Any) -> AbstractUpdate | Parameters:
     """Wrap the `update` argument of `SyncReplicas`.
 
-    A `Parameters` object, our table store with a built-in optimizer, is returned as is. It needs no wrapper, because it
-    takes the gradient from the accumulator itself.
+    A `Parameters` object, our table store with a built-in optimizer, is returned as is. It fetches its own gradients
+    from the accumulator, so it needs no wrapper.
 
     Raises:
         InvalidArgumentError: `update` has an unsupported type, or `params` does not match.

@@ -3,8 +3,8 @@
 A *round* is the gradients of one step. The *chief* is the thread that averages each round and updates the parameters.
 It then *publishes* the next step, which tells the workers that the new parameters are ready.
 
-Other modules may cache the parameters from a worker's `begin` until its `apply`. The thread-local `turn.token` is a new
-object for each such period. Setting it to None invalidates those caches.
+A worker's *turn* lasts from its `begin` to its `apply`. Other modules may cache the parameters during a turn. The
+thread-local `turn.token` identifies the turn, so changing the token invalidates those caches.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class ReplicaWorker(AbstractReceiver):
     accumulator. For an `AccumulatorGroup`, which collects the gradients of several parameters, call ``apply({})``.
 
     When training is closed, the ``with`` block exits without an exception. Other exceptions propagate as usual. If the
-    chief is in the same process, its `SyncReplicas.run` raises them too. In any other process, they are logged.
+    worker runs in the chief's process, `SyncReplicas.run` raises them too. If not, the worker logs them.
     `SystemExit` and `KeyboardInterrupt` are not failures: the worker simply leaves.
     """
 
@@ -153,7 +153,7 @@ class ReplicaWorker(AbstractReceiver):
         group = self._group
         if target_of(group).control(NumAccepted(self.name)) >= self._max_per_worker:
             return False
-        step = group.global_step  # Read the step after the count, so that the step is never older than the count.
+        step = group.global_step  # Read this after `NumAccepted`, in case a new round has started and reset that count.
         return group.published_step >= step
 
     def __iter__(self) -> Iterator[int]:
@@ -215,15 +215,15 @@ class ReplicaWorker(AbstractReceiver):
         """Return the step to wait for after this receipt, or None to continue with the published step."""
         status, step = receipt.status, receipt.step
         if status in (ApplyStatus.STALE, ApplyStatus.DEFERRED):
-            return step  # The chief may still be updating the parameters.
+            return step  # The gradient was late, and the chief may still be updating the parameters for `step`.
         if status is ApplyStatus.ACCEPTED:
             if step != self._applied_step:
                 self._applied_step, self._num_applied = step, 0
             self._num_applied += 1
             return step + 1 if self._num_applied >= self._max_per_worker else None
         if status is ApplyStatus.REFUSED:
-            # The worker has reached `max_per_worker`, so it normally waits for the next step. But a gradient later than
-            # `max_lag` was meant for the next round. Only that round's limit was hit, so the worker can join `step`.
+            # The worker has reached `max_per_worker`, so it normally waits for the next step. But a gradient more than
+            # `max_lag` steps late counts toward the next round's limit. The worker may then still contribute to `step`.
             return step if receipt.lag > self._spec.policy.max_lag else step + 1
         return None
 

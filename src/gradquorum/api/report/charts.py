@@ -22,7 +22,7 @@ _CHARACTER = 9
 """An upper estimate of the width of one character in a label, in pixels."""
 _STEP_CHART_HEIGHT = 120
 _CLASSES = {"stale": "dropped", "skipped": "dropped", "refused": "dropped", "deferred": "accepted"}
-"""The CSS class for a gradient's status. Any other kind of interval is its own class name."""
+"""Maps a gradient's status to a CSS class. For any other interval, the CSS class is the interval's `kind`."""
 
 
 class Lane(NamedTuple):

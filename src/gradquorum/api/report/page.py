@@ -89,7 +89,7 @@ def render(recording: Recording, title: str) -> str:
 def _figures(stats: Stats) -> Iterator[str]:
     figures = {}
     if stats.slowest is not None:
-        if stats.slowest.is_silent:
+        if stats.slowest.is_silent:  # The worker seems to hang.
             figures["it has been"] = why_slow(stats.slowest)
         else:
             figures["its median delay"] = duration(stats.slowest.median_delay)
@@ -111,7 +111,7 @@ def _timeline(recording: Recording, stats: Stats) -> Iterator[str]:
     start, end = window
     records, starts = {from_worker(worker.name): worker for worker in recording.workers}, sorted(recording.starts)
     slowest = None if stats.slowest is None else stats.slowest.name
-    # The chief is the process that calls `take_grad`, which merges (averages) the gradients.
+    # The chief is the process that calls `take_grad`. That call merges (averages) the gradients.
     lanes = [charts.Lane("chief", [phase for take in recording.takes for phase in phases_of(take)])]
     for name in sort_workers([worker.name for worker in stats.ranking[:_MAX_LANES]]):
         lanes.append(charts.Lane(_lane_label(name), list(work_of(records[name], starts, end)), name == slowest))

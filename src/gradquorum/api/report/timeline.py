@@ -49,8 +49,8 @@ def steps_of(takes: Sequence[TakeTimes]) -> list[list[Interval]]:
 def work_of(worker: WorkerRecord, starts: Sequence[float], until: float) -> Iterator[Interval]:
     """Yield an interval for each of a worker's gradients.
 
-    An interval begins when the gradient's step began or the previous gradient arrived, whichever is later. `starts` are
-    the sorted start times of the steps. If a gradient is still being computed, its interval ends at `until`.
+    An interval begins at the start of the gradient's step, or at the arrival of the previous gradient if that is later.
+    `starts` are the sorted start times of the steps. A gradient that is still being computed ends at `until`.
     """
     previous = float("-inf")
     for start, arrival, status in gradients_of(worker):
@@ -69,7 +69,7 @@ def window_of(recording: Recording, stats: Stats) -> tuple[float, float] | None:
     if not intervals:
         return None
     first, end = min(start for start, _, _ in intervals), max(end for _, end, _ in intervals)
-    if stats.slowest is not None and stats.slowest.is_silent:  # Extend the range to show the worker's silence.
+    if stats.slowest is not None and stats.slowest.is_silent:  # Extend the range to show that the worker hangs.
         end = max(end, last_activity(recording))
     start = takes[-_MIN_STEPS].called if len(takes) > _MIN_STEPS else first
     if stats.slowest is not None:

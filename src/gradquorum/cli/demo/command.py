@@ -160,8 +160,8 @@ def demo(
         straggler=straggler / 1000,
         dim=dim,
         seed=seed,
-        # The engine does the arithmetic, in C++ or in NumPy. Naming it suppresses the warning about falling back to
-        # NumPy. The demo prints the engine's name instead.
+        # The engine does the arithmetic, in C++ or in NumPy. Passing an engine explicitly suppresses the warning about
+        # falling back to NumPy. The demo prints the engine's name instead.
         engine=engine or cast("Engine", engine_name),
     )
     report = Report()

@@ -65,8 +65,8 @@ class Stragglers:
 class StudySettings:
     """Settings shared by all trials.
 
-    `required` is the quorum, and `seconds` is the duration of a trial. `base`, `probability` and `straggler` are passed
-    to `Stragglers`, where `straggler` is called `more`. `engine` selects the C++ or the NumPy implementation.
+    `required` is the quorum, and `seconds` is the duration of a trial. Each gradient is delayed by `base` seconds.
+    With `probability`, it is delayed by a further `straggler` seconds. `engine` selects the C++ or the NumPy code.
     """
 
     workers: int
@@ -112,7 +112,7 @@ class Curve:
     Attributes:
         seconds: for each point, the time since the workers started.
         gradients: for each point, the number of gradients used so far.
-        losses: for each point, the loss on the held-out pairs of a word and its context word.
+        losses: for each point, the loss on held-out (word, context word) pairs.
         steps: the total number of steps.
         stale: the total number of gradients that were dropped as stale.
         lag: the mean number of steps between reading the parameters and using the resulting gradient.

@@ -31,7 +31,7 @@ _OTHER_FORMATS = {
     rb"\{\\rtf": f"an RTF document; {_EXPORT}",
     rb"\xd0\xcf\x11\xe0": f"an office document; {_EXPORT}",
 }
-"""Maps a regex for the magic bytes of each unsupported format to the format's name and advice for the user."""
+"""The unsupported formats. Each key is a regex for the magic bytes, and each value completes the error message."""
 
 # UTF-32 comes first, because its byte order mark starts with that of UTF-16.
 _UNICODE = ("utf-32-le", "utf-32-be", "utf-16-le", "utf-16-be", "utf-8")

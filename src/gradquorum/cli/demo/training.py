@@ -130,7 +130,7 @@ class Worker:
                 if self.index == self.settings.workers - 1:
                     self._straggle()
                 if worker.apply(model.gradients(batch, self.params.lookup(batch.ids))):
-                    batch = next(batches)  # A stale batch is retried on the newer tables instead.
+                    batch = next(batches)  # Advance only if the gradient was accepted. A stale batch is retried.
 
     def _straggle(self) -> None:
         """Sleep for the straggler delay, but wake up if training ends."""

@@ -42,7 +42,7 @@ def check_contribution(where: str, header: ContributionHeader, spec: RoundSpec) 
         raise InvalidArgumentError(f"state: {where}: the gradient has no worker, but order='worker' requires one")
     if header.sequence is not None and header.worker is None:
         raise InvalidArgumentError(f"state: {where}: expected a worker for sequence {header.sequence}")
-    # `lag` is how many steps late the gradient was. It is 0 unless the staleness policy weights late gradients.
+    # `lag` is how many steps late the gradient was. It is 0 unless `policy` keeps late gradients and weights them.
     if header.lag and not (policy.weighs and header.lag <= min(policy.max_lag, _MAX_LAG)):
         raise InvalidArgumentError(f"state: {where}: {policy!r} cannot weight a gradient with lag {header.lag}")
 
@@ -83,7 +83,7 @@ def by_name(what: str, pairs: Sequence[tuple[Worker, V]]) -> dict[Worker, V]:
 
 
 def check_deferred(deferred: Sequence[Contribution], spec: RoundSpec) -> None:
-    """Check the late gradients that the `Defer` staleness policy keeps for the next round."""
+    """Check the late gradients that are kept for the next round, as ``staleness=Defer()`` requests."""
     most = spec.options.max_per_worker
     if deferred and not spec.policy.defers:
         raise InvalidArgumentError("state: there are deferred gradients, but the staleness policy is not Defer()")

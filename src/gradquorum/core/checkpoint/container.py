@@ -164,7 +164,7 @@ def _chunks(array: NDArray[Any]) -> Iterator[bytes]:
 
 
 def _allocate(name: str, entry: _Entry, start: int, room: int) -> NDArray[Any]:
-    """Return an uninitialized array for an entry, after checking that it begins at `start` and ends by `room`."""
+    """Return an uninitialized array for an entry. Its bytes must begin at offset `start` and not pass offset `room`."""
     dtype = as_dtype("bfloat16") if entry.dtype == _BFLOAT16 else _DTYPES.get(entry.dtype)
     if dtype is None:
         raise DamageError(f"{name!r} has the unknown dtype {entry.dtype!r}")
@@ -173,5 +173,5 @@ def _allocate(name: str, entry: _Entry, start: int, room: int) -> NDArray[Any]:
         raise DamageError(f"{name!r} does not fit at {entry.data_offsets} in {room} bytes of arrays")
     try:
         return np.empty(entry.shape, dtype)
-    except (ValueError, OverflowError) as error:  # The array is empty, but its dims are too many or too large.
+    except (ValueError, OverflowError) as error:  # Too many dimensions, or a huge one in an empty array.
         raise DamageError(f"{name!r} has the invalid shape {entry.shape}") from error

@@ -34,7 +34,7 @@ from gradquorum.core.errors import InvalidArgumentError, ResourceExhaustedError
 from gradquorum.core.system.files import open_to_read, replace, sync_file, sync_folder
 
 HALF_WRITTEN = re.compile(r"\.[0-9a-f]{16}\.gradquorum\.tmp")
-"""Matches the names of temporary files. They omit the final name, which could make them too long."""
+"""Matches the names of temporary files. The destination's name is left out, to stay within the length limit."""
 _FORMAT = "gradquorum.round"
 
 _logger = logging.getLogger("gradquorum")

@@ -1,6 +1,7 @@
 """The schema of the JSON header of a saved accumulator. The field names are part of the file format.
 
-A *log* lists the gradients of one step. Their values are stored in separate arrays, not in the header.
+A *log* lists the gradients of one step. Their values are stored in separate arrays, not in the header. A *state* is the
+result of `state_dict()`: a dict of these arrays and the header.
 """
 
 from __future__ import annotations
@@ -51,12 +52,12 @@ class BatchHeader(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class MarksHeader(msgspec.Struct, forbid_unknown_fields=True):
-    """The sequence numbers recently seen from a worker, which identify duplicate gradients (`dedup.Marks`)."""
+    """The sequence numbers recently seen from a worker, which identify duplicate gradients."""
 
     worker: Worker
     highest: Count
     window: bytes
-    """Byte `i` describes sequence number `highest - i`: 0 if it is unseen, else 1 + the index of its `ApplyStatus`."""
+    """Byte `i` is the outcome of gradient `highest - i`: 1 + an index into the enum `ApplyStatus`, or 0 if unseen."""
 
 
 class Header(msgspec.Struct, forbid_unknown_fields=True):

@@ -1,6 +1,6 @@
 """A checkpoint's journal, which saves new gradients without rewriting the whole checkpoint.
 
-A server writes the accumulator's whole state to a *snapshot* file. It then appends each change to the journal as a
+An accumulator's server writes the whole state to a *snapshot* file. It then appends each change to the journal as a
 *record*. A *round* is the gradients of one step. The *open* round is the one that is still collecting gradients.
 
 A record is an 8-byte length, the 4-byte CRC-32 of that length, and a payload in the format of `container.py`. The
@@ -40,7 +40,7 @@ class Link(NamedTuple):
     journal: str
     """A random id, shared by all successive snapshots that use the same journal."""
     generation: int
-    """A counter of those snapshots."""
+    """A number that increases with each new snapshot."""
 
     def to_metadata(self) -> dict[str, str]:
         """Return the link as metadata entries."""
@@ -79,7 +79,7 @@ class Saved(NamedTuple):
 
     def num_covered(self, log: Sequence[Contribution]) -> int:
         """Return how many leading entries of `log`, the open round's list of gradients, are already on disk."""
-        # To save memory, the oldest gradients may have been summed into the first entry. Other entries are never sums.
+        # Each entry is one gradient, except that the first may be the sum of the oldest gradients, to save memory.
         num_merged = log[0].num_gradients - 1 if log else 0
         return max(self.rest.num_gradients - num_merged, 0)
 
@@ -93,9 +93,9 @@ class Saved(NamedTuple):
             log=log,
             deferred=snapshot.deferred[self.num_deferred :],
             undelivered=[],
-            accepted=_changed(before.accepted, snapshot.accepted),
-            marks=_changed(before.marks, snapshot.marks),
-            members=_changed(before.members, snapshot.members),
+            accepted=_changed(before.accepted, snapshot.accepted),  # each worker's number of gradients in the round
+            marks=_changed(before.marks, snapshot.marks),  # each worker's recent gradient numbers, to detect duplicates
+            members=_changed(before.members, snapshot.members),  # whether each worker is still taking part
         )
 
 
@@ -116,7 +116,7 @@ def _frame(length: int) -> bytes:
 
 
 def read_records(file: IO[bytes], num_bytes: int, link: Link) -> Iterator[State]:
-    """Yield the records that follow a snapshot. A truncated last record is a torn write, and is skipped.
+    """Yield the records that follow a snapshot. Skip the last record if a crash left it incomplete.
 
     Raises:
         DamageError: the journal is corrupt in any other way.

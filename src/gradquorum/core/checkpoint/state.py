@@ -3,18 +3,17 @@
 The array ``"header"`` is JSON as uint8 (see `header.py`). It holds the metadata, such as the format version, the global
 step and the *spec*, which is the accumulator's configuration.
 
-The other arrays hold the gradients. A *contribution* is one gradient or the sum of several. A *log* is a list of
-contributions. A *member* is one of the parameters whose gradients the accumulator collects. A contribution has one
-*block*, a set of arrays, for each member. The name of an array says where it belongs:
+The other arrays hold the gradients. Each step has a *log*, a list of contributions. A *contribution* is one gradient or
+the sum of several. An accumulator may collect gradients for several parameters, its *members*. The name of an array
+says where it belongs:
 
 * ``"log.3.0.rows"``: the array ``rows`` of member 0, in contribution 3 of the current step.
-* ``"deferred.3.0.rows"``: the same among the late gradients that are kept for the next step.
-* ``"undelivered.1.3.0.rows"``: the same in undelivered log 1. A log is *undelivered* if it reached its quorum, but
-  `take_grad` has not returned it yet.
+* ``"deferred.3.0.rows"``: likewise, in the log of late gradients that are kept for the next step.
+* ``"undelivered.1.3.0.rows"``: likewise, in undelivered log 1. A log is *undelivered* if it has reached its quorum,
+  but `take_grad` has not returned it yet.
 
-All arrays are plain NumPy arrays, so any array format can store them.
-
-A state to decode is untrusted, so every part is validated before it is used.
+All arrays are plain NumPy arrays, so any array format can store them. `decode` does not trust its input, and validates
+every part before using it.
 """
 
 from __future__ import annotations
@@ -75,8 +74,9 @@ def encode(snapshot: Snapshot, spec: RoundSpec, reducers: Sequence[Any]) -> dict
             BatchHeader(batch.step, tuple(batch.workers), headers(batch.contributions))
             for batch in snapshot.undelivered
         ],
+        # The marks are the numbers of each worker's recent gradients. They identify duplicates.
         marks=[MarksHeader(worker, marks.highest, marks.window) for worker, marks in snapshot.marks.items()],
-        members=list(snapshot.members.items()),
+        members=list(snapshot.members.items()),  # These members are the workers, not the parameters.
     )
     arrays = {HEADER: np.frombuffer(to_json(header), np.uint8).copy()}
     undelivered = [batch.contributions for batch in snapshot.undelivered]
@@ -91,7 +91,7 @@ def encode(snapshot: Snapshot, spec: RoundSpec, reducers: Sequence[Any]) -> dict
 def decode(state: Mapping[str, Any], spec: RoundSpec, reducers: Sequence[Any]) -> Snapshot:
     """Validate a state and deserialize it to a snapshot.
 
-    `reducers` has one object per member, which does that member's arithmetic and builds its blocks.
+    `reducers` has one object per member, which converts that member's arrays to the in-memory gradient format.
 
     Raises:
         InvalidArgumentError: the state is invalid, or has a different spec.
@@ -138,7 +138,7 @@ def _logs(log: Any, deferred: Any, undelivered: Sequence[Any]) -> Iterator[tuple
 
 
 def _grouped(state: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
-    """Group the arrays by block. For example, ``"log.3.0.rows"`` becomes ``result["log.3.0"]["rows"]``."""
+    """Group the arrays by contribution and member: ``"log.3.0.rows"`` becomes ``result["log.3.0"]["rows"]``."""
     grouped: dict[str, dict[str, Any]] = {}
     for name, array in state.items():
         if name == HEADER:
@@ -157,7 +157,7 @@ def _contribution(
     reducers: Sequence[Any],
 ) -> Contribution:
     """Decode one contribution, and remove its arrays from `by_block`."""
-    if len(header.forms) != len(spec.members):
+    if len(header.forms) != len(spec.members):  # `forms` holds each member's row shape.
         raise InvalidArgumentError(f"state: {where}: expected {len(spec.members)} members, got {len(header.forms)}")
     check_contribution(where, header, spec)
     blocks = []

@@ -19,8 +19,8 @@ Floats = NDArray[np.floating]
 _KEEP, _DECAY1, _DECAY2, _CENTER, _SIZE, _ERROR, _TERMS = range(7)
 """The columns of a plan. The first three are the factors by which the weight and its two moments have decayed.
 
-`_CENTER` is the eps around which the series is expanded. `_SIZE` is a lower bound on the update, and `_ERROR` is an
-upper bound on the series' error. The coefficients start at `_TERMS`. See `Plan` in ``tasks.hpp``.
+`_CENTER` is the eps around which the series is expanded. `_SIZE` is a lower bound on the size of the row's update, and
+`_ERROR` is an upper bound on the series' error. The coefficients start at `_TERMS`. See `Plan` in ``tasks.hpp``.
 """
 _NUM_TERMS = {4: 8, 8: 16}
 """The number of terms in a plan's series, by the item size of the table's dtype."""
@@ -144,7 +144,7 @@ def defer(step: AdamStep, table: AdamTable, backlog: Backlog, ids: NDArray[np.in
         return False
     plans = backlog.plans[: now + 1].copy()
     plans[now] = 0
-    # Each missed step shrinks sqrt(v), which acts like a growing eps. So center the series above the current eps.
+    # The series is in eps / sqrt(decay of v), which grows with each missed step. So center it above the current eps.
     plans[now, :_SIZE] = 1, 1, 1, 1.1 * step.eps
     if not _extend(plans.T, step, table.weight.dtype):
         return False

@@ -46,7 +46,7 @@ class Block(Protocol):
     Attributes:
         num_bytes: the memory that the block keeps alive, including borrowed memory.
         lent: whether the block borrows the caller's array.
-        finite: False if `check_finite` was set and an element is NaN or infinite.
+        finite: False if the block was made with `check_finite=True` and an element is NaN or infinite.
     """
 
     @property
@@ -58,7 +58,7 @@ class Block(Protocol):
 
 
 class PlainBlock(Block, Protocol):
-    """The block that the fast path, `plain_block`, returns.
+    """A block made by `AbstractSparseReducer.plain_block`.
 
     Attributes:
         packed_bytes: the number of bytes that `pack` needs.
@@ -155,8 +155,8 @@ class AbstractSparseReducer(ABC):
     ) -> tuple[NDArray[np.int64], NDArray[Any], NDArray[np.int64]]:
         """Merge like `merge`, but possibly free the blocks' values to save memory. Nothing else may use the blocks.
 
-        The result is also stored in the list `kept`. If the caller is interrupted, a second call with the same `kept`
-        returns that result, although the blocks' values are gone. A failed call loses nothing.
+        The list `kept` caches the result, because freed blocks cannot be merged again. After an interruption, call
+        again with the same `kept` to get the result. A failed call loses nothing.
         """
         return self.merge(blocks, row_shape, num_gradients)
 
@@ -168,7 +168,7 @@ class AbstractSparseReducer(ABC):
     def distinct_bytes(self, blocks: Sequence[Block]) -> int:
         """Estimate the size in bytes of a log's distinct rows, counting one id and one row for each.
 
-        The size of an element is taken to be the dtype's item size, or half the accumulate dtype's if that is larger.
+        Each element counts as ``max(dtype.itemsize, accumulate_dtype.itemsize / 2)`` bytes.
         """
 
     @abstractmethod
@@ -253,7 +253,7 @@ class AbstractEngine(ABC):
             indices: the ids, int64 `[n]`, contiguous.
             values: the rows, `[n, *row]`, contiguous, of any dtype.
             num_parts: the number of parts.
-            bounds: the first id of each part except the first part, ascending; None to partition by hash.
+            bounds: the ascending ids at which parts 1, 2, ... begin; None to partition by hash.
 
         Raises:
             MemoryError: an allocation failed.
@@ -354,7 +354,7 @@ class AbstractEngine(ABC):
     ) -> bool:
         """Apply an Adam step to the rows `ids`, and defer it for all other rows by adding it to the backlog.
 
-        The *backlog* records a table's deferred steps. A row later gets all its missed steps at once, approximately.
+        The *backlog* records a table's deferred steps. One later update approximates all steps that a row missed.
 
         Returns:
             False if the backlog is full, or if that approximation would become too inexact. Then nothing has changed.

@@ -67,7 +67,7 @@ def _num_threads(asked: int | None) -> int:
 
 
 class _NativeReducer:
-    """The base class of the sparse and dense reducers. It holds the C++ reducer and converts arrays for it."""
+    """A base class that holds the C++ reducer and converts arrays for it."""
 
     __slots__ = ("_as_bits", "_dtype", "_native", "_reals")
 
@@ -118,7 +118,8 @@ class _SparseReducer(_NativeReducer, AbstractSparseReducer):
         check_finite: bool = False,
     ) -> Block:
         readable = self._as_native_input(values)
-        lend = lend and values.flags.c_contiguous and values.flags.aligned  # Otherwise `readable` is already a copy.
+        # `lend` lets the block borrow the caller's array. That is impossible if `_as_native_input` had to copy it.
+        lend = lend and values.flags.c_contiguous and values.flags.aligned
         block: Block = self._native.block(indices, readable, weight, lend, check_finite)
         return block
 
@@ -159,7 +160,7 @@ class _SparseReducer(_NativeReducer, AbstractSparseReducer):
     def consume(
         self, blocks: Sequence[Block], row_shape: tuple[int, ...], num_gradients: int, kept: list[Any]
     ) -> tuple[NDArray[np.int64], NDArray[Any], NDArray[np.int64]]:
-        if not kept:  # C++ stores the result in `kept`, so a retry after an interrupt finds the result there.
+        if not kept:  # C++ may free the blocks, so it stores the result in `kept` for a retry after an interrupt.
             self._native.consume(blocks, row_shape, num_gradients, kept)
         indices, values, counts = kept[0]
         num_rows = len(indices) // _INT64.itemsize
@@ -206,6 +207,7 @@ class _DenseReducer(_NativeReducer, AbstractDenseReducer):
         return ndarray(shape, self._dtype, self._native.merge(blocks, shape, num_gradients))
 
     def export_block(self, block: Block) -> DenseParts:
+        # `num_carriers` is the number of the block's gradients that include this parameter.
         size, summed, weight, compacted, num_carriers, total = self._native.export_block(block)
         array = None if num_carriers == 0 else ndarray((size,), self._reals[summed], total)
         return DenseParts(array, num_carriers, weight, compacted)

@@ -54,7 +54,7 @@ def parts_of(indices: NDArray[np.int64], num_parts: int, bounds: tuple[int, ...]
     """
     if bounds is not None:
         return np.searchsorted(np.array(bounds, np.int64), indices, side="right")
-    runs, places = np.divmod(indices.view(np.uint64), np.uint64(num_parts))
+    runs, places = np.divmod(indices.view(np.uint64), np.uint64(num_parts))  # `runs` holds each id's slot.
     return ((places + _hashed(runs)) % np.uint64(num_parts)).astype(np.intp)
 
 

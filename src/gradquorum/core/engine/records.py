@@ -55,9 +55,9 @@ class SparseParts(NamedTuple):
     weight: float
     """The gradient's weight. For a sum it is the total weight, and the rows are already weighted."""
     late: SparseParts | None = None
-    """A second block, which gives for each id the total weight of the late gradients that touched the id.
+    """For each id, the total weight of the late gradients that touched it. Only the `Weighted` policy sets this field.
 
-    Its rows are float64 `[m, 1]`. Only the `Weighted` policy sets this field.
+    The weights are stored as a nested block, whose rows are float64 `[m, 1]`.
     """
     is_late: bool = False
     """Whether the block contains a late gradient. Only the `Weighted` policy sets it."""

@@ -36,7 +36,7 @@ class _SparseBlock(NamedTuple):
     counts: NDArray[np.int64] | None
     """The number of gradients that touched each row, `[n]`; None for a single gradient."""
     weight: float
-    """The gradient's weight. For a sum it is the total weight, and the rows are already weighted."""
+    """The gradient's weight for `MEAN_BY_WEIGHT`. A sum has the total weight, and its rows are already weighted."""
     lent: bool
     finite: bool
     """False if `check_finite` was set and a value is NaN or infinite."""
@@ -73,7 +73,7 @@ class _Arithmetic:
         self._result_dtype = spec.dtype
         self._reduction = spec.reduction_type
         self._element_bytes = max(self._dtype.itemsize, self._accumulate.itemsize // 2)
-        """The size of one value in the memory estimate of `distinct_bytes`."""
+        """The bytes per value with which `distinct_bytes` estimates the size of the summed gradients."""
 
     def _weighted(self, rows: NDArray[Any], weight: float) -> NDArray[Any]:
         if self._reduction != "MEAN_BY_WEIGHT":

@@ -1,4 +1,4 @@
-"""Reducers for the `Weighted` policy, which gives stale gradients less weight instead of dropping them.
+"""Reducers for ``staleness=Weighted(...)``, which gives stale gradients less weight instead of dropping them.
 
 A gradient from an earlier step is called *late* here. A *reducer* sums and averages the gradients of one parameter. A
 *block* holds one gradient, or the sum of several. The *engine* is the C++ or NumPy code that does the arithmetic. The
@@ -10,7 +10,7 @@ The rows of each gradient are multiplied by its weight, and then summed. The den
 * ``"MEAN"`` divides each row by the total weight of the gradients that touched it. An on-time gradient has
   weight 1. The total is computed in float64, in the order of the blocks, and then converted to the dtype of the sums.
 * ``"MEAN_BY_COUNT"`` divides by the total weight of all gradients.
-* ``"MEAN_BY_WEIGHT"`` does the same, but each weight is also multiplied by the ``weight=`` that the worker passed.
+* ``"MEAN_BY_WEIGHT"`` is like ``"MEAN_BY_COUNT"``, but first multiplies each weight by the worker's ``weight=``.
 
 If a step has no late gradient, the plain reducer computes the result.
 """
@@ -30,14 +30,14 @@ from gradquorum.core.errors import InvalidArgumentError
 
 
 def weighing_sparse_reducer(engine: AbstractEngine, spec: ReducerSpec) -> AbstractSparseReducer:
-    """Return a sparse reducer with these settings that weights late gradients."""
+    """Return a sparse reducer that applies the weights of late gradients."""
     if spec.reduction_type in ("MEAN", "SUM"):
         return _SparseReducer(engine, spec)
     return engine.sparse_reducer(spec._replace(reduction_type="MEAN_BY_WEIGHT"))
 
 
 def weighing_dense_reducer(engine: AbstractEngine, spec: ReducerSpec) -> AbstractDenseReducer:
-    """Return a dense reducer with these settings that weights late gradients."""
+    """Return a dense reducer that applies the weights of late gradients."""
     if spec.reduction_type in ("MEAN", "SUM"):
         return _DenseReducer(engine, spec)
     return engine.dense_reducer(spec._replace(reduction_type="MEAN_BY_WEIGHT"))

@@ -2,7 +2,7 @@
 
 The accumulator's state machine, `Round`, collects the gradients of a step in a list, the *log*. The log's *distinct
 size* is the size that it would have with only one row per id. If many gradients touch the same rows, the log grows far
-beyond that size. A `Compactor` then *merges* the log: it replaces the entries so far by their sum.
+beyond that size. A `Compactor` then compacts, or *merges*, the log: it replaces the entries so far by their sum.
 
 Each entry is a `Contribution`. It has one *block* of data for each parameter of the accumulator.
 """
@@ -46,8 +46,8 @@ class Compactor:
         Args:
             spec: the accumulator's configuration.
             reducers: for each parameter in `spec.members`, the object that sums its blocks.
-            merges_late: whether to raise the size at which a log is merged by `self.from_bytes`. Logs of a few MiB are
-                then merged less often.
+            merges_late: whether to let a log grow by an extra `self.from_bytes` before it is merged. Logs of a few MiB
+                are then merged less often.
         """
         only_dense = all(isinstance(member, DenseSpec) for member in spec.members.values())
         self.is_on = spec.options.compacts

@@ -1,7 +1,7 @@
 """The control operations: all short calls on an accumulator, other than `apply_grad` and `take_grad`.
 
-An operation is a record of its arguments with a `run` method. `AbstractTarget.control` sends any operation to the
-process that hosts `Round`, the accumulator's state machine. `run` must never block.
+Each operation is a class whose fields are the call's arguments. Its `run` method executes in the process that hosts
+`Round`, the accumulator's state machine. `run` must never block.
 
 If that process is a server, the type annotations define the messages. The server validates a client's arguments against
 the field annotations, so give each field the narrowest type. A field holds a number, a bool, None or a worker's id. The
@@ -67,21 +67,21 @@ class NumDeferred(Operation[int], frozen=True):
 
 
 class NumUndelivered(Operation[int], frozen=True):
-    """The number of results whose take was interrupted, and which the next takes will return."""
+    """The number of results that interrupted takes left behind. Later takes will return them."""
 
     def run(self, round_: Round, handle: Handle) -> int:
         return round_.num_undelivered
 
 
 class NumWorkers(Operation[int], frozen=True):
-    """The number of live workers."""
+    """The number of named workers that have joined and have not left."""
 
     def run(self, round_: Round, handle: Handle) -> int:
         return round_.num_workers
 
 
 class MostGradients(Operation[int], frozen=True):
-    """The largest quorum that a new take can still reach with the live workers; `MAX_STEP` if there is no bound."""
+    """The largest quorum that the remaining workers can reach in a new take, or `MAX_STEP` if there is no bound."""
 
     def run(self, round_: Round, handle: Handle) -> int:
         most = round_.most_gradients()

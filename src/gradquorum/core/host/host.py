@@ -4,7 +4,7 @@ Every accumulator runs in this class, whether it lives in this process, on a ser
 
 An accumulator collects the gradients of one or more parameters, its *members*. Each member has a *reducer*, the object
 that does the arithmetic. `apply_grad` has the reducer make a *block*, a copy of the gradient with sorted, unique ids.
-The blocks wait in a list, the *log*. `take_grad` then merges them into one result.
+A gradient's blocks form a `Contribution`, which waits in a list, the *log*. `take_grad` merges the log into one result.
 """
 
 from __future__ import annotations
@@ -103,8 +103,8 @@ class RoundHost:
     def low_memory(self, growth: float) -> None:
         """Prefer low memory to speed.
 
-        The log is summed early, once it is `growth` times as large as it would be with one row per id. Large freed
-        buffers are no longer cached, and `merge` frees the blocks as it sums them.
+        The log is summed as soon as that would shrink it by a factor of `growth`. Large freed buffers are no longer
+        cached, and `merge` frees the blocks as it sums them.
 
         Call this before the first gradient. Afterward, the accumulator must have a single user, who calls it from one
         thread at a time and never calls `state`.
@@ -145,7 +145,7 @@ class RoundHost:
                 self._raise_conflict(gradients, conflict.member, conflict.expected)
                 raise  # This is unreachable: the row shapes differ, so `_raise_conflict` raises.
         del contribution  # From here on, only the log keeps the contribution alive.
-        self._compactor.look(self.round)
+        self._compactor.look(self.round)  # Sum the log if it has grown large.
         return receipt
 
     def apply_plain(
@@ -239,8 +239,8 @@ class RoundHost:
             if weight_dtype is not None:
                 own = options.weight if self._has_weight[i] else 1.0
                 weight = round_weight(lateness * own, weight_dtype)
-                vanishes = vanishes or (weight == 0 and own != 0)
-            # An array that validation has already copied needs no second copy.
+                vanishes = vanishes or (weight == 0 and own != 0)  # The weight has underflowed.
+            # `lend` lets the block use the array without copying it. That is safe if validation has already copied it.
             lend = options.lend or not gradient.borrowed
             values = gradient[:2] if isinstance(gradient, CheckedSparse) else gradient[:1]
             block = reducer.block(*values, weight=weight, lend=lend, check_finite=self._check_finite)
@@ -259,12 +259,12 @@ class RoundHost:
         try:
             return self._policy.weight(lag)
         except Exception:
-            if not self.round.was_judged(options.worker, options.sequence):  # A resent gradient needs no weight.
+            if not self.round.was_judged(options.worker, options.sequence):  # A duplicate will be dropped anyway.
                 raise
             return 1.0
 
     def _raise_late_error(self, gradients: CheckedGradient, local_step: int | None) -> None:
-        """Raise a shape error that validation has postponed.
+        """Raise the shape error that input validation found and stored in `late_error`, if there is one.
 
         If the row shape also differs from that of the accumulated gradients, report that instead, as TensorFlow does.
         """
@@ -309,7 +309,7 @@ class RoundHost:
 
         By default, the current workers are kept. Pass `rejoin` when restoring into a new accumulator. The workers that
         were active in `state` must then join again, because they may have died since. Workers that had left stay marked
-        as having left. But if every worker had left, a new training run is starting, so all workers are forgotten.
+        as having left. If all had left, the saved run was over, so all workers are forgotten.
 
         Raises:
             InvalidArgumentError: the state is invalid or has a different configuration, or the accumulator holds
@@ -323,7 +323,7 @@ class RoundHost:
             snapshot = decode(state, self.spec, self._reducers)
         except MemoryError as error:
             raise ResourceExhaustedError(f"no memory for the state: {describe_memory_error(error)}") from error
-        members = None
+        members = None  # Here, `members` maps each worker to whether it is active.
         if rejoin:
             left = {worker: False for worker, live in snapshot.members.items() if not live}
             members = left if len(left) < len(snapshot.members) else {}
@@ -353,7 +353,7 @@ class RoundHost:
                     left_out += (i,)
                 if is_low_memory and isinstance(self._specs[i], SparseSpec):
                     batch.kept = batch.kept or {}
-                    kept = batch.kept.setdefault(i, [])
+                    kept = batch.kept.setdefault(i, [])  # `consume` frees the blocks, so keep its result for a retry.
                     members.append(self._reducers[i].consume(blocks, shape, batch.num_gradients, kept))
                 else:
                     members.append(self._reducers[i].merge(blocks, shape, batch.num_gradients))

@@ -30,7 +30,7 @@ def make_reducers(spec: RoundSpec, *, num_threads: int | None = None) -> list[An
 
 
 def _reducer(engine: AbstractEngine, member: SparseSpec | DenseSpec, spec: ReducerSpec, *, weighs: bool) -> Any:
-    """Return the reducer of a member."""
+    """Return the reducer of a member. With `weighs`, it weights each gradient by how many steps late it is."""
     if not weighs:
         return engine.sparse_reducer(spec) if isinstance(member, SparseSpec) else engine.dense_reducer(spec)
     from gradquorum.core.engine.weighting import weighing_dense_reducer, weighing_sparse_reducer
@@ -39,10 +39,10 @@ def _reducer(engine: AbstractEngine, member: SparseSpec | DenseSpec, spec: Reduc
 
 
 def make_mergers(spec: RoundSpec, *, num_threads: int | None = None) -> list[Any]:
-    """Return each member's reducer for coalescing a gradient before sending, or None to send it unchanged.
+    """Return a client's reducers, one per member. None means that the member's gradients are sent unchanged.
 
-    A member gets None if it is dense, or if it accumulates in a wider dtype than its gradients have. Gradients are sent
-    in their own dtype, which would round the wider sums, so the receiver sums the repeated ids instead.
+    A dense member gets None. So does a member that is summed in a wider dtype than that of its gradients. The client
+    would have to round its sums to send them, so the receiver sums the repeated ids instead.
 
     The thread count is the lower of `num_threads` and the spec's.
     """

@@ -29,7 +29,7 @@ def check_choice(what: str, value: Any, allowed: tuple[Any, ...]) -> Any:
 
 
 def check_count(what: str, number: Any, least: int = 1, *, or_none: bool = False) -> int:
-    """Validate an integer of at least `least`. With `or_none`, the error says that None is allowed too."""
+    """Validate an integer >= `least`. `or_none` only changes the error message, for callers that accept None."""
     count = as_integer(what, number)
     if count < least:
         raise InvalidArgumentError(f"{what}: expected {least} or more{', or None;' if or_none else ','} got {count}")

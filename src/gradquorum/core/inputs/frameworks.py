@@ -57,7 +57,7 @@ def from_torch(what: str, tensor: Any) -> tuple[NDArray[Any], bool]:
             bits: NDArray[Any] = tensor.detach().resolve_neg().view(torch.int16).numpy()
             array = bits.view(ml_dtypes.bfloat16)
         else:
-            array = tensor.numpy(force=True)  # `force` detaches the tensor and resolves lazy views.
+            array = tensor.numpy(force=True)  # `force` detaches, and resolves conj and neg views.
         if array.size and not tensor.data_ptr():  # The tensor has no storage, so NumPy allocated uninitialized memory.
             raise RuntimeError("its memory was freed, or never allocated")
         return array, here

@@ -17,7 +17,7 @@ from gradquorum.core.inputs.validation import CheckedGradient, CheckedSparse
 
 
 def can_lend_all(gradients: CheckedGradient) -> bool:
-    """Return whether a gradient's arrays are all safe to borrow. Skip arrays that are not in the caller's memory."""
+    """Return whether a gradient's arrays are all safe to borrow. Only the caller's own memory needs the check."""
     borrowed = (part for part in gradients if part.borrowed)
     return all(can_lend(part.values if isinstance(part, CheckedSparse) else part.value) for part in borrowed)
 
@@ -26,8 +26,8 @@ def can_lend(values: Any) -> bool:
     """Return whether `values` is an array whose memory stays valid for as long as the array is referenced.
 
     PyTorch moves a tensor's storage when the tensor is sent to another process. A memory mapping (`SharedMemory`,
-    `np.memmap`) can be closed, and a bytearray can be resized. Both are safe only if the array refers to them through a
-    memoryview, which prevents closing and resizing.
+    `np.memmap`) can be closed, and a bytearray can be resized. A mapping or a bytearray is safe only if the array
+    refers to it through a memoryview, which prevents closing and resizing.
     """
     if not isinstance(values, np.ndarray):
         return False

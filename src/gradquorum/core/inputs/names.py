@@ -11,7 +11,7 @@ _ANYWHERE = frozenset(
 )
 """Name components that only wrappers add. They can be anywhere in a name, because a single layer can be wrapped."""
 _LEADING = frozenset({"module", "_module"})
-"""Name components that a model may also use itself. One counts as a wrapper only if every name starts with it."""
+"""Name components that wrappers add, but models may use too. We strip one only if every name starts with it."""
 
 
 def renamed(given: Mapping[Any, Any], known: Mapping[Any, Any]) -> Mapping[Any, Any]:
@@ -23,7 +23,7 @@ def renamed(given: Mapping[Any, Any], known: Mapping[Any, Any]) -> Mapping[Any, 
 
 @functools.lru_cache(maxsize=32)
 def _matches(given: tuple[str, ...], known: tuple[str, ...]) -> tuple[str, ...]:
-    """Return the known name for each given name. Maximize the matches, and on a tie strip fewer wrappers."""
+    """Return the known name for each given name. Strip the fewest wrappers that make the most names match."""
     candidates = [given]
     for theirs in _unwrapped(known):
         by_path = dict(zip(theirs, known, strict=True))

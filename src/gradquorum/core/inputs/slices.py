@@ -1,8 +1,8 @@
 """Validation of gradients that are passed as one object: `IndexedSlices`, a tuple, a sparse tensor, a list or a dict.
 
-A list holds the *parts* of one sparse gradient, which are concatenated. A dict is the gradient of an
-`AccumulatorGroup`, an accumulator for several named parameters. Each of these parameters is a *member* of the group. A
-member's *spec* declares its dtype and shape. The argument `where` is a prefix for error messages.
+A list holds the *parts* of one sparse gradient, which are concatenated. A dict holds one gradient for each
+*member* (named parameter) of an `AccumulatorGroup`. A *spec* declares a parameter's dtype and shape. The argument
+`where` is a prefix for error messages.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def check_group(members: Mapping[str, SparseSpec | DenseSpec], gradients: Any) -
         )
     unknown = [member for member in gradients if member not in members]
     if unknown and is_torch(gradients[unknown[0]]):
-        gradients = renamed(gradients, members)
+        gradients = renamed(gradients, members)  # Ignore what wrappers add to names, such as DDP's "module.".
         unknown = [member for member in gradients if member not in members]
     if unknown:
         raise InvalidArgumentError(f"gradients: expected members {list(members)}, got {unknown[0]!r}")
@@ -55,7 +55,7 @@ def check_group(members: Mapping[str, SparseSpec | DenseSpec], gradients: Any) -
             checked.append(check_dense(spec, where, gradients[member]))
         else:
             part, _ = check_slices(spec, where, gradients[member], None)
-            # A row shape of None marks an omitted member, so give an empty gradient the declared row shape.
+            # Without a row shape, an empty gradient would look like an omitted member, so use the spec's row shape.
             if part.row_shape is None and spec.shape and None not in spec.shape[1:]:
                 part, _ = check_sparse(
                     spec, where, part.indices, np.empty((0, *cast("tuple[int, ...]", spec.shape[1:])), spec.dtype)
@@ -115,7 +115,7 @@ def _joined(spec: SparseSpec, where: str, parts: list[CheckedSparse]) -> Checked
     if len(known) < 2:
         return known[0] if known else parts[0]
     late = next((part.late_error for part in known if part.late_error is not None), None)
-    if late is not None:
+    if late is not None:  # A part has a shape error. The accumulator raises it later, after its own checks.
         return known[0]._replace(late_error=late)
     row_shape = known[0].row_shape
     assert row_shape is not None

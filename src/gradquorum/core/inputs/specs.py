@@ -1,8 +1,8 @@
 """Specs: the validated configuration of an accumulator or an accumulator group.
 
-A *member* is one parameter whose gradients are collected. A group has several named members, and a plain accumulator
-has one without a name. A *round* is the gradients that one `take_grad` call averages. The *engine* is the code that
-does the arithmetic, in C++ or in NumPy.
+A *group* is an accumulator for several named parameters, called its *members*. A plain accumulator has one member
+without a name. A *round* is the gradients that one `take_grad` call averages. The *engine* is the code that does the
+arithmetic, in C++ or in NumPy.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class AbstractSpec:
     def _check_size(self, sizes: tuple[int | None, ...], dtype: np.dtype[Any]) -> None:
         if len(sizes) > MAX_DIMS:
             raise InvalidArgumentError(f"shape: expected at most {MAX_DIMS} dims, got {len(sizes)}")
-        # Skip sizes of 0 too: NumPy rejects even an empty array if its other sizes are too large.
+        # Leave both None and 0 out of the product. NumPy rejects even an empty array if its other sizes are too large.
         known = [size for size in sizes[self._first_dim_of_rows :] if size]
         if math.prod(known) * dtype.itemsize > MAX_BYTES:
             raise InvalidArgumentError(f"shape: expected rows of less than 2**63 bytes, got {sizes}")
@@ -102,13 +102,13 @@ class SparseSpec(AbstractSpec):
     Args:
         dtype: the dtype of the gradients: float16, bfloat16, float32, float64, complex64 or complex128. ``"SUM"`` also
             allows int32 and int64. Pass a name, or a dtype of NumPy or of an imported framework.
-        shape: the shape of the table, `[rows, *row]`. An unknown size is None. To accept any shape, pass None, `()` or
-            `[]` as the whole shape.
+        shape: the shape of the table, `[num_rows, *row_shape]`. An unknown size is None. To accept any shape, pass
+            None, `()` or `[]` as the whole shape.
         reduction_type: ``"SUM"``, or a mean. ``"MEAN"`` divides each row by the number of gradients that touched it,
             ``"MEAN_BY_COUNT"`` by the number of gradients in the round, and ``"MEAN_BY_WEIGHT"`` by the sum of the
             `weight` arguments with which the round's gradients were submitted.
         keyed: whether any 64-bit value, such as a hash, is a valid id. A uint64 id is then reinterpreted as int64. The
-            number of rows must be None. `gradquorum.Parameters` stores a keyed member as a dynamic (hash) table.
+            number of rows must be None. Use this for a dynamic (hash) embedding table.
 
     Raises:
         InvalidArgumentError: an argument is invalid.

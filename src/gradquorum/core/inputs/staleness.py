@@ -4,10 +4,10 @@ A gradient's *lag* is the number of steps by which it is late: the accumulator's
 `local_step`. A *take* is a `take_grad` call. A *round* is the gradients that one take averages. The policies are:
 
 =====================  =====================================================================================
-``"strict"``           Only lag 0 counts; all other gradients are dropped (`STALE`). This is TensorFlow's rule.
+``"strict"``           Only lag 0 counts; all other gradients are dropped. This is TensorFlow's rule.
 `Window` ``(k)``       A gradient with a lag up to k counts in full; an older gradient is dropped.
 `Weighted` ``(w)``     A late gradient has the weight `w(lag)`, in the sum and in the denominator of a mean.
-`Defer` ``()``         A late gradient is kept and counts in full in the next round (`DEFERRED`).
+`Defer` ``()``         A late gradient is kept and counts in full in the next round.
 =====================  =====================================================================================
 
 Late gradients still undergo the accumulator's usual checks: for row shapes, duplicates, NaN and infinity
@@ -121,12 +121,13 @@ class Weighted(AbstractStaleness):
 
     A weight is rounded to `accumulate_dtype`, the dtype of the sums. Denominators are summed in float64 and rounded
     once. The default ``"exponential"`` weights are powers of two, so they are exact. Weighted values below 1e-38 lose
-    precision in float32 sums, but not with ``accumulate_dtype="float64"``. With ``"MEAN"``, a round holds 24 more bytes
-    for each row that late gradients touched. A round normally uses at most 3 times the memory of its distinct rows. If
-    the rows are very short, the extra bytes can raise that factor to 6.
+    precision in float32 sums, but not with ``accumulate_dtype="float64"``.
+
+    A round normally uses at most 3 times the memory needed to store each touched row once. With ``"MEAN"``, each row
+    that late gradients touched takes 24 more bytes. For very short rows, this can raise the factor from 3 to 6.
 
     A custom weight function is called again if the step advances during `apply_grad`. If the function raises,
-    `apply_grad` raises too, unless the gradient was already submitted (`DUPLICATE`). Code is never sent to other
+    `apply_grad` raises too, unless the gradient duplicates an earlier submission. Code is never sent to other
     processes, so accumulators on Ray or on a server reject a custom function.
 
     Args:
@@ -154,8 +155,8 @@ class Weighted(AbstractStaleness):
         Two papers use similar weights. One divides the learning rate by the staleness (Zhang, Gupta, Lian and Liu,
             "Staleness-aware Async-SGD for Distributed Deep Learning", IJCAI 2016). The other has a polynomial weight,
             which is 1 / (1 + lag) for exponent 1 (Xie, Koyejo and Gupta, "Asynchronous Federated Optimization", 2019).
-            Both papers scale the *update*. Here, the weight is relative to the other gradients of the round: with a
-            mean, a row that only late gradients touched is their weighted average.
+            Both papers scale the *update*. Here, a mean divides by the sum of the weights. So with ``"MEAN"``, a row
+            is not scaled down even if all of its gradients are late.
     """
 
     __slots__ = ("_function",)
@@ -241,10 +242,10 @@ class Defer(AbstractStaleness):
 
     * Every deferred gradient ends up in the result of exactly one take, or is counted by `discard` or `close`.
     * A late gradient that exceeds the next round's `max_per_worker` is `REFUSED`.
-    * A take with ``exact=True`` takes only as many gradients as it asked for. The others enter the next round first. If
-      a worker thereby reaches `max_per_worker`, its deferred gradient waits for one more round.
-    * A take fails if too few workers remain to reach its quorum. That check counts deferred gradients toward the next
-      round, even if their worker has left.
+    * A take with ``exact=True`` leaves surplus gradients, which enter the next round ahead of the deferred gradients.
+      If a worker's surplus reaches `max_per_worker`, that worker's deferred gradients wait for one more round.
+    * A take fails if so many workers have left that its quorum is out of reach. A deferred gradient still counts toward
+      the next round's quorum after its worker has left.
 
     Example:
         >>> import gradquorum as gq

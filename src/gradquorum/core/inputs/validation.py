@@ -4,7 +4,7 @@ The checks run in TensorFlow's order, and use its error message where it has one
 section "Checks" of docs/guarantees.md.
 
 A *member* is one parameter whose gradients an accumulator collects. Its *spec* declares its dtype and shape. A *round*
-is the gradients of one step. The argument `where` is a prefix for error messages: "" or the member's name.
+is the set of gradients for one step. The argument `where` is a prefix for error messages: "" or the member's name.
 """
 
 from __future__ import annotations
@@ -90,10 +90,10 @@ def empty_sparse(spec: SparseSpec) -> CheckedSparse:
 
 
 def without_weighted(members: Iterable[SparseSpec | DenseSpec], gradients: CheckedGradient) -> CheckedGradient:
-    """Given a gradient whose weight is 0, return it with an empty part for each member that uses a weighted mean.
+    """Return a gradient with an empty part for each member that uses a weighted mean.
 
-    Multiplying these parts by 0 instead would keep their NaNs. Also, if all weights in a round were 0, the mean would
-    divide by 0.
+    Call this if the worker gave the gradient the weight 0. Multiplying the parts by 0 instead would keep their NaNs.
+    Also, if all weights in a round were 0, the mean would divide by 0.
     """
     return [
         _emptied(part) if spec.reduction_type == "MEAN_BY_WEIGHT" and part.late_error is None else part
@@ -114,7 +114,7 @@ def check_sparse(
 
     Args:
         spec: the member's spec.
-        where: the prefix of error messages: "" or the member's name.
+        where: the prefix of error messages.
         indices: the ids, `[n]`.
         values: the rows, `[n, *row]`.
         shape: the shape of the whole table, or None.
@@ -131,7 +131,7 @@ def check_sparse(
         check_order(where, indices, values, spec.dtype)
         raise
     if ids.ndim != 1:  # check 3
-        # Guess whether the caller passed the ids as `values`. A list of ids may have been converted to floats above.
+        # Guess whether the caller passed the ids as `values`. If `array` is a copy, it may come from a list of ints.
         may_be_ids = spec.dtype.kind == "i" or not borrowed
         is_swapped = may_be_ids and ids.ndim > 1 and array.shape == ids.shape[:1] and len(spec.shape) != 1
         hint = _SWAPPED if is_swapped else _SEVERAL_DIMS if array.ndim >= ids.ndim > 1 else ""
@@ -150,7 +150,7 @@ def check_sparse(
     if shape is not None:
         dims = as_dims("grad_shape", shape, unknown=(None, -1))
         _check_grad_shape(where, spec.shape, dims)  # checks 6, 7
-    if not spec.keyed:
+    if not spec.keyed:  # A keyed member is a hash table, in which any id is valid.
         _check_range(where, ids, _known_rows(spec.shape, dims))  # checks 8, 9
     row_shape = array.shape[1:]
     if not 0 < array.size <= _SURELY_FITS:

@@ -56,7 +56,7 @@ class TakeTimes(Struct, array_like=True, gc=False):
 
 
 class Totals(Struct, array_like=True, frozen=True, gc=False):
-    """A count of takes, and the total seconds spent waiting for a quorum, averaging, and updating the parameters."""
+    """A count of takes, and the seconds spent waiting for a quorum, averaging (`merge`) and updating parameters."""
 
     num_takes: int = 0
     wait: float = 0.0
@@ -81,6 +81,7 @@ class WorkerRecord(Struct, array_like=True, gc=False):
     name: bytes
     """The worker's name, encoded by `to_worker`."""
     counts: dict[str, int]
+    """The number of gradients by `ApplyStatus` value, such as "stale"."""
     joined: float | None
     events: list[Event]
     is_live: bool
@@ -94,7 +95,7 @@ class Recording(Struct, array_like=True, gc=False):
     is_waiting: bool
     """Whether a take is waiting for gradients."""
     counts: dict[str, int]
-    """The gradient counts of unnamed and evicted workers, by `ApplyStatus` value, such as "stale"."""
+    """The gradient counts of unnamed and evicted workers, by `ApplyStatus` value."""
     workers: list[WorkerRecord]
     """The named workers, in order of first appearance."""
     starts: list[float]
@@ -191,7 +192,7 @@ class Activity:
         self._expired_seconds += monotonic() - called
 
     def detached(self, step: int, called: float, num_initial: int) -> TakeTimes:
-        """Record that a take got the gradients of `step`. `num_initial` gradients carry over to the next step."""
+        """Record that a take reached its quorum in `step`. The next step starts with `num_initial` gradients."""
         now, takes, following = monotonic(), self._takes, step + 1
         times = TakeTimes(step, called - self._expired_seconds, now)
         self._expired_seconds = 0.0
@@ -212,13 +213,13 @@ class Activity:
                 times.published = now
 
     def updated(self, step: int) -> None:
-        """Record the end of an update that continued after its step was published, as happens on Ray."""
+        """Record the end of a parameter update. On Ray, `step` may be published before that update has finished."""
         now, times = monotonic(), self._takes[-1] if self._takes else None
         if times is not None and times.published is not None and step == times.step + 1:
             times.published, self._starts[step % RECENT_STEPS] = now, (step, now)
 
     def restarted(self, step: int, num_initial: int) -> None:
-        """Record that a step restarts with `num_initial` gradients, after `set_global_step`, a restore or a discard."""
+        """Record that a step restarts with `num_initial` gradients, for example after a checkpoint is restored."""
         self._starts[step % RECENT_STEPS] = step, monotonic()
         if self.arrivals is not None:
             self.arrivals.restart(step, num_initial)

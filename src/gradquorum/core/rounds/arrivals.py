@@ -4,8 +4,7 @@ A *round* is the gradients of one step. A stale gradient is recorded in the roun
 times are measured from the moment when the previous round reached its quorum. So they include the time needed to
 average the previous round and update the parameters.
 
-A gradient that was carried over from an earlier round arrives at time 0. The `Defer` policy carries over late
-gradients, and ``take_grad(exact=True)`` carries over those beyond the quorum.
+An accumulator can be set to carry late or surplus gradients over to the next round. Such a gradient arrives at time 0.
 
 For one recorded round, let ``T(1) <= T(2) <= ... <= T(m)`` be the arrival times of its m gradients. A quorum of N would
 have waited ``T(N)``, and all later gradients would have been late. This assumes that the workers would have behaved the

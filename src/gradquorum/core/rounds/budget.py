@@ -18,9 +18,9 @@ from gradquorum.core.system.locks import AnyLock
 
 
 class Budget:
-    """The memory budget of one accumulator. It shares the lock of `Round`, the accumulator's state machine.
+    """The memory budget of one accumulator. The accumulator counts the bytes in use, and passes in its own lock.
 
-    ``_line`` is the queue of waiting applies, and is guarded by ``_lock``. The `Round` counts the bytes in use.
+    ``_line`` is the queue of waiting applies, and is guarded by ``_lock``. Each entry of the queue is a `Waiter`.
     """
 
     def __init__(self, lock: AnyLock, max_bytes: int | None, *, block: bool) -> None:
@@ -63,7 +63,7 @@ class Budget:
         return self.add_waiter(handle)
 
     def add_waiter(self, handle: Handle) -> Waiter:
-        """Queue and return a waiter, without checking that it can ever be served. The caller holds the lock."""
+        """Queue and return a waiter, without the checks that `enqueue` makes. The caller holds the lock."""
         return join_queue(self._line, handle)
 
     def end_wait(self, deadline: Deadline) -> None:

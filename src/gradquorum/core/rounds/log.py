@@ -48,7 +48,7 @@ class Log:
     def append(self, gradient: Contribution) -> None:
         """Append a gradient to a new log that is not in use yet.
 
-        Ctrl-C can leave this method half done. So `Round` does not call it when it appends to a log that is in use.
+        Do not call this on a log that is in use, because Ctrl-C could leave the log half updated.
         """
         self.contributions.append(gradient)
         self.num_gradients += 1
@@ -62,10 +62,10 @@ class Log:
         return Log.of(self.contributions[:number], unknown_shapes), Log.of(self.contributions[number:], unknown_shapes)
 
     def followed_by(self, late: Log, max_per_worker: int | None, unknown_shapes: RowShapes) -> tuple[Log, Log]:
-        """Return a copy of this log with the `late` gradients appended, and a log of those that do not fit.
+        """Append the stale gradients in `late` to a copy of this log. Return the copy, and a log of those left out.
 
-        A late gradient does not fit if its worker has reached `max_per_worker`, or if its row shape differs from the
-        log's. Such a gradient waits for another step.
+        A gradient is left out if its worker has reached `max_per_worker`, or if its row shape differs from the log's.
+        Such a gradient waits for another step.
         """
         together, waiting = Log.of(self.contributions, unknown_shapes), Log(unknown_shapes)
         for gradient in late.contributions:

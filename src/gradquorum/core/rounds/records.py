@@ -1,10 +1,10 @@
 """The arguments and results of `Round`, the accumulator's state machine.
 
 A *round* is the gradients of one step. The current, or *open*, round collects them in a list, the *log*. At the quorum,
-the round is *detached*: it stops collecting, and a `take_grad` call merges its gradients into their mean or sum.
+the round is *detached*: it stops collecting. A `take_grad` call then merges the gradients into their mean or sum. The
+round is *delivered* when that call returns the result.
 
-A *member* is one of the parameters whose gradients are collected. An accumulator group can have several members, and a
-plain accumulator has one.
+An accumulator can collect gradients for several parameters, which are called its *members*.
 """
 
 from __future__ import annotations
@@ -58,9 +58,9 @@ def check_row_shapes(row_shapes: RowShapes, offered: RowShapes) -> None:
 
 
 class LagConflict(Exception):
-    """A gradient was scaled for its *lag*, the number of steps that it is late, but the global step has since changed.
+    """A gradient was scaled by the wrong factor, because the accumulator's step changed in the meantime.
 
-    The caller scales the gradient for the new `lag` and retries.
+    The factor depends on `lag`, the number of steps that the gradient is late. The caller scales it again and retries.
     """
 
     def __init__(self, lag: int) -> None:
@@ -73,7 +73,7 @@ class NotFinite(Exception):
 
 
 CONTRIBUTION_BYTES = 1 << 10
-"""The approximate overhead of a contribution beyond its rows, for Python objects and engine structures."""
+"""The approximate memory that a log entry needs for Python and C++ objects, in addition to its rows."""
 
 
 class ApplyOptions(Struct, frozen=True, eq=False, gc=False):
@@ -91,7 +91,7 @@ class Contribution(Struct, eq=False, weakref=True):
     """An entry of a log: one accepted gradient, or the sum of several.
 
     It has one *block* for each member, which holds that member's data. With ``copy=False``, a block may borrow the
-    caller's array. The receipt that `apply_grad` returns then holds a weak reference to the contribution, to tell the
+    caller's array. The result of `apply_grad` then holds a weak reference to the contribution. That reference tells the
     caller when the array is no longer in use.
 
     Attributes:
@@ -101,8 +101,8 @@ class Contribution(Struct, eq=False, weakref=True):
         finite: False if the gradient was checked and contains a NaN or an infinity.
         lent: whether a block borrows one of the caller's arrays.
         num_gradients: 1, or the number of gradients in the sum.
-        worker: the worker that applied the gradient, or None if it is unnamed.
-        sequence: the worker's sequence number for the gradient, or None.
+        worker: the name of the worker that submitted the gradient, or None if it gave no name.
+        sequence: the worker's own number for the gradient, or None. It is used to detect duplicates.
         lag: how many steps late the gradient was. It is 0 unless late gradients are scaled down (`gq.Weighted`).
         vanishes: whether the weight of this late gradient has underflowed to 0, which makes the gradient stale.
     """
@@ -130,8 +130,8 @@ class Batch(Struct, eq=False):
         step: the global step before the round was detached.
         serial: a number that increases from round to round. Lower numbers are delivered first.
         workers: the named workers that contributed, each listed once.
-        kept: in low-memory mode, the merged data by member index. In that mode a merge destroys its input, so the retry
-            of a failed merge needs this data.
+        kept: the results merged so far, by member index, for the retry of a failed merge. It is used only after
+            `RoundHost.low_memory`, which makes a merge free its input.
     """
 
     contributions: list[Contribution]
@@ -152,7 +152,8 @@ class Merged(Struct, frozen=True, eq=False):
     """The result of merging a round.
 
     Attributes:
-        members: each member's result: `(indices [r], values [r, *row], counts [r])` if sparse, an array if dense.
+        members: each member's result: an array if dense, or `(indices, values, counts)` if sparse. `counts` is the
+            number of gradients that touched each row.
         num_gradients: the number of gradients in the round.
         step: the global step before the round was detached.
         workers: the named workers that contributed, sorted.
@@ -204,7 +205,7 @@ class Overview(NamedTuple):
     num_taken_ever: int
     """The total number of gradients in all taken rounds."""
     num_undelivered: int
-    """The number of detached rounds that are *undelivered*: they wait for a `take_grad` call to return them."""
+    """The number of rounds that are detached but not yet delivered."""
     num_bytes: int
     """The memory of all undelivered gradients."""
     workers: tuple[int | str, ...]
@@ -221,7 +222,6 @@ class Snapshot(NamedTuple):
     num_stale: int
     log: list[Contribution]
     num_gradients: int
-    """The number of gradients in `log`."""
     row_shapes: RowShapes
     accepted: dict[int | str, int]
     """The number of gradients in `log` from each named worker."""

@@ -23,10 +23,11 @@ with statements that nothing can interrupt. These statements follow the line ``#
 also create no tuple, list, dict or slice, because on CPython 3.11 such an allocation may start the garbage collector
 and run finalizers. Calls such as ``wake()`` come only after the state has changed.
 
-* An exception can leave two things undone: serving a take whose quorum is complete, and passing the round of an
-  abandoned ticket on to the next take. Calls begin with `_recover`, which does both.
-* A signal handler or finalizer may call the same `Round`. It runs in the same thread, so the reentrant lock admits it.
-  Each commit changes ``_version``, so the interrupted call notices and restarts its preparation.
+An exception between two transitions can leave work undone: serving a take whose quorum is complete, or passing the
+round of an abandoned ticket on to the next take. So methods begin with `_recover`, which does both.
+
+A signal handler or finalizer may itself call this `Round`. It runs in the same thread, so the reentrant lock admits it.
+Each commit changes ``_version``, so the interrupted call notices and restarts its preparation.
 
 Ctrl-C in some kinds of loop would leave the lock held. `gradquorum.core.system.locks` lists the loops to avoid.
 """
@@ -74,7 +75,7 @@ from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
 
 MAX_STEP = 2**63 - 1
 _COMPACTION_SECONDS = 0.1
-"""The seconds that an apply waits for a compaction before it checks whether the compaction was abandoned."""
+"""The seconds that an apply waits for a compaction before it checks whether the compaction was interrupted."""
 # Looking up a member on its enum class is slow.
 _ACCEPTED, _STALE, _DEFERRED = ApplyStatus.ACCEPTED, ApplyStatus.STALE, ApplyStatus.DEFERRED
 
@@ -119,7 +120,7 @@ class Round:
         self._max_per_worker = max_per_worker
         self._is_bounded = max_bytes is not None
         """Whether there is a memory budget."""
-        self._compact_from_bytes = compact_from_bytes
+        self._compact_from_bytes = compact_from_bytes  # Each round starts with this as its `compact_above_bytes`.
         self._staleness = staleness
         self._weighs = staleness.weighs
         """Whether late gradients are weighted by their lag."""
@@ -245,12 +246,12 @@ class Round:
                     marks = self._marks.get(worker, NO_MARKS)
                     first = marks.status_of(sequence)
                     if first is not None:
-                        self._version += 1  # The worker may be rejoining after it left.
+                        self._version += 1  # `join` changes the state if the worker had left.
                         self._membership.join(worker, self._open, self._deferred)
                         count = log.num_gradients
                         receipt = ApplyReceipt(ApplyStatus.DUPLICATE, step, self.lag_of(local_step), count, first)
                         self.activity.judged(worker, ApplyStatus.DUPLICATE, step, 0)
-                        self._serve()  # If all expected workers have now joined, a quorum may prove unreachable.
+                        self._serve()  # Unreachable quorums are detected only once all expected workers have joined.
                         return receipt
                 status, lag = _ACCEPTED, 0
                 if local_step is not None and local_step < step:
@@ -364,7 +365,7 @@ class Round:
             # Another thread's compaction may free memory, and wakes us when it ends. Never wait for a compaction in
             # this thread: we are a signal handler that interrupted it, so it cannot continue until we return.
             is_elsewhere = compaction is not None and compaction.thread != threading.get_ident()
-            del compaction  # An interrupted compaction counts as abandoned only once nothing references it.
+            del compaction  # Our reference would make an interrupted compaction look as if it were still running.
             if is_elsewhere and not deadline.passed:
                 waiter = self.budget.add_waiter(handle)
                 deadline = Deadline(deadline.left(_COMPACTION_SECONDS))
@@ -408,7 +409,7 @@ class Round:
             if self._queue:
                 if ticket.wake is None and not ticket.decided:
                     ticket.prepare_to_wait()
-                self.budget.notify_waiters()  # Waiting applies must fail if this quorum exceeds the budget.
+                self.budget.notify_waiters()  # Waiting applies must fail if this take's gradients cannot all fit.
 
     def expire(self, ticket: Ticket) -> None:
         """Fail a take that has timed out, unless it has already been served or failed."""
@@ -466,7 +467,10 @@ class Round:
         check_may_wait(self._lock)
 
     def reclaim_abandoned(self) -> int:
-        """Keep the rounds of abandoned tickets for later takes. Return how many gradients were lost to `close`."""
+        """Keep the rounds of abandoned tickets for later takes.
+
+        If the accumulator is closed, these rounds are lost instead. Return the number of gradients lost in this way.
+        """
         with self._lock:
             self._recover()
             orphaned = self._num_orphaned
@@ -577,13 +581,13 @@ class Round:
     def _fail_unsatisfiable(self) -> bool:
         """Fail the takes whose quorum the remaining workers cannot reach. Return whether there were any."""
         ended = False
-        # These are the most gradients that the open round and a later round can collect.
+        # The open round can collect at most `now` gradients, and a later round at most `later`.
         now, later = self._membership.max_gradients(self._open), self._membership.max_gradients(self._deferred)
         if now is None or later is None:
             return False
         for ticket in list(self._queue):
             is_head = bool(self._queue) and self._queue[0] is ticket
-            # A take behind the head gets the open round if the takes before it fail, and a later round otherwise.
+            # A take that is not first in the queue may still get the open round, if the takes before it fail.
             possible = now if is_head else max(now, later)
             if ticket.num_required <= possible:
                 continue
@@ -695,7 +699,7 @@ class Round:
             self._undelivered = []
             self.set_step(handle, step)
             self.publish(handle, step)
-            self._serve()  # The gradients of departed workers are gone, so a take may now be unsatisfiable.
+            self._serve()  # Workers that have left cannot resend their gradients, so a take may now fail.
         del dropped  # Free them outside the lock, because a user's array may have a finalizer.
 
     # Workers
@@ -708,7 +712,7 @@ class Round:
             self._version += 1
             self._membership.join(worker, self._open, self._deferred)
             self.activity.joined(worker)
-            self._serve()  # If all expected workers have now joined, a quorum may prove unreachable.
+            self._serve()  # Unreachable quorums are detected only once all expected workers have joined.
 
     def leave(self, worker: Worker, why: str | None = None) -> None:
         """Mark a worker as having left. Takes that fail as a result include the reason `why` in their error."""
@@ -923,7 +927,7 @@ class Round:
             self._check_open(handle)
             count, dropped = self._clear()
             self.activity.restarted(self.step, self._open.num_gradients)
-            self._serve()  # The gradients of departed workers are gone, so a take may now be unsatisfiable.
+            self._serve()  # Workers that have left cannot resend their gradients, so a take may now fail.
         del dropped  # Free them outside the lock, because a user's array may have a finalizer.
         return count
 

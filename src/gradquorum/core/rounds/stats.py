@@ -30,20 +30,20 @@ class WorkerStats:
     The *delay* of a gradient is the time from the start of its step to its arrival. A step starts when it is published.
     A step that is never published starts when the accumulator advances to it.
 
-    A gradient's step is the `local_step` passed to `apply_grad`. The default is the first step that began after the
-    worker's previous gradient. For a step more than 128 steps old, the delay is measured from that previous gradient.
+    A gradient's step is the `local_step` passed to `apply_grad`, or else the first step that began after the worker's
+    previous gradient. If the step is over 128 steps old, the delay starts at the previous gradient's arrival.
 
     Attributes:
         name: the worker's name.
         accepted: the number of its gradients that were accepted.
         stale: the number that were dropped as stale.
-        other: the number whose `ApplyStatus` was `DEFERRED`, `SKIPPED`, `REFUSED` or `DUPLICATE`.
+        other: the number that were deferred, skipped, refused or duplicates. `Stats` explains these outcomes.
         median_delay: the median delay of its last 64 gradients, in seconds; None if there are no gradients.
         p95_delay: the 95th percentile of the same delays.
         last_heard: the seconds since its last gradient; None if it has sent none.
-        overdue: the seconds since its next gradient became due; 0 if it has left. A gradient is due once a newer step
-            has begun. The value grows only while a take is waiting or other workers are sending.
-        is_live: False if the worker has left.
+        overdue: the seconds since its next gradient became due; 0 unless `is_live`. Each new step makes a gradient
+            due. The value grows only while a take is waiting or other workers are sending.
+        is_live: False if the worker has left the accumulator, for example by calling `leave`.
     """
 
     name: int | str
@@ -129,7 +129,7 @@ class Gradient(NamedTuple):
 
 
 def gradients_of(worker: WorkerRecord) -> Iterator[Gradient]:
-    """Yield a worker's recent gradients whose delay is known, oldest first. Delays exclude time before it joined."""
+    """Yield a worker's recent gradients with a known delay, oldest first. No delay starts before the worker joined."""
     previous = worker.joined if sum(worker.counts.values()) == len(worker.events) else None
     for start, arrival, status in worker.events:
         start = previous if start is None else start
@@ -213,7 +213,7 @@ def _slowness(worker: WorkerStats) -> float:
 
 
 def _steps_per_second(recording: Recording) -> float:
-    takes = recording.takes
+    takes = recording.takes  # A take's `detached` is the time at which it reached its quorum.
     if len(takes) < 2 or takes[-1].detached == takes[0].detached:
         return 0.0
     while_running = (len(takes) - 1) / (takes[-1].detached - takes[0].detached)

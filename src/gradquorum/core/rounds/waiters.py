@@ -5,7 +5,7 @@ wakes the blocked call. A *take* is a `take_grad` call.
 
 The class `Round` holds an accumulator's state. "The lock" below is the lock that guards this state.
 
-The statements after ``# Commit.`` change state without calling a function, so Ctrl-C cannot interrupt them halfway.
+Python handles Ctrl-C only at calls and loop jumps. So the assignments after ``# Commit.`` happen all or not at all.
 """
 
 from __future__ import annotations
@@ -43,10 +43,7 @@ class Waiter(Struct, eq=False):
 
     handle: Handle
     wake: Callable[[], Any] | None = None
-    """The function that wakes the caller, or None if it is not blocked.
-
-    It is a C function, so no user code runs under the lock and no signal handler can intervene.
-    """
+    """A C function that wakes the caller, or None if the caller is not blocked. It runs no Python code."""
     error: BaseException | None = None
     """The error that ended the wait. Guarded by the `Round`'s lock until the waiter is woken."""
     _gate: Any = None
@@ -93,8 +90,9 @@ class Ticket(Waiter, eq=False, kw_only=True):
     batch: Batch | None = None
     """The gradients that the take will average. Guarded by the `Round`'s lock until the waiter is woken."""
     called: float = field(default_factory=monotonic)
+    """The time at which the take was called."""
     times: TakeTimes | None = None
-    """The take's timestamps, if the take advanced the global step. Guarded by the `Round`'s lock."""
+    """The take's timestamps, if its gradients completed a step. Guarded by the `Round`'s lock."""
 
     @property
     def decided(self) -> bool:

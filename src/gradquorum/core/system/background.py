@@ -22,7 +22,7 @@ from gradquorum.core.system.threads import Daemon
 _MAX_THREADS = 32
 _MAX_IDLE = 2
 _MAX_CANCELLED = 64
-"""The heap of timers is rebuilt without its canceled timers once they exceed both this number and half the heap."""
+"""Canceled timers are purged once there are more than this many, and they make up over half of all timers."""
 
 
 class Timer:
@@ -61,14 +61,14 @@ class Background:
     def start(self) -> None:
         """Start the threads unless they are already running.
 
-        Each thread registers itself once it runs, so a thread that fails to start is never counted.
+        Each new thread updates `_num_threads` or `_watching` itself, so a failed start leaves them correct.
         """
         self._add_thread()
         if not self._watching:
             Daemon(self._run_timers, "timers").start()
 
     def _add_thread(self) -> None:
-        """Start a thread if none is idle, up to the limit. Busy threads may be blocked in user callbacks."""
+        """Start a thread if none is idle, up to the limit, so that a blocked user callback delays no other job."""
         if self._num_idle == 0 and self._num_threads < _MAX_THREADS:
             Daemon(self._run_jobs, "merge").start()
 

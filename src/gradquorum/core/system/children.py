@@ -25,7 +25,7 @@ while question := os.read(0, 1):
         question = bytes(1)
     os.write(1, question)
 """
-"""The observer's program. It reads a signal number. It replies 0 if that signal is pending, or else the number."""
+"""The observer's program. It echoes each signal number that it reads, but replies 0 if it got that signal too."""
 
 
 def wait_for(command: list[str], environment: dict[str, str]) -> int:
@@ -61,7 +61,7 @@ def wait_for(command: list[str], environment: dict[str, str]) -> int:
 
 @contextlib.contextmanager
 def _observer(numbers: list[signal.Signals]) -> Iterator[Callable[[int], int]]:
-    """Yield a function that maps a received signal to 0 if the whole process group got it, or else to its number.
+    """Yield a function that takes a signal number and returns it, or returns 0 if the whole group got the signal.
 
     A signal does not say whether it was sent to a process or to its group. So we start an idle observer process in
     our group, which blocks the signals in `numbers`. If a signal is pending in the observer, the whole group got it.

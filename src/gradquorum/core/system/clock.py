@@ -31,7 +31,7 @@ class Deadline:
         return monotonic() >= self.at
 
     def check(self) -> None:
-        """Do nothing. The server's subclass overrides this hook to raise if the client has canceled the call."""
+        """Do nothing. A subclass can raise here to end a wait early, for example if a client has disconnected."""
 
     def left(self, at_most: float = threading.TIMEOUT_MAX) -> float:
         """Return the remaining seconds, clamped to `[0, at_most]`."""

@@ -1,7 +1,7 @@
 """Fork hooks, and detection of how this process was forked.
 
-A fork does not make shared memory copy-on-write, so `segments.py` normally copies this library's shared memory for the
-child. Copying is too slow for callers that fork often, such as PyTorch's `DataLoader`. This module recognizes those
+A forked child's writes to shared memory would change the parent's parameters, so `segments.py` normally gives the child
+a copy. Copying is too slow for callers that fork often, such as PyTorch's `DataLoader`. This module recognizes those
 callers by inspecting the call stack.
 """
 

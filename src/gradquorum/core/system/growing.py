@@ -59,7 +59,7 @@ class GrowingFile:
         self._outgrown: dict[int, pages.Bytes] = {}
         """Each region's old, smaller mapping. It is unmapped gradually, to avoid stalling a training step."""
         self._allowance = 4 * _STEP_BYTES
-        """The bytes that may be reserved before the next call of `available_bytes`, which is slow."""
+        """How many more bytes `reserve` may allocate before it checks the free memory again. That check is slow."""
 
     def array(self, region: int, dtype: Any, row: tuple[int, ...], length: int) -> NDArray[Any]:
         """Return a region's array with the shape `[length, *row]`. Previously returned arrays stay valid.
@@ -85,7 +85,7 @@ class GrowingFile:
             ) from None
 
     def reserve(self, region: int, dtype: Any, row: tuple[int, ...], length: int) -> NDArray[Any]:
-        """Return the same rows as `array`, and allocate their memory now, so that no write to them can fail.
+        """Call `self.array`, and allocate memory for the returned rows now, so that no write to them can fail.
 
         Raises:
             ResourceExhaustedError: there is not enough memory or address space.

@@ -8,9 +8,9 @@ and where a loop jumps back. An exception at any of these three points would lea
   for signals right after it advances an iterator, so this module makes an iterator call `acquire`.
 * On entry to an `__exit__` that is written in Python. This module uses the lock's own C function as `__exit__`.
 * At a conditional jump back to the start of a loop, which CPython 3.12 to 3.14 treat as outside the enclosing ``with``
-  (python/cpython#130279). No lock class can fix that. So a lock's ``with`` block must contain no ``while condition``,
-  no loop that ends in an ``if``, no comprehension with an ``if``, and no `all` or `any` of a generator expression. Move
-  such code into a function. A generator expression can also replace the comprehension. A test checks this rule.
+  (python/cpython#130279). No lock class can fix that. So a test forbids these in a lock's ``with`` block:
+  ``while condition``, a loop whose body ends in an ``if``, a comprehension with an ``if``, and `all` or `any` of a
+  generator expression. Move such code into a function, or rewrite the comprehension as a generator expression.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ def try_acquire(lock: AnyLock, seconds: float = 0.0) -> Iterator[bool]:
 class Condition(_GuardedLock):
     """A condition variable with a reentrant lock, like `threading.Condition`.
 
-    Do not call `wait` while holding the lock more than once. An interrupted `wait` may reacquire the lock only once.
+    Do not call `wait` while holding the lock more than once. After Ctrl-C, the lock might be held only once.
     """
 
     __slots__ = ("_condition",)

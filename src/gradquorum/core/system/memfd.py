@@ -8,8 +8,8 @@ change. So another process that maps it can write wrong values, but can never ca
 A *handle* consists of a process id, a file descriptor in that process, and the memfd's unique name. Another process
 opens the descriptor through /proc, and verifies the name. So a handle can be unpickled any number of times, for as long
 as the handle's process keeps the memfd open. A handle works in a forked or spawned child, and in an unrelated process
-of the same user. In contrast, `multiprocessing.reduction.DupFd` is simple only while a child is being started. At any
-other time, `DupFd` needs a thread and a socket in the sender, and its handle can be used only once.
+of the same user. We avoid `multiprocessing.reduction.DupFd`: to reach a process that is already running, it needs a
+thread and a socket in the sender, and its handle can be used only once.
 """
 
 from __future__ import annotations
@@ -197,7 +197,7 @@ class MemoryFile:
             _entered[entry] = descriptor
             fcntl.flock(descriptor, fcntl.LOCK_EX)
             return call(*arguments)
-        finally:  # Ctrl-C can raise after any of these calls, so nest a second `finally`.
+        finally:  # The nested `finally` closes the descriptor even if Ctrl-C arrives during the unlock.
             try:
                 fcntl.flock(descriptor, fcntl.LOCK_UN)  # Closing is not enough if a forked child shares the lock.
             finally:

@@ -16,13 +16,13 @@ from pathlib import PurePosixPath
 from gradquorum.core.system.support import is_windows
 
 LARGE_BYTES = 1 << 24
-"""The smallest allocation that is checked first. A check reads several files, which is too slow for small ones."""
+"""Callers do not check the memory before an allocation below this size, because a check reads several files."""
 
 _FILES = {
     1: ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_"),
     2: ("memory.max", "memory.current", ""),
 }
-"""The limit file, the usage file and the prefix of the totals in `memory.stat`, by cgroup version."""
+"""By cgroup version: the limit file, the usage file, and the prefix of the hierarchical counters in `memory.stat`."""
 _USUAL_MOUNTS = {1: "/sys/fs/cgroup/memory", 2: "/sys/fs/cgroup"}
 
 

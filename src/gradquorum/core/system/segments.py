@@ -1,4 +1,4 @@
-"""Shared memory that a forked child cannot change, and that can be converted to private memory in place.
+"""Shared memory that is protected from a forked child's writes. It can be converted to private memory in place.
 
 A worker pool keeps parameters here, so that its workers can read them. A fork does not make shared pages copy-on-write,
 so a child's writes would change the parent's parameters. To prevent that, the parent copies the pages before a fork,
@@ -67,7 +67,7 @@ class Segment:
         return offset
 
     def free(self, offset: int) -> None:
-        """Release an extent's memory. If a follower may read the extent, keep it until the segment is freed."""
+        """Release an extent's memory. If a follower may read the extent, the pages stay until the segment is freed."""
         if os.getpid() == self.handle.process:
             num_bytes = self._extents.pop(offset)
             if self not in _shared or not self._is_followed(offset):
@@ -144,7 +144,7 @@ class Segment:
             self._may_miss_followers = True
 
     def _leave_parent(self) -> None:
-        """In a forked child, replace the shared mapping by the parent's copy, or else by a copy-on-write mapping."""
+        """In a forked child, map the copy that the parent made. If the parent made no copy, become a follower."""
         if snapshot := _copies.get(self):
             snapshot.install(len(self.memory))
         elif self._file is not None:

@@ -14,10 +14,10 @@ _SIGNALS = [getattr(signal, name) for name in _NAMES if hasattr(signal, name)]
 
 
 class HeldSignals:
-    """A context manager that defers signal handlers from the call of `hold` to the end of the ``with`` block.
+    """A context manager that defers signal handlers. Deferring starts only when `hold` is called.
 
-    At the end of the block, the deferred handlers run, and may raise. Python runs handlers only in the main thread, so
-    this class is a no-op in any other thread.
+    The deferred handlers run when the ``with`` block ends, and may raise. Python runs handlers only in the main thread,
+    so this class is a no-op in any other thread.
     """
 
     def __init__(self) -> None:

@@ -34,7 +34,7 @@ class Daemon(threading.Thread):
             # `Thread.start` waits on an event. A signal handler can raise before that wait has reacquired the event's
             # lock. Releasing the lock then raises a RuntimeError, which masks the handler's exception.
             interrupt = error.__context__
-            if interrupt is None or interrupt is handled:  # `handled` predates this call, so it is no interrupt.
+            if interrupt is None or interrupt is handled:  # `handled` was raised before this call.
                 raise
             raise interrupt from None
         finally:
@@ -83,8 +83,8 @@ class KeyLocks:
 
     def __getitem__(self, key: str) -> Any:
         with self._lock:
-            # Store the lock itself, not the wrapper that `guard` may return. A ``with`` block does not keep the wrapper
-            # alive, so the weak dict would drop the wrapper while the lock is held.
+            # `guard` may wrap the lock to make it safe under Ctrl-C. Store the lock itself: a ``with`` block does not
+            # keep the wrapper alive, so the weak dict would drop the wrapper while the lock is held.
             return guard(self._locks.setdefault(key, threading.RLock()))  # noqa: TID251
 
 

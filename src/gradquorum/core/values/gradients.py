@@ -48,7 +48,7 @@ class SparseGradient:
         indices: the row ids, int64 `[r]`, ascending and unique.
         values: the rows, `[r, *row]`, in the accumulator's dtype.
         num_gradients: the number of gradients in the round.
-        step: the global step before `take_grad` advanced it. `apply_grad` reported this step for these gradients.
+        step: the global step at which the gradients were collected, before `take_grad` advanced it.
         counts: the number of gradients that touched each row, int64 `[r]`.
         workers: the `worker=` names that came with the gradients, sorted with integers before strings.
 

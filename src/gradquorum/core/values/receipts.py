@@ -40,8 +40,8 @@ class ApplyReceipt(Struct, eq=False, gc=False):
         status: what happened to the gradient.
         step: the global step at the time when the gradient was accepted or rejected.
         lag: how many steps late the gradient was, whatever its status; 0 if it was on time.
-        num_accumulated: the number of gradients in the round right after the call, including this gradient if it was
-            accepted. If this gradient completed a quorum, the number is that of the completed round.
+        num_accumulated: the number of gradients in the round, including this gradient if it was accepted. They are
+            counted before a waiting `take_grad` empties the round.
         first_status: for a duplicate, the status of the original gradient, if that is still known.
 
     Example:
@@ -69,9 +69,8 @@ class ApplyReceipt(Struct, eq=False, gc=False):
     def released(self) -> bool:
         """Whether the caller may write to its arrays again.
 
-        This is always True unless `lent` is True. A borrowed array is released when nothing reads it anymore. That
-        happens when `take_grad` has returned the round's mean, or earlier if the accumulator sums or discards the
-        gradient before then.
+        This is always True unless `lent` is True. A borrowed array is released once the accumulator has summed or
+        discarded the gradient, at the latest when `take_grad` has returned the round's mean.
         """
         return self._borrower is None or self._borrower() is None
 

@@ -51,7 +51,7 @@ def printable(text: str) -> str:
 
 
 def worker_label(worker: int | str) -> str:
-    """Return a worker's name as printable text. Different workers have different labels, and none begins with "("."""
+    """Return a worker's name as a unique, printable label. A leading "(" is reserved for labels such as "(other)"."""
     if not isinstance(worker, str):
         return in_digits(worker)
     is_ambiguous = not worker or worker[0] in "'\"(" or worker.lstrip("-").isdigit() or worker.startswith(("0x", "-0x"))

@@ -11,8 +11,8 @@ Each layer imports only from the layers below it:
 * `protocol`, `cluster`, `options`: messages, access to Ray, and `gradquorum.ray.Target`.
 
 When an actor dies, the accumulator rolls back to a state that it has stored on the shards. Workers must then resend the
-gradients that no `take_grad` call has averaged and returned yet. A *durable* accumulator rolls back to its checkpoint
-file instead, and loses nothing. The modules of this package call the period between two rollbacks an *incarnation*.
+gradients whose mean has not been returned yet. An accumulator with a checkpoint file, called *durable*, rolls back to
+that file instead, and loses nothing. The period between two rollbacks is an *incarnation*.
 
 `protocol.messages` describes the path of a gradient, and `protocol.parameters` that of a parameter update.
 """

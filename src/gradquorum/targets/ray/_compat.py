@@ -84,7 +84,7 @@ def may_be_running(actor: Any) -> bool:
 
 
 def held_unpickling_lock() -> Any:
-    """Return the lock that Ray holds while unpickling if this thread holds it, or else None."""
+    """Return Ray's unpickling lock, or None if this thread does not hold that lock."""
     ray = sys.modules.get("ray")
     if ray is None or not ray.is_initialized():
         return None
@@ -141,7 +141,7 @@ class _Hidden:
 def loopback_only() -> Iterator[None]:
     """Make the Ray nodes that this process starts use the loopback address.
 
-    Setting the environment variable is not enough, because Ray has already read it at import.
+    Setting ``RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER=0`` is not enough, because Ray read that variable at import.
     """
     was_enabled = _required("ray._private.ray_constants:ENABLE_RAY_CLUSTER", "local_cluster")
     constants: Any = sys.modules["ray._private.ray_constants"]

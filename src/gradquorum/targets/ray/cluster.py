@@ -14,7 +14,7 @@ from gradquorum.targets.ray.shutdown import guard_shutdown, while_connected
 PREFIX = "gradquorum:"
 """The prefix of our actors' names and namespaces."""
 _MAX_CONCURRENCY = 100_000
-"""The limit on an actor's pending calls. It is high because every client and waiting `take_grad` keeps a call open."""
+"""The limit on an actor's pending calls. Each client keeps one call open, and so does each blocked `take_grad`."""
 ACTOR_OPTIONS = {
     "num_cpus": 0,
     "lifetime": "detached",
@@ -86,7 +86,7 @@ def _job_and_node() -> tuple[str, str]:
 def was_restarted() -> bool:
     """Return whether Ray has restarted the calling actor."""
     with warnings.catch_warnings():
-        # This property is not deprecated, but uses one that is, and every user would see the warning.
+        # Ray implements this property with a deprecated one, so every user would see a warning.
         warnings.simplefilter("ignore", DeprecationWarning)
         return bool(runtime_context().was_current_actor_reconstructed)
 

@@ -36,7 +36,7 @@ def local_cluster(**options: Any) -> Iterator[Any]:
     import ray
 
     try:
-        with confined(), unbound():  # `unbound` keeps Ray from inheriting OpenMP's pinning to one core.
+        with confined(), unbound():  # OpenMP may have pinned this thread to a core. Ray must not inherit that.
             ray.init(address="local", include_dashboard=False, log_to_driver=False, **options)
         yield ray
     finally:
@@ -67,7 +67,7 @@ def confined() -> Iterator[None]:
 def _home() -> str:
     """Return a temporary home folder with a config file that stops Ray from probing for a cloud provider.
 
-    The whole process shares this folder, because Ray writes its authentication token there only once.
+    All clusters of this process use the same folder, because Ray writes its authentication token there only once.
     """
     home = tempfile.mkdtemp(prefix="gradquorum-ray-")
     atexit.register(shutil.rmtree, home, ignore_errors=True)

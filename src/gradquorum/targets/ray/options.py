@@ -45,15 +45,16 @@ class Target:
         another process is using or waiting for the accumulator. A new accumulator never reuses the actors of an earlier
         one.
 
-        The shards can also store a model's weights, for `gradquorum.Parameters`. They then stay alive until the process
-        that created the `Parameters` object closes that object or dies. Until then, it can still save the weights.
+        The shards can also store a model's weights, for `gradquorum.Parameters`, our parameter server. The shards then
+        stay alive, so that the weights can still be saved, until the process that created the `Parameters` object
+        closes that object or dies.
 
     Limits:
-        * Ctrl-C cancels an `apply_grad` call. If the gradient has already been processed, or if that is unknown, a note
-          on the `KeyboardInterrupt` says so.
+        * Ctrl-C cancels an `apply_grad` call. If the cancellation came too late, or may have, a note on the
+          `KeyboardInterrupt` says so.
         * If a `take_grad` call is interrupted or canceled after it has received its result, the next `take_grad` call
-          returns that result. That next call must be on the same accumulator object if, in the meantime, an actor has
-          died or the same process has started another `take_grad` call.
+          returns that result. If an actor has died meanwhile, or the same process has started another `take_grad` call,
+          then only the same accumulator object can return the result.
         * `take_grad_async` blocks its event loop for one call to the coordinator when it starts, and for another if it
           fails or is canceled. While an actor restarts, such a call takes seconds.
         * A ``__del__`` method may run in the thread in which Ray delivers replies. On Linux, such a method may call the

@@ -69,7 +69,7 @@ class Shard:
         self._recorded: RollbackPoint | None = None
         """The state that the accumulator would roll back to. The shards store it in case the coordinator dies."""
         self._held: dict[Key, dict[int, Any]] = {}
-        """The data by gradient key and member. Each is a `Rows` from `put`, or a block from `compact` or `hold`."""
+        """The data by gradient key and member. `put` stores raw `Rows`; `compact` and `hold` store blocks."""
         self._ended_sessions: set[bytes] = set()
         """The session ids of the client processes that have died. A `Key` starts with its sender's session id."""
         self._tables = ShardTables(spec, index)
@@ -78,10 +78,10 @@ class Shard:
     # Recovery
 
     async def keepalive(self) -> None:
-        """Never return, so that the call fails when either side dies.
+        """Never return. Awaiting this call's `ObjectRef` raises once the shard or the caller has died.
 
-        The coordinator waits on this call to detect the shard's death. A process that creates `Parameters` also calls
-        this method, and passes the `ObjectRef` to `ShardTables.join`. The shard awaits it to detect the caller's death.
+        The coordinator detects the shard's death this way. A process that creates `Parameters` passes its own call's
+        `ObjectRef` to `ShardTables.join`, so that the shard can detect that process's death.
         """
         await asyncio.Event().wait()
 
@@ -134,7 +134,10 @@ class Shard:
     async def lookup(
         self, request: tuple[Any, ...], stamp: Stamp, timeout: float | None, waits_for_chief: bool
     ) -> tuple[Version, Any] | Failure:
-        """Read from the tables. See `ShardTables.lookup`."""
+        """Read from the tables, after the update whose id is `stamp`.
+
+        With `waits_for_chief`, also wait until the process that created the `Parameters` has loaded the tables.
+        """
         return await self.on_tables(ShardTables.lookup, request, stamp, timeout, waits_for_chief)
 
     async def update(self, order: Order, freed: Sequence[Key]) -> Failure | Void | None:
@@ -174,7 +177,6 @@ class Shard:
         return await self._run_on_blocks(incarnation, plans, norms)
 
     async def on_tables(self, method: Callable[..., Awaitable[R]], *arguments: Any) -> R | Failure:
-        """Call a method of `ShardTables`."""
         try:
             return await method(self._tables, *arguments)
         except (GradQuorumError, MemoryError, OSError) as error:
@@ -287,7 +289,7 @@ class Shard:
         return self._held[entry.key][member]  # A KeyError here is a bug.
 
     def _block(self, plan: Plan, entry: Entry, found: Any) -> Any:
-        """Return an entry as a block. An entry with no rows here gets an empty block, to keep its averaging weight."""
+        """Return a plan's entry as a block. Even an empty block is needed, as its weight can count in the mean."""
         reducer, spec = self._reducers[plan.member], self._specs[plan.member]
         if not isinstance(spec, SparseSpec):
             if found is None or isinstance(found, Rows):

@@ -28,7 +28,7 @@ _WAIT_SECONDS = 5.0
 # A call adds itself to `_calls` before it reads `_is_shutting_down`, and a shutdown sets that flag before it reads
 # `_calls`. So at least one of the two sees the other. We avoid a lock, because Ctrl-C could leave it held.
 _calls: dict[object, int] = {}
-"""The thread identifier of each running call."""
+"""Maps each running call to the identifier of its thread."""
 _is_shutting_down = False
 
 
@@ -86,7 +86,7 @@ def guard_shutdown() -> None:
 
 
 def _disconnect_safely(disconnect: Callable[[], None]) -> None:
-    """Block new Ray calls, wait for the running calls of other threads, and then disconnect."""
+    """Reject new Ray calls, wait for the running calls of other threads, and then disconnect."""
     global _is_shutting_down
     try:
         _is_shutting_down = True
@@ -94,6 +94,6 @@ def _disconnect_safely(disconnect: Callable[[], None]) -> None:
         while set(_calls.copy().values()) - {threading.get_ident()} and not deadline.passed:
             time.sleep(0.001)
         disconnect()
-        hide_core_worker()
+        hide_core_worker()  # Other threads that use Ray's native client now get an exception instead of a crash.
     finally:
         _is_shutting_down = False

@@ -39,8 +39,8 @@ class ShardTables:
     coordinator to pause updates.
 
     Attributes:
-        status: the tables' status, which the coordinator requests after a failure. `status.version` is None while the
-            tables are unusable. `status.is_bound` says whether a chief has created them, even if they were then lost.
+        status: what the coordinator needs to know after a failure. `status.version` includes the tables' step, and is
+            None while they are unusable. `status.is_bound` is True once a chief has created them, even after a loss.
     """
 
     def __init__(self, spec: RoundSpec, index: int) -> None:
@@ -65,7 +65,7 @@ class ShardTables:
         changed.set()
 
     def _allocated(self) -> TableSet:
-        """Return the tables, which may not be filled yet. Raise if this shard has none."""
+        """Return the tables, even if no chief has filled them yet. Raise if this shard has none."""
         if self._tables is None:
             raise parameters_lost()
         return self._tables
@@ -89,9 +89,8 @@ class ShardTables:
     ) -> tuple[Version, Any]:
         """Wait for the update whose id is `stamp`, and then run `request`.
 
-        `request` is a read-only `TableSet` method, followed by its arguments.
-
-        With `waits_for_chief`, also wait while the tables are being loaded, or are lost and will be restored.
+        `request` is a read-only `TableSet` method, followed by its arguments. With `waits_for_chief`, also wait until a
+        chief has finished loading the tables, or has restored lost tables.
         """
         if self._must_wait(stamp, waits_for_chief):
             try:

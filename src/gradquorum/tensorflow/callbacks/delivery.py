@@ -30,7 +30,7 @@ def check_running() -> tf.Tensor:
 def cancel_if(is_cancelled: tf.Tensor) -> tf.Tensor:
     """Return an operation that raises CancelledError if `is_cancelled`.
 
-    A Python function cannot raise that error in a graph. Enqueuing to a closed queue does, so the operation does that.
+    A Python function cannot raise CancelledError in a graph. The operation triggers it by enqueuing to a closed queue.
     """
 
     def cancel() -> tf.Tensor:

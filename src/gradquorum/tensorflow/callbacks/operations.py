@@ -37,9 +37,9 @@ class OperationsBackend(AbstractBackend):
         self.reference = accumulator
         self._takes = PendingTakes(accumulator, wait)
         self.after_cleanup = self._takes.after_cleanup
-        """A function that waits for pending cleanup, and then returns the accumulator.
+        """A function that returns the accumulator, after waiting for the cleanup of canceled `take_grad` calls.
 
-        TensorFlow may cancel a graph's execution during `take_grad`. The cleanup then puts that call's gradients back.
+        If TensorFlow cancels a graph's execution during `take_grad`, the cleanup puts the gradients back.
         """
         self._wait = wait
         self._sparse = sparse
@@ -72,7 +72,7 @@ class OperationsBackend(AbstractBackend):
         name = name or f"{'' if self._sparse else 'Resource'}AccumulatorSetGlobalStep"
         return tf.numpy_function(self._set_step, [step], [], name=name)
 
-    # Called by operations
+    # Callbacks of `tf.numpy_function`
 
     def _apply_sparse(
         self, indices: NDArray[Any], values: NDArray[Any], shape: NDArray[np.int64], step: np.int64, *, has_shape: bool

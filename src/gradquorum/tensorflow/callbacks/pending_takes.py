@@ -5,7 +5,7 @@ A *take* is one such request. Its result, the mean gradient of one step, is call
 back: the accumulator keeps the gradients for the next take.
 
 Each take has a *run token*, an array that TensorFlow frees when the run no longer needs it. Once the run has received
-the round, an operation marks the token by setting a flag in it. The round then counts as delivered.
+the round, a TensorFlow operation *marks* the token by setting a flag in it. The round then counts as delivered.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ class _Take:
             self._announce()
 
     def offer(self, result: Any) -> None:
-        """Store the round for `read`, and wait until the run has received it. Runs in the take's thread.
+        """Store the round for `read`, and wait until the run has received it. Runs in a background thread.
 
         Raises:
             _Undelivered: the run ended first.
@@ -184,7 +184,7 @@ class PendingTakes:
                     )
                 self._listener.delivered(number)
         finally:
-            # This lets `_finish` return. Do it last, because the listener must not be calling TensorFlow at exit.
+            # This lets the process exit (see `_finish`), so do it only after the listener has stopped using TensorFlow.
             _open.discard(take)
             take.resolved.set()
         take.is_done = True
@@ -201,6 +201,6 @@ class PendingTakes:
         self._forget(number, take)
 
     def _forget(self, number: int, take: _Take) -> None:
-        """Forget a take once it is done and its run has ended, in either order."""
+        """Forget a take if it is done and its run has ended. `is_open` means that an event is set."""
         if take.is_done and take.run_ended.is_open and self._takes.pop(number, None) is not None:
             self._listener.gone(number)

@@ -61,7 +61,7 @@ class _FinalizerThread:
         """The pending finalizers by id. This dict keeps them alive, because a collected weak reference never fires."""
         self._lock = new_lock()
         self._is_running = False
-        """Guarded by _lock. The thread sets this itself, so a failed or interrupted start leaves it False."""
+        """Whether the thread has started. Guarded by _lock. The thread sets it, so a failed start leaves it False."""
 
     def watch(self, array: NDArray[Any], callback: Callable[[], object]) -> None:
         """Call `callback` after `array` is freed."""
@@ -93,8 +93,8 @@ def run_token(callback: Callable[[bool], object]) -> RunToken:
     """Create a run token, which is an array that records how far a run has progressed.
 
     After TensorFlow releases the array, the finalizer thread calls `callback(is_marked)`. A run that ends early also
-    releases the array. If the array was passed by DLPack, TensorFlow releases it as soon as it is no longer needed.
-    Without DLPack, the release is delayed until the session's `run` returns, or until the next call into TensorFlow.
+    releases the array. An array that was converted to a tensor with DLPack is released right after its last use. Any
+    other array is released only when the session's `run` returns, or at the next call into TensorFlow.
     """
     memory = np.zeros(_ALIGNMENT + 8, np.uint8)
     start = -memory.ctypes.data % _ALIGNMENT

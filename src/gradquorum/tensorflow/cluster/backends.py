@@ -23,7 +23,7 @@ from gradquorum.tensorflow.placement import host_of, on_device
 
 _DTYPES = ("float16", "bfloat16", "float32", "float64")
 _BY_COUNT = ("MEAN_BY_COUNT", "MEAN_BY_WEIGHT")
-"""The reductions that divide all rows by the total number of gradients. Each gradient has weight 1, so both agree."""
+"""The reductions that divide all rows by the number of gradients. These backends give each gradient the weight 1."""
 _COUNTER_ID = -1
 """The id of an extra row of ones that is added to each gradient for `_BY_COUNT`. Its sum counts the gradients."""
 
@@ -92,7 +92,7 @@ class ClusterSparseBackend(AbstractClusterBackend):
         with self._on_server(), tf.compat.v1.name_scope(name or "SparseAccumulatorTakeGradient") as scope:
             taken = self._kernel.take_grad(_as_quorum(num_required))
             ids, values = taken.indices, taken.values
-            if self._has_counter:
+            if self._has_counter:  # The ids are sorted, so the row of `_COUNTER_ID` comes first.
                 ids = ids[1:]
                 values = values[1:] / values[:1]
             return tuple(tf.identity_n([ids, tf.cast(values, self._dtype), taken.dense_shape], name=scope))
@@ -169,7 +169,6 @@ def _check_supported(dtype: tf.DType, reduction_type: str) -> None:
 
 
 def _as_quorum(num_required: TensorLike) -> tf.Tensor:
-    """Convert `num_required` to a scalar tensor."""
     if not tf.is_tensor(num_required):
         num_required = tf.constant(num_required, tf.int32)
     return Checks().scalar("num_required", tf.convert_to_tensor(num_required))

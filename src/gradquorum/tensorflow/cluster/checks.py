@@ -91,8 +91,8 @@ class Checks:
         expected = _resized(tf.concat([[UNKNOWN], given[1:]], 0), tf.size(dims))
         # If the rows do not fit the declared shape, leave the error to the kernel.
         is_wrong = _differ(expected, dims) & has_declared_rows(gradient.values, declared)
-        # A rank mismatch between `grad_shape` and the values is an error only if a size differs too. The rank is then
-        # the likely cause, so report the rank first.
+        # `grad_shape` and the values may differ in rank, as long as no size differs. If both the rank and a size
+        # differ, report the rank, which is the likely cause.
         ranks = tf.size(given), tf.size(dims)
         self.require(
             tf.equal(*ranks) | ~tf.reduce_any(is_wrong), "Shape mismatch: expected values rank {}, got {}", *ranks

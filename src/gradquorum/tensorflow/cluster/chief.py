@@ -52,7 +52,7 @@ class _Operations(NamedTuple):
     heartbeat: tf.Operation
     ping: list[tf.Tensor]
     replace_tokens: tf.Operation
-    """Refills the token queue to one token for each gradient that the round lacks."""
+    """Adds tokens until the queue holds one for each gradient that the round still needs."""
     release: tf.Operation
     """Refills the token queue, so that waiting training steps return."""
     interrupt: tf.Operation
@@ -165,7 +165,7 @@ class ChiefRunner(tf.compat.v1.train.QueueRunner):  # type: ignore[misc]
             self._watch(session, coord)
         has_ended = self._started[session].is_stopping.is_set()
         error = _error_of(coord)
-        # `session.run` fails if a parameter server is lost or the session is closed. Then nothing is waiting anymore.
+        # Ignore a lost parameter server or a closed session. In both cases, no operation is left to unblock.
         with contextlib.suppress(tf.errors.OpError, RuntimeError):
             if isinstance(error, _ReplacedError):
                 # Do not interrupt: that could hit the new chief. Our updater stops after its next round.
@@ -178,7 +178,7 @@ class ChiefRunner(tf.compat.v1.train.QueueRunner):  # type: ignore[misc]
                 session.run(self._operations.ping, options=_NO_TIMEOUT)  # If a server is lost, raise and skip `end`.
                 self.end(session)
                 return
-            # A `MonitoredSession` does not tell the coordinator of an error in its `with` block, so look for one.
+            # A `MonitoredSession` does not report errors in its `with` block, so also check the main thread.
             cause = error or _exception_handled_by(main_thread)
             if cause is not None and not has_ended and not isinstance(cause, _ReplacedError):
                 message = f"The chief has failed with {type(cause).__name__}: {cause}"

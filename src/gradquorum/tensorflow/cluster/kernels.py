@@ -1,7 +1,6 @@
 """TensorFlow's own accumulators, built from raw operations.
 
-A program may monkey-patch TensorFlow to replace its Python accumulator classes with ours. The original classes then
-fail, so this module does not use them.
+This module avoids TensorFlow's Python accumulator classes, because a program may have monkey-patched them with ours.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """The graph of a `SyncReplicasOptimizer` whose workers are processes, any of which may die at any moment.
 
-A *round* is the set of gradients for one update. The *chief* is the worker that runs the updates. A worker's step goes
-like this:
+A *round* is the set of gradients for one update. The *chief* is the worker that runs the updates. The variables are on
+parameter servers. A worker's step goes like this:
 
-1. It draws a unique id, the *ticket*. It stages each gradient under that id on its variable's parameter server.
+1. It draws a unique id, the *ticket*. It *stages* (stores) each gradient under that id, on the variable's server.
 2. When all gradients are staged, it submits the ticket to the *gate*, a TensorFlow accumulator that drops tickets of
    earlier rounds. This one operation decides for all variables whether the step counts.
 3. It dequeues a *token*, `[round, global step]`, which says which round its next gradients belong to.
@@ -45,7 +45,7 @@ from gradquorum.tensorflow.optimizer.replica import Means, Pairs, signature
 from gradquorum.tensorflow.placement import host_of, on_device
 
 _NO_TICKET = -1
-"""A ticket without gradients. It is submitted to the gate to unblock a waiting `take_grad`."""
+"""A dummy ticket, without gradients. It is submitted to the gate to unblock a waiting `take_grad`."""
 _RANDOM_BITS = 48
 """The number of random bits in a ticket. The 15 bits above them identify the worker."""
 _END = -1
@@ -194,12 +194,12 @@ class ClusterRound:
         return {name: mean for area in self._areas for name, mean in area.take(self.chosen).items()}
 
     def publish(self) -> tf.Operation:
-        """Build the end of an update, which opens the next round. `take` must have been built."""
+        """Build the end of an update, which opens the next round. Call this after `take`."""
         with on_device(self._server):
             (round_,) = self._read(_Field.ROUND)
             with tf.control_dependencies([area.cleared for area in self._areas]):
                 opened = self._write({_Field.ROUND: round_ + 1})
-                # The gate's global step must equal the round number. The gate's `take_grad` has advanced it already,
+                # The gate's own step counter must equal the round number. `take_grad` has already advanced the counter,
                 # unless a new chief has started during the update.
                 aligned = self._gate.set_global_step(round_ + 1)
             with tf.control_dependencies([opened, aligned]):
@@ -222,7 +222,7 @@ class ClusterRound:
             return self.top_up(self.num_required - self._gate.num_accumulated())
 
     def interrupt(self) -> tf.Operation:
-        """Build an operation that makes `chosen` raise `tf.errors.OutOfRangeError`. Only `begin` resets the gate."""
+        """Build an operation that makes `chosen` raise `tf.errors.OutOfRangeError`, by submitting dummy tickets."""
         with on_device(self._server), tf.control_dependencies([self._end.close(cancel_pending_enqueues=True)]):
             return tf.group([self._submit(_NO_TICKET, NEVER_STALE) for _ in range(self.num_required)])
 
@@ -246,7 +246,7 @@ class ClusterRound:
         with tf.control_dependencies([self.interrupt()]):
             closed = self._gate.set_global_step(round_ + 1)
         with tf.control_dependencies([closed]):
-            filled = self._submit(_NO_TICKET, NEVER_STALE)
+            filled = self._submit(_NO_TICKET, NEVER_STALE)  # This keeps the next `take_grad` from blocking.
         with tf.control_dependencies([filled]):
             emptied = self._gate.take_grad(1).indices
         with tf.control_dependencies([emptied]):
@@ -343,8 +343,8 @@ def _table(value_dtype: tf.DType, shared_name: str) -> tf.Tensor:
 def _new_ticket(worker: str) -> tf.Tensor:
     """Build a unique id for one step.
 
-    Gradients are summed in ticket order, so the worker's rank in the high bits makes the sum reproducible.
-    The low bits are random. Their operation ignores the graph's seed, and works in TensorFlow's deterministic mode.
+    Gradients are summed in ticket order. The high bits hold the worker's rank, which makes that order reproducible.
+    The low bits are random. The random operation ignores the graph's seed, and works even in deterministic mode.
     """
     device = tf.DeviceSpec.from_string(worker)
     rank = 2 * (device.task or 0) + (device.job == "worker")  # An Estimator's chief is task 0 of another job.

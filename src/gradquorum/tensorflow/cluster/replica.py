@@ -37,7 +37,7 @@ class ClusterReplica(AbstractReplica):
             self._monitor = ChiefMonitor(self._round, spec.chief_timeout)
             means = self._round.take()
         with tf.device(spec.global_step.device):
-            update = spec.build_update(means, self._round.chosen)
+            update = spec.build_update(means, self._round.chosen)  # Evaluating `chosen` waits for a full round.
         with spec.own_scope():
             with tf.control_dependencies([update]):
                 published = self._round.publish()
@@ -49,11 +49,11 @@ class ClusterReplica(AbstractReplica):
             return self._round.replica_step(pairs, current_device())
 
     def declare_chief(self) -> None:
-        """Do nothing. Recording that this replica is the chief is useless, because no other worker sees this graph."""
+        """Do nothing. No other worker sees this graph, so there is no need to record that this replica is the chief."""
 
     def first_tokens(self, number: int) -> tf.Operation:
-        # The chief can add tokens when a round stalls, but one worker may then contribute several gradients to that
-        # round. Initial tokens have the same effect, so allow extra tokens only if the program uses initial tokens.
+        # `replaces_tokens` lets the chief add tokens when a round stalls. One worker may then contribute several
+        # gradients to that round. Allow this only if the program asks for initial tokens, which have the same effect.
         self.runner.replaces_tokens = number > 0
         with self._spec.own_scope():
             return self._round.add_tokens(number)
@@ -70,8 +70,8 @@ class ClusterReplica(AbstractReplica):
 def _ping_servers(trained: list[tf.Variable], worker: str) -> list[tf.Tensor]:
     """Build a cheap operation on each parameter server. It fails if that server is down or has been restarted.
 
-    Workers may hold global variables, too. But a worker is pinged only if it holds a variable in `trained`. A failed
-    ping stops the chief, and the chief should survive the loss of a spare worker.
+    A failed ping stops the chief, but the chief should survive the loss of a worker. So a worker is pinged only if it
+    holds a variable in `trained`, and not if it holds only other global variables.
     """
     jobs = {_job_of(variable.device) for variable in trained} - {_job_of(worker)}
     others = [variable for variable in tf.compat.v1.global_variables() if _job_of(variable.device) in jobs]

@@ -32,7 +32,7 @@ def coalesce(ids: tf.Tensor, values: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:
     A row whose id is not repeated stays bitwise identical.
     """
     distinct, places = tf.unique(ids)
-    negated, order = tf.math.top_k(-distinct, tf.size(distinct))
+    negated, order = tf.math.top_k(-distinct, tf.size(distinct))  # Sort the ids in ascending order.
     places = tf.gather(tf.math.invert_permutation(order), places)
     # Start the sums at -0.0. Starting at +0.0 would turn an element that is -0.0 into +0.0.
     zeros = tf.fill(with_num_rows(values, tf.size(distinct)), tf.constant(-0.0, values.dtype))
@@ -50,6 +50,6 @@ def _sum_into(values: tf.Tensor, places: tf.Tensor, num_rows: tf.Tensor) -> tf.T
     """Add row `i` of `values` to row `places[i]` of a result with `num_rows` rows."""
     if not values.dtype.is_floating:
         return tf.math.unsorted_segment_sum(values, places, num_rows)
-    # `SparseSegmentSumGrad` gives the same result in half the CPU time, but supports only floats.
+    # `SparseSegmentSumGrad` takes half the CPU time of `unsorted_segment_sum`, but supports only floats.
     every_row = tf.range(tf.size(places))
     return tf.raw_ops.SparseSegmentSumGrad(grad=values, indices=places, segment_ids=every_row, output_dim0=num_rows)

@@ -1,8 +1,7 @@
 """Holds the gradients of a `SyncReplicasOptimizer` on their variables' parameter servers until the update.
 
-A worker *stages* (stores) the gradients of one step under a *ticket*, which is a unique id for that step. The worker
-that runs the update gets the tickets of the steps that arrived in time (see `protocol.py`). It then averages the
-gradients of those tickets.
+For each batch, a worker draws a unique id, a *ticket*, and *stages* (stores) the batch's gradients under that id. One
+worker runs the update. It gets the tickets that arrived in time (see `protocol.py`), and averages their gradients.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from gradquorum.tensorflow.placement import host_of, on_device
 
 
 class StagingArea:
-    """One server's map from the ticket of a step to that step's gradients for the server's variables.
+    """A map on one server, from a ticket to the gradients of the server's variables.
 
     Args:
         device: the server.
@@ -39,7 +38,7 @@ class StagingArea:
         self._map = {"dtypes": dtypes, "shared_name": shared_name}
 
     def put(self, header: tf.Tensor, pairs: Pairs) -> tf.Operation:
-        """Build the operation that stages the gradients of this server's variables. `header[0]` is the ticket."""
+        """Build the operation that stages the gradients of this server's variables. The ticket is `header[0]`."""
         gradients = {variable.name: gradient for gradient, variable in pairs}
         tensors = tf.nest.flatten([_prepare(gradients[variable.name], variable) for _, variable in self._pairs])
         with on_device(self._device):

@@ -1,7 +1,7 @@
 """The implementation of a TensorFlow accumulator that was created in eager mode. It also works in `tf.function`.
 
-`after_cleanup()` returns the underlying gradquorum accumulator. It first waits until any `take_grad` call of an aborted
-`tf.function` run has been undone.
+If a `tf.function` is aborted, its `take_grad` calls are rolled back. Eager calls must wait for that rollback. So they
+get the underlying gradquorum accumulator from `OperationsBackend.after_cleanup`, which waits.
 """
 
 from __future__ import annotations

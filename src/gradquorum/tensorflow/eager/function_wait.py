@@ -25,7 +25,7 @@ from gradquorum.tensorflow.callbacks.pending_takes import PendingTakes
 _numbers = itertools.count()
 _names = itertools.count()
 _free_names: list[int] = []
-"""The numbers in the `shared_name` of destroyed queues. We reuse them, as TensorFlow keeps about 35 kB per name."""
+"""The names (numbers) of destroyed queues. We reuse them, because TensorFlow leaks about 35 kB per distinct name."""
 
 
 class FunctionWait(AbstractWait):
@@ -34,8 +34,8 @@ class FunctionWait(AbstractWait):
     A blocking `tf.py_function` would hold one of the few threads that run all operations, so a handful of waiting takes
     could block every `apply_grad`. Waiting on a queue holds no thread.
 
-    Releasing a run token calls Python, which would delay the result. So the graph does not release the token, but puts
-    it into the same queue. A background thread later destroys the queue, which releases the token.
+    If the graph released the run token, notifying Python would delay the result. So the graph keeps the token alive by
+    putting it into the same queue. A background thread later destroys the queue, which releases the token.
     """
 
     def __init__(self) -> None:
@@ -79,7 +79,7 @@ class FunctionWait(AbstractWait):
     # Called by operations
 
     def _begin(self, takes: PendingTakes, num_required: tf.Tensor) -> tuple[int, tf.Tensor, tf.Tensor]:
-        """Queue a take in the accumulator. Return its number, its run token and the TensorFlow queue to wait on."""
+        """Start a take in the accumulator. Return its number, its run token and the TensorFlow queue to wait on."""
         self._destroy_dead()
         number, name = next(_numbers), _new_name()
         queue = tf.raw_ops.FIFOQueueV2(

@@ -8,7 +8,7 @@ import tensorflow as tf
 
 
 def local_variable(name: str, value: object, dtype: tf.DType) -> tf.Variable:
-    """Create a variable that stays out of checkpoints. A value that was read is unaffected by later writes."""
+    """Create a variable that stays out of checkpoints. Each read returns a snapshot of its value."""
     local = [tf.compat.v1.GraphKeys.LOCAL_VARIABLES]
     return tf.compat.v1.Variable(value, trainable=False, collections=local, name=name, dtype=dtype, use_resource=True)
 
@@ -19,7 +19,8 @@ def only_if(condition: tf.Tensor, build: Callable[[], tf.Operation | tf.Tensor])
     Unlike with `tf.cond`, the operations may use TensorFlow 1's reference (non-resource) variables.
     """
     skipped, entered = tf.raw_ops.Switch(data=condition, pred=condition)
-    # A direct dependency on `entered` would mean the whole Switch, which also runs if the condition is false.
+    # Control dependencies refer to operations, not outputs. The Switch always runs, but this identity runs only if the
+    # condition is true.
     with tf.control_dependencies([tf.identity(entered)]):
         built = build()
     with tf.control_dependencies([built]):

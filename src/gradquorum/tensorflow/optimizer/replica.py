@@ -1,7 +1,7 @@
 """The interface between `SyncReplicasOptimizer` and its single-session and cluster implementations.
 
 A *replica* is one worker's part of the optimizer. It submits gradients, and then waits for a *token* from a shared
-queue. A token holds a global step, and lets a replica continue. A *round* is the set of gradients for one update.
+queue. A token's value is the global step at which it was enqueued. A *round* is the set of gradients for one update.
 One replica, the *chief*, updates the variables once a round has `num_required` gradients, and then enqueues new tokens.
 """
 
@@ -40,6 +40,7 @@ class ReplicaSpec(NamedTuple):
     num_tokens: int
     """The number of tokens that the chief enqueues after each update."""
     chief_timeout: float | None
+    """In a cluster, the seconds that a step waits for a failed or missing chief. None waits forever."""
     build_update: Callable[[Means, tf.Tensor], tf.Operation]
     """Builds the update. It receives the mean gradients, and a tensor that is ready once the round is complete."""
 

@@ -23,7 +23,7 @@ from gradquorum.tensorflow.placement import on_device
 
 
 def build_delayed(build: Callable[[Means], tf.Operation | tf.Tensor], means: Means, is_full: tf.Tensor) -> tf.Operation:
-    """Call `build`, and return a copy of its update in which nothing runs before `is_full`.
+    """Call `build` to create the update, and return a copy of the update in which nothing runs before `is_full`.
 
     `is_full` is a tensor whose evaluation waits for a quorum of gradients. `means` are the mean gradients by variable
     name, and evaluating them empties the accumulators. So `build` gets placeholders, and only the copy uses `means`. A
@@ -103,7 +103,7 @@ def _copy(
 def apply_averages(averages: tf.train.ExponentialMovingAverage, variables: Iterable[tf.Variable]) -> tf.Operation:
     """Update each variable's moving average on the variable's own device.
 
-    On another device, the whole variable would be sent over the network, possibly before the optimizer's update.
+    Averaging on another device would send the whole variable over the network, and might read it before it is updated.
     """
     by_device = defaultdict(list)
     for variable in variables:

@@ -5,8 +5,8 @@ timeout. We cannot watch the step from the optimizer's session hook, because the
 the user forgot to install that hook. So the watchdog samples the stacks of all threads once a second, as a profiler
 does. Sampling adds no operation to the graph or to a step.
 
-A *replica* is the object that holds one worker's operations of the optimizer. The watchdog asks it for a *diagnosis*,
-the likely reason for the wait.
+A *replica* holds the graph operations that the optimizer built for one worker. The watchdog asks the replica for a
+*diagnosis*, the likely reason for the wait.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class _BlockedRun:
         self._query: Daemon | None = None
         self._start = self._last_report = time.monotonic()
         self._urgent_reasons: set[str] = set()
-        """The urgent reasons logged so far. An urgent reason is first logged without waiting for `REPORT_SECONDS`."""
+        """The reasons that a diagnosis marked as urgent. Each is logged immediately the first time that it occurs."""
 
     def check(self, frame: FrameType) -> None:
         """Start a diagnosis of the call's training steps, unless the previous diagnosis is still running."""
@@ -161,7 +161,7 @@ def _replicas_of(graph: tf.Graph, fetches: object) -> set[AbstractReplica]:
 
 def _fetched_operations(graph: tf.Graph, fetches: object) -> Iterator[tf.Operation]:
     """Yield the operations in a nested structure of fetches."""
-    if isinstance(fetches, Mapping):  # A monitored session uses hooks as keys, and `tf.nest` would try to sort them.
+    if isinstance(fetches, Mapping):  # `tf.nest` sorts keys, but `MonitoredSession` uses unsortable hooks as keys.
         fetches = list(fetches.values())
     if isinstance(fetches, list | tuple):
         for fetch in fetches:

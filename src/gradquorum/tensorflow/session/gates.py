@@ -31,13 +31,13 @@ class HeldGradient:
         """The gradient's sorted ids and rows."""
         self.row_shape = row_shape
         self.begun = gate.begun
-        """The value of `Gate.begun` when this gradient was submitted. It is read again when `has_arrived` is set."""
+        """The value of `Gate.begun` when the ticket reached the gate or, until then, when it was submitted."""
         self.is_quiet = not gate.waiting
         """Whether no take was waiting when this gradient was submitted."""
         self.has_arrived = self.seems_counted = False
-        """`has_arrived`: the gate has processed the ticket. `seems_counted`: the gate's count rose while it did so."""
+        """Whether the gate has processed the ticket, and whether the gate's count rose at that time."""
         self.gone_after: int | None = None
-        """Free this gradient once no take numbered below this value is waiting. None if the gate may still hold it."""
+        """Free this gradient once every take with a lower number has stopped waiting. None if the gate may hold it."""
 
 
 class Round:
@@ -48,6 +48,7 @@ class Round:
         """A counter that sorts rounds by the time at which they left their gates."""
         self.held = held
         self.merged: list[NDArray[Any]] | None = None
+        """The indices, values and shape of the result, once it has been computed."""
 
 
 class Gate:

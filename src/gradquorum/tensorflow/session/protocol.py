@@ -5,8 +5,8 @@ session. A replica's step goes like this:
 
 1. It reads its *local round*, the number of the round for which it computes gradients.
 2. It locks a mutex. If that round is not full yet, the replica applies its gradients to the accumulators, one for each
-   variable, and adds an element to the *arrivals* queue. Because of the mutex, all variables get their gradients from
-   the same steps.
+   variable, and adds an element to the *arrivals* queue. The mutex ensures that a step's gradients are accepted for
+   all variables or for none.
 3. It waits for an element of a second queue. That element, the *token*, holds the replica's next local round.
 
 One replica, the *chief*, also runs the updates: it waits for the arrivals, takes the means, updates the variables and
@@ -31,14 +31,16 @@ _COLLECTION = ("gradquorum/replica rounds",)  # Graph exports skip a collection 
 
 
 class SessionRound:
-    """Builds the operations of the replicas and the chief. Use `open_round` to get one.
+    """Builds the operations of the replicas and the chief. Use `open_round` to get an instance.
+
+    The argument `pairs` is a list of `(gradient, variable)` tuples.
 
     Attributes:
         key: `num_required` and a description of the variables. Replicas with equal keys share this object.
         has_chief: whether the program has asked the optimizer for the chief's session hook or `QueueRunner`. Either one
             runs the updates in a background thread.
         sessions_with_chief: the sessions in which the chief's `QueueRunner` has been started.
-        tokens: the queue of tokens. Each is a round number and the *global step*, TensorFlow's count of updates.
+        tokens: the queue of tokens. Each holds a round number and the *global step*, TensorFlow's count of updates.
         initializer: resets the counters and the accumulators' steps.
     """
 
@@ -57,7 +59,7 @@ class SessionRound:
         self.initializer = tf.group(self._num_accepted.initializer, self._num_updates.initializer, *resets)
 
     def replica_step(self, pairs: Pairs, local_round: tf.Variable) -> tf.Tensor:
-        """Build one step of a replica, and return the global step in the token that it dequeues."""
+        """Build one step of a replica. Return the global step from the dequeued token."""
         # Read the round without waiting for the gradients. Other threads may run this operation too, and advance
         # `local_round` while the gradients are computed. A later read would make stale gradients look current.
         with tf.control_dependencies(None):

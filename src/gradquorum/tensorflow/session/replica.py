@@ -1,4 +1,4 @@
-"""The replicas (workers) of a `SyncReplicasOptimizer` that are threads sharing one session, and their hooks.
+"""Replicas (workers) and hooks for a `SyncReplicasOptimizer` whose replicas run as threads of one session.
 
 In each step, a replica submits its gradients. It then waits for a *token* from a shared queue, which lets it continue.
 A *round* is the gradients for one update. One replica, the *chief*, updates the variables once the round is full, and
@@ -52,7 +52,7 @@ class SessionReplica(AbstractReplica):
         update = spec.build_update(means, is_full)
         with spec.own_scope():
             with tf.control_dependencies([update]):
-                published = self._round.publish(spec.num_tokens, spec.global_step)
+                published = self._round.publish(spec.num_tokens, spec.global_step)  # Enqueues the new tokens.
             self.runner = self._round.queue_runner(published)
 
     def build_step(self, pairs: Pairs) -> tf.Tensor:

@@ -1,7 +1,8 @@
 """Lets `take_grad` wait for gradients in a TensorFlow 1 session, when the accumulator is on a `gradquorum.Server`.
 
 A `Server` hosts accumulators that several processes share. A *take* is one `take_grad` request, identified by a number.
-`PendingTakes` tracks the takes, and reports their progress by calling `ended`, `delivered` and `gone`.
+`PendingTakes` tracks the takes. It calls `ended` when a take has a result, `delivered` when the graph has received the
+result, and `gone` when the take can be forgotten.
 """
 
 from __future__ import annotations
@@ -30,11 +31,11 @@ _ended: set[int] = set()
 
 
 class ServerWait(AbstractWait):
-    """Polls for the result of a take that is queued in its accumulator.
+    """Polls for the result of a take.
 
-    A `tf.numpy_function` cannot be cancelled, so the graph calls one in a loop, and each call waits only briefly. Such
-    a poll blocks one of the session's threads, which `apply_grad` operations also need. So a mutex lets only one take
-    of a session poll at a time. The other takes block no thread while they wait for the mutex, and they stop waiting
+    A `tf.numpy_function` cannot be cancelled, so the graph calls `_poll` in a loop, and each call waits only briefly. A
+    poll blocks one of the session's threads, which `apply_grad` operations also need. A mutex therefore allows only one
+    poll per session at a time. The other takes block no thread while they wait for the mutex, and they stop waiting
     when their `Session.run` call ends.
 
     A poll returns as soon as any take has a result. This releases the mutex, which the finished take needs.
@@ -104,7 +105,7 @@ class ServerWait(AbstractWait):
         """
         if not has_ended:
             return [False, False, *empty]
-        self.gone(int(number))  # While this take is in `_ended`, the polls of all other takes return at once.
+        self.gone(int(number))  # Remove the take from `_ended` now, or the other takes would poll without waiting.
         try:
             return [True, False, *as_list(takes.read(int(number)))]
         except CancelledError:

@@ -31,7 +31,7 @@ _GATE_DTYPE = tf.float16
 
 
 class SessionSparseBackend(AbstractBackend):
-    """Builds operations around one gate. Each session has a gate of its own, as with TensorFlow's accumulators."""
+    """Builds the operations of one accumulator. Each session that runs them gets its own gate."""
 
     def __init__(
         self, dtype: DTypeLike, shape: tf.TensorShape, shared_name: str | None, name: str, reduction_type: Reduction
@@ -80,10 +80,10 @@ class SessionSparseBackend(AbstractBackend):
         with tf.compat.v1.name_scope(name or "SparseAccumulatorTakeGradient") as scope:
             begin = [self._gate, _as_number(num_required)]
             number, has_round, token = tf.numpy_function(self._begin_take, begin, [tf.int64, tf.bool, tf.int64])
-            # `has_round` means that an interrupted `take_grad` has left its gradients for this call. If so, skip the
-            # gate. `Switch` and `Merge` are the low-level operations behind `tf.cond`.
+            # If `has_round`, this call returns the gradients that an interrupted `take_grad` left behind, and skips
+            # the gate. `Switch` and `Merge` are the low-level operations behind `tf.cond`.
             waits, none = tf.raw_ops.Switch(data=tf.zeros([0], tf.int64), pred=tf.reshape(has_round, []))
-            with tf.control_dependencies([tf.identity(waits)]):  # depend on this output, not on the whole Switch
+            with tf.control_dependencies([tf.identity(waits)]):  # runs only if `has_round` is false
                 tickets, _, _ = tf.raw_ops.SparseAccumulatorTakeGradient(
                     handle=self.reference, num_required=num_required, dtype=_GATE_DTYPE, name="gate"
                 )
@@ -128,7 +128,7 @@ class SessionSparseBackend(AbstractBackend):
 
 
 def _as_number(num_required: TensorLike) -> tf.Tensor:
-    """Convert `num_required` to int32. Return 0 if that fails, so that the gate's operation raises its own error."""
+    """Convert `num_required` to int32, or return 0 if it is invalid. The gate gets the original value and raises."""
     try:
         return tf.convert_to_tensor(num_required, tf.int32)
     except (TypeError, ValueError):

@@ -3,7 +3,7 @@
 Each `Session` has a *gate*, a small built-in TensorFlow accumulator. The gate drops stale gradients, counts the others,
 waits for the quorum and handles cancellation. In place of each gradient, the gate receives a dummy row with a unique
 id, the *ticket*. A *take* is a `take_grad` call. The gate gives each take the tickets of one *round*, the gradients to
-merge into one result.
+*merge* (sum or average) into one result.
 
 TensorFlow does not tell us when a `Session.run` call ends. So we give it a small array, the *run token*, and get a
 callback when TensorFlow frees that array (see `callbacks/run_finalizers.py`).
@@ -61,10 +61,10 @@ class StartedTake(NamedTuple):
 class TicketStore(AbstractSessionObserver):
     """Stores the gradients of one accumulator by ticket.
 
-    Each session has a unique number and its own `Gate` record. In all methods, `gate` is the session's number.
+    In all methods, the argument `gate` is a session's unique number, the key of that session's `Gate` record.
 
-    A `Session.run` call may end between any two operations. The run tokens' callbacks, or *finalizers*, report its end
-    from another thread. A method that needs to know which runs have ended waits for them before it takes the lock.
+    A `Session.run` call may end between any two operations. A run token's callback, or *finalizer*, reports the end
+    from another thread. To learn which runs have ended, a method waits for pending finalizers before it takes the lock.
 
     Guarded by ``_lock``: ``_gates`` and their contents.
     """
@@ -106,7 +106,7 @@ class TicketStore(AbstractSessionObserver):
         """
         gradient, _ = check_sparse(self.spec, "", indices, values, shape, local_step)
         expected = self._row_shape_of_round(gate)
-        if gradient.late_error is not None:
+        if gradient.late_error is not None:  # A shape error. Like TensorFlow, report a mismatch with the round first.
             assert gradient.row_shape is not None
             if expected is not None:
                 check_row_shape("", self.spec, expected, gradient.row_shape)
@@ -136,7 +136,8 @@ class TicketStore(AbstractSessionObserver):
             held = state.held.get(ticket)
             if held is None or held.has_arrived:
                 return
-            if not seems_counted and held.is_quiet and held.begun == state.begun:  # No take ran in the meantime.
+            # `is_quiet` means that no take was waiting at `offer`. `begun` changes whenever a take begins.
+            if not seems_counted and held.is_quiet and held.begun == state.begun:
                 del state.held[ticket]
                 return
             held.has_arrived, held.seems_counted, held.begun = True, seems_counted, state.begun

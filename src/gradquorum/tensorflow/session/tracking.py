@@ -40,10 +40,10 @@ def observe_sessions(observer: AbstractSessionObserver) -> None:
 
 
 def session_number(gate: tf.Tensor) -> tf.Tensor:
-    """Return a tensor of the default graph whose value identifies the session and the gate's device.
+    """Return a tensor that evaluates to the number of the running session.
 
-    The device matters because gates with the same `shared_name` have separate state on different devices. The device is
-    known only at run time.
+    A session has a separate number for each device, because TensorFlow keeps a gate's state per device. A gate's device
+    is known only at run time, so the number is stored on the same device as `gate`.
     """
     op = gate.op
     others = [group for group in op.colocation_groups() if group != f"loc:@{op.name}".encode()]
@@ -85,7 +85,7 @@ def _build_number(gate: tf.Operation) -> tf.Tensor:
             number, token = tf.numpy_function(_open, [find()], [tf.int64, tf.int64])
             number = tf.reshape(number, [])
             kept = tf.raw_ops.LookupTableInsertV2(table_handle=table, keys=key, values=number)
-            staged = tf.raw_ops.Stage(values=[token])
+            staged = tf.raw_ops.Stage(values=[token])  # This stores the token in the session.
         with tf.control_dependencies([kept, staged]):
             unlock = tf.raw_ops.ConsumeMutexLock(mutex_lock=lock)
         with tf.control_dependencies([unlock]):

@@ -1,7 +1,7 @@
 """Adopts and releases embedding tables for `gradquorum.torch.enable`, the function behind ``gradquorum run``.
 
-To *adopt* a table is to sparsify it: its weight becomes a `SparsifiedWeight`, a tensor subclass that gets sparse
-gradients and can defer updates. To *release* a table is to turn its weight back into a plain `nn.Parameter`.
+To *adopt* a table is to sparsify it automatically: its weight becomes a `SparsifiedWeight`, a tensor subclass that gets
+sparse gradients and can defer updates. To *release* a table is to turn its weight back into a plain `nn.Parameter`.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class AdoptedTables:
         self._compilers = _compat.compilers()
         self._weights: weakref.WeakValueDictionary[int, Tensor] = weakref.WeakValueDictionary()
         self._release_patches: Patches | None = None
-        """The patches that release tables. Compiling removes them first, so that the compiler never traces them."""
+        """The patches that release tables. They are removed before compilation, so the compiler never traces them."""
         self._lock = new_rlock()
         """Guards all fields."""
         self._lasting: Patches | None = None
@@ -63,7 +63,7 @@ class AdoptedTables:
     def patch_pytorch(self) -> None:
         """Install the `_lasting` patches.
 
-        A table that the user passed to `sparsify` is never adopted, but needs these patches once `enable` updates it.
+        This is separate from `adopt`, because tables that the user passed to `sparsify` need these patches too.
         """
         if self._lasting is None:
             with self._lock:
@@ -129,8 +129,8 @@ class AdoptedTables:
     def pause(self, weight: SparsifiedWeight, *, is_dense: bool) -> None:
         """Release a table that gains nothing from being sparsified.
 
-        `DistributedDataParallel` *pins* the tables whose rows it exchanges. Release a pinned table only if its gradient
-        is dense, and the ranks have not agreed on a sparse update (`lockstep`).
+        `pinned_by` is nonempty if `DistributedDataParallel` exchanges the table's rows. Such a table is released only
+        if its gradient is dense and `lockstep` is None, which means that the ranks have not agreed on a sparse update.
         """
         if not weight.policy.pinned_by or (is_dense and weight.deferred.lockstep is None):
             self.release(weight)

@@ -41,7 +41,7 @@ class Claims:
         self._kept: weakref.WeakKeyDictionary[Optimizer, list[_Claim]] = weakref.WeakKeyDictionary()
         """Keeps each claim alive as long as an optimizer of its table lives.
 
-        A weak reference to the weight cannot serve as the key. Sparsifying changes the weight's class, and that
+        A `WeakKeyDictionary` from weights to claims would not work. Sparsifying changes the weight's class, and that
         change fails while a weak reference to the weight exists.
         """
 

@@ -1,4 +1,4 @@
-"""The report that a process writes to standard error at exit, if it has trained.
+"""The report of what was sped up, which a training process writes to standard error at exit.
 
 Under ``gradquorum run``, each process also records its outcome in a shared status file (see `launcher/notes.py`). If no
 process has written a report, the command uses that file to explain why.
@@ -38,7 +38,7 @@ def _report_at_end_of_child() -> None:
 def _report() -> None:
     global _reported_by
     explanation = explain()
-    has_news = bool(explanation.tables or explanation.exchange)
+    has_news = bool(explanation.tables or explanation.exchange)  # `exchange` describes DDP's gradient traffic.
     if _reported_by == os.getpid() or not (has_news or explanation.has_stepped):
         return
     _reported_by = os.getpid()

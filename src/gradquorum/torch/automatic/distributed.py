@@ -25,15 +25,15 @@ def call(
 ) -> object:
     """Run our version of a `DistributedDataParallel` (DDP) method.
 
-    `original` is PyTorch's version. `method` is the name of our version in the class `Wrapping`. `adopted` tracks the
-    tables whose tensor class we have changed in order to defer their updates.
+    `original` is PyTorch's version. `method` names our version: "init", "setstate" or "sync_final_model". The class
+    `Wrapping` implements all three. `adopted` tracks the tables whose tensor class we changed to defer their updates.
     """
 
     def adopt(name: str, weight: Tensor) -> None:
         adopted.adopt(weight, TableLog(name))
 
-    # The other methods, `init` and `setstate`, create DDP's reducer. The reducer would miss a table's gradients if the
-    # table's tensor class changed later. So turn the tables back into plain parameters before the reducer is created.
+    # `init` and `setstate` create DDP's reducer. The reducer would miss a table's gradients if the table's tensor class
+    # changed later. So first turn the tables back into plain parameters.
     if method != "sync_final_model":
         for parameter in module.parameters():
             adopted.release(parameter)

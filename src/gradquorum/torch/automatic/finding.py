@@ -106,7 +106,7 @@ def _is_tall(weight: Tensor) -> bool:
 def _may_be_table(weight: Tensor, touched_share: float) -> bool:
     """Return whether a matrix could be a table, judging only by its shape and the fraction of nonzero gradient rows.
 
-    A table's gradient has many zero rows, unless the table is regularized or tied to an output layer.
+    A table's gradient has many all-zero rows, unless the table is regularized or tied to an output layer.
     """
     if touched_share < 0.5:
         return True
@@ -141,7 +141,7 @@ def _touched_share(weight: Tensor) -> float | None:
 def _is_other_layer(module: nn.Module) -> bool:
     """Return whether a module is one of PyTorch's layers, such as `Linear`, and not an embedding or a container.
 
-    Zero rows in such a layer's gradient come from dead units, so they do not indicate a table.
+    Such a layer's gradient may have all-zero rows, but they come from dead units and do not indicate a table.
     """
     kinds = [kind for kind in type(module).__mro__ if kind.__module__.startswith("torch.nn.modules.")]
     return kinds[0] not in (*_CONTAINERS, *EMBEDDINGS)
@@ -164,7 +164,7 @@ def _all_modules() -> list[nn.Module]:
     pick = itertools.compress(objects, map(nn.Module.__subclasscheck__, map(type, objects)))
     # `objects` contains itself. Unless it is cleared, that cycle keeps all tensors alive until a garbage collection.
     empty = map(list.clear, [objects])
-    # These lazy iterators run entirely in C, so no other thread runs while `objects` is full. That matters because
-    # `objects` may refer to a tuple that another thread is still building, and CPython fails to resize a shared tuple.
+    # These lazy iterators run entirely in C, so no other thread runs while `objects` is full. `objects` may include
+    # a tuple that another thread is still building. Our extra reference would make that thread fail to resize it.
     found = list(itertools.chain(fill, pick, empty))
     return [module for module in found if module is not None]

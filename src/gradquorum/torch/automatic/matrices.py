@@ -24,8 +24,8 @@ class Matrices:
     Attributes:
         places: the positions, or an empty list if no matrix has at least `min_size` elements. Each rescan creates a new
             list, so callers can detect a rescan with `is`.
-        streak: None, or a counter of the steps that were not sped up, for the report at exit. The caller sets it if no
-            matrix can be sped up. `may_gain` then returns False until the next rescan, or until the report is cleared.
+        streak: a counter of unaccelerated steps for the report at exit, or None. The caller sets it if no matrix can be
+            sped up. `may_gain` then returns False until the next rescan, or until the report's counts are reset.
     """
 
     def __init__(self) -> None:

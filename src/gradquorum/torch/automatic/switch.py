@@ -1,7 +1,7 @@
 """`enable` and `disable`, which patch and restore the `step` of PyTorch's optimizers.
 
-If an optimizer has a large matrix, the patched `step` calls `Takeover`, which sparsifies the embedding tables and runs
-our kernels. To *sparsify* a table is to make its weight a tensor subclass whose gradient stores only the touched rows.
+If an optimizer has a large 2-D parameter, the patched `step` calls `Takeover`, which sparsifies the embedding tables
+and runs our kernels. A *sparsified* table's weight is a tensor subclass whose gradient stores only the touched rows.
 
 `Takeover` is imported only when it is first needed. `ledger` records what was sped up, for the report that
 `gradquorum.torch.explain` gives.
@@ -107,7 +107,7 @@ class _Switch:
         optimizer: Optimizer,
         closure: Callable[[], object] | None = None,
     ) -> object:
-        # Only our own optimizers have `_stepper_class`. They call PyTorch's step for parameters that they leave to it.
+        # Only our own optimizers have `_stepper_class`. They reach this patch when they fall back to PyTorch's step.
         if torch.compiler.is_compiling() or hasattr(type(optimizer), "_stepper_class"):
             return original(optimizer, closure)
         if (matrices := self._find_matrices(optimizer)) and (takeover := self._load()):
@@ -115,7 +115,7 @@ class _Switch:
         return original(optimizer, closure)
 
     def find_tables(self, stepper: AbstractStepper) -> None:
-        """Sparsify the tables of `stepper.optimizer`, which is from `gradquorum.torch.optim`, if `enable` is active."""
+        """If `enable` is active, sparsify the tables of one of our own optimizers. `stepper` performs its step."""
         if (
             self.defers is not None
             and (matrices := self._find_matrices(stepper.optimizer))

@@ -34,7 +34,7 @@ class Table:
     """The update history of a table. All optimizers of the table share it.
 
     A table whose gradient stays dense, for example because of a regularization term, is *paused*: it is a plain
-    parameter for a while, because being sparsified would only add overhead.
+    parameter for a while, because `SparsifiedWeight` would only add overhead.
 
     Attributes:
         log: holds the table's name, and counts its updates for the report.
@@ -48,11 +48,11 @@ class Table:
         self._steps_left = 0  # The number of steps until the pause ends.
 
     def note_sparse_gradient(self) -> None:
-        """Count a step in which being sparsified saved work."""
+        """Count a step in which sparsifying saved work."""
         self._num_full = 0
 
     def note_full_update(self, reason: str) -> None:
-        """Count a step in which being sparsified saved no work. This may begin or end a pause."""
+        """Count a step in which sparsifying saved no work. This may begin or end a pause."""
         if self.why_paused is None:
             self._num_full += 1
             if self._num_full > _FULL_UPDATES:
@@ -109,7 +109,7 @@ class Tables:
         self._finder = TableFinder()
         self._classifications: weakref.WeakKeyDictionary[Optimizer, _Classification] = weakref.WeakKeyDictionary()
         self._by_id: weakref.WeakValueDictionary[int, Table] = weakref.WeakValueDictionary()
-        """Maps a weight's `id` to its history. The key is not a weakref, because a weakref prevents sparsifying."""
+        """Maps a weight's `id` to its history. We use `id` because a weight that has a weakref cannot be sparsified."""
 
     def of(self, optimizer: Optimizer, places: list[Place], can_help: Callable[[Group, Tensor], bool]) -> list[Entry]:
         """Return the tables among the matrices at `places`. `can_help` says whether we could speed up a given table."""
@@ -151,7 +151,7 @@ class Tables:
     ) -> dict[int, Table | None]:
         """Classify the matrices for which this step's gradients give enough information."""
         verdicts: dict[int, Table | None] = {}
-        new, may_search = [], False
+        new, may_search = [], False  # Searching for the matrices' modules is slow, so do it only if we can help.
         for group, weight in unknown:
             if table := self._by_id.get(id(weight)):
                 verdicts[id(weight)] = table

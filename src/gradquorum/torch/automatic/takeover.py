@@ -116,7 +116,7 @@ class Takeover:
             else:
                 chosen.append(entry)
         if len(declined) == self._tables.num_candidates(optimizer):
-            # No table can gain. While `streak` is set, steps go straight to PyTorch, and `streak` counts them.
+            # No table can gain. Setting `streak` sends the next steps straight to PyTorch. A `Streak` counts them.
             matrices.streak = Streak()
             for log, reason in declined:
                 log.join(matrices.streak, reason)
@@ -124,7 +124,7 @@ class Takeover:
 
     def _leave_to_pytorch(self, entry: Entry, reason: str) -> None:
         """Count a step in which PyTorch updates the table. After several such steps, pause a sparsified table."""
-        _, weight, table = entry
+        _, weight, table = entry  # `table` holds the weight's update history.
         if type(weight) is not SparsifiedWeight:
             table.log.count_full_update(weight.shape, reason, is_fused=False)
             return
@@ -157,7 +157,7 @@ class Takeover:
         return any(are_supported)
 
     def _prepare(self, stepper: AbstractStepper, entry: Entry) -> bool:
-        """Sparsify or pause a table, based on its history. Return whether our kernels support the table.
+        """Sparsify or pause a table, based on its recent steps. Return whether our kernels support the table.
 
         The update of a plain table is counted for the report here. A sparsified table counts its own updates.
         """
@@ -218,7 +218,7 @@ def _split(groups: Sequence[Group], chosen: set[int]) -> tuple[list[Group], list
 
 
 def _steps_like(kind: type[Optimizer], subclass: type[Optimizer]) -> bool:
-    """Return whether a subclass of `kind` still has PyTorch's `_init_group`. Our step would bypass an override."""
+    """Return False if `subclass` overrides the optimizer method `_init_group`, which our step would bypass."""
     if subclass is kind:
         return True
     own, inherited = (getattr(one, _compat.GROUP_METHOD, kind.step) for one in (subclass, kind))

@@ -38,14 +38,14 @@ _logger = logging.getLogger("gradquorum")
 def backed_up(folder: str, model: nn.Module, optimizers: Sequence[Optimizer], states: object) -> Iterator[None]:
     """Restore a model, its optimizers and the tensors in `states` if the ``with`` block raises.
 
-    `states` holds their current state dicts. A worker pool on Ray stores its tables in *shards*, which are Ray actors.
-    The shards write their backups under the checkpoint's `folder`, because they may have access to no other folder.
+    `states` holds the current state dicts of the model and the optimizers. A `WorkerPool` on Ray stores its tables in
+    Ray actors called *shards*. They write their backups in the checkpoint's `folder`, which all nodes can access.
     """
     with contextlib.ExitStack() as files, contextlib.ExitStack() as undo:
         try:
             backup = _Backup(files.enter_context(tempfile.TemporaryFile(buffering=0)), undo)
             backup.add([*model.parameters(), *model.buffers(), *optimizers, states], with_values=True)
-            # The model may hold other tensors, such as a dataset. A load does not change their values, so skip those.
+            # Back up the modules' attributes too. Do not copy other tensors, such as a dataset: no load writes to them.
             backup.add(model, with_values=False)
             for module in filter(custom.has_extra_state, model.modules()):
                 backup.add_extra_state(module)
@@ -73,7 +73,7 @@ class _Backup:
     def add(self, thing: object, *, with_values: bool) -> None:
         """Back up the attributes of modules and optimizers, recursing into dicts, lists and tuples.
 
-        Without `with_values`, keep only references to ordinary tensors, and do not copy their values.
+        If `with_values` is False, keep a reference to each tensor instead of a copy. Keyed tables are always copied.
         """
         if not isinstance(thing, (Tensor, nn.Module, Optimizer, dict, list, tuple)) or id(thing) in self._seen:
             return
@@ -82,7 +82,7 @@ class _Backup:
         if isinstance(thing, KeyedWeight):
             self._add_keyed_table(thing.own.table)
         elif isinstance(thing, Tensor):
-            # The values of a `MemberWeight` are stored outside the tensor, for example on the shards.
+            # A `MemberWeight` is a parameter whose values are stored elsewhere, for example on the shards.
             if with_values and not isinstance(thing, MemberWeight) and not nn.parameter.is_lazy(thing):
                 self._add_tensor(thing)
         elif isinstance(thing, dict):

@@ -28,7 +28,7 @@ def converts_state(module: nn.Module) -> bool:
 def may_accept_other_keys(module: nn.Module) -> bool:
     """Return whether a module may accept keys that differ from those of its own `state_dict`."""
     if isinstance(module, AbstractKeyedEmbedding) and type(module) not in (KeyedEmbedding, KeyedEmbeddingBag):
-        return True  # A user's subclass may add tensors, which gradquorum 0.4.0 and earlier did not save.
+        return True  # A user's subclass may add tensors, whose keys are missing in checkpoints up to gradquorum 0.4.0.
     return converts_state(module) or bool(_compat.hooks_after_load(module))
 
 

@@ -1,8 +1,8 @@
 """`save_checkpoint` and `load_checkpoint`, for a model in this process or in a `WorkerPool` on Ray.
 
-On Ray, the embedding tables are spread over actors called *shards*. A *member* is a table that is stored in files of
-its own. Sharded tables, keyed tables and most tables with sparse gradients are members. Everything else is stored as
-`state_dict`s.
+On Ray, the embedding tables are spread over actors called *shards*. A *member* is a table that gets its own files in
+the checkpoint. The members are the tables on shards, keyed (hash) tables, and most tables with sparse gradients.
+Everything else is stored as `state_dict`s.
 """
 
 from __future__ import annotations
@@ -94,9 +94,9 @@ def load_checkpoint(
     model and the optimizer are restored from a backup that was made before the load. The backup is in ``TMPDIR``.
     On Ray, the shards write their backup to the checkpoint folder instead.
 
-    A module needs twice its memory during the load if it has a `load_state_dict` pre-hook or overrides
-    ``_load_from_state_dict``. Keyed tables, and most tables with ``sparse=True``, are loaded before any hook runs, so a
-    hook cannot rename or skip them.
+    If a module has a `load_state_dict` pre-hook or overrides ``_load_from_state_dict``, its memory use doubles during
+    the load. Keyed tables, and most tables with ``sparse=True``, are loaded before any hook runs, so a hook cannot
+    rename or skip them.
 
     Args:
         folder: a checkpoint that was saved by a single process, or by a pool with any number of shards.
@@ -206,8 +206,8 @@ def _local_tables(usages: Iterable[Usage], optimizers: list[Optimizer]) -> dict[
 def _sharded_tables(usages: list[Usage]) -> list[ShardedWeight]:
     """Return the tables on a pool's shards.
 
-    Raise if any other parameter has no values in the model, because it is on ``meta`` or because a
-    `gradquorum.Parameters` object stores its values.
+    Raise if any other parameter has no values in the model. Such a parameter is on ``meta``, or keeps its values in
+    `gradquorum.Parameters`, a parameter store outside the model.
     """
     sharded = {}
     for name, weight, _ in usages:

@@ -1,9 +1,9 @@
 """The model's part of `save_checkpoint` and `load_checkpoint`: its `state_dict`.
 
-A *member* is an embedding table that other code saves and loads, in files of its own. This module leaves members out.
+Some embedding tables, the `members`, have separate files in the checkpoint. This module does not save or read them.
 
-A load has two phases: `read` validates without changing the model, and `apply` changes it. The data of large tensors is
-loaded between the two, by `Decoder.fill`. To save memory, `fill` overwrites the model's tensors in place if it can.
+A load has two phases: `read` validates without changing the model, and `apply` changes it. Between the two,
+`Decoder.fill` loads the data of large tensors. To save memory, it overwrites the model's tensors in place if it can.
 """
 
 from __future__ import annotations
@@ -51,7 +51,10 @@ class ModelState:
         return {"model": self._rest, "versions": versions}
 
     def tables(self, usages: Iterable[Usage]) -> dict[str, Tensor]:
-        """Return the embedding weights that are not members. `gradquorum.load_tables` can read them by name."""
+        """Return the float32 and float64 embedding weights that are not members, for `gradquorum.load_tables` to read.
+
+        Each item of `usages` is a parameter, with its name and the modules that hold it.
+        """
         tables = {}
         for usage in usages:
             is_table = usage.embeddings or isinstance(usage.weight, SparsifiedWeight)
@@ -84,7 +87,7 @@ class ModelState:
         return any(custom.may_accept_other_keys(one) or custom.has_extra_state(one) for one in self._model.modules())
 
     def apply(self, folder: str) -> None:
-        """Load the state that `read` has read. Load the members and call `Decoder.fill` first."""
+        """Copy the saved state into the model. The caller must already have loaded the members and run `fill`."""
         try:
             # Use `strict=False`, because a model may leave parameters out of its own `state_dict`.
             result = self._model.load_state_dict(self._saved, strict=False)

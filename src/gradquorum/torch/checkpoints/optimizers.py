@@ -58,8 +58,8 @@ def unshare_states(optimizers: Sequence[Optimizer], members: Iterable[Tensor]) -
             if id(parameter) in skipped or type(state) is not dict:
                 continue
             flush_moments(state)
-            # Replace each tensor with its `.data`, a new object on the same storage. The old object is then freed
-            # unless other code references it. So a storage that still has several users is shared with other code.
+            # Replace each tensor with its `.data`, a new tensor on the same storage. The old tensor survives only if
+            # the program references it. `num_users` counts the tensors on a storage, and so detects that case.
             large = {name: one.data for name, one in state.items() if _is_large(one)}
             if large:
                 state = optimizer.state[parameter] = state | large
@@ -152,8 +152,8 @@ class OptimizerStates:
                 undo.enter_context(optimizer.register_state_dict_post_hook(self._drop_columns))
                 for weight in self._members.values():
                     if state := optimizer.state.get(weight):
-                        # A keyed table recognizes its own state dict by identity, and copies its columns into any
-                        # `state_dict` that contains it. Swap in a shallow copy of the dict to avoid that cost.
+                        # A keyed table copies all its columns into a `state_dict` that contains this very `state`
+                        # object. To avoid that cost, temporarily replace `state` with a shallow copy.
                         undo.callback(optimizer.state.update, {weight: state})
                         optimizer.state[weight] = dict(state)
             yield

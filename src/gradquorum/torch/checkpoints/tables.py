@@ -1,8 +1,8 @@
 """Saving and loading embedding tables that are stored in this process. Each gets its own files in a checkpoint.
 
 A table's files hold its *columns*: the matrix of weights, and each per-row array of optimizer state, such as Adagrad's
-sums. A `rule` is the gradquorum optimizer that keeps the same state as the user's PyTorch optimizer. This module never
-runs a rule, and uses it only to describe the columns.
+sums. A `rule` is gradquorum's equivalent of the user's PyTorch optimizer. This module never runs a rule, and uses it
+only to find out which columns of state the optimizer has.
 """
 
 from __future__ import annotations
@@ -31,9 +31,8 @@ class LocalTable:
     """A keyed table (a hash embedding table), or the weight of an ordinary embedding.
 
     Attributes:
-        weight: the parameter.
-        layout: the table's shape, dtype and rule. `layout.optimizer` is the rule, or None if no optimizer updates the
-            table.
+        weight: the parameter. For a keyed table, `weight.own.table` stores the rows and their optimizer state.
+        layout: the table's shape, dtype and rule. The rule, `layout.optimizer`, is None if the table has no optimizer.
     """
 
     def __init__(self, usage: Usage, optimizer: Optimizer | None, rule: RowOptimizer | None) -> None:
@@ -109,7 +108,7 @@ class LocalTable:
         return state_of(columns, loaded.num_updates, self._rule)
 
     def finish_load(self) -> None:
-        """Link a keyed table to the optimizer's new state dict, or tell autograd that an ordinary weight changed."""
+        """Tell a keyed table that its optimizer has a new state dict, or tell autograd that a weight changed."""
         if isinstance(self.weight, KeyedWeight):
             self.weight.own.set_state_owner(self._state())
         else:

@@ -25,7 +25,7 @@ from gradquorum.tables import checkpoint
 Arrays = dict[str, NDArray[Any]]
 
 _SCALARS: dict[type, Callable[[Any], object]] = {str: str.__str__, int: int.__int__, float: float.__float__}
-"""These functions return the plain value of a subclass instance, such as ``torch.__version__``."""
+"""These functions convert an instance of a subclass, such as ``torch.__version__``, to the built-in type."""
 _TEXTS: dict[str, type] = {"float": float, "complex": complex, "device": torch.device}
 """Values of these types are rebuilt from their `str`."""
 _SEQUENCES: dict[str, Any] = {"list": list, "size": torch.Size, "tuple": tuple, "set": set}
@@ -64,7 +64,7 @@ class Encoder:
     """
 
     def __init__(self, tables: Mapping[str, Tensor]) -> None:
-        """Store the embedding weights in `tables` by name, so that `gradquorum.load_tables` can find them."""
+        """Store `tables`, the embedding weights, under their names, so that `gradquorum.load_tables` can find them."""
         self._arrays: Arrays = {}
         self._names: dict[object, str] = {}
         """The name of each stored tensor's array, by the tensor's `_view_key`."""
@@ -155,7 +155,7 @@ class Decoder:
         self._tree = msgspec.json.decode(self._array("tree").tobytes())
         self._unfilled: list[tuple[checkpoint.SplitArray, Tensor]] = []
         self._tensors: defaultdict[str, list[Tensor]] = defaultdict(list)
-        """For each split array, the tensor to return for its first occurrence in a value, its second, and so on."""
+        """The tensors for each split array. Item `i` is returned for the array's `i`-th occurrence within a value."""
         self._num_occurrences: Counter[str] = Counter()
         """How often each split array has occurred so far in the value that is being decoded."""
         self._reused_addresses: set[int] = set()
@@ -163,10 +163,10 @@ class Decoder:
     def read(self, **current: object) -> dict[str, Any]:
         """Return the saved values by name, with their tensors on the CPU. A name that was not saved gives None.
 
-        A tensor that occurs twice in one value is loaded as two tensors. The exception is a large tensor that the
-        program still shares between both places, such as a tied weight.
+        Each value is typically a `state_dict`. A tensor that was saved twice within one value is loaded as two tensors,
+        unless it is large and `current` also has the same tensor in both places, as with tied weights.
 
-        A large tensor that occurs in two values of the same call is loaded only once. This saves memory for an
+        A large tensor that was saved in two different values is loaded only once per call. This saves memory for an
         optimizer wrapper, whose state repeats the state of its inner optimizer.
 
         Args:

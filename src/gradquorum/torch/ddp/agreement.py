@@ -26,10 +26,10 @@ _unmatched_models: weakref.WeakValueDictionary[int, torch.nn.Module] = weakref.W
 
 
 def needs_pytorchs_update(weight: torch.Tensor) -> bool:
-    """Return whether this rank must use PyTorch's optimizer step for a parameter.
+    """Return whether this rank must update a parameter with PyTorch's optimizer step instead of gradquorum's.
 
-    If the ranks' offers differ, another rank may be using PyTorch's step. Our step rounds differently, so mixing the
-    two would let the ranks' parameters drift apart.
+    If the ranks' offers differ, another rank may be using PyTorch's step. The two steps have different rounding
+    errors, so mixing them would let the ranks' parameters drift apart.
     """
     return any(weight is parameter for model in _unmatched_models.values() for parameter in model.parameters())
 
@@ -41,7 +41,7 @@ class Offer:
         self._model = model
         self._group = group
         self._store = _compat.store_of(group)
-        # The counter distinguishes this offer from those of earlier wrappers.
+        # The count tells this offer apart from those made for earlier DDP wrappers.
         _num_offers[group] = _num_offers.get(group, 0) + 1
         digest = hashlib.sha256("\n".join(table.describe() for table in tables).encode()).hexdigest()
         self._fields = [str(_num_offers[group]), str(PROTOCOL), digest]

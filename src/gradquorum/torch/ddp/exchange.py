@@ -1,6 +1,6 @@
 """Averaging the gradients of embedding tables over the ranks of `DistributedDataParallel`, after a backward pass.
 
-The ranks first all-gather a header, which gives the number of rows in the rank's gradient of each table. The headers
+The ranks first all-gather their headers. A header lists how many gradient rows its rank has for each table. The headers
 alone determine the remaining collectives, so all ranks run the same ones. Each rank then broadcasts its ids and rows as
 one message, and averages all messages in rank order. A table is all-reduced instead if that sends fewer bytes.
 
@@ -57,7 +57,7 @@ class Exchange:
         self._works: list[dist.Work] = []
         """The handles of the latest collectives.
 
-        Keeping them stops a Gloo thread from freeing their tensors, which aborts Python if it happens at exit.
+        Python aborts if a Gloo thread frees a collective's tensors at exit. Keeping the handles prevents that.
         """
 
     def average(self, group: dist.ProcessGroup, *, include_joined: bool) -> None:

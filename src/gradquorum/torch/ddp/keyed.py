@@ -1,8 +1,8 @@
 """Support for keyed (hash) tables under `DistributedDataParallel` (DDP).
 
-DDP broadcasts all parameters in its constructor and at the end of `join`. That cannot work for a keyed table. Its
-parameter, a `KeyedWeight`, is an empty placeholder, and the rows are in the parameter's `own` attribute. So we hide
-keyed tables from DDP with `stand_ins`, and broadcast them ourselves.
+DDP broadcasts all parameters in its constructor and at the end of `DDP.join()`. But a keyed table's parameter, a
+`KeyedWeight`, is an empty placeholder. The rows are in a separate object, `weight.own`. So we hide keyed tables from
+DDP with `stand_ins`, and broadcast them ourselves.
 """
 
 from __future__ import annotations

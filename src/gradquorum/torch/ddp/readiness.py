@@ -28,8 +28,8 @@ class Readiness:
 
     Args:
         tables: the embedding tables, whose gradients the callback averages. A table has a hook only while its gradient
-            is expected. The hook's node holds a reference to the table. That reference would prevent converting the
-            table in place to our tensor subclass for sparse updates, or back.
+            is expected. A permanent hook would keep gradquorum from changing the table's class in place, which is how
+            it turns sparse updates on and off.
         others: the remaining parameters, whose gradients DDP's reducer averages.
         on_ready: the callback, a bound method. Its object is referenced weakly.
     """
@@ -69,7 +69,7 @@ class Readiness:
         return [index for index in range(len(self._tables)) if index not in self._ready]
 
     def _hook(self, index: int, parameter: Tensor) -> _Hook:
-        with _compat.unguarded(), _compat.undispatched():
+        with _compat.unguarded(), _compat.undispatched():  # Bypass `__torch_function__` and `__torch_dispatch__`.
             node = get_gradient_edge(parameter).node
         return node, node.register_hook(functools.partial(_mark_ready, weakref.ref(self), index))
 

@@ -1,9 +1,8 @@
 """Proxies for the reducer and the logger of `DistributedDataParallel` (DDP). They add the exchange of table rows.
 
-The *exchange* averages the gradients of embedding tables by sending only the touched rows. DDP notifies its reducer of
-every event that matters to the exchange, and libraries such as Lightning call the reducer directly. So replacing the
-reducer is enough, and the DDP wrapper keeps its class and its methods. DDP pickles neither its reducer nor its logger,
-so the wrapper's pickle is unchanged too.
+The *exchange* averages the gradients of embedding tables by sending only the touched rows. DDP's *reducer* is the
+object that all-reduces gradients. DDP and libraries such as Lightning report every relevant event to it. So we can
+leave the DDP wrapper's class and methods unchanged. Its pickle is unchanged too, as it omits the reducer and logger.
 
 The methods that DDP calls keep PyTorch's names, even with a leading underscore; `_compat.DDP_NAMES` lists them.
 """
@@ -33,7 +32,7 @@ class SparseReducer:
     Args:
         ddp: a wrapper that has just been constructed.
         tables: the parameters that the ranks have agreed to exchange.
-        release: a callback that `fall_back_to_ddp` runs on each table's weight before DDP's reducer gets it back.
+        release: a callback that receives each table's weight when `fall_back_to_ddp` returns the tables to DDP.
     """
 
     def __init__(
@@ -47,18 +46,18 @@ class SparseReducer:
         self._trained = [table for table in tables if id(table.weight) in reduced]
         taken = {id(table.weight) for table in tables}
         others = [one for one in self._all_parameters if id(one.parameter) not in taken]
-        # PyTorch's reducer needs at least one parameter, but a model such as a matrix factorization has only tables.
-        # The reducer then gets a dummy parameter, the anchor.
+        # DDP's reducer needs at least one parameter. If the model has only tables, give it a dummy, the anchor.
         self._anchor = None if others else _tiny_parameter()
         anchors = [] if self._anchor is None else [_compat.Reduced("anchor", self._anchor, False)]
-        # The reducer warns that `find_unused_parameters` is unnecessary if all its parameters are used. The tables may
-        # still need that option, so add a dummy parameter that is never used.
+        # DDP's reducer warns that `find_unused_parameters` is unnecessary if all its parameters are used. The tables
+        # may still need that option, so add a dummy parameter that is never used.
         unused = [_compat.Reduced("unused", _tiny_parameter(), False)] if ddp.find_unused_parameters else []
         _compat.rebuild_reducer(ddp, others + anchors + unused)
         self._reducer = ddp.reducer
         self._exchange = Exchange(self._trained) if self._trained else None
         weights = [table.weight for table in self._trained]
         self._readiness = Readiness(weights, [one.parameter for one in others], self._average)
+        """Calls `_average` once the backward pass has produced all gradients."""
         vars(ddp).update(reducer=self, logger=_Logger(ddp.logger, self))
 
     def __getattr__(self, name: str) -> Any:
@@ -78,9 +77,9 @@ class SparseReducer:
         self.pin_tables()
 
     def pin_tables(self) -> None:
-        """Keep the gradients of these tables sparse, so that the ranks need not send whole tables.
+        """Keep the tables' gradients sparse, so that the ranks need not send whole tables.
 
-        Without the pin, `gradquorum run` may turn a table back into a plain parameter, for example during evaluation.
+        `gradquorum run` may switch an unpinned table back to dense gradients, for example during evaluation.
         """
         for table in self._trained:
             if type(table.weight) is SparsifiedWeight:

@@ -125,7 +125,7 @@ class Table:
 
 
 def find_tables(module: nn.Module) -> list[Table]:
-    """Return the keyed tables, and the trainable ones that gain from the exchange. Skip those that DDP ignores."""
+    """Return all keyed tables, and other trainable tables that gain from the exchange, unless DDP ignores them."""
     ignored = set(getattr(module, _compat.DDP_IGNORED, ()))
     tables = []
     for usage in survey(module):

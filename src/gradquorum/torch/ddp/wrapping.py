@@ -40,7 +40,7 @@ class Wrapping(NamedTuple):
     Attributes:
         sparsify: called with a table's name and weight. If possible, it converts the table as
             `gradquorum.torch.sparsify` does, so that its gradients and updates cover only the touched rows.
-        release: called with a table's weight before the table falls back to DDP's all-reduce.
+        release: called with a table's weight before the table falls back to DDP's all-reduce. It may undo `sparsify`.
         is_explicit: whether the program uses our subclass, so that every rank can be expected to run gradquorum.
     """
 
@@ -78,8 +78,8 @@ class Wrapping(NamedTuple):
     ) -> None:
         """Call `construct`, and install our reducer if possible.
 
-        `synchronizing_group` is the group in which `construct` waits for all ranks, or None if it does not wait. The
-        ranks can compare their offers only if it waits.
+        `synchronizing_group` is the group in which `construct` waits for all ranks, or None if it does not wait.
+        Without that wait, some offers may not be in the store yet, so the ranks cannot compare them.
         """
         if not isinstance(module, nn.Module):
             construct()
@@ -111,7 +111,7 @@ class Wrapping(NamedTuple):
         for table in tables:
             if table.layout is Layout.DENSE and type(table.weight) is not SparsifiedWeight:
                 self.sparsify(table.name, table.weight)
-        reducer.pin_tables()  # Keep `enable` from undoing `sparsify` on these tables.
+        reducer.pin_tables()  # `gradquorum run` may otherwise undo `sparsify`, for example during evaluation.
         ledger.expect_exchanges(ddp.process_group.size())
 
     def _decline(self, tables: Sequence[Table], reason: str) -> None:
@@ -161,12 +161,12 @@ class DistributedDataParallel(parallel.DistributedDataParallel):
     * embeddings with ``sparse=True``, keyed tables, and parameters that you have passed to `sparsify`.
 
     PyTorch all-reduces the other parameters as usual. Use an optimizer from `gradquorum.torch.optim`, so that the
-    update is sparse as well. ``gradquorum run`` and `enable` do all of this for PyTorch's own classes.
+    update is sparse as well. ``gradquorum run`` does all of this for PyTorch's own classes.
 
     The tables fall back to PyTorch's all-reduce if you set ``static_graph=True``, register a communication hook or use
-    a backend other than Gloo, or if a rank has different tables or does not run gradquorum. `explain` then gives the
-    reason. With ``init_sync=False`` and after unpickling, the ranks cannot check each other's setup, so all of them
-    must use this class.
+    a backend other than Gloo, or if a rank has different tables or does not run gradquorum. To see the reason,
+    call `gradquorum.torch.explain`. With ``init_sync=False`` and after unpickling, the ranks cannot check each other's
+    setup, so all of them must use this class.
 
     Raises:
         InvalidArgumentError: the model trains a keyed table, and one of the conditions above forces the fallback to

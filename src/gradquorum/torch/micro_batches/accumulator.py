@@ -31,7 +31,7 @@ from gradquorum.torch.modules import sparse_spec
 from gradquorum.torch.tensors import as_tensor, check_parameters, form_of, like_parameter
 
 GROWTH = 2.0
-"""Compact at this ratio of stored rows to unique ids. The ratio is low, because memory matters more than time here."""
+"""Compact when there are this many stored rows per unique id. The value is low, to save memory rather than time."""
 WARN_AFTER_SKIPPED = 10
 """Warn after this many consecutive skipped micro-batches, because the optimizer is making no progress."""
 
@@ -42,8 +42,8 @@ class MicroBatchAccumulator:
     """Accumulates gradients over micro-batches, and saves memory and time on sparse gradients.
 
     PyTorch accumulates sparse gradients by concatenation, and copies all rows for each new gradient. This class sums
-    the rows with the same id, so memory is proportional to the number of unique ids. It sums them once there are
-    twice as many rows as unique ids, and may also do so halfway between two optimizer steps.
+    the rows with the same id, so memory is proportional to the number of unique ids. The rows are summed whenever
+    there are twice as many rows as unique ids.
 
     Call `step()` after each backward pass. It moves every `.grad` into the accumulator, and sets the `.grad` to None.
     After `steps` micro-batches, it *merges* them into one gradient per parameter, puts that into `.grad`, and returns
@@ -132,12 +132,12 @@ class MicroBatchAccumulator:
         self._target.low_memory(GROWTH)
         self._is_mean = reduction_type == "MEAN"
         self._touched: dict[int, tuple[int, Any]] = {}
-        """For "MEAN", by parameter index: (number of dense gradients, number of those that touch each row)."""
+        """For "MEAN", maps a parameter's index to (its number of dense gradients, how many of them touch each row)."""
         self._num_skipped = self._skipped_in_a_row = 0
         self._taken: GroupGradient | None = None
         """The merged gradients that have been taken from the group, but not yet put into `.grad`."""
         self._scaled: list[Any] | None = None
-        """The gradients of `_taken` after in-place rescaling and clipping, which a retried `flush` must not repeat."""
+        """`_taken` after in-place rescaling and clipping. It is kept so that a retried `flush` does not scale twice."""
         self._members: set[str] = set()
         """The members that have a gradient in any accumulated micro-batch."""
         self._handed_out = HandedOut()
@@ -198,7 +198,7 @@ class MicroBatchAccumulator:
             self._touched, self._skipped_in_a_row = touched, 0
             self._members.update(gradients)
             if receipt.num_accumulated == (self._steps + 1) // 2:
-                self._target.make_room()  # Compact, so that the second half reuses the memory of the first.
+                self._target.make_room()  # Compact halfway, so that the remaining micro-batches reuse the freed memory.
         else:
             self._count_skipped()
         return self._is_due() and self.flush()
@@ -214,6 +214,7 @@ class MicroBatchAccumulator:
                 shape or dtype of a parameter has changed. Nothing has changed.
             ResourceExhaustedError: memory ran out. Nothing is lost; call `flush` again.
         """
+        # `num_undelivered` counts the merged results that the group has kept because a `take` call was interrupted.
         if self._taken is None and not self._group.num_undelivered and not self._group.num_accumulated():
             return False
         check_forms(self._parameters, self._forms)
@@ -291,7 +292,7 @@ class MicroBatchAccumulator:
         return gradients
 
     def _count_touched(self, gradients: dict[str, Any]) -> dict[int, tuple[int, Any]]:
-        """Return `_touched` with a micro-batch added. The counts matter if a parameter also gets sparse gradients."""
+        """Return a copy of `_touched` that also counts these gradients. `_mean_by_row` needs the counts."""
         touched = dict(self._touched)
         for i, (size, _) in enumerate(self._forms):
             if size and _dense(i) in gradients:

@@ -51,7 +51,7 @@ class HandedOut:
         return reference is not None and reference() is grad and _is_zero(grad)
 
     def is_untouched(self, i: int, grad: Any) -> bool:
-        """Return whether `is_zeroed` holds and the last backward pass did not reach the parameter."""
+        """Return whether the merged gradient in `.grad` was zeroed, and no backward pass has added to it since."""
         return i not in self._zeroed and self.is_zeroed(i, grad)
 
     def clear(self) -> None:

@@ -32,8 +32,8 @@ class LossScale:
         """Record the current scale as `held`. Call this at the first micro-batch of a step.
 
         Raises:
-            InvalidArgumentError: the training loop has already called `scaler.unscale_`. A loop that unscales each
-                micro-batch would detect an overflow only in the last micro-batch.
+            InvalidArgumentError: the training loop has already called `scaler.unscale_`. The scaler remembers only
+                whether its last `unscale_` found an overflow, so it would miss one in an earlier micro-batch.
         """
         if _compat.has_unscaled(self._scaler):
             raise InvalidArgumentError(

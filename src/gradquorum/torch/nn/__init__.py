@@ -1,1 +1,1 @@
-"""Our embedding modules, and the functions that modify the embeddings of an ordinary model."""
+"""Our embedding modules, and `sparsify` and `fuse`, which speed up the embeddings of an ordinary model."""

@@ -25,14 +25,15 @@ class AbstractEmbedding(torch.nn.Module):
     """Base class of our embeddings. The weight is a placeholder without values, so `state_dict` omits it."""
 
     _replaces: tuple[str, frozenset[str]] = "", frozenset()
-    """The path in the model of the user's embedding that this module replaces, and the extra methods of its class.
+    """The replaced embedding's name in the model, and the names of its methods that this module lacks.
 
-    `make_replica` sets this when it copies a model so that the copy reads its weights from `Parameters`. This module
-    lacks the extra methods, so using one raises a helpful error.
+    `make_replica` copies a user's model, and replaces the copy's embeddings with ours. If the user's code then calls a
+    missing method, `__getattr__` raises a helpful error.
     """
 
     def __init__(self, weight: AbstractTableWeight, padding_idx: int | None) -> None:
         super().__init__()
+        # `weight.member` is the table's name, and `weight.table` holds its shape and dtype.
         self.weight, (num_rows, self.embedding_dim) = weight, weight.table.shape
         self.num_embeddings = None if weight.table.is_keyed else num_rows
         """The number of rows; None for a keyed table."""
@@ -79,8 +80,8 @@ class Embedding(AbstractEmbedding):
     """A `torch.nn.Embedding` that stores no table. Each call looks up its unique ids in `Parameters`.
 
     Its `weight` has the table's shape but no values, and computing with it raises an error. The weight gets a sparse
-    `.grad`, which `apply_grad` submits to the accumulator and `zero_grad` clears. The module can be pickled whenever
-    `params` can.
+    `.grad`. Submit that gradient to the accumulator with `gradquorum.torch.apply_grad`, and clear it with `zero_grad`.
+    The module can be pickled whenever `params` can.
 
     Args:
         params: the `Parameters`, or a worker's handle to them.

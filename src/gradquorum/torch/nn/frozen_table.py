@@ -39,9 +39,10 @@ class FrozenTable(nn.Module):
     ids: Tensor
     rows: Tensor
     _ages: tuple[NDArray[np.int64], int, int | None] | None = None
-    """The step of each row's last update, the table's step count, and the number of idle steps that evicts an id.
+    """The original table's `(last, clock, evict_after)`, for `export_rows`. None in a pickle from gradquorum 0.4.0.
 
-    Only `export_rows` needs these values. They are None in a table that gradquorum 0.4.0 pickled.
+    `clock` is the table's number of updates, and `last` is the clock value at each row's last update. The original
+    table evicts an id that is absent from `evict_after` consecutive updates.
     """
     _has_warned = False
 
@@ -71,7 +72,7 @@ class FrozenTable(nn.Module):
         return self.forward(ids) > _UNKNOWN
 
     def export_rows(self, since: int | None) -> KeyedRows:
-        """Return the ids and rows, as the original table's `export_rows(since)` would have when it was frozen."""
+        """Return the ids and rows whose last update is at clock value `since` or later. None selects all rows."""
         last, clock, evict_after = self._ages or (np.zeros(self.num_rows, np.int64), 0, None)
         chosen = np.flatnonzero(last >= (since or 0))
         places = torch.from_numpy(chosen + _NUM_RESERVED)
@@ -89,7 +90,7 @@ class FrozenTable(nn.Module):
             )
 
     def embed(self, input: Tensor, padding_idx: int | None) -> Tensor:
-        """Return the rows of ids of any shape, `[*input.shape, dim]`."""
+        """Look up the ids in `input`. The result has the shape `[*input.shape, dim]`."""
         if getattr(input, "is_nested", False):
             nested: Any = input
             values = self.embed(nested.values(), padding_idx)

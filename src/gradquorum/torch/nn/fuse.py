@@ -1,7 +1,7 @@
 """`fuse`: a backward pass that produces coalesced gradients for the `EmbeddingBag`s of an ordinary model.
 
-Fusing adds two forward hooks, which are plain functions. So a module keeps its class, its forward pass and its errors,
-and its copies and pickles are fused too. Users' pickles refer to the hooks by name, so do not rename them.
+`fuse` only adds two forward hooks, so a module keeps its class and its forward pass. The hooks are plain functions, so
+copies and pickles of the module keep them. Users' pickles refer to the hooks by name, so do not rename them.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ def fuse(model: M) -> M:
 
 
 def fuse_bag(module: torch.nn.Module) -> None:
-    """Fuse one module, if it is a bag with sparse gradients."""
+    """Fuse one module, if it is an `EmbeddingBag` with sparse gradients."""
     if isinstance(module, torch.nn.EmbeddingBag) and module.sparse:
         _compat.set_forward_hooks(module, HOOK_KEY, _check_offsets, _replace_backward)
 

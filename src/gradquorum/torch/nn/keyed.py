@@ -1,6 +1,6 @@
 """`KeyedEmbedding` and `KeyedEmbeddingBag`: dynamic (hash) embedding tables, which have no fixed number of rows.
 
-`gradquorum.torch.freeze` copies a model for inference. In that copy, each of these modules has a read-only
+`gradquorum.torch.freeze` copies a model for inference. In that copy, these modules are *frozen*: each has a read-only
 `FrozenTable` instead of a weight.
 """
 
@@ -53,8 +53,8 @@ def _rejecting_size(constructor: Callable[P, None]) -> Callable[P, None]:
 class AbstractKeyedEmbedding(AbstractEmbedding):
     """Base class of the modules with a keyed table.
 
-    A module normally stores its own table, and its weight is a `KeyedWeight`. The table is stored elsewhere if the
-    module is in a worker's model from `make_replica`, or if a worker pool has moved the table to Ray.
+    The weight is normally a `KeyedWeight`, whose `own` attribute holds the table. The weight has another type if the
+    table is stored elsewhere: in a worker's copy of the model (`make_replica`), or after a pool moves the table to Ray.
     """
 
     _frozen_name: str | None = None
@@ -189,7 +189,8 @@ class AbstractKeyedEmbedding(AbstractEmbedding):
         return table
 
     def _is_left_out(self) -> bool:
-        """Return whether `state_dict` leaves out the table, and has only a ``meta`` tensor in its place."""
+        """Return whether `state_dict` has only a ``meta`` tensor in place of the table."""
+        # `save_checkpoint`, for example, sets `passes_for_meta`, because it saves the table separately.
         return self.weight.is_meta or getattr(self.weight, "passes_for_meta", False)
 
     def _save_to_state_dict(self, destination: Any, prefix: str, keep_vars: bool) -> None:

@@ -38,8 +38,8 @@ def sparsify(model: M, *, defer: bool = True, min_numel: int | None = None) -> M
 
     * Lookups with `nn.Embedding`, `nn.EmbeddingBag`, their functional forms, ``weight[ids]`` or `index_select`.
       Lookups with `scale_grad_by_freq` are the exception.
-    * Evaluation. Once the lookups since the last step have read about as many rows as the table has, all rows are
-      brought up to date. Later results can then differ by rounding, as they can after any read of the whole table.
+    * Evaluation. Once the lookups since the last step have read about as many rows as the table has, all deferred
+      updates are applied at once. Like any read of the whole table, this can change the rounding of later results.
     * Assignments to rows, such as ``weight.data[0] = 0``.
     * On `.grad`: clipping, scaling, ``grad[ids] = 0``, `norm`, `sum`, `mean`, `min` and `max`.
 

@@ -35,7 +35,7 @@ __all__ = ["SGD", "Adagrad", "Adam", "AdamW", "RowWiseAdagrad", "SparseAdam"]
 
 
 def __getattr__(name: str) -> Any:
-    """Return a name that `torch.optim` gained after import. This also makes type checkers accept any name."""
+    """Look up a name that was added to `torch.optim` later. This hook also makes type checkers accept any name."""
     if name.startswith("_") or not hasattr(torch.optim, name):
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(torch.optim, name)
@@ -55,7 +55,7 @@ class GradQuorumSGD(FusedOptimizer, torch.optim.SGD):  # type: ignore[misc]
         tensor([0.7500, 1.0000, 0.5000])
     """
 
-    _stepper_class = SGDStepper
+    _stepper_class = SGDStepper  # The class that implements the fused step.
 
 
 class GradQuorumAdagrad(FusedOptimizer, torch.optim.Adagrad):  # type: ignore[misc]
@@ -169,7 +169,7 @@ class RowWiseAdagrad(FusedOptimizer, torch.optim.Optimizer):  # type: ignore[mis
     """
 
     _stepper_class = RowWiseAdagradStepper
-    _uncast_entries = ("ids", "sum")
+    _uncast_entries = ("ids", "sum")  # `load_state_dict` must not cast these state entries to the parameter's dtype.
 
     def __init__(
         self, params: Any, lr: float = 1e-2, eps: float = 1e-8, weight_decay: float = 0, *, maximize: bool = False

@@ -25,9 +25,9 @@ from gradquorum.torch.weights.sparsified import state_to_save
 class FusedOptimizer:
     """Base class of our optimizers. A subclass sets the stepper class, and has PyTorch's class as its second base.
 
-    This class does not derive from `Optimizer`, because that would break importing pykeen. pykeen walks the
-    subclasses of `Optimizer`, and needs their names to be unique. It skips a class whose parent is in another package,
-    so it skips our ``Adagrad`` as a child of PyTorch's. But it would not skip our ``Adagrad`` as a child of this class.
+    This class does not derive from `Optimizer`, because that would break importing pykeen. pykeen requires the
+    subclasses of `Optimizer` to have unique names, but ignores a subclass whose parent is in another package. Our
+    ``Adagrad`` has the same name as PyTorch's, so it must not inherit from `Optimizer` through one of our classes.
     """
 
     param_groups: list[Group]
@@ -38,7 +38,7 @@ class FusedOptimizer:
     _stepper_class: type[AbstractStepper]
     _was_made_fused = False
     _uncast_entries: tuple[str, ...] = ("ids",)
-    """The state entries that must not be cast to the parameter's dtype. `_restore_state` loads them."""
+    """The state entries that `load_state_dict` must not cast to the parameter's dtype, such as a keyed table's ids."""
 
     @property
     def _step_supports_amp_scaling(self) -> bool:

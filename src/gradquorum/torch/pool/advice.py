@@ -91,8 +91,7 @@ class Advisor:
     def before_state_changes(self, state: ModelState, changes: Mapping[Key, Change]) -> None:
         """Warn if `loss_of` seems to keep a running total in a buffer or attribute.
 
-        The chief keeps only the `changes` made by each step's first batch, so such a total would miss the other
-        batches.
+        Such a total would miss batches, because the chief keeps only the `changes` made by each step's first batch.
         """
         for key, change in changes.items():
             name = state.name_of(key)

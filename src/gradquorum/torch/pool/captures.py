@@ -21,7 +21,7 @@ from gradquorum.core.errors import InvalidArgumentError
 class ForeignTensorError(InvalidArgumentError):
     """Raised while pickling a trainable tensor outside the model.
 
-    The tensor is the only argument. The code that catches this error adds where the tensor was found.
+    `args[0]` is the tensor. The code that catches this error passes the tensor to `foreign_tensor`.
     """
 
 

@@ -1,9 +1,8 @@
 """The part of `WorkerPool.backward` that runs in the user's process, the *chief*.
 
-It sends the model and its changes to the workers, and assigns their gradients to `.grad`. The model and the loss
-function are pickled once, as the *job*. Later changes to buffers, attributes and settings are pickled separately, as
-*parcels*. The *placement* is the object that keeps the parameters where workers can read them: in shared memory, or on
-Ray.
+The chief sends the model to worker processes, and assigns their gradients to `.grad`. The model and the loss function
+are pickled once, as the *job*. Later changes to buffers, attributes and settings are pickled separately, as *parcels*.
+The *placement* is the object that keeps the parameters where workers can read them: in shared memory, or on Ray.
 """
 
 from __future__ import annotations
@@ -88,6 +87,7 @@ class Backward(AbstractWork[BackwardStep]):
         if structure != self._structure:
             self.job = self._pack_job(model)
             self._model, self._structure = model, structure  # Holding the model keeps its parts' ids from being reused.
+            # `_known` lists the modules and parameters, which later pickles refer to instead of copying them.
             self._known, self._state = model.known(), ModelState(model.modules, list(model.parameters.values()))
             self._parcels: dict[Hashable, Parcel] = {}
             self._settings: Settings | None = None
@@ -107,7 +107,7 @@ class Backward(AbstractWork[BackwardStep]):
             return reduce
 
         packer = Packer(stays_here=self._is_inline, is_job=True)
-        link = self._placement.link()
+        link = self._placement.link()  # The placement's counterpart in each worker.
         for what, thing, rest in ("model", model, as_state), ("loss_of", self._loss_of, as_input):
             try:
                 packer.add(thing, what, reducer(rest))
@@ -135,7 +135,7 @@ class Backward(AbstractWork[BackwardStep]):
         settings = Settings.of(self._model.parameters.values())
         if settings != self._settings:
             self._settings, self._parcels[SETTINGS] = settings, Parcel(Packer().add(settings, "settings").finish())
-        # Large values are only occasionally read in full to find changes. Such a read is called an audit.
+        # The usual check can miss a change to a large value. An occasional *audit* reads the whole value.
         for key in self._state.changes(audits_all=self._is_last_step):
             with self._advisor.sending(self._state.name_of(key)):
                 self._state.begin_audits(key)
@@ -173,10 +173,11 @@ class Backward(AbstractWork[BackwardStep]):
     def finish(self, number: int, results: list[bytes], weights: list[float]) -> BackwardStep:
         changes, answers = zip(*(unpack(result, self._known) for result in results), strict=True)
         losses, outputs, gradients, reports = zip(*answers, strict=True)
+        # The placement sums some gradients itself, using each batch's report. `gradients` holds the rest.
         sums = _summed([self._placement.collect(reports), *gradients])
         if len(results) > 1:
             self._advisor.before_state_changes(self._state, changes[0])
-        # The workers got None for each attribute with an autograd graph, so set those attributes to None here too.
+        # Autograd graphs cannot be sent, so the workers got None for these attributes. Make the chief's model match.
         for key in self._with_graph:
             self._state.set(key, None)
         # Batches may change buffers and attributes. Keep only the changes of the first batch.

@@ -1,11 +1,11 @@
 """Two ways to detect in-place changes to plain data (tensors, arrays and containers) without keeping a copy.
 
+A `WorkerPool` keeps copies of a model in several processes. It uses this module to find out which buffers and
+attributes of the model have changed. The pool then sends only those to the other processes.
+
 A `Fingerprint` is cheap enough to compute at every step, and records whether it skipped part of the value. `digest`
 reads the whole value, whatever its size. Neither looks inside the model's parameters or inside objects that are not
 plain data; these are compared by identity.
-
-A `WorkerPool` keeps copies of a model in several processes. It uses this module to find the model's buffers and
-attributes that have changed, and so must be sent to the other processes again.
 """
 
 from __future__ import annotations
@@ -126,6 +126,7 @@ class _Reader(pickle.Pickler):
         """The visited objects that are compared by identity, such as parameters."""
 
     def reducer_override(self, thing: object) -> Any:
+        # Pickle each object as a bare `object` whose state is the content to checksum.
         if thing is object:
             return NotImplemented
         return object, (), self._content_of(thing)

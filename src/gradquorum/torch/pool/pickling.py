@@ -1,7 +1,7 @@
 """Reducers that pickle tensors and modules for a *pool*, a set of worker processes that compute gradients.
 
 Like `__reduce__`, a reducer returns the recipe for rebuilding an object. `NotImplemented` selects default pickling.
-Our pickler, `Packer`, is given a reducer with each value that it pickles, and calls it on the objects in that value.
+The caller passes a value and a reducer to our pickler, `Packer`, which applies the reducer to the objects in the value.
 """
 
 from __future__ import annotations
@@ -127,8 +127,8 @@ def as_variable(thing: object) -> Any:
 
 def reduce_parameter(parameter: torch.Tensor) -> tuple[Any, ...]:
     """Pickle a parameter with its class and attributes, but without its hooks or its `.grad`."""
-    # A `SparsifiedWeight` defers the updates of unused rows. A pool on Ray does not support that, so it gets a plain,
-    # up-to-date parameter. A pool on one machine has its own reducer for `SparsifiedWeight`.
+    # A `SparsifiedWeight` defers the updates of unused rows. A pool on Ray cannot defer updates, so it gets a plain,
+    # up-to-date parameter. A pool on one machine uses a different reducer for `SparsifiedWeight`.
     if type(parameter) is SparsifiedWeight:
         parameter = parameter.as_plain("a pool on Ray")
     arguments = type(parameter), parameter.detach().as_subclass(torch.Tensor), parameter.requires_grad

@@ -1,8 +1,8 @@
 """The interface of a *placement*, which keeps a model's parameters where a `WorkerPool`'s workers can read them.
 
 The implementations use shared memory (`local`) or a Ray cluster (`ray`). A placement lives in the user's process, the
-*chief*. Its counterpart in each worker is a *link*. The chief sends the link as part of the *job*: the pickled model
-and loss function.
+*chief*. The placement's counterpart in each worker is a *link*. The chief sends each worker a *job*: a pickle of the
+model, the loss function and the link.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ class AbstractLink(ABC):
         raise AssertionError(f"this placement has no parcel {key!r}")
 
     def together(self, batches: Sequence[object]) -> contextlib.AbstractContextManager[None]:
-        """Return a context manager around batches that the chief sent together. They are computed in the given order.
+        """Return a context manager in which the worker computes `batches`, in order.
 
-        The link may delay submitting their gradients until the context exits.
+        The link may delay submitting the batches' gradients until the context exits.
         """
         return contextlib.nullcontext()
 

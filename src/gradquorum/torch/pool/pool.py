@@ -70,8 +70,8 @@ class WorkerPool(AbstractPool):
 
         **Your program.** Workers inherit `torch.compile`, the default dtype, CPU autocast, and the settings for
         determinism and anomaly detection. They also get the global variables of your own modules and of editable
-        installs, but not those of other installed packages. If a variable cannot be pickled, the pool notices a change
-        only if the variable's type changes.
+        installs, but not those of other installed packages. The pool misses changes to an unpicklable value, unless the
+        value's type changes.
 
         **Memory.** Opening the pool moves the parameters to shared memory. An existing view of a parameter, such as an
         entry of an earlier `state_dict`, then no longer sees updates. If a table has no such view, moving it needs no
@@ -138,16 +138,17 @@ class WorkerPool(AbstractPool):
         """Iterate over training steps. In each step, `.grad` holds the gradient of the mean loss of the step's batches.
 
         The pool replaces `.grad`, so the loop needs no `zero_grad`. Changes that the loop's body makes to the model
-        take effect in the next step. Each batch starts from the buffers and attributes of this process, and only the
-        changes made by a step's first batch are kept. The last step may have fewer batches than the others.
+        take effect in the next step. Each batch sees the model's buffers and attributes as they are in this process.
+        If `loss_of` changes them, only the changes from a step's first batch are kept. The last step may have fewer
+        batches than the others.
 
-        On Ray, a worker receives up to eight short batches at once, and combines their calls to the shards. Before
-        replacing a worker that hangs, the pool waits at least ten seconds, and at least three times as long as the
-        slowest batch so far.
+        On Ray, if batches are quick to compute, a worker receives up to eight at once and combines their calls to the
+        shards. Before replacing a worker that hangs, the pool waits at least ten seconds, and at least three times as
+        long as the slowest batch so far.
 
         Args:
-            loss_of: a function of the model and a batch that returns the loss, or ``(loss, anything)``. This call sends
-                the workers a copy of the variables that the function captures. The function may run twice for one
+            loss_of: a function of the model and a batch that returns the loss, or ``(loss, anything)``. The variables
+                that it captures are copied to the workers when you call `backward`. The function may run twice for one
                 batch, and must not write to parameters.
             batches: any iterable of picklable objects, such as a `DataLoader`, or file names that `loss_of` loads. If
                 it has a `len`, the returned iterator has one too.

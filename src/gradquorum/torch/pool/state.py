@@ -68,9 +68,9 @@ class ModelState:
     Each check (a call of `changes`) computes a cheap `Fingerprint` of every entry. A fingerprint can miss a write to a
     large entry, so such entries are occasionally *audited*: read in full.
 
-    If an audit finds a change that the previous check could have missed, the check raises, because a batch may already
-    have used the outdated value. If the previous check also read the entry in full, no harm is done. The change is then
-    reported as usual, and every later check audits the entry.
+    When an audit finds a change, the outcome depends on the previous check. If that check also read the entry in full,
+    the change is new: it is reported as usual, and every later check audits the entry. If not, `changes` raises,
+    because the change may be older, and a batch may already have used the outdated value.
     """
 
     def __init__(self, modules: Mapping[str, torch.nn.Module], parameters: Sequence[torch.Tensor]) -> None:
@@ -83,9 +83,9 @@ class ModelState:
         for key, _ in self._entries():
             self.accept(key)
         self.first = {key: seen.value for key, seen in self._seen.items() if seen.fingerprint.summary is not None}
-        """The initial object of each mutable entry.
+        """The object that each mutable entry held when tracking began.
 
-        The user's loss function may also refer to such an object, so a worker updates the object in place.
+        The user's loss function may also refer to this object, so a worker updates the object in place.
         """
 
     def _entries(self) -> Iterator[tuple[Key, Any]]:
@@ -118,7 +118,7 @@ class ModelState:
         return {key: seen.value for key, seen in self._seen.items()}
 
     def set(self, key: Key, value: Any, into: Any = None) -> None:
-        """Set an entry to `value`. If `value` can be copied into the object `into`, set the entry to `into` instead."""
+        """Set an entry to `value`. If possible, reuse the object `into` by overwriting its content with `value`."""
         if value is ABSENT:
             self._dict_of(key).pop(key[2], None)
         else:

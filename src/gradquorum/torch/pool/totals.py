@@ -1,7 +1,7 @@
 """Heuristics that tell a running total from a cache or a moving average, by how a buffer or attribute grows.
 
 A worker pool runs several batches per step, and each batch may change the model's buffers and attributes. Only the
-first batch's changes are kept. A running total would therefore miss the other batches, and `advice.py` warns about it.
+first batch's changes are kept. A running total would therefore miss the other batches, so the pool warns about it.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class Growth:
         # A module with a momentum, such as `BatchNorm`, keeps a moving average, which does not need every batch.
         self._is_decided = "momentum" in vars(module)
         self._rises = collections.deque[float](maxlen=_RISES)
-        self._first_amount = 0.0
+        self._first_amount = 0.0  # The value's `_amount` after its first increase.
 
     def shows_total(self, old: object, new: object) -> bool:
         """Record a batch's change. Return True, at most once, when the changes so far look like a running total."""

@@ -1,8 +1,8 @@
-"""The worker's side of a pool's loop: computes the gradient of one batch at a time on a copy of the model.
+"""A worker of a `WorkerPool`, which computes the gradient of one batch at a time on a copy of the model.
 
-The *chief* is the user's process. It sends a `Job` once, and then a `Task` for each batch. Changes to the model arrive
-as *parcels*, serialized values with a key. The job's *link* gives access to the parameters, in shared memory or on Ray.
-The link also submits the large gradients for averaging. `loss_of` is the user's loss function.
+The *chief* is the user's process. It sends a `Job` once per training loop, and then a `Task` for each batch. The chief
+sends each change to the model as a *parcel*, a serialized value. The job's *link* gives access to the parameters, in
+shared memory or on Ray, and submits the large gradients for averaging. `loss_of` is the user's loss function.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from gradquorum.torch.pool.placement import AbstractLink, write_error
 from gradquorum.torch.pool.state import Change, ModelState
 
 SETTINGS = 0
-"""The key of the parcel that holds `Settings`. Tuple keys are for buffers and attributes, string keys for the link."""
+"""The key of the `Settings` parcel. A buffer or attribute has a tuple key, and the link's parcels have string keys."""
 LAST_STEP = 1
 """The key of an empty parcel that announces the last step of the loop."""
 
@@ -97,7 +97,7 @@ class Job(AbstractJob):
         self._autocast_dtype, self._is_first = None, True
         self._is_last_step = False
         self._batches: dict[int, object] = {}
-        """The batches that have been unpickled but have not run yet, by `Task.slot`, their index within the step."""
+        """The unpickled batches that have not run yet. The key is `Task.slot`, the batch's index within the step."""
         if num_threads is not None:
             torch.set_num_threads(num_threads)
 
@@ -113,7 +113,8 @@ class Job(AbstractJob):
             value.adopt(self._model.parameters.values())
             self._autocast_dtype = value.autocast_dtype
         else:
-            # If the value was modified in place, update the original object, because `loss_of` may refer to it too.
+            # `first` is the object that the buffer or attribute held when the job began. `loss_of` may refer to that
+            # object too, so update it if the chief modified the value in place.
             first = self._state.first.get(key) if value.is_in_place else None
             if isinstance(first, torch.Tensor) and type(value.value) is torch.Tensor and not first.is_sparse:
                 # Set `.data` instead of calling `copy_`: the old memory may be the chief's, which is read-only here.
@@ -126,8 +127,7 @@ class Job(AbstractJob):
     @contextlib.contextmanager
     def together(self, tasks: Sequence[Task]) -> Iterator[int]:
         self._batches = {tasks[0].slot: unpack(tasks[0].batch)[0]}
-        # Stop at a batch that fails to unpickle. The chief resends that batch, and once it is `tasks[0]`, the line
-        # above raises the error.
+        # Stop at a batch that fails to unpickle. The chief resends it, and the error is raised once it is `tasks[0]`.
         with contextlib.suppress(Exception):
             for task in tasks[1:]:
                 [self._batches[task.slot]] = unpack(task.batch)
@@ -137,6 +137,7 @@ class Job(AbstractJob):
     def run(self, task: Task) -> Answer:
         parameters, before = self._model.parameters, self._identities()
         batch = self._batches.pop(task.slot)
+        # Tracing is a slow check for writes to parameters. A task is suspect if a worker died on an earlier attempt.
         trace_writes = self._is_first or task.is_suspect or self._is_inline
         with self._link.computing(parameters, trace_writes), seeded(task, restores=self._is_inline):
             loss, output = self._backward(batch, task.weight)
@@ -166,7 +167,7 @@ class Job(AbstractJob):
         return Dialect(self._known, as_variable)
 
     def reusable(self) -> object:
-        """Return tensors that keep the parameters mapped in memory, so that the next job avoids page faults."""
+        """Return tensors that keep the parameters' shared memory mapped, to spare the next job page faults."""
         return [one.detach() for one in self._model.parameters.values() if type(one) is torch.nn.Parameter]
 
     def _identities(self) -> dict[str, tuple[Any, ...]]:

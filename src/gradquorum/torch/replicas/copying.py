@@ -1,8 +1,8 @@
 """Deep-copies a model, and replaces some of its parameters in the copy.
 
-`freeze` uses this module to copy a model for inference. `make_replica` uses it to make a copy that reads its weights
-from `gradquorum.Parameters`, our class that stores and updates them. In that copy, each replaced parameter is a
-`MemberWeight`, a tensor subclass. A `TableWeight` is a `MemberWeight` that fetches an embedding's rows on demand.
+`freeze` uses this module to copy a model for inference. `make_replica` uses it to make a copy whose weights are stored
+outside the model, in a `gradquorum.Parameters` object. A `MemberWeight` is a tensor that stands for one such weight.
+Its subclass `TableWeight` fetches an embedding's rows on demand.
 """
 
 from __future__ import annotations
@@ -61,8 +61,8 @@ def copy_with(model: Any, weights: Mapping[str, MemberWeight]) -> Any:
 def copying(model: torch.nn.Module, memo: dict[int, Any], replaced: Mapping[str, torch.Tensor]) -> Iterator[None]:
     """Return a context manager in which to call ``copy.deepcopy(model, memo)``.
 
-    The deep copy raises if the model holds a view of a `replaced` parameter. Closures in the copy still refer to the
-    original modules and parameters, so the context manager points them to the copied ones on exit.
+    Inside the context, `deepcopy` raises if the model holds a view of a parameter in `replaced`. On exit, closures in
+    the copy are rebound from the original modules and parameters to the copied ones.
     """
     try:
         with _CopyTensors(replaced):

@@ -49,14 +49,14 @@ def make_parameters(
     member, even if it is frozen or has ``sparse=False``, unless another kind of layer shares it. Other trainable
     parameters are dense members, and a scalar gets the shape `[1]`. Buffers are not members.
 
-    A keyed table stays keyed, and keeps its module's settings. If it evicts rows that go unused for too long, all its
-    rows start out as just used.
+    A keyed (hash) table stays keyed, and keeps its module's settings. If the table evicts idle rows, the idle time of
+    every row restarts at zero.
 
     Args:
         model: the model. It is not modified. Tables on the ``meta`` device are allocated and initialized only inside
             the `Parameters`.
         optimizer: one optimizer for all members, or a mapping by member name, as for `Parameters`.
-        num_workers: the number of workers, for synchronous training with `SyncReplicas`. It sets the group's
+        num_workers: the number of workers, for synchronous training. It sets the group's
             ``expected_workers``, and makes ``max_per_worker`` default to 1.
         reduction_type: the reduction of all members. The default gives the gradient of the workers' mean loss.
         init: the distribution for the tables on ``meta``, by default PyTorch's ``Normal(0, 1)``. Their `padding_idx`
@@ -70,7 +70,7 @@ def make_parameters(
 
     Raises:
         InvalidArgumentError: an argument is invalid, an embedding has `max_norm` or `scale_grad_by_freq`, or a dense
-            parameter on ``meta`` has no `init`. `Parameters` raises all other errors. No group is left open.
+            parameter on ``meta`` has no `init`. For other errors, see `Parameters`. No group is left open.
 
     Example:
         >>> import torch, gradquorum as gq, gradquorum.torch as gqt
@@ -101,7 +101,7 @@ def make_parameters(
                 params.assign(name, [padding_idx], np.zeros((1, one.shape[1]), specs[name].dtype))
                 mark_initial(params)  # Initial values need no checkpoint.
             elif isinstance(one, KeyedWeight) and inits[name] is one.own.table.keying and one.num_rows():
-                # Unless `init` overrides this keyed table, copy the rows that its module already has.
+                # Unless `init` overrides this keyed table, copy the rows of the module's own table (`one.own`).
                 params.assign(name, *one.export_rows(None)[:2])
                 mark_initial(params)
     except BaseException:
@@ -147,8 +147,8 @@ def load_parameters(model: torch.nn.Module, params: Parameters) -> None:
     ``model.load_state_dict(replica.state_dict(), strict=False)``.
 
     Raises:
-        InvalidArgumentError: the model does not match the parameters. Nothing has changed. `Parameters.export` raises
-            all other errors.
+        InvalidArgumentError: the model does not match the parameters. Nothing has changed. For other errors, see
+            `Parameters.export`.
 
     Threads:
         Call this while no update is running. Otherwise the members may come from different steps.

@@ -33,7 +33,7 @@ M = TypeVar("M", bound=torch.nn.Module)
 _ATTRIBUTE = "_gradquorum_dense"
 """The attribute in which a replica stores its `DenseLayers`, the object that fetches and caches its dense weights."""
 _ONE_READ = (torch.nn.Linear, torch.nn.LayerNorm, *EMBEDDINGS)
-"""Common layers that read all their weights in one operation. Others get a `HeldForward`, which caches the weights."""
+"""Layers that read all their weights in one operation. Other layers need `HeldForward` to avoid repeated lookups."""
 
 
 def make_replica(model: M, params: Parameters, *, whole: Iterable[str] = ()) -> M:
@@ -127,11 +127,11 @@ def fetch(
     """Prefetch the rows of several embeddings and all dense parameters in one lookup, for a ``with`` block.
 
     Without `fetch`, each call of an embedding makes one lookup, and the dense parameters need another. A call that
-    needs rows that were not prefetched still looks them up. Enter the block after the worker has started its step with
-    `begin`, so that the values belong to the new step. `apply_grad` discards the prefetched values.
+    needs rows that were not prefetched still looks them up. Enter the block after `worker.begin()` has started the
+    training step, so that the values belong to the new step. `apply_grad` discards the prefetched values.
 
-    In the `loss_of` function of a `WorkerPool` on Ray, `fetch` prefetches the rows of the tables that are split
-    across actors. On an ordinary model, as in a pool on one machine, `fetch` is a no-op.
+    You can also call `fetch` in the loss function of a `WorkerPool`. On Ray, it prefetches rows from the tables that
+    are split across actors. In a pool on one machine, or on any other ordinary model, it is a no-op.
 
     Args:
         replica: a replica from `make_replica`, or the model of a pool.

@@ -49,7 +49,7 @@ limit, a table could go to our kernels on a DDP rank that has sparsified it, and
 not. The ranks would then diverge.
 """
 _TABLES_AT_ONCE = 64
-"""The maximum number of tables in one engine call. `step_together` recurses once per table to take its lock."""
+"""The maximum number of tables in one engine call. It limits the recursion depth of `step_together`."""
 _LARGE = 1 << 20
 """A log message suggests `sparsify` for an unsparsified table with at least this many elements."""
 
@@ -81,7 +81,7 @@ class AdamStepper(AbstractStepper):
         return self._needs_pytorch("an extreme lr, eps or beta")
 
     def _prepare_group(self, group: Group) -> tuple[list[Action], list[Tensor]]:
-        # `is_enabled` means that tables are sparsified automatically, as under `gradquorum run`, so no hint is needed.
+        # Do not suggest `sparsify` if `ledger.is_enabled`, which means that tables are sparsified automatically.
         if _logger.isEnabledFor(logging.INFO) and not ledger.is_enabled:
             _log_plain_tables(group["params"], _checked_tables.setdefault(self.optimizer, set()))
         if self.why_unsupported(group) or _has_repeats(group):
@@ -164,7 +164,7 @@ class AdamStepper(AbstractStepper):
             fits = is_complete and is_supported(parameter, moments)
             self._check_state(parameter)
         if supports_options and fits:
-            gradient = gradient_of(parameter, negate=group["maximize"], merges=True)
+            gradient = gradient_of(parameter, negate=group["maximize"], merges=True)  # `merges` coalesces the ids.
             return partial(self._step_parameter, group, parameter, *gradient)
         return None
 
@@ -188,7 +188,7 @@ class AdamStepper(AbstractStepper):
             if parameter.policy.try_step(parameter, state, step, ids, values):
                 return
             flush_moments(state)
-            parameter = parameter.memory()
+            parameter = parameter.memory()  # This is a plain tensor that shares the table's memory.
         table = AdamTable(as_matrix(parameter), as_matrix(state["exp_avg"]), as_matrix(state["exp_avg_sq"]))
         get_engine().step_adam(step, table, ids, values, torch.get_num_threads())
 
@@ -258,7 +258,7 @@ def _is_still_deferring(parameter: Tensor, state: dict[str, Tensor]) -> bool:
     The weight and its moments need no validation, because they cannot change their layout while updates are deferred.
     """
     if type(parameter) is not SparsifiedWeight or type(parameter.deferred) is not DeferredUpdates:
-        return False
+        return False  # A table that is shared with a worker pool uses a subclass of `DeferredUpdates`.
     grad = parameter.grad
     if not has_rows(grad) or grad.dtype is not parameter.dtype or grad.shape != parameter.shape:
         return False
@@ -266,7 +266,7 @@ def _is_still_deferring(parameter: Tensor, state: dict[str, Tensor]) -> bool:
 
 
 def _new_moment(parameter: Tensor) -> Tensor:
-    """Return zeros like the parameter. A large tensor asks for huge pages."""
+    """Return zeros like the parameter. Request huge pages if the parameter is large."""
     if parameter.numel() < _SMALL:
         return torch.zeros_like(parameter)
     moment = torch.empty_like(parameter)

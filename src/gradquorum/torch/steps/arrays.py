@@ -71,7 +71,7 @@ def gradient_of(
     Args:
         parameter: the parameter that has the gradient.
         negate: whether to negate the values.
-        as_rows: whether the gradient of a sparsified table may omit its zero rows.
+        as_rows: whether to return only the touched rows, if a `TableGradient` stores only those.
         merges: whether the ids must be ascending and unique.
 
     Raises:
@@ -123,7 +123,7 @@ class FusedStep(NamedTuple):
     def run(self, update: RowUpdate, state: Sequence[Tensor]) -> None:
         """Update the parameter and its state in place, with PyTorch's number of threads."""
         arrays = tuple(map(as_matrix, state))
-        # Autograd cannot see the kernel's write. The new version makes `backward` fail if it needs the old values.
+        # Autograd cannot see the kernel's write. Bump the version, so that `backward` fails if it needs the old values.
         torch.autograd.graph.increment_version(self.parameter)
         get_engine().update_rows(update, self.table, arrays, self.indices, self.values, torch.get_num_threads())
 

@@ -1,8 +1,8 @@
 """The optimizer steps that update only the rows in the gradient.
 
-A *stepper* implements the `step` of one optimizer. It uses our fused kernels where it can, and `_step_unfused` for the
-other parameters. Its `rule` is a class that gives the names and shapes of the optimizer's state tensors. The kernels
-cannot update a parameter group that sets one of the `unsupported_options`.
+A *stepper* implements the `step` of one optimizer. It uses our fused kernels where it can, and PyTorch's operations
+(`_step_unfused`) elsewhere. The kernels cannot update a parameter group that sets one of the `unsupported_options`.
+A stepper's `rule` is a class that gives the names and shapes of the optimizer's state tensors.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class AbstractRowStepper(AbstractStepper):
                     "group without that option. Nothing has changed"
                 )
         OPTIMIZERS.add(self.optimizer)
-        parameter.own.attach_optimizer_state(
+        parameter.own.attach_optimizer_state(  # `own` wraps the parameter's keyed table.
             self.state[parameter] if self.rule.state_names else {}, self._row_optimizer()
         )
         return KeyedStep.of(parameter, negate=group.get("maximize", False))

@@ -86,8 +86,8 @@ class AbstractStepper(ABC):
                 actions.append(action)
                 continue
             rest.append(parameter)
-            # Record for the report that PyTorch updates this table, which has sparse gradients. If the cause is the
-            # group's options and `enable` is in effect, the update has been recorded already.
+            # The speedup report lists each sparsified table that falls back to PyTorch. If the group's options are the
+            # cause and `enable` is in effect, this fallback has been recorded already.
             if type(parameter) is SparsifiedWeight and not (group_reason and ledger.is_enabled):
                 reason = group_reason or self._needs_pytorch("its state, its dtype or its device")
                 parameter.policy.count_full_update(parameter.shape, reason, is_fused=False)
@@ -95,7 +95,10 @@ class AbstractStepper(ABC):
 
     @abstractmethod
     def _prepare_parameter(self, group: Group, parameter: Tensor, supports_options: bool) -> Action | None:
-        """Validate a parameter and its gradient. Return the action that updates it, or None to fall back to PyTorch."""
+        """Validate a parameter and its gradient. Return the action that updates it, or None to fall back to PyTorch.
+
+        `supports_options` is whether the kernels support the group's options.
+        """
 
     def _step_unfused(self, groups: Sequence[Group]) -> None:
         """Update the groups with PyTorch's code."""

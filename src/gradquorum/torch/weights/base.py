@@ -101,7 +101,7 @@ class PosesAsTensor(type(torch.Tensor)):  # type: ignore[misc]
 
 
 def lost_write(member: str) -> InvalidArgumentError:
-    """Return the error for a write to a parameter of a replica, a model whose values are stored in `Parameters`."""
+    """Return the error for writing to a replica's parameter. A replica is a model that reads from `Parameters`."""
     return InvalidArgumentError(
         f"{member}: a replica's parameters are read-only; a write would be lost, because the values are stored in "
         "Parameters. Change them in the chief with Parameters.assign or load, or train the model itself with "

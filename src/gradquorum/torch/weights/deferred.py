@@ -42,12 +42,11 @@ class DeferredUpdates:
     """Tracks which rows of one table are out of date, and holds the state that is needed to update them.
 
     Attributes:
-        lock: guards the arrays, because other threads may read during a step. It also guards changes to the `__class__`
-            of the weight and of Adam's moments.
+        lock: guards the arrays, because other threads may read during a step. It is also held while the weight or
+            Adam's moments switch their `__class__` to or from our tensor subclasses.
         table: the memory of the weight and its moments while updates are deferred, and None otherwise.
         backlog: the deferred steps.
-        current: an ordinary tensor that shares the weight's memory, or None. It speeds up lookups while the model is
-            being evaluated.
+        current: a plain view of the flushed weight, or None. It speeds up lookups while the model is being evaluated.
         whole_use: describes the first operation since the last step that used the whole table, or is None.
         reads: counts the reads since the last step.
         lockstep: not None if the ranks of `DistributedDataParallel` have agreed that the next update is sparse.
@@ -61,8 +60,8 @@ class DeferredUpdates:
         self.table: AdamTable | None = None
         self.backlog: Backlog | None = None
         self.current: Tensor | None = None
-        # Saving a checkpoint reads the whole table, so the next step updates all rows. The first step of a new table
-        # does the same, so that a resumed run has the same rounding errors as the run that saved the checkpoint.
+        # While `whole_use` is set, the next step updates all rows. Saving a checkpoint sets it. It also starts out set,
+        # so that a resumed run has the same rounding errors as the run that saved the checkpoint.
         self.whole_use: str | None = FIRST_STEP
         self.reads = ReadCounter()
         self.lockstep: Lockstep | None = None
@@ -91,7 +90,7 @@ class DeferredUpdates:
     def record_reading_thread(self) -> None:
         """Record whether the calling thread differs from the thread that trains the table.
 
-        Once a second thread has read the table, evaluating the model no longer turns the weight into a plain parameter.
+        A long evaluation may turn the weight back into a plain parameter, but only if no other thread has read it.
         """
         if self.reads.has_one_reader and not self.reads.is_trainer:
             with self.lock:
@@ -142,10 +141,10 @@ class DeferredUpdates:
                 rows._flush_again_if_interrupted(task[1])  # noqa: SLF001
 
     def _flush_again_if_interrupted(self, table: AdamTable) -> None:
-        """Flush again if a signal handler flushed just before the kernel ran, for example to save the model.
+        """Flush again if a signal handler flushed the table just before the step's kernel ran.
 
-        The kernel has left rows out of date again. The handler may have kept ordinary tensors that share the table's
-        memory, and those would expose the outdated rows.
+        A handler that saves the model, for example, may keep plain views of the table. The kernel has since deferred
+        another update, so those views would expose outdated rows.
         """
         if self.table is None:
             self.table = table

@@ -31,10 +31,12 @@ from gradquorum.torch.weights.base import (
 class DenseLayers:
     """The dense weights of one replica, and the cache policy for their values.
 
-    Each read of a weight is a lookup in `Parameters`, unless the values are *held* (cached). A single lookup then
-    fetches all weights. The values are held during the replica's forward pass, in a ``with fetch(...)`` block (the
-    user's explicit prefetch), and during a turn. A *turn* is the time in which a worker of our `SyncReplicas` training
-    loop computes one gradient.
+    By default, each read of a weight is a lookup in `Parameters`. In three cases, one lookup fetches all weights, and
+    their values are *held* (cached):
+
+    * during the replica's forward pass;
+    * in a ``with fetch(...)`` block, the user's explicit prefetch;
+    * during a *turn*, in which a worker of our synchronous training loop computes one gradient.
 
     Attributes:
         weights: the weights, by member name.
@@ -49,7 +51,7 @@ class DenseLayers:
         self._versions: dict[str, tuple[int, int]] = {}
         """Each weight's version and address at the start of a compiled call. A change reveals a write."""
         self._turn: tuple[object, int] | None = None
-        """The turn of the last lookup, and the count of `Parameters.assign` calls then. Both must match for reuse."""
+        """The cache key of the last lookup: its turn, and the number of `Parameters.assign` calls before it."""
         self._submitted: set[str] = set()
         """The members that have not been looked up since a gradient was submitted."""
 
@@ -63,7 +65,8 @@ class DenseLayers:
 
     def refresh(self, arrays: Mapping[str, Any]) -> None:
         """Install looked-up arrays as the weights' values, zero-copy if possible. During a turn, pass all members."""
-        with torch.inference_mode(False), unguarded():  # Inference tensors could not be trained later.
+        # Tensors created in inference mode cannot be trained. `unguarded` turns off `__torch_function__`.
+        with torch.inference_mode(False), unguarded():
             for member in self.weights.keys() & arrays:
                 weight = self.weights[member]
                 values = torch.from_numpy(arrays[member].reshape(weight.shape))

@@ -151,7 +151,7 @@ def _sum(first: RowGradient, second: RowGradient, alpha: float = 1) -> tuple[NDA
 
 
 class KeyedGradient(RowGradient):
-    """The `.grad` of a keyed table. It has the weight's shape, `[0, dim]`.
+    """The `.grad` of a keyed table. Its shape is `[0, dim]`, like that of the table's placeholder weight.
 
     A sparse tensor cannot hold this gradient, because its indices must be non-negative and below a fixed size.
     """
@@ -234,7 +234,7 @@ class TableGradient(RowGradient, metaclass=PosesAsTensor):
         self.expose_memory()
 
     def __setitem__(self, index: Any, value: Any) -> None:
-        """Set elements. Zeroing whole rows keeps the gradient sparse, because programs freeze rows that way."""
+        """Set elements. Programs freeze rows by zeroing their gradient, so keep the gradient sparse in that case."""
         picks_rows = type(index) in (int, slice) or (type(index) is Tensor and index.ndim == 1)
         if has_rows(self) and picks_rows and type(value) in (int, float) and value == 0:
             is_picked = torch.from_numpy(np.zeros(len(self), bool))

@@ -1,4 +1,4 @@
-"""The weight of an embedding module that stores its own keyed table."""
+"""The `weight` of an embedding module that owns a keyed table, which is a dynamic (hash) embedding table."""
 
 from __future__ import annotations
 
@@ -27,13 +27,14 @@ class KeyedWeight(AbstractTableWeight):
     """An empty tensor `[0, dim]` that represents a keyed table in `parameters()`. Its `.grad` is a `KeyedGradient`.
 
     Attributes:
-        own: the module's own table, in a holder that allows the table to be replaced.
-        member: the table's name in messages.
+        own: a wrapper around the keyed table, which is `own.table`. Loading or a dtype change replaces `own.table`.
+        member: the table's name in error messages.
+        fetched: the base class's cache of prefetched rows, or None.
         passes_for_meta: whether `state_dict` returns a ``meta`` tensor instead of the table. `save_checkpoint` uses
             this, because it saves the table separately.
     """
 
-    OWN_ATTRIBUTES = "own", "fetched", "passes_for_meta"
+    OWN_ATTRIBUTES = "own", "fetched", "passes_for_meta"  # Unlike a user's attributes, these are not pickled as state.
 
     own: ModuleTable
     member = "keyed table"
@@ -57,6 +58,7 @@ class KeyedWeight(AbstractTableWeight):
         return self.own.table.layout.spec
 
     def read_rows(self, ids: NDArray[np.int64], draws_missing: bool) -> NDArray[Any]:
+        """Return copies of the rows. An unknown id gets its initial values if `draws_missing` is set, or else zeros."""
         self.own.copies.warn_if_written()
         return self.own.table.lookup(ids, draws_missing)
 
@@ -95,7 +97,10 @@ class KeyedWeight(AbstractTableWeight):
         )
 
     def reduce_for_worker(self) -> tuple[object, ...]:
-        """Return a `__reduce__` tuple for a pool worker on this machine. It builds a read-only view without hooks."""
+        """Return a `__reduce__` tuple that sends this weight, without its hooks, to a worker process on this machine.
+
+        The table is not copied. Its `handle` identifies its shared memory, of which the worker gets a read-only view.
+        """
         attributes = {name: value for name, value in vars(self).items() if name not in self.OWN_ATTRIBUTES}
         return _reading, (self.table, self.own.table.handle, self.requires_grad, self.dtype), (attributes, [], [])
 
@@ -128,5 +133,5 @@ def _watch_pytorchs_optimizers() -> None:
 
 
 def is_keyed(parameter: Any) -> bool:
-    """Return whether a parameter represents a keyed table, local or remote."""
+    """Return whether a parameter represents a keyed table, whether a module owns the table or not."""
     return issubclass(type(parameter), AbstractTableWeight) and bool(parameter.table.is_keyed)

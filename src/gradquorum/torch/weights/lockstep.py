@@ -3,7 +3,7 @@
 A *sparse update* applies Adam to the rows that have a gradient, and defers the other rows' updates. The table's
 *backlog* records the deferred steps. To *flush* is to apply the backlog, which brings all rows up to date.
 
-Reading a whole table flushes it, which changes the rounding of later steps. So all ranks must flush at the same steps.
+Reading a whole table flushes it, which changes the rounding in later steps. So all ranks must flush at the same steps.
 When the ranks exchange gradients, they tell each other about their reads.
 
 But a rank may also read the table between the exchange and the update, for example for logging. It is then too late to
@@ -58,8 +58,8 @@ class Lockstep:
 
         Returns:
             Whether the step was taken. It is not taken if the program has written to the table, or to gradient rows
-            outside `self.ids`. The caller then updates every row. So do the other ranks, because a correct program
-            makes the same writes on all ranks.
+            outside `self.ids`. The caller then updates every row. The other ranks do the same, because a correct
+            program makes the same writes on all ranks.
         """
         if ids is None:
             ids, dense = self.ids, values
@@ -74,7 +74,7 @@ class Lockstep:
                 array[:] = saved
         engine, num_threads = get_engine(), torch.get_num_threads()
         is_done = engine.defer_adam(step, table, backlog, ids, values, num_threads)
-        engine.catch_up(table, backlog, num_threads)
+        engine.catch_up(table, backlog, num_threads)  # This flushes the table.
         if not is_done:  # The backlog was full. The other ranks also flush and retry in this case.
             is_done = engine.defer_adam(step, table, backlog, ids, values, num_threads)
             engine.catch_up(table, backlog, num_threads)
@@ -88,6 +88,7 @@ def _is_flushed_to(stale: AdamTable, backlog: Backlog, table: AdamTable) -> bool
     for start in range(0, len(stale.weight), _ROWS_AT_ONCE):
         rows = slice(start, min(start + _ROWS_AT_ONCE, len(stale.weight)))
         piece = AdamTable(*(array[rows].copy() for array in stale))
+        # `backlog.last` has one step count per row, followed by the total number of steps.
         get_engine().catch_up(piece, Backlog(np.append(backlog.last[rows], backlog.last[-1]), backlog.plans), 1)
         if not all(np.array_equal(one, array[rows], equal_nan=True) for one, array in zip(piece, table, strict=True)):
             return False

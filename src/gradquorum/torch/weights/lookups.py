@@ -2,7 +2,7 @@
 
 The weight is then a placeholder without values. The rows are in a keyed (hash) table, on Ray actors, or in
 `Parameters`, our parameter server class. A forward pass reads the rows of the unique ids, and builds its output from
-them. An id that a keyed table lacks reads as its initial value if ``is_training``, and as zeros otherwise.
+them. If an id is not in a keyed table, the lookup returns the row's initial value in training, and zeros otherwise.
 
 ``factors`` is short for ``per_sample_weights``. ``member`` is the table's name, for error messages.
 """
@@ -106,14 +106,15 @@ def pool_rows(
 ) -> torch.Tensor:
     """Return one pooled row per bag, given the rows of the unique ids."""
     padding = groups.place_of(padding_idx)
-    # `sum_bags` only computes sums with constant factors. A maximum, or the factors' gradient, needs PyTorch's kernel.
+    # `sum_bags` computes neither a maximum nor the gradient of `factors`, so those cases use PyTorch's kernel.
     if mode == "max" or (factors is not None and factors.requires_grad):
         places, starts = torch.from_numpy(groups.places), torch.from_numpy(bounds[:-1])
         pooled = embedding_bag(places, rows, starts, mode=mode, per_sample_weights=factors, padding_idx=padding)
     else:
         bags = Bags(groups.places, bounds, None if factors is None else factors.to(rows.dtype).numpy().copy())
         kept = bags.without(padding)
-        # The transpose, used in backward, may keep the padding id: the weight's backward drops that row's gradient.
+        # The backward pass uses `transposed`, which lists the bags of each id. It can include the padding id, because
+        # the weight discards that row's gradient.
         pooled = sum_bags(rows, kept, bags.transposed(groups))
         if mode == "mean":
             pooled = pooled / kept.divisors(pooled)

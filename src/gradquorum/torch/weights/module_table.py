@@ -94,7 +94,7 @@ class ModuleTable:
 
     @contextlib.contextmanager
     def _memory_for_copy(self, columns: Iterable[str]) -> Iterator[None]:
-        """Raise a helpful error if copying these columns would exhaust memory. Linux would kill the process instead."""
+        """Raise if copying these columns would exhaust memory. Without this check, Linux would kill the process."""
         layout = self.table.layout
         needed = len(self.table) * sum(layout.widths[name] for name in columns) * layout.spec.dtype.itemsize
         try:
@@ -127,7 +127,7 @@ class ModuleTable:
         self._state_owner = state
 
     def whole_state(self, state: dict[str, Any]) -> dict[str, Any]:
-        """Return an optimizer's state, completed with copies of the columns that are stored in the table."""
+        """Return an optimizer's state. If the state is attached, fill in its tensors with copies from the table."""
         rule = self.table.layout.optimizer
         if state is not self._state_owner or not state or rule is None:
             return state
@@ -157,7 +157,7 @@ class ModuleTable:
         init = _KINDS.index(keying.distribution), *keying.arguments
         numbers = np.int64(self.table.clock), np.int64(keying.seed), init
         arrays = *self._rows().values(), pending["ids"], pending["counts"], pending["last"], *map(np.array, numbers)
-        with torch.inference_mode(False):  # `copies` needs version counters, which inference tensors lack.
+        with torch.inference_mode(False):  # `copies` detects writes by `_version`, which inference tensors lack.
             state = dict(zip(STATE_KEYS, map(_with_own_address, arrays), strict=True))
             self.copies.add(state["weight"], arrays[STATE_KEYS.index("weight")])
         return state
@@ -185,7 +185,7 @@ class ModuleTable:
         return torch.empty(0, dtype=torch.int64, device="cpu")
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Replace the table with a saved one. Keep the current settings for when ids get a row and are evicted.
+        """Replace the table with a saved one. Keep the current settings for adding and evicting ids.
 
         Raises:
             InvalidArgumentError: the state does not match this table. Nothing has changed.

@@ -1,8 +1,8 @@
 """A heuristic that detects when a program has switched from training a table to evaluating it.
 
 After `sparsify`, the update of a row is deferred until the row is needed, so each read of the table has some overhead.
-Applying all deferred updates takes one pass over the table, and makes further reads cheap. `SparsifiedWeight` makes
-that pass once the reads since the last step have cost as much as the pass would.
+Applying all deferred updates takes one pass over the table, and makes further reads cheap. The table makes that
+pass once the reads since the last step have cost as much as the pass would.
 
 Costs are in units of the time that the pass spends on one element.
 """
@@ -16,9 +16,9 @@ LOOKUP_COST = 1 << 14
 OPERATION_COST = 1 << 15
 """The Python overhead of any other operation."""
 _MIN_BUDGET = 1 << 20
-"""The lowest cost that triggers a pass. A pass may also restore the weight's class, at about this cost."""
+"""The lowest cost that triggers a pass. Making the table a plain parameter again after a pass costs about this much."""
 _FIRST_ALLOWANCE = LOOKUP_COST << 16
-"""The cost up to which reads with autograd are ignored, until we know how much a training step reads."""
+"""The allowance (see `ReadCounter`) until we know how much a training step reads."""
 
 
 class ReadCounter:

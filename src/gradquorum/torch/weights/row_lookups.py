@@ -31,6 +31,7 @@ from gradquorum.torch.weights.lookups import check_bounds, pool_rows
 
 def _ids_for(weight: Tensor, ids: object, *, wraps: bool = False) -> NDArray[np.int64] | None:
     """Return a copy of the ids, or None for an unsupported lookup. With `wraps`, negative ids count from the end."""
+    # Tracing and `torch.func` transforms would not see our kernels.
     if _compat.is_transformed() or not _is_plain(ids, torch.int64, torch.int32) or not _is_table(weight):
         return None
     assert isinstance(ids, Tensor)
@@ -131,12 +132,12 @@ def _embedding_bag(
     if padding_idx is not None:
         padding_idx %= weight.shape[0]
     elif max_norm is None and not torch.is_grad_enabled():
-        # PyTorch's `embedding_bag` reduces the bags in both cases below. The rounding therefore does not depend on
-        # whether an earlier read has brought all rows up to date.
+        # Run PyTorch's `embedding_bag` on the table if it is up to date, or else on up-to-date copies of the rows.
+        # Using one kernel for both cases gives the same rounding.
         if (plain := _for_evaluation(weight)) is None:
             groups = get_engine().group_ids(ids.ravel())
             plain, ids = _Lookup(groups.distinct).of(weight), groups.places
-        elif ids.view(np.uint64).max(initial=0) >= len(plain):
+        elif ids.view(np.uint64).max(initial=0) >= len(plain):  # As uint64, a negative id is too large as well.
             return None
         places, starts = torch.from_numpy(ids.ravel()), torch.from_numpy(bounds[:-1])
         return functional.embedding_bag(places, plain, starts, mode=mode, per_sample_weights=factors)
@@ -212,8 +213,7 @@ class _Lookup(NamedTuple):
     is_merged: bool = False
     """Whether the ids are already ascending and unique, so that the backward pass need not sum duplicates.
 
-    The backward pass then uses the incoming gradient without a copy. So set this only if user code cannot access that
-    gradient.
+    The backward pass then uses the incoming gradient without a copy, so user code must have no access to that gradient.
     """
     strided_like: Tensor | None = None
     """The user's index tensor, if the result must have the strides that PyTorch's indexing would give."""

@@ -38,9 +38,9 @@ def find_fault() -> str | None:
         return "gradquorum has no native engine; install it again, with a C++ compiler"
     causes: list[str | None] = []
     try:
-        close_bypasses()  # Patch the PyTorch functions that read a tensor without calling its subclass.
-        # A new thread has none of the caller's modes, such as `no_grad` or a default device. A `ThreadPoolExecutor`
-        # would fail here if the main thread has already exited.
+        close_bypasses()  # Patch the PyTorch functions that read a tensor without `__torch_function__`.
+        # Test in a new thread, which has none of the caller's modes, such as `no_grad` or a default device. Do not use
+        # a `ThreadPoolExecutor`: it accepts no work after the main thread has exited.
         thread = threading.Thread(target=lambda: causes.append(_first_wrong_assumption()))
         thread.start()
         thread.join()
@@ -80,7 +80,7 @@ def _assumptions() -> Iterator[tuple[str, bool]]:
     make_sparsified(weight)
     yield "a parameter can change its class", type(weight) is SparsifiedWeight
     assert isinstance(weight, SparsifiedWeight)
-    # Calling the module would run the global module hooks.
+    # Call `forward` directly, so that the user's global module hooks do not run.
     table.forward(torch.tensor([1], device="cpu")).sum().backward()
     yield "a lookup gives a row-sparse gradient", has_rows(weight.grad)
     yield "hooks survive a change of class", len(hooked) == 1

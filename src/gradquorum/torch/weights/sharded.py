@@ -1,7 +1,7 @@
 """The weight and the gradient of an embedding whose table is split across Ray actors, called *shards*.
 
-The *chief* is the process that runs the training loop. Its *pool* of worker processes computes the gradients, and sends
-the tables' gradients directly to the shards. A weight's `member` attribute is the name of its table on the shards.
+The *chief* is the process that runs the training loop. A *pool* of worker processes computes the gradients. The workers
+send the tables' gradients directly to the shards. A weight's `member` attribute is the name of its table on the shards.
 
 The embedding module keeps its class and its hooks, because the weight itself intercepts `functional.embedding` and
 `functional.embedding_bag`.
@@ -50,8 +50,8 @@ class ShardedWeight(TableWeight):
         table_round: in the chief, the object that tracks the gradient that the workers have sent to the shards.
             It is None in a worker.
         passes_for_meta: whether `state_dict` returns a ``meta`` tensor for this weight, instead of raising.
-        find_ahead: in a worker, a function that takes a table's name and ids. It returns the unique ids with each
-            id's position among them. It also returns the unique ids' rows, or None if they were not prefetched.
+        find_ahead: in a worker, a function from a table's name and ids to ``(groups, rows)``. `groups` is like the
+            result of `torch.unique` with `return_inverse`. `rows` has the unique ids' prefetched rows, or is None.
     """
 
     OWN_ATTRIBUTES = (*TableWeight.OWN_ATTRIBUTES, "table_round", "passes_for_meta", "find_ahead")
@@ -62,7 +62,7 @@ class ShardedWeight(TableWeight):
 
     @property
     def grad(self) -> Any:
-        """A `ShardedGradient`, unless this process has fetched the gradient or computed a part of it."""
+        """A placeholder while the whole gradient is on the shards, and otherwise an ordinary gradient or None."""
         if self.table_round is not None and self.member in self.table_round.pending:
             if _OWN_GRAD.fget(self) is None:
                 return self.table_round.pending[self.member]
@@ -79,7 +79,7 @@ class ShardedWeight(TableWeight):
 
     @contextlib.contextmanager
     def current(self) -> Iterator[Parameters]:
-        """Run all pending optimizer steps, and yield the `Parameters` object through which the shards are accessed."""
+        """Apply any updates that `optimizer.step()` has queued, and yield the object that accesses the shards."""
         if self.table_round is not None:
             self.table_round.make_steps()
         with reporting_deaths():

@@ -77,7 +77,7 @@ class SparsifiedWeight(Watched, torch.nn.Parameter):
         return self
 
     def count_read(self, cost: int, num_elements: int = 0) -> None:
-        """Count a read. Once the reads have cost as much as a pass over the table, assume an evaluation and flush.
+        """Count a read. Once the reads cost as much as a flush, assume that the model is being evaluated, and flush.
 
         `cost` is the read's Python overhead. `num_elements` is the size of a lookup, or 0 for any other read.
         """
@@ -104,7 +104,7 @@ class SparsifiedWeight(Watched, torch.nn.Parameter):
                 and deferred.reads.has_one_reader
             ):
                 policy.release_if_idle(self)
-            # Cache a plain tensor for later lookups. Only a lookup may do so: other calls might replace the memory.
+            # Cache a plain tensor for later lookups. Skip this for other reads, which might replace the memory.
             if num_elements and type(self) is SparsifiedWeight:
                 deferred.current = self.memory()
 
@@ -134,8 +134,8 @@ def make_plain(weight: SparsifiedWeight) -> bool:
     with deferred.lock:
         deferred.flush()
         policy.unwatch_moments()
-        # `become` changes the weight's class in place, and keeps views and autograd graphs working. Nothing else in
-        # PyTorch can hold a table that `enable` sparsified, so such a table needs no check.
+        # If `enable` sparsified the table, only views and autograd graphs can hold it. Both keep working after `become`
+        # changes the weight's class in place, so such a table needs no check.
         if not policy.is_automatic and is_held_by_pytorch(weight):
             return False
         grad = weight.grad
@@ -170,7 +170,7 @@ class DeferralPolicy:
         log: holds the table's name, and counts its updates for the report of what was sped up.
         defers: whether updates may be deferred at all. This is the `defer` argument of `sparsify`.
         release_if_idle: a callback that makes the table a plain parameter during an evaluation. Only `enable` sets it.
-        pinned_by: the DDP reducers that exchange the table's rows. While any exists, `release_if_idle` is not called.
+        pinned_by: the DDP reducers that exchange the table's rows. They prevent calls of `release_if_idle`.
         sharing: the worker pool whose shared memory holds the table, or None. The pool may already be closed.
     """
 
@@ -224,9 +224,9 @@ class DeferralPolicy:
             if reason is None and deferred.table is None:
                 reason = self._begin(weight, state)
             lockstep = deferred.lockstep
-            # `lockstep` is set if the DDP ranks have agreed on a sparse update. If only this rank cannot defer,
-            # `lockstep` reproduces the other ranks' result. It is not needed for a second optimizer or an L2 penalty,
-            # because those cause a full update on every rank.
+            # `lockstep` is set if the DDP ranks have agreed on a sparse update. If this rank alone can no longer defer,
+            # `lockstep.step` reproduces the other ranks' result. A second optimizer or an L2 penalty causes a full
+            # update on every rank, so neither needs `lockstep`.
             if reason is None or other_optimizer or step.penalty:
                 lockstep = deferred.lockstep = None
             if lockstep is not None:
@@ -289,7 +289,7 @@ class DeferralPolicy:
         return None
 
     def _begin(self, weight: SparsifiedWeight, state: dict[str, Tensor]) -> str | None:
-        """Make the moments intercept reads, as the weight does, and start deferring. On failure, return the reason."""
+        """Start deferring, or return why not. Each moment becomes an `Alias`, a subclass that intercepts reads."""
         if not self._owns_memory(weight):
             return "other processes share its memory" if weight.is_shared() else _FOREIGN_MEMORY
         deferred, moments = weight.deferred, [state[name] for name in MOMENTS]
@@ -303,8 +303,8 @@ class DeferralPolicy:
         if self.sharing:
             backlog = self.sharing.share(weight, moments, backlog)
         deferred.begin(AdamTable(*(as_array(memory_of(one)) for one in (weight, *moments))), backlog)
-        # A signal handler may have called `state_dict` since the checks above, so check again. From here on,
-        # `state_dict` flushes.
+        # Check again, because a signal handler may have called `state_dict` since the checks above. Any later
+        # `state_dict` call is safe, because it flushes.
         if _is_held(weight) or {type(one) for one in moments} != {Alias}:
             return _HELD
         return None
@@ -398,7 +398,7 @@ def watch_pytorchs_adam() -> None:
 
 
 def _check_optimizer(optimizer: torch.optim.Optimizer, *_: object) -> None:
-    if ledger.is_enabled or torch.compiler.is_compiling():
+    if ledger.is_enabled or torch.compiler.is_compiling():  # After `enable`, PyTorch's optimizers use our step.
         return
     if type(optimizer) is Adam or type(optimizer) is AdamW:
         for group in optimizer.param_groups:

@@ -25,10 +25,10 @@ _predecessors: weakref.WeakValueDictionary[tuple[int, int], Tensor] = weakref.We
 
 @torch.inference_mode(False)
 def is_held_by_pytorch(tensor: Tensor) -> bool:
-    """Return whether C++ code holds a leaf tensor, and so would not see a swap.
+    """Return whether C++ code holds a reference to a leaf tensor, and so would keep the old tensor after a swap.
 
-    The holder may be TorchScript, DistributedDataParallel, a view or a graph. A graph that only accumulates into the
-    tensor's gradient does not count.
+    The holder may be TorchScript, DistributedDataParallel, a view or a graph. A graph does not count if its only
+    reference is the `AccumulateGrad` node.
     """
     with _compat.unguarded(), _compat.undispatched():
         if not tensor.requires_grad:
@@ -58,10 +58,10 @@ def _references_to_accumulator(tensor: Tensor) -> int:
 
 
 def become(tensor: Tensor, content: Tensor, grad: Tensor | None) -> bool:
-    """Give the leaf `tensor` the class and attributes of `content`, and set its gradient. The two share their memory.
+    """Give the leaf `tensor` the class and attributes of `content`, and the gradient `grad`.
 
-    The tensor keeps its hooks, and the backward pass of an earlier graph still works. With `torch.utils.swap_tensors`,
-    that backward pass would fail.
+    `content` must share its memory with the tensor. The tensor keeps its hooks, and the backward pass of an earlier
+    graph still works. With `torch.utils.swap_tensors`, that backward pass would fail.
 
     Returns:
         True on success. False if C++ holds a weak reference to the tensor, as the profiler and autocast do. The tensor
@@ -74,7 +74,7 @@ def become(tensor: Tensor, content: Tensor, grad: Tensor | None) -> bool:
         content.grad = grad
         try:
             for one in tensor, content:
-                _compat.swap_contents(one, one)  # This only runs PyTorch's checks.
+                _compat.swap_contents(one, one)  # A swap with itself changes nothing, but runs PyTorch's checks.
         except RuntimeError:
             return False
         # Python does not switch threads from here until `swap_contents` returns, so no thread sees half a swap.
@@ -96,7 +96,7 @@ def _pass_gradients_on(old: Tensor, successor: Tensor) -> None:
         if successor.requires_grad and grad is not None:
             successor.backward(grad)
 
-    # These hooks replace the user's hooks, which would otherwise run twice.
+    # Registering these hooks displaces the user's hooks on `old`. The user's hooks must run only on the successor.
     old.register_hook(lambda grad: grad)
     old.register_post_accumulate_grad_hook(pass_on)
     _predecessors[id(successor), id(old)] = old
@@ -118,7 +118,7 @@ def run_with_predecessors(
     accumulate_grad: bool = False,
     **options: object,
 ) -> Gradients:
-    """Run a backward pass. If `inputs` is given, each input's gradient includes the gradients of its predecessors.
+    """Call `run`, PyTorch's backward pass. The gradient of each of the `inputs` includes those of its predecessors.
 
     `options` holds the arguments that later PyTorch releases have added. They are passed through.
     """

@@ -57,8 +57,8 @@ class AbstractTableWeight(MemberWeight):
     def read_rows(self, ids: NDArray[np.int64], draws_missing: bool) -> NDArray[Any]:
         """Return copies of the rows of `ids`.
 
-        In a keyed table, an id may have no row yet. The result for such an id is the initial value of its future row
-        if `draws_missing` is set, and zeros if not.
+        For an id that is absent from a keyed table, return zeros. With `draws_missing`, return the values that its row
+        would be initialized with.
         """
         raise NotImplementedError
 
@@ -83,7 +83,7 @@ class AbstractTableWeight(MemberWeight):
         raise NotImplementedError
 
     def _convert_to(self, other: AbstractTableWeight) -> bool:
-        """Prepare for ``self.data = other``, as in `Module.to`. Return False if `other` has a different table."""
+        """Prepare for ``self.data = other``, which `Module.to` runs. Return False if `other` is for another table."""
         raise NotImplementedError
 
     def _no_values_error(self, name: str, is_write: bool) -> InvalidArgumentError:
@@ -148,7 +148,7 @@ class AbstractTableWeight(MemberWeight):
         raise cls._no_values_error(written[0] if written else weight, name, bool(written))
 
     def _without_values(self, empty: Any) -> Self:
-        """Wrap `empty`, a conversion or view of this weight, in this class. A plain tensor would read as all zeros."""
+        """Turn the result of `to`, `detach`, etc. into a placeholder. As a plain tensor, it would read as zeros."""
         other: Self = _compat.make_subclass(type(self), empty.detach(), False)
         other.__dict__.update({name: value for name, value in vars(self).items() if name in self.OWN_ATTRIBUTES})
         other.fetched = None

@@ -1,8 +1,10 @@
 """The tensor subclasses that intercept every access, so that user code never sees an out-of-date row.
 
 While Adam's updates of a table are deferred, some rows in memory are out of date. The table's weight and Adam's two
-moments are then `Watched` tensors. A *flush* applies the deferred updates to all rows. `deferred.use_whole` flushes,
-and records the cause for the report that is printed at exit. `deferred.table` is None if all rows are up to date.
+moments are then `Watched` tensors. A *flush* applies the deferred updates to all rows.
+
+A tensor's `deferred` attribute holds these updates. `deferred.use_whole` flushes, and records the cause for the report
+that is printed at exit. `deferred.table` is None if all rows are up to date.
 
 The code here reaches PyTorch's own implementations through two context managers: `unguarded` disables a subclass's
 `__torch_function__`, and `undispatched` disables its `__torch_dispatch__`.
@@ -101,8 +103,8 @@ class Watched(Tensor):
     def flushed_memory(self, what: str) -> Tensor:
         """Flush, and return a plain tensor that shares this tensor's memory. `what` names the cause in the report."""
         deferred = self.deferred
-        # A step does not defer while a plain tensor shares the table's memory. The lock keeps another thread's step
-        # from deferring between the flush and the creation of that tensor.
+        # While the plain tensor exists, optimizer steps defer no updates. Before it exists, the lock keeps a step in
+        # another thread from making rows out of date again.
         with deferred.lock:
             deferred.use_whole(self, what)
             return memory_of(self)
@@ -119,7 +121,7 @@ class Watched(Tensor):
         return rows
 
     def count_read(self, cost: int, num_elements: int = 0) -> None:
-        """Count a read. This is a no-op here. `SparsifiedWeight` overrides it.
+        """Count a read. This is a no-op, except in the subclass for weights, `SparsifiedWeight`.
 
         Many reads without an optimizer step suggest that the model is being evaluated. The override then flushes, and
         may turn this tensor into a plain parameter.
@@ -215,7 +217,7 @@ class Alias(Watched, metaclass=PosesAsTensor):
         return cls._watching(memory, False, deferred or DeferredUpdates())
 
     def read_rows(self, ids: NDArray[np.int64]) -> Floats:
-        """Return up-to-date copies of the given rows. For a moment, this flushes first."""
+        """Return up-to-date copies of the given rows. If this tensor is one of Adam's moments, flush first."""
         table = self.deferred.table
         if table and not is_weight_of(table, self):
             self.deferred.use_whole(self, "a lookup in the optimizer's state")
@@ -252,9 +254,9 @@ def _use_whole(name: str, arguments: Sequence[object]) -> None:
 def _alias(function: Callable[[Tensor], Tensor], source: Watched) -> Tensor:
     """Implement ``.data`` or ``detach()``.
 
-    If all rows are up to date, the result is a plain tensor. It cannot go out of date, because a step checks the
-    memory's reference count and does not defer while the tensor exists. A process that reads another process's table
-    always gets an `Alias`, because the reference count does not include tensors in other processes.
+    If all rows are up to date, the result is a plain tensor. That tensor raises the memory's reference count, which
+    keeps optimizer steps from deferring updates. If another process owns the table, the result is always an `Alias`,
+    because the owner's reference count does not include this process's tensors.
     """
     deferred = source.deferred
     source.count_read(LOOKUP_COST)

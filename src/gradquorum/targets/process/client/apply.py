@@ -49,7 +49,7 @@ class Sender:
         self._only_sparse = only if len(self._members) == 1 and isinstance(only, SparseSpec) else None
         """The spec of the accumulator's only member, if that member is sparse. If None, `apply_plain` does nothing."""
         self._plain_block: Callable[..., Any] | None = None
-        """A function that validates and coalesces a gradient, or None. It returns a "block" in private memory."""
+        """If set, validates and coalesces a gradient. Despite the name, its result is not in shared memory."""
         if self._only_sparse is not None and self._mergers[0] is not None:
             self._plain_block, self._row_shape, self._num_table_rows = fast_path(spec, self._mergers[0])
             self._pack = self._mergers[0].pack
@@ -94,6 +94,7 @@ class Sender:
             row_shape = values.shape[1:]
         try:
             # Increasing ids are validated in one pass, without copying the values. Other ids are sorted and coalesced.
+            # The last three arguments are `weight`, `lend` (allow zero-copy) and `check_finite`.
             block = self._plain_block(indices, values, row_shape, self._num_table_rows, 1.0, True, False)
         except MemoryError as error:
             raise no_memory(error) from error
@@ -159,7 +160,7 @@ class Sender:
             options.timeout,
         )
         reply = self._client.exchange(connection, message, outcome_known=False, ahead=True)
-        if type(reply) is m.Judged:
+        if type(reply) is m.Judged:  # This is the normal reply. It lists the blocks that the server is done with.
             connection.give_back(reply.freed, reply.reclaimed)
         elif type(reply) is m.Reclaimed:
             connection.give_back((), reply.reclaimed)
@@ -205,13 +206,13 @@ def _piece(merger: Any, gradient: CheckedSparse | CheckedDense, copied: bool) ->
     Args:
         merger: the object that sorts and sums the member's rows, or None to leave the gradient as it is.
         gradient: the member's sparse or dense gradient.
-        copied: whether the server will copy the gradient anyway, because it is small. The server sorts the ids as it
-            copies, so such a gradient is coalesced here only if it has repeated ids.
+        copied: whether the server will copy the gradient anyway, because it is small. The server then also sorts the
+            ids, so this function coalesces the gradient only if it has repeated ids.
     """
     if (
         merger is not None
         and isinstance(gradient, CheckedSparse)
-        and gradient.late_error is None
+        and gradient.late_error is None  # A gradient with a shape error is sent on, and the server raises the error.
         and gradient.row_shape is not None  # None means that the caller passed no gradient for this member.
         and not (copied and (is_coalesced(gradient.indices) or is_coalesced(np.sort(gradient.indices))))
     ):

@@ -38,7 +38,7 @@ class Connection:
         """Retracts the latest take, for example after Ctrl-C. It is one C call, so another Ctrl-C cannot stop it."""
 
     def begin_take(self) -> int:
-        """Return the sequence number for a new take, and point `retract` at that take."""
+        """Return the sequence number for a new take, and make `retract` apply to that take."""
         self.take += 1
         self.retract = self.channel.sender(encode(m.Retract(self.take)))
         return self.take
@@ -54,7 +54,7 @@ class Connection:
                 self.free[number] = memory
 
     def add_block(self, lent: m.Lent) -> int:
-        """Receive the file descriptor of a new block, map the block, and return its number."""
+        """Map the new block that the server's message `lent` announces, and return the block's number."""
         descriptor = self.channel.receive_descriptor()
         try:
             self.free[lent.block] = as_bytes(map_shared(descriptor, lent.num_bytes))

@@ -4,7 +4,8 @@ The session has a pool of connections, and no two calls use a connection at the 
 connection is its *anchor*. The anchor carries no calls, and stays open so that each side notices when the other exits.
 
 A *handle* is the server's number for an accumulator that this process has opened. A *take* is a request for the mean of
-the gradients, as in `take_grad`. If the server rolls a take back, the next take gets the same gradients.
+the gradients, as in `take_grad`. If the caller never gets the mean, the server *rolls the take back*, so that the next
+take gets the same gradients.
 """
 
 from __future__ import annotations
@@ -135,7 +136,7 @@ class Client:
     """The session of this process with one server.
 
     This class is thread-safe, and each call uses its own connection. A call that is interrupted by Ctrl-C or an error
-    closes its connection. The server then aborts the request, and rolls back any take that was not acknowledged.
+    closes its connection. The server then aborts the request, and rolls back an unfinished take.
     """
 
     def __init__(self, path: str) -> None:
@@ -143,9 +144,8 @@ class Client:
         self._idle: dict[bool, list[Connection]] = {False: [], True: []}
         """The idle connections, keyed by whether they belong to the main thread.
 
-        Ctrl-C can interrupt a call in the main thread after the call has returned its connection to the pool. The call
-        then closes the connection. This is safe only because other threads use a separate list.
-        The list operations need no lock.
+        After Ctrl-C, the main thread may close a connection that it has just returned to the pool. Other threads have
+        a separate list, so that none of them can be using that connection. The list operations need no lock.
         """
         self._failure: BaseException | None = None
         """Why the session has ended."""
@@ -245,7 +245,7 @@ class Client:
                         failure = ClosedError("the server has been closed")
                 self._failure = failure
                 self._finalizer.cancel()
-                # If the server is alive, it now marks this process's workers as having left.
+                # When the anchor closes, the server stops expecting gradients from this process's workers.
                 self._anchor.close()
                 self._close_idle()
             return self._failure
@@ -282,7 +282,7 @@ class Client:
         self.check()
         check_outside(self.path)
         idle = self._idle[_in_main_thread()]
-        # Python cannot switch threads or run a signal handler between this test and the pop, as no call separates them.
+        # No lock is needed: Python does not switch threads or run a signal handler between this test and the pop.
         if idle:
             return idle.pop()
         try:
@@ -379,7 +379,7 @@ class Client:
             connection: the connection that the request was sent over.
             log: an optional callback that logs a long wait.
             on_progress: an optional callback for progress messages that precede the reply. It receives their type,
-                `Heartbeat` or `Detached`. `Detached` means that a take has its gradients, and its result will follow.
+                `Heartbeat` or `Detached`. `Detached` means that the server has begun to compute a take's mean.
             ahead: as for `exchange`.
 
         Raises:
@@ -398,7 +398,7 @@ class Client:
             if on_progress is not None:
                 on_progress(type(reply))
         if type(reply) is m.Failure:
-            connection.give_back(reply.freed)
+            connection.give_back(reply.freed)  # These shared-memory buffers can be written again.
         return reply
 
     def give_up(self, connection: Connection) -> None:

@@ -51,7 +51,7 @@ class ThreadedTake:
         Args:
             client: this process's client, which owns the pool of connections to the server.
             queue: queues the take, and returns the connection on which the reply will arrive.
-            wait: returns the reply from that connection, and calls `on_progress` for each earlier message.
+            wait: waits for the reply and returns it. Its `on_progress` argument is a callback for earlier messages.
             on_reply: receives the reply, and takes ownership of the connection.
             on_error: receives the error if the take fails.
             on_withdrawn: is called if the take was removed from the queue.
@@ -72,7 +72,7 @@ class ThreadedTake:
         """A one-time token. Either the thread or a failed `start` pops it, and must then release the connection."""
 
     def start(self) -> None:
-        """Queue the take and start the thread. If this is interrupted, the thread may still run."""
+        """Queue the take and start the thread. The thread may be running even if this raises, as after Ctrl-C."""
         try:
             self._connection = self._queue()
             Daemon(self._run, "take").start()
@@ -174,9 +174,9 @@ class Handover(Generic[T]):
             if self._loop.is_closed():
                 break
         if self._accepted:
-            # Wait until the server has handled the coroutine's `Acknowledge`. That message asks for no reply, because
-            # the server would roll the take back if sending the reply failed. So send a harmless request and wait for
-            # its reply instead. The server handles requests in order.
+            # The coroutine has sent an `Acknowledge` that asks for no reply, because an undelivered reply would make
+            # the server roll the take back. The server handles requests in order, so the reply to this harmless request
+            # proves that the server has handled the `Acknowledge`.
             self._client.exchange(connection, to_control(self._handle, IsClosed()))
         if not self._accepted:
             raise BrokenChannel("the caller is no longer waiting for the result")
@@ -205,7 +205,7 @@ class Handover(Generic[T]):
             if not self.job.withdraw(_SYNC_SECONDS):
                 self.refuse()
         self.job.done.wait(_SYNC_SECONDS)
-        return True  # Return True even after a timeout, so that other calls are not delayed.
+        return True  # Even after a timeout: the caller then drops this handover, and never waits for it again.
 
     def accept(self) -> None:
         """Accept the result. Runs in the coroutine."""

@@ -2,7 +2,7 @@
 
 Each method sends a request through a `Client`, which holds this process's connections to the server. A *round* is the
 gradients of one step. A *take* is a request for their mean or sum, as in `take_grad`. A *spec* describes the
-accumulator's tensors and options.
+accumulator's tensors and options. The base class, `AbstractTarget`, documents the public methods.
 """
 
 from __future__ import annotations
@@ -112,8 +112,8 @@ class ProcessTarget(AbstractTarget):
     def apply_plain(self, indices: Any, values: Any, options: ApplyOptions) -> ApplyReceipt | None:
         return self._sender.apply_plain(indices, values, options)
 
-    # Takes. The server keeps a round until the client acknowledges it. If the delivery fails, the next take gets the
-    # round. The server undoes an acknowledgment in two cases:
+    # Takes. `build` converts a round's mean or sum to the caller's result. The server keeps the round until the client
+    # acknowledges it. If the delivery fails, the next take gets the round. An acknowledgment is undone in two cases:
     # * This process dies before it reads the reply to the acknowledgment.
     # * An exception such as Ctrl-C interrupts `take`. `give_up` then retracts the acknowledgment.
 
@@ -213,6 +213,7 @@ class ProcessTarget(AbstractTarget):
 
         loop = asyncio.get_running_loop()
         arrived: asyncio.Future[tuple[Connection, T]] = loop.create_future()
+        # The take waits in another thread. `handover` passes the result from that thread to this coroutine.
         handover: Handover[T] = Handover(self._client, self._handle, loop, arrived)
         job = self._new_threaded_take(
             num_required, timeout, exact, build, handover.offer, handover.fail, is_orphan=loop.is_closed
@@ -245,7 +246,7 @@ class ProcessTarget(AbstractTarget):
     ) -> ThreadedTake:
         """Return a `ThreadedTake` that has not been started.
 
-        One of the three `on_` callbacks will run in its thread. `on_result` must `check_in` the connection.
+        One of the three `on_` callbacks runs in its thread. `on_result` must release the connection with `check_in`.
         """
 
         def on_reply(connection: Connection, reply: Any) -> None:
@@ -292,7 +293,6 @@ class ProcessTarget(AbstractTarget):
         return from_result(operation, reply)
 
     def _call_for_int(self, message: Any) -> int:
-        """Send a request, and return its integer result."""
         number: int = self._client.call(message).value
         return number
 
@@ -303,7 +303,7 @@ class ProcessTarget(AbstractTarget):
         return bool(self._call_for_int(m.Join(self._handle, to_worker(worker))))
 
     def leave(self, worker: int | str) -> None:
-        # A finalizer may have interrupted a server that runs in this process. Waiting for that server could deadlock.
+        # If the server is in this process, a finalizer can get here from inside server code. Waiting could deadlock.
         if is_inside(self._client.path):
             background.jobs.put(functools.partial(self.leave, worker))
             return
@@ -326,7 +326,7 @@ class ProcessTarget(AbstractTarget):
         if self._client.ended:
             self._closed = True
             return 0
-        # A finalizer may have interrupted a server that runs in this process. Waiting for that server could deadlock.
+        # If the server is in this process, a finalizer can get here from inside server code. Waiting could deadlock.
         if is_inside(self._client.path):
             background.jobs.put(lambda: log_discarded(self._request_close(for_all)))
             self._closed = True

@@ -69,7 +69,7 @@ _followed_routes: dict[str, Route] = {}
 
 
 def follow_routes(routes: Mapping[str, Route]) -> None:
-    """Use these routes for later connections. Call this only in a process that exits with the servers' process."""
+    """Use these routes for later connections. The calling process must not outlive the process of these servers."""
     for path in _followed_routes.keys() - routes.keys():
         del _followed_routes[path]
     _followed_routes.update(routes)
@@ -263,7 +263,7 @@ class Address:
             self.path = as_path(address)
             made = _make_folder(os.path.dirname(self.path))
             self._pid = os.getpid()
-            self._lock = self._lock_key_file()
+            self._lock = self._lock_key_file()  # This is the key file's descriptor.
             try:
                 self._check_free()
                 os.fchmod(self._lock, 0o600)
@@ -347,7 +347,7 @@ class Address:
         listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
             listener.bind(self.path)
-            os.chmod(self.path, 0o600)  # No client can connect before listen().
+            os.chmod(self.path, 0o600)  # This is early enough, because no client can connect before listen().
             listener.listen(_MAX_BACKLOG)
         except BaseException as error:
             listener.close()

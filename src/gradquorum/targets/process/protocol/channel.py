@@ -3,11 +3,10 @@
 The framing and the authentication handshake are those of `multiprocessing.connection`. The framing is reimplemented
 here for speed. Nothing is ever pickled.
 
-A write to a closed socket raises an exception and never triggers SIGPIPE. Python ignores that signal by default, but
-SIGPIPE would kill a program that has changed this default.
+Every write uses the flags `AT_ONCE`, so it neither blocks nor triggers SIGPIPE. Python ignores that signal by default,
+but SIGPIPE would kill a program that has changed this default.
 
-Timeouts use `poll`, because each signal restarts a socket's own timeout. With a profiler's frequent signals, that
-timeout would never expire.
+Timeouts use `poll`. A timeout set on the socket would restart after each signal, and so never expire under a profiler.
 """
 
 from __future__ import annotations
@@ -161,17 +160,17 @@ class Channel:
         return True
 
     def is_left_unread(self) -> bool:
-        """Wait until the peer has read all sent data. Return True if the peer closes its socket first, or is killed.
+        """Return whether the peer closed its socket, or was killed, without reading all the data that we sent.
 
-        The wait ends after `ANSWER_SECONDS`. The result is then False, because a suspended peer may still read the data
-        later. Only the receiving thread may call this.
+        This waits up to `ANSWER_SECONDS` for the peer to read or close. After a timeout, the result is False, because a
+        suspended peer may still read the data later. Only the receiving thread may call this.
         """
         until, pause = monotonic() + ANSWER_SECONDS, _FIRST_PAUSE_SECONDS
         while has_unread(self._descriptor) and monotonic() < until:  # `poll` cannot wait for the peer to read.
             if self.readable(pause) and has_unread(self._descriptor):
                 time.sleep(pause)
             pause = min(2 * pause, _LONGEST_PAUSE_SECONDS)
-        # If the peer closes with unread data, Linux sets ECONNRESET before it drops that data and ends the loop above.
+        # The loop also ends if Linux drops the unread data of a closed peer. Linux sets ECONNRESET before it does so.
         return self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == errno.ECONNRESET
 
     def sender(self, message: bytes) -> Callable[[], Any]:
@@ -221,8 +220,8 @@ class Channel:
     def _wait_for_data(self) -> None:
         """Wait for data if a timeout is set.
 
-        This uses `poll`, because a blocking `read` could still consume a message while this process is being killed.
-        The peer's `is_left_unread` would then report that the message was received.
+        Waiting inside `read` would be wrong: a process that is killed there can still consume a message. The peer's
+        `is_left_unread` would then treat the lost message as received. `poll` consumes nothing.
         """
         timeout = self._timeout
         # Poll again after a timeout, because data may have arrived while a slow signal handler was running.

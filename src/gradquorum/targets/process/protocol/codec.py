@@ -97,7 +97,7 @@ def encode_request(message: Struct) -> bytes:
 
 
 def to_failure(error: BaseException) -> m.Failure:
-    """Encode an error. An error of any other library is first wrapped in one of ours."""
+    """Encode an error. An exception that is not a `GradQuorumError` is first converted to one."""
     if not isinstance(error, GradQuorumError):
         if isinstance(error, MemoryError):
             error = ResourceExhaustedError(f"the server is out of memory: {describe_memory_error(error)}")

@@ -2,7 +2,7 @@
 
 A control operation is a short, non-blocking call on an accumulator, such as reading its step. Each kind of operation is
 a class in `OPERATIONS`. A client sends the server the class's name and the field values, so a new class needs no code
-here. A worker's name, which is a string or an integer, is sent as bytes if msgpack may be unable to represent it.
+here. A worker's name may be sent as bytes, because msgpack rejects invalid Unicode and integers beyond 64 bits.
 """
 
 from __future__ import annotations

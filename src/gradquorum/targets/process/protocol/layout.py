@@ -2,11 +2,14 @@
 
 Client and server exchange these arrays in one buffer. An accumulator has one or more tensors, its *members*. A gradient
 consists of the ids and values of each sparse member, and the values of each dense member. A *result* is what
-`take_grad` returns. It also has *counts* for each sparse member: the number of gradients that touched each row.
+`take_grad` returns. In a result, a sparse member also has *counts*: the number of gradients that touched each row.
 
 The message that goes with the buffer has one `Part` per member, which gives only the member's size. Client and server
 each compute the offsets from the parts. The layout of a sparse member must match `AbstractSparseReducer.pack`, which
 also writes gradients into such buffers.
+
+If a member has an invalid shape, the client sends no arrays for it. The client puts the error message in
+`Part.late_error`, and the server raises the error.
 """
 
 from __future__ import annotations
@@ -143,10 +146,9 @@ def num_gradient_bytes(specs: Sequence[Spec], parts: Sequence[Part], *, ids: boo
 
 
 def late_error_of(part: Part) -> str | None:
-    """Return the message of a validation error that the client found but did not raise, or None.
+    """Return the message of the shape error that the client left for the server to raise, or None.
 
-    As in TensorFlow, a row shape that differs from earlier gradients must be reported before any such error. Only the
-    server knows the earlier gradients, so the server raises both errors.
+    To match TensorFlow, we must first check the row shape against earlier gradients. Only the server can do that.
     """
     return None if part.late_error is None else from_text(part.late_error)
 

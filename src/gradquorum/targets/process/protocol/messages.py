@@ -20,7 +20,7 @@ In this table, a "descriptor" is the file descriptor of shared memory. These are
     6 Apply             35 Judged, or 47 Reclaimed
     7 Take              if asked for, 43 Queued and 42 Detached; then 36 Taken or 37 Withdrawn
     8 Cancel            none; the canceled take is answered instead
-    9 Acknowledge       Result, if asked for. If the client dies before reading it, the next take gets the round
+    9 Acknowledge       Result, if asked for
     10 Retract          none
     11 Control          Result
     12 GetState         46 State, and a descriptor
@@ -88,7 +88,7 @@ class Part(_Message):
     shape: Sizes | None
     """The shape of a row or of a dense array, or None if the member is omitted."""
     late_error: Text | None = None
-    """A validation error that the client found. The server raises it after its own check of the row shape."""
+    """A validation error that the client found. The server raises it, unless it first finds a wrong row shape."""
 
 
 Parts = Annotated[tuple[Part, ...], Meta(max_length=MAX_MEMBERS)]
@@ -99,9 +99,9 @@ class MemberSpec(_Message):
 
     name: Text
     sparse: bool | Literal["keyed"]
-    """Whether the tensor is sparse, or "keyed" for a keyed table.
+    """Whether the tensor is sparse, or "keyed" for a keyed (hash) table.
 
-    "keyed" is not a separate field, because older releases would ignore such a field and misread the checkpoint.
+    Checkpoints store this struct. Older releases would ignore a separate `keyed` field, and misread the checkpoint.
     """
     dtype: Annotated[bytes, Meta(max_length=32)]
     shape: Annotated[tuple[Size | None, ...], Meta(max_length=64)]
@@ -164,7 +164,7 @@ class Lend(_Message, tag=5):
     local_step: Int64 | None = None
     worker: Text | None = None
     sequence: Size | None = None
-    """This field and the two above let the server reject a stale or duplicate gradient before it waits for memory."""
+    """The last three fields are as in `apply_grad`. With them, a stale or resent gradient need not wait for memory."""
 
 
 class Apply(_Message, tag=6):
@@ -202,7 +202,7 @@ class Acknowledge(_Message, tag=9):
     """Confirm that the result has arrived, so that the server does not give the round to another take."""
 
     reply: bool
-    """Whether the server answers with a `Result`."""
+    """Whether the server sends a `Result`. If the client dies before reading that, the next take gets the round."""
     final: bool
     """Whether the client guarantees that no `Retract` will follow."""
 
@@ -237,7 +237,7 @@ class WaitPublished(_Message, tag=14):
 
 
 class Join(_Message, tag=15):
-    """Mark a worker as live for as long as this session lasts."""
+    """Register a worker with an accumulator, until the worker leaves or this session ends."""
 
     handle: Size
     worker: Text
@@ -285,7 +285,7 @@ class Opened(_Message, tag=33):
     """Which code does the arithmetic: "native" (C++) or "reference" (NumPy)."""
     spec: Spec | None
     num_workers: Size
-    """The number of workers that were already live."""
+    """The number of workers that have joined and not left."""
 
 
 class Lent(_Message, tag=34):
@@ -307,7 +307,7 @@ class Judged(_Message, tag=35):
     """The number of steps by which the gradient is behind. It can exceed int64, but fits in msgpack's uint64."""
     num_accumulated: Size
     first_status: Annotated[int, Meta(ge=0, le=15)] | None
-    """For a duplicate, the status of the original gradient, if that is still known."""
+    """If the gradient was sent before, its status at that time, if still known."""
     freed: Ids
     """Blocks that this connection may write to again."""
     reclaimed: Ids
@@ -381,12 +381,13 @@ class Reclaimed(_Message, tag=47):
 
 
 class RoundOverview(_Message):
-    """One accumulator's monitoring snapshot. Worker names must be encoded as bytes, so they are not in `overview`."""
+    """One accumulator's monitoring snapshot. The worker names in `overview` are moved to `workers` and `missing`."""
 
     shared_name: Text
     overview: Overview
     workers: tuple[Text, ...]
     missing: tuple[Text, ...]
+    """The registered workers that have no gradient in the current round."""
     recording: Recording
     num_failed_saves: Size
     save_error: bytes | None
@@ -397,7 +398,7 @@ class Overviews(_Message, tag=48):
 
     rounds: tuple[RoundOverview, ...]
     unavailable: dict[Text, bytes]
-    """The accumulators that could not be restored, with the reason."""
+    """The accumulators that could not be restored from their checkpoints, with the reason."""
 
 
 def check(condition: bool, words: str) -> None:

@@ -4,8 +4,8 @@ A client sends `Lend` to get a *block*, a buffer of shared memory. It writes its
 When the server is done with a block, a reply reports the block as *freed*, which means that the client may reuse it. If
 memory is short, the block is instead *reclaimed*: its memory is returned to the system.
 
-An accumulator collects gradients for one or more tensors, its *members*. `Apply` has one `Part` with each member's
-size. In these functions, `peer` is the client's connection, and `hosted` is the accumulator.
+An accumulator collects gradients for one or more tensors, its *members*. `Apply` has one `Part` per member, which gives
+the size of its gradient. In these functions, `peer` is the client's connection, and `hosted` is the accumulator.
 
 The client can write to its block at any time, so nothing in the block is trusted. Sizes are checked against the memory
 that the server allocated, ids are copied before they are validated, and values are only used in arithmetic.
@@ -82,7 +82,7 @@ def handle_apply(server: ServerContext, peer: Peer, message: m.Apply) -> m.Judge
 def _apply(server: ServerContext, peer: Peer, message: m.Apply) -> ApplyReceipt | None:
     """Validate a gradient and pass it to its accumulator. Return None if its block has been reclaimed."""
     deadline, peer.deadline = peer.deadline, None
-    # Read the block before anything can raise. A block that is never read is never reported as freed.
+    # Call `_read` before anything can raise, because only a block that has been read is later reported as freed.
     memory = (
         np.frombuffer(message.inline or b"", np.uint8) if message.block is None else _read(server, peer, message.block)
     )
@@ -106,7 +106,7 @@ def _apply(server: ServerContext, peer: Peer, message: m.Apply) -> ApplyReceipt 
     if message.block is not None and len(memory) >= LEND_FROM_BYTES and peer.buffers.admit_loan():
         lend = is_lent(hosted.members, message.parts)
         # Record the bytes used in place, so that the memory limit does not count them twice. The ids are always copied.
-        # The accumulator may still decide to copy the values. This record then disappears together with `memory`.
+        # If the accumulator copies the values after all, the record ends when `memory` is garbage-collected.
         if lend:
             peer.buffers.mark_lent(message.block, num_gradient_bytes(hosted.members, message.parts, ids=False))
     options = ApplyOptions(message.local_step, worker, message.sequence, message.weight, lend, message.timeout)
@@ -140,8 +140,8 @@ def _read(server: ServerContext, peer: Peer, block: int) -> NDArray[np.uint8] | 
     """Return a block's memory, or None if the block was reclaimed, for example to stay within the memory limit."""
     budget = server.budget
     if budget.max_bytes is not None and not budget.has(peer.buffers.kept_bytes(block)):
-        # There is no room to copy the gradient, so reclaim the blocks that the client keeps for reuse, including this
-        # one. A new block is not reclaimed, because room for its copy was checked at allocation.
+        # The client is reusing this block, and there is no room to copy the gradient out of it. Reclaim all blocks that
+        # the client keeps for reuse, including this one. For a new block, `handle_lend` has already checked for room.
         peer.buffers.recall()
     return peer.buffers.read(block)
 

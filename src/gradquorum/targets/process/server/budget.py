@@ -33,8 +33,8 @@ class MemoryBudget:
     Guarded by ``_peers_lock``: ``_orphaned`` and ``peers``. ``peers`` is immutable, so reading it needs no lock.
     Guarded by ``_poll_lock``: ``_known_full``.
 
-    Waiting applies poll for free memory, one at a time. An apply that finds room removes itself from ``waiting`` before
-    the next apply polls. The next apply then sees that a gradient is about to arrive. That gradient may let a take
+    Each blocked apply polls for free memory under ``_poll_lock``. An apply that finds room leaves ``waiting`` before it
+    releases the lock. The next apply therefore sees that a gradient is about to arrive. That gradient may let a take
     finish, so the next apply keeps waiting and does not raise.
     """
 
@@ -52,7 +52,7 @@ class MemoryBudget:
         """The buffer pools of closed connections whose gradients are still in an accumulator."""
         self._poll_lock = new_lock()
         self._known_full = 0.0, 0
-        """An expiry time, and a size that did not fit. Until then, waiting applies of at least that size skip polls."""
+        """The last failed poll, as `(expiry, bytes)`. Until expiry, a blocked apply at least as large does not poll."""
 
     # Accounting
 
@@ -103,10 +103,10 @@ class MemoryBudget:
     def wait(
         self, peer: Peer, hosted: HostedRound, handle: Handle, num_bytes: int, deadline: Deadline, options: ApplyOptions
     ) -> None:
-        """Wait until `num_bytes` more bytes fit, or until the gradient would be dropped as stale or as a duplicate.
+        """Wait until `num_bytes` more bytes fit, or until the accumulator `hosted` would drop the gradient anyway.
 
         Raises:
-            ResourceExhaustedError: the bytes do not fit, and either blocking is off or no take can free enough.
+            ResourceExhaustedError: the bytes do not fit, and `on_full` is not "block" or no take can free enough.
             DeadlineExceededError: the deadline has passed.
             CancelledError: the client's accumulator object (`handle`) was closed during the wait.
             BrokenChannel: the client has disconnected.
@@ -124,7 +124,7 @@ class MemoryBudget:
                 self._server_ended.wait(seconds)
                 if handle.closed:  # Check this first, because a closing server also shuts the channel down.
                     raise CancelledError("apply was cancelled while it waited for memory")
-                if peer.channel.at_end:  # An apply that the client has abandoned must not count.
+                if peer.channel.at_end:  # The client has abandoned the apply, so its gradient must not be added.
                     raise BrokenChannel("the client has given up")
         finally:
             self.waiting.pop(peer, None)

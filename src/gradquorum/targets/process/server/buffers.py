@@ -80,9 +80,9 @@ class BufferPool:
                     self._awaited.discard(number)
 
     def kept_bytes(self, number: int) -> int:
-        """Return the extra bytes needed to copy the gradient out of a small block that the client is reusing.
+        """Return the size of the copy of a block's gradient, to be checked against the server's memory limit.
 
-        Return 0 for a large block. Also return 0 for a new block, because room for its copy was checked at allocation.
+        Only a small, reused block counts. Return 0 for a large block, and for a new one, which was checked on creation.
         """
         with self._lock:
             num_bytes = 0 if number in self._awaited or number not in self._blocks else len(self._blocks[number])
@@ -121,7 +121,7 @@ class BufferPool:
         return mapping
 
     def admit_loan(self) -> bool:
-        """Return whether an accumulator may keep the block that was just read. If so, the client needs another one.
+        """Return whether the block that was just read may be lent. Lending makes the client need an extra block.
 
         The number of lent blocks is limited, and further gradients are copied. The limit grows by one whenever copying
         has cost as much as allocating a block. A worker that only occasionally exceeds the limit therefore does not

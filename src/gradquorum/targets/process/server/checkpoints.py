@@ -6,15 +6,15 @@ one step.
 
 ``docs/checkpoints.md`` says when the files are written and what that guarantees. These are the rare cases:
 
-* Accumulators are restored before the server accepts connections, switching between C++ and NumPy if necessary.
-* A user's function in the `staleness` option cannot be saved. Such an accumulator is restored only when the program
-  creates it again with that option.
-* A restarted server remembers which workers had left. If all of them had left, it forgets them.
-* For `take_async`, the server records that the client has the result shortly after the call returns, not before.
-* With ``--every 0``, changes made by the server's own process are saved every second.
+* If an accumulator used the C++ extension and this server lacks it, the restored accumulator uses NumPy.
+* The `staleness` option can hold a user's function that weights late gradients. A function cannot be saved, so such an
+  accumulator is restored only when the program creates it again with that option.
+* A restarted server remembers which workers had left the training run. If all had left, it assumes a new run.
+* `take_async`, the asyncio form of `take_grad`, returns its result shortly before the server records the delivery.
+* Even with ``--every 0``, direct calls from the server's own process are saved only once per second.
 * If a save fails during `take_grad`, the accumulator keeps the gradients. If it fails during any other call, that call
   raises `UnavailableError`, and may or may not have taken effect.
-* A failed save is logged and retried if no call waits for it, or if it only records that a client has a result.
+* If a save fails in the background, or while recording a delivery, the error is logged and the save is retried.
 * The folder may also hold a checkpoint of the model's tables, from `gq.Parameters`. The server ignores it.
 """
 
@@ -56,7 +56,7 @@ class Checkpoints:
 
         Args:
             directory: the folder. It is created if it is missing.
-            appenders: the identifiers of the threads that save after each `apply_grad`, or None to keep no journals.
+            appenders: the ids of the server's threads, which append each gradient to a journal. None disables journals.
         """
         self._appenders = appenders
         self._directory = os.path.abspath(os.fsdecode(directory))
@@ -83,7 +83,7 @@ class Checkpoints:
             raise
 
     def file_of(self, shared_name: str) -> RoundFile | None:
-        """Return an accumulator's file, or None for an unnamed accumulator, which is not saved.
+        """Return the file of the accumulator called `shared_name`, or None if the user did not name the accumulator.
 
         Raises:
             InvalidArgumentError: the name is too long for a file.
@@ -175,7 +175,7 @@ class RoundFile:
             return from_json(text)
 
     def restore(self, host: RoundHost, own_handle: Handle) -> None:
-        """Load the checkpoint into a new accumulator. Workers that had not left must register again.
+        """Load the checkpoint into a new accumulator. Workers must join again, because they may have died.
 
         Raises:
             InvalidArgumentError: the file is not a checkpoint, or has a different spec.

@@ -115,11 +115,11 @@ class Connection:
         if kind is Goodbye:
             peer.session.orderly = True
             return False
-        # A read-only request may come from a signal handler that has interrupted the client's `take_grad`. If that
-        # handler then raises, the client retracts the take. So a read-only request must not make the take final early.
+        # A read-only request may come from a signal handler that has interrupted the client's `take_grad`. The handler
+        # may still raise, which retracts the take. So a read-only request must not make the take final early.
         may_raise = _is_query(message) and peer.busy_since < final_at
-        # Any other request makes the take final, except `Retract` and `Release`. A `Release` reports garbage-collected
-        # accumulators, and the client may send it just ahead of a read-only request.
+        # Any other request makes the take final, except `Retract` and `Release`. `Release` is exempt because the client
+        # may send one just ahead of a read-only request, to report garbage-collected accumulators.
         if peer.take.acknowledged and kind not in (Retract, Release) and not may_raise:
             peer.take.finalize()
         peer.opened = None
@@ -143,7 +143,7 @@ class Connection:
             raise BrokenChannel("received a second Hello")
         try:
             reply = handler(self._server, self._peer, message)
-            if self._server.has_checkpoints and type(reply) is not Reclaimed:
+            if self._server.has_checkpoints and type(reply) is not Reclaimed:  # `Reclaimed` means nothing changed.
                 self._save(message, reply)
             return reply
         except (GradQuorumError, MemoryError) as error:
@@ -170,7 +170,8 @@ class Connection:
             try:
                 self._peer.session.get(message.handle)[0].save()
             except BaseException as error:
-                if type(reply) is Judged:  # This reply is never sent, so the next one must report the freed memory.
+                # `Judged`, the reply to `Apply`, will not be sent. Keep its list of freed memory for the next reply.
+                if type(reply) is Judged:
                     self._peer.buffers.restore_notices(reply.freed, reply.reclaimed)
                 if not isinstance(error, GradQuorumError):
                     raise

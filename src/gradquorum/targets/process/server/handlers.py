@@ -43,8 +43,8 @@ def _release(server: ServerContext, peer: Peer, message: m.Release) -> None:
         peer.session.release(number)
 
 
-# Takes. A *take* is one `take_grad` call. The client acknowledges the result when it arrives. Until the take is
-# *final*, the client can still *retract* it, for example after Ctrl-C. The next take then gets the same gradients.
+# Takes. A *take* is one `take_grad` call. The client acknowledges the result, but for a short time can still *retract*
+# the take, for example after Ctrl-C. The next take then gets the same gradients. A *final* take cannot be retracted.
 
 
 def _take(server: ServerContext, peer: Peer, message: m.Take) -> Any:
@@ -55,7 +55,7 @@ def _take(server: ServerContext, peer: Peer, message: m.Take) -> Any:
 
 
 def _cancel(server: ServerContext, peer: Peer, message: m.Cancel) -> None:
-    """Ignore a `Cancel` that arrives after its take was answered. A waiting take reads `Cancel` itself."""
+    """Ignore a `Cancel` that arrives after its take was answered. Before that, `_take` reads it from the socket."""
 
 
 def _acknowledge(server: ServerContext, peer: Peer, message: m.Acknowledge) -> None:
@@ -104,6 +104,7 @@ def _get_state(server: ServerContext, peer: Peer, message: m.GetState) -> tuple[
 
 
 def _wait_published(server: ServerContext, peer: Peer, message: m.WaitPublished) -> m.Result:
+    """Wait until the process that runs the optimizer announces that a step's parameters are ready."""
     hosted, handle = peer.session.get(message.handle)
     wait = hosted.round.publication.wait
     return m.Result(
@@ -112,7 +113,7 @@ def _wait_published(server: ServerContext, peer: Peer, message: m.WaitPublished)
 
 
 def _load_state(server: ServerContext, peer: Peer, message: m.LoadState) -> m.Result | m.Reclaimed:
-    peer.deadline = None  # The preceding `Lend` request set a deadline, which only an `Apply` request needs.
+    peer.deadline = None  # Allocating the shared memory (`Lend`) set this deadline, but only `Apply` needs it.
     hosted, handle = peer.session.get(message.handle)
     memory = peer.buffers.take_back(message.block)
     if memory is None:  # The server has already freed this shared memory, so the client must send the state again.

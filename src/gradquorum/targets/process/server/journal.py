@@ -3,9 +3,9 @@
 A *snapshot* is a file with the accumulator's whole state. The *journal* is an append-only file of the changes since the
 last snapshot. The snapshot and each record in the journal store a `Link`, which ties the records to their snapshot.
 
-The journal is created before any snapshot that refers to it, and is emptied only after a newer snapshot is on disk.
-After a failure or a restart, nothing is appended until a new snapshot is written, so only the last record can be
-incomplete.
+The journal file is created before a snapshot that refers to it is written. It is emptied only after a newer snapshot is
+on disk. A failed write or a crash can leave an incomplete record. Nothing more is appended until a new snapshot is
+written, so an incomplete record is always the last one.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ from gradquorum.core.rounds.records import Contribution, Prefix
 from gradquorum.core.system.files import sync_folder
 
 _SPARE_BYTES = 32 << 20
-"""A journal may grow to twice the size of the snapshot and the accumulated gradients, plus this many bytes.
+"""A journal's size limit is ``2 * (snapshot bytes + bytes of the accumulated gradients) + _SPARE_BYTES``.
 
 That limit bounds the time that a restart needs to replay the journal.
 """
 
 
 class Journal:
-    """The journal of one snapshot file. Its owner, a `RoundFile`, does the locking."""
+    """The journal of one snapshot file. It is not thread-safe, so the caller must hold a lock."""
 
     def __init__(self, snapshot_path: str) -> None:
         self.path = journal_path(snapshot_path)
@@ -112,8 +112,8 @@ def _empty(descriptor: int) -> None:
 class JournalCompactor(Compactor):
     """Sums accumulated gradients early, to save memory. It skips unsaved gradients, unless memory is short.
 
-    The journal records gradients one by one, which is impossible once they are summed. A `Prefix` holds the candidates,
-    oldest first. `num_mergeable` returns how many of them may be summed.
+    The journal records gradients one by one, which is impossible once they are summed. A `Prefix` lists the oldest
+    gradients of the current step. `num_mergeable` returns how many of them may be summed.
     """
 
     def __init__(self, spec: RoundSpec, reducers: Sequence[Any], num_mergeable: Callable[[Prefix], int]) -> None:

@@ -39,9 +39,9 @@ class Peer:
         self.deadline: Deadline | None = None
         """The deadline of an apply, from its `Lend` request until its `Apply` request."""
         self.opened: int | None = None
-        """The number of the accumulator handle that the last request opened, if any.
+        """If the last request opened an accumulator, the number of the client's new handle to it.
 
-        The handle is closed again if the connection ends before another request shows that the client got the reply.
+        The next request shows that the client has received the handle. If the connection ends first, the handle closes.
         """
         self.request: type | None = None
         """The type of the request that is being handled."""
@@ -77,7 +77,7 @@ class Peer:
         Raises:
             BrokenChannel: the client died first.
         """
-        with self._heartbeat_lock:  # A heartbeat sent after the reply would stay unread.
+        with self._heartbeat_lock:  # Stop the heartbeats. One sent after the reply would never be read.
             self.busy_since = None
         self.channel.send(encode(reply))
         if self.channel.is_left_unread():

@@ -1,7 +1,7 @@
-"""The registry of a server's accumulators, by shared name.
+"""The registry of a server's accumulators. Clients open an accumulator by its `shared_name`.
 
-A *handle* is one open reference to an accumulator. A *spec* describes an accumulator's tensors and options. In class
-and attribute names, "round" means an accumulator or its state.
+A *handle* is one open reference to an accumulator. A *spec* describes an accumulator's tensors and options. A `Round`
+object holds an accumulator's state, so the names in this file use "round" for an accumulator.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class HostedRound:
         cores = num_cores()
         reducers = make_reducers(spec, num_threads=max(cores // 2, 1))  # Leave the other cores to the workers.
         if file is None:
-            self._compactor = Compactor(spec, reducers, merges_late=True)
+            self._compactor = Compactor(spec, reducers, merges_late=True)  # Use more memory, to sum less often.
         else:
             self._compactor = JournalCompactor(spec, reducers, file.num_mergeable)
         self.host = RoundHost(spec, compactor=self._compactor)
@@ -151,7 +151,7 @@ class RoundRegistry:
         """The accumulators whose checkpoint could not be loaded, with the reason."""
         self._closed = False
         self.dropped: SimpleQueue[tuple[HostedRound, Handle]] = SimpleQueue()
-        """Handles that were garbage-collected. Finalizers can add to it safely, because `put` is one C call."""
+        """Handles that were garbage-collected. `SimpleQueue.put` is reentrant, so finalizers can call it."""
 
     def open(self, shared_name: str, spec: RoundSpec | None, *, create: bool = True) -> tuple[HostedRound, Handle]:
         """Return a new handle on the named accumulator. Create the accumulator if it is missing and `create` is set.
@@ -181,7 +181,7 @@ class RoundRegistry:
             return hosted, handle
 
     def _new(self, shared_name: str, spec: RoundSpec | None, create: bool) -> HostedRound:
-        """Create an accumulator, or load it from a checkpoint that `restore_all` could not read."""
+        """Create an accumulator. If it has a checkpoint, `restore_all` failed to load it, so try again."""
         file = None if self._checkpoints is None else self._checkpoints.file_of(shared_name)
         is_kept = file is not None and file.exists
         if spec is None:
@@ -224,16 +224,16 @@ class RoundRegistry:
 
         Closing the last handle also closes the accumulator, unless the accumulator has a checkpoint file.
         """
-        # `for_all` deletes the checkpoint, except during shutdown. The shutdown cancels waiting `take_grad` calls, and
-        # a client might react to that by calling `close`.
+        # With `for_all`, delete the checkpoint file, unless the server is shutting down. A client might call `close`
+        # only because the shutdown canceled its `take_grad`, and that must not destroy the saved state.
         file = hosted.file if for_all and not self._closed and handle in hosted.handles else None
         if file is not None:
             file.remove()  # Do not hold the lock: this may wait for a long save, which must not block other calls.
         with self._lock:
             self._close_dropped()
             if file is not None and not hosted.closed:
-                # The handle may have been closed meanwhile. Add it back, because the accumulator must end now that its
-                # file is gone.
+                # The file is gone, so the accumulator must be closed. `_close` would skip that if another thread has
+                # closed this handle meanwhile, so add the handle back.
                 hosted.handles.add(handle)
             return self._close(hosted, handle, for_all=for_all)
 
@@ -262,7 +262,8 @@ class RoundRegistry:
 
     def _release(self, hosted: HostedRound, handle: Handle) -> None:
         if hosted.has_lost_client and (hosted.round.num_in_flight or hosted.round.num_undelivered):
-            self.lose(hosted, handle)  # The next `take_grad` must get the result that a dead client missed.
+            # A client may have died before receiving its result. Keep the accumulator open for the next `take_grad`.
+            self.lose(hosted, handle)
         elif count := self._close(hosted, handle):
             name = "without a name" if hosted.shared_name.startswith(PRIVATE) else repr(hosted.shared_name)
             log = functools.partial(_logger.warning, _DISCARDED, count, name)
@@ -292,7 +293,7 @@ class RoundRegistry:
             return hosted.leases.acquire(worker, session)
 
     def end_lease(self, hosted: HostedRound, worker: Worker, session: object) -> None:
-        """End a session's lease on a worker. The worker leaves when its last lease ends."""
+        """End a session's lease on a worker. After the last lease, the accumulator stops waiting for the worker."""
         with self._lock:
             if hosted.leases.release(worker, session):
                 hosted.round.leave(worker)
@@ -310,7 +311,7 @@ class RoundRegistry:
 
     @property
     def is_entered(self) -> bool:
-        """Whether this thread is inside a call on the registry or an accumulator, as a signal handler may be."""
+        """Whether this thread is already in a call on the registry or an accumulator. A signal can interrupt one."""
         return self._lock._is_owned() or any(hosted.round.is_entered for hosted in list(self._rounds.values()))
 
     def close_all(self) -> None:
@@ -347,7 +348,7 @@ class RoundRegistry:
 
 
 class HostedTarget(LocalTarget):
-    """A handle that the server's own process has on one of the server's accumulators."""
+    """The backend, or *target*, through which the server's own process uses one of the server's accumulators."""
 
     is_inheritable = True
 

@@ -42,9 +42,9 @@ _CLOSE_SECONDS = 5.0
 _REFRESH_SECONDS = 3600.0
 """How often the server touches its files, so that temp-directory cleaners do not delete them."""
 _SAVE_REST_SECONDS = 1.0
-"""The interval of periodic saves if `checkpoint_every=0`.
+"""How often to save changes that no request caused, such as a client's death, if `checkpoint_every=0`.
 
-In that mode, a request's changes are saved before the reply. Periodic saves cover the rest, such as a client's death.
+In that mode, the changes that a request causes are saved before the reply.
 """
 
 _services: weakref.WeakSet[Service] = weakref.WeakSet()
@@ -105,7 +105,8 @@ class Service:
                 has_checkpoints=checkpoint is not None,
                 saves_each_change=checkpoint is not None and checkpoint_every == 0,
             )
-            reentrancy.remember(self.address, self._is_inside)  # Let clients in this process detect a deadlock.
+            # A call to this server from inside server code could deadlock. Let clients in this process detect that.
+            reentrancy.remember(self.address, self._is_inside)
             works = [(self._accept, "accept"), (self._send_heartbeats, "heartbeat")]
             if self._checkpoints is not None:
                 works.append((self._save_periodically, "checkpoint"))
@@ -128,7 +129,7 @@ class Service:
         return self._address.is_foreign
 
     def close(self) -> int:
-        """Implement `gradquorum.Server.close`. After Ctrl-C, the next call or the process's exit finishes closing."""
+        """Implement `gradquorum.Server.close`. If Ctrl-C interrupts it, closing resumes on the next call or at exit."""
         if self.is_foreign:
             return 0
         if self._is_being_closed:  # Another thread is closing, or a signal handler has interrupted this thread's close.

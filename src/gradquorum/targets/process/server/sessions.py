@@ -20,7 +20,7 @@ from gradquorum.targets.process.protocol.messages import Bye
 from gradquorum.targets.process.server.registry import HostedRound, RoundRegistry
 
 _BYE_SECONDS = 0.5
-"""How long the shutdown notice waits for an earlier message to be sent. The client may never read that message."""
+"""How long `say_bye` waits for an earlier send to finish. That send blocks if the client has stopped reading."""
 
 
 class Session:
@@ -49,11 +49,11 @@ class Session:
                 number = next(self._numbers)
                 self._handles[number] = hosted, handle
                 return number
-        self._rounds.lose(hosted, handle)
+        self._rounds.lose(hosted, handle)  # `lose` closes the handle of a client that has died.
         raise ClosedError("the client has disconnected")
 
     def get(self, number: int) -> tuple[HostedRound, Handle]:
-        """Return the accumulator and the handle for a number. This also finds a closed handle, until `release`."""
+        """Return the accumulator and the handle for a number. A closed handle stays registered until `release`."""
         found = self._handles.get(number)
         if found is None:
             raise ClosedError("this handle has been closed")
@@ -101,7 +101,7 @@ class Session:
         hosted.round.leave(worker)
 
     def end(self, *, leaves: bool = True) -> None:
-        """Close the handles and end the leases. Unless the client sent `Goodbye`, its named accumulators stay open.
+        """Close the handles and end the leases. If the client died, accumulators that the user named stay open.
 
         A server that is shutting down passes ``leaves=False``, which keeps the leases. Ending them would make the
         server's checkpoints record that all workers have left.

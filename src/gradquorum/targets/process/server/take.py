@@ -3,8 +3,8 @@
 The take waits in the accumulator's queue as a `Ticket`, and also watches the socket for a cancellation. It waits for a
 *round*, the gradients of one step. The server sends their mean or sum, and the client acknowledges this result.
 
-For a short time, the client can still *retract* the take, for example after Ctrl-C. The round then goes to the next
-take. Once that time has passed, the take is *final*, and the round is freed.
+Shortly after acknowledging, the client can still *retract* the take, for example on Ctrl-C. The round then goes to the
+next take. Later, the take becomes *final*, and the round is freed.
 """
 
 from __future__ import annotations
@@ -42,9 +42,9 @@ class ServerTake:
     def __init__(self, channel: Channel) -> None:
         self._channel = channel
         self._hosted: HostedRound | None = None
-        """The accumulator that the take reads from."""
+        """The accumulator that the take reads from. Its `round` attribute is its state machine, not a single round."""
         self._ticket: Ticket | None = None
-        """The take's ticket, which is kept until the take can no longer be retracted."""
+        """The take's ticket, which is kept until the take is final. Its `batch` is the round."""
         self._number = 0
         """The take's sequence number on this connection."""
         self.acknowledged = False
@@ -61,7 +61,7 @@ class ServerTake:
 
     @property
     def retractable_bytes(self) -> int:
-        """The bytes of workers' shared memory that an acknowledged round holds while it can still be retracted."""
+        """The size of a retractable round's gradients, counting only those that are in workers' shared memory."""
         ticket = self._ticket if self.acknowledged else None
         batch = None if ticket is None else ticket.batch
         return 0 if batch is None else sum(each.num_bytes for each in batch.contributions if each.lent)

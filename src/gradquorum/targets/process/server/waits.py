@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 
 class _Slice(Deadline):
-    """The deadline of one slice. It keeps the `timeout` of the whole call, which error messages report."""
+    """The deadline of one slice. Its `timeout` attribute is that of the whole call, for use in error messages."""
 
     __slots__ = ("_channel",)
 

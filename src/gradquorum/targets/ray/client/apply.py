@@ -71,8 +71,8 @@ class Sender:
     def apply_together(self, offers: Sequence[tuple[CheckedGradient, ApplyOptions]]) -> None:
         """Apply the gradients of several workers in one batch of calls. Raise as `apply` does.
 
-        After any failure, each gradient is resent separately, even if it was accepted. To avoid counting a gradient
-        twice, the accumulator must be configured to reject a second gradient from the same worker.
+        After any failure, each gradient is resent separately, even if it was accepted. So the accumulator must be
+        configured to reject a second gradient from the same worker, or it would count a gradient twice.
         """
         prepared = [self.prepare(*offer) for offer in offers]
         thread = threading.get_ident()
@@ -94,9 +94,9 @@ class Sender:
         return False
 
     def send_together(self, seen: int, prepared: Sequence[Prepared], put_calls: list[Any]) -> OfferCall | None:
-        """Call `send`, or return None if the user must first be told that a rollback has lost earlier gradients.
+        """Call `send`. Return None instead if a rollback has lost gradients and the user has not been told yet.
 
-        On None, the caller applies each gradient separately, which raises the error that reports the loss.
+        The caller must then apply each gradient separately, which raises the error that tells the user.
         """
         workers = [one.options.worker for one in prepared]
         if any(self._client.in_flight.has_unreported(worker) for worker in workers):
@@ -150,7 +150,7 @@ class Sender:
         return client.retry(attempt, on_loss)
 
     def _withdraw(self, prepared: Prepared, call: OfferCall | None, thread: int, seen: int) -> str | None:
-        """Cancel the offer of an interrupted apply. Return a note for the exception if that may have been too late.
+        """Cancel the offer of an interrupted apply. If it may be too late to cancel, return a note for the user.
 
         `call` is the pending offer, or None if the offer has not been sent.
         """
@@ -235,7 +235,7 @@ class Sender:
         for member, gradient in enumerate(gradients):
             num_bytes, finite = 0, True
             sent: list[tuple[int, Part]] = []
-            if gradient.late_error is None:
+            if gradient.late_error is None:  # `late_error` is a shape error that the accumulator raises later.
                 finite = self._is_finite(member, gradient)
                 num_bytes, sent = self._parts(member, gradient, keep)
                 for shard, part in sent:

@@ -60,7 +60,7 @@ class Caller:
     def submit(self, method: Callable[[*Ts], Awaitable[T]], *arguments: *Ts) -> Call[T]:
         """Start a call to an actor.
 
-        We annotate actor handles with the actor's class, so that the type checker can check `method` as a plain method.
+        `method` comes from an actor handle. We annotate it as a plain method, so that the arguments are type-checked.
         """
         return cast("Call[T]", cast(Any, method).remote(*arguments))
 

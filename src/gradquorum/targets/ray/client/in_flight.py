@@ -1,8 +1,8 @@
 """A client's record of its gradients in flight: accepted, but not yet returned ("delivered") by `take_grad`.
 
-When one of its Ray actors dies, the accumulator rolls back and loses these gradients. The client must then tell its
-workers which ones to resend. An *incarnation* is the period between two rollbacks. A *round* is the gradients of one
-step. A round's *serial* is its number within the incarnation.
+The accumulator runs on Ray actors. When one dies, the accumulator rolls back and loses these gradients. Each client
+process must then tell its workers which ones to resend. An *incarnation* is the period between two rollbacks. A *round*
+is the gradients of one step. A round's *serial* is its number within the incarnation.
 
 A worker may give each of its gradients a sequence number. The accumulator's replies say in two ways which gradients
 have been delivered. `marks` lists one worker's recently delivered sequence numbers. `watermark` is the serial of the
@@ -46,7 +46,7 @@ class InFlight:
     def __init__(self) -> None:
         self._lock = new_rlock()
         self._accepted: dict[Worker, _Accepted] = {}
-        """Each worker's gradients in flight, and the thread that submitted the latest one."""
+        """Each worker's gradients in flight."""
         self._unsequenced: dict[int, int] = {}
         """The number of accepted gradients without a sequence number, by the serial of their round."""
         self._lost: dict[Worker, _Accepted] = {}
@@ -142,8 +142,8 @@ class InFlight:
     def report(self, reason: str, worker: Worker | None, *, outcome_known: bool = True) -> None:
         """Raise if gradients of `worker`, or any gradients without a sequence number, were lost.
 
-        If `worker` is None, check each worker whose latest lost gradient this thread submitted. `outcome_known` goes
-        into the error. It is False if a connection broke and the caller's request may have taken effect.
+        If `worker` is None, check the workers whose latest lost gradient came from the calling thread. `outcome_known`
+        is stored in the error. It is False if a connection broke and the caller's request may have taken effect.
 
         Raises:
             UnavailableError: lists the lost gradients, which are not reported again.

@@ -68,7 +68,7 @@ class SubmittingTarget:
         self._thread.start()
 
     def apply_plain(self, indices: Any, values: Any, options: ApplyOptions) -> None:
-        """Return None to decline this fast path. The accumulator then validates the gradient and calls `apply`."""
+        """Return None: a pipeline has no fast path. The accumulator then validates the gradient and calls `apply`."""
 
     def apply(self, gradients: CheckedGradient, options: ApplyOptions) -> PendingApply:
         """Queue a gradient. Block only while `max_in_flight` gradients are pending."""
@@ -80,8 +80,8 @@ class SubmittingTarget:
             self._changed.wait_for(lambda: self._closed or self._num_in_flight < self._max_in_flight)
             if self._closed:
                 raise ClosedError("this pipeline has been closed; make a new one to continue")
-            # Notify first, because Ctrl-C can interrupt `notify_all`. The gradient is then neither counted nor queued.
-            # Ctrl-C cannot separate the two statements after it.
+            # The count and the queue must agree even after Ctrl-C. Python can raise `KeyboardInterrupt` inside
+            # `notify_all`, but not between the two updates. So notify first.
             self._changed.notify_all()
             self._num_in_flight += 1
             self._waiting.append(submitted)
@@ -130,11 +130,9 @@ class SubmittingTarget:
                 packed = self._client.get(call)
                 answers = [packed] * len(batch) if isinstance(packed, Void) else unpack_judged(packed)
             except GradQuorumError as error:
-                # The coordinator replied with an error, so treat the batch as not sent. But an error with an unknown
-                # outcome, such as a failed checkpoint write, means that the gradients may have been accepted.
-                call = None
+                call = None  # The coordinator replied with an error, so treat the batch as not sent.
                 if isinstance(error, UnavailableError) and not error.outcome_known:
-                    unsaved = error
+                    unsaved = error  # The gradients may have been accepted, as when only a checkpoint write failed.
             except Exception:
                 if not self._sender.may_have_arrived(put_calls):
                     call = None

@@ -83,8 +83,8 @@ class Placement(NamedTuple):
     def pieces(self, name: str, num_rows: int, num_columns: int = 1) -> Iterator[slice]:
         """Split `num_rows` rows into slices that each fit in one call.
 
-        `num_columns` is the number of row-sized arrays that the call sends per id. For example, it is 0 for ids alone,
-        1 for rows, and 3 for rows with two optimizer states.
+        `num_columns` is the number of vectors that the call sends with each id: 0 for ids alone, 1 for rows, and 3 for
+        rows with Adam's two moments.
         """
         return slices(num_rows, self.piece_size(name, num_columns))
 
@@ -213,8 +213,9 @@ class ShardReader(AbstractReader):
         return rows if inverse is None else get_engine(self._engine).gather_rows(rows, inverse, 1)
 
     def _ask(self, requests: dict[int, tuple[Any, ...]], deadline: Deadline) -> dict[int, tuple[Version, Any]]:
-        """Call a `TableSet` method on some shards, and return the replies. A request is the method and its arguments.
+        """Send requests to some shards, and return the replies.
 
+        A request is a method of `TableSet`, the dict of a shard's tables, followed by the method's arguments.
         All replies are from the same generation. The calls are retried while a shard restarts or loads a checkpoint.
         """
         from ray.exceptions import GetTimeoutError, RayError

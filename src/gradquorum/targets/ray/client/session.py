@@ -56,7 +56,7 @@ _clients: dict[str, Client] = {}
 """The sessions by the accumulator's `shared_name`. Adding an entry requires that name's lock in `_connecting`."""
 _connecting = KeyLocks()
 _dropping: SimpleQueue[Any] = SimpleQueue()
-"""The `Caller` objects whose `release` method the background thread must call."""
+"""The objects, such as sessions, whose `release` method the background thread must call."""
 
 
 class NoSuchRoundError(Exception):
@@ -145,7 +145,7 @@ def release_later(caller: Any) -> None:
 def stamp_seen(shared_name: str) -> Stamp:
     """Return the latest stamp that this process has seen for an accumulator.
 
-    A *stamp* identifies an update of the tables in `gq.Parameters`, so that a lookup can wait for that update.
+    A *stamp* identifies an update of the embedding tables on the shards, so that a lookup can wait for that update.
     """
     client = _clients.get(shared_name)
     return (0, 0) if client is None else client.stamp
@@ -196,7 +196,7 @@ class Client(Caller):
         self.in_flight = InFlight()
         """The gradients from this process that a rollback could still lose."""
         self.stamp: Stamp = (0, 0)
-        """The latest stamp that the coordinator has sent to this process."""
+        """Identifies the latest table update that this process has seen."""
         self._keepalive = self.submit(coordinator.keepalive, self.token)
         """A call that stays pending for the whole session. It fails if this process or the coordinator dies."""
         self._watched: Any = None
@@ -331,8 +331,8 @@ class Client(Caller):
 
         while True:
             try:
-                self.release(deadline)  # If these were the last handles, the old accumulator ends before we open it.
-                if not self.incarnation and self._has_keepalive_ended:  # After the first open, `_register` renews it.
+                self.release(deadline)  # An accumulator whose handles were all garbage-collected must end first.
+                if not self.incarnation and self._has_keepalive_ended:  # Once open, `_register` does this instead.
                     self._keepalive = self.submit(self.coordinator.keepalive, self.token)
                 call = self.submit(self.coordinator.open, self.token, [self._keepalive], number, spec)
                 return cast(Opened, self.get(call, _seconds_left(deadline)))
@@ -385,8 +385,8 @@ class Client(Caller):
     def close(self, number: int, *, for_all: bool, timeout: float | None = None) -> int:
         """Close a handle, and return the number of discarded gradients.
 
-        With `for_all`, close the accumulator for every process. Only such a close is retried. Any other close needs no
-        retry, because a restarted coordinator has already forgotten the handle.
+        With `for_all`, close the accumulator for every process, and retry if the call is lost. Closing a single handle
+        needs no retry, because a restarted coordinator has already forgotten the handle.
         """
         if for_all:
             return self.retry(lambda seen: self.call(self.coordinator.close, number, True))
@@ -402,7 +402,7 @@ class Client(Caller):
                 self.dropped.remove(number)
 
     def note(self, published: Published) -> int:
-        """Remember the stamp in a `Published` reply, so that lookups wait for its update. Return the reply's step."""
+        """Make lookups wait for the table update that the coordinator's reply announces. Return the reply's step."""
         with self._stamp_lock:
             self.stamp = max(self.stamp, published.stamp)
         return published.step
@@ -513,7 +513,7 @@ class Client(Caller):
                 self._keepalive = self.submit(self.coordinator.keepalive, self.token)
             options = self.token, seen, [self._keepalive], tuple(self._open), tuple(self._joined), tuple(asked)
             resumed = self.get(self.submit(self.coordinator.resume, *options), timeout=_RESTART_SECONDS)
-            # A keepalive that has ended was sent to the coordinator before its restart, so it must be replaced.
+            # If the keepalive has ended, it was sent before the coordinator restarted. Loop to send a new one.
             if not self._has_keepalive_ended:
                 self._watch_keepalive()
                 return resumed

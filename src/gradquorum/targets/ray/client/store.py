@@ -1,4 +1,4 @@
-"""The client side of `Parameters` on Ray. That class stores and updates tables, like a parameter server.
+"""The Ray client for `Parameters`, the class that stores and updates tables like a parameter server.
 
 This code runs in a *chief*, a process that has created a `Parameters` object. Several chiefs can share the same tables.
 The *shards* are the Ray actors that store the tables' rows. The *coordinator* is the actor that counts an accumulator's
@@ -93,7 +93,7 @@ class _Maker(Caller):
         self.ask_some(ShardTables.join, each)
 
     def release(self) -> None:
-        """Unregister, as if this process had died. The tables then last as long as their accumulator."""
+        """Unregister from the shards without freeing the tables, which then last as long as their accumulator."""
         self.ask(ShardTables.leave, self.token, False)
 
     def ask(self, method: Callable[..., Awaitable[R]], *arguments: Any) -> list[R]:
@@ -159,7 +159,7 @@ class ShardStore(AbstractStore):
         self.reader = ShardReader(self._placement, shards, spec.options.engine, waits_for_chief=False)
         self._lock = new_rlock()
         self._unreported: dict[str, int] = {}
-        """The step that the last rollback returned to, by the kind of call that has yet to raise an error about it."""
+        """The last rollback's step, for each kind of call ("update" or "other") that must still report the rollback."""
         self._is_closed, self.num_loads = False, 0
         self._promised_step: int | None = None
         """The step that the last `update_members` should lead to. `_paused` checks that the tables have reached it."""
@@ -174,6 +174,8 @@ class ShardStore(AbstractStore):
     def _paused(self, *, holds_signals: bool = True) -> Iterator[TableStatus | None]:
         """Block updates and other chiefs, and yield the tables' status, or None if the accumulator is closed.
 
+        The status's `version` is None if the tables are missing or inconsistent.
+
         With `holds_signals`, signals are deferred, because a signal handler that saves would deadlock on this pause.
         """
         number, coordinator = self._client.new_number(), self._client.coordinator
@@ -184,8 +186,8 @@ class ShardStore(AbstractStore):
                 signals.hold()
             try:
                 status = self._ask_coordinator(coordinator.pause_updates, number)
-                if status is not None and status.version is not None:  # Another chief may have filled the tables.
-                    self._history = status.history or self._history
+                if status is not None and status.version is not None:
+                    self._history = status.history or self._history  # Another chief may have loaded the tables.
                     promised, self._promised_step = self._promised_step, None
                     if promised is not None and status.version.step < promised:
                         raise UnavailableError("the coordinator has died, and the last update was lost")
@@ -232,7 +234,7 @@ class ShardStore(AbstractStore):
             _logger.warning("a shard has lost its parameters; all tables were rolled back to step %d", step)
 
     def _report_rollback(self, kind: str | None) -> None:
-        """Raise once after a rollback. The next update also raises, even if another kind of call has raised first."""
+        """Raise if this is the first call, or the first update, since a rollback. Do nothing if `kind` is None."""
         if kind is None:
             return
         with self._lock:
@@ -327,8 +329,8 @@ class ShardStore(AbstractStore):
 
         `steps` holds each table's optimizer settings. All `num_gradients` gradients must have arrived already.
 
-        Later calls from this process wait for the update. Another process can make its lookups wait too, by passing the
-        result's `stamp`, which identifies the update, to `see_stamp`.
+        Later calls from this process wait for the update. Another process can call `see_stamp(name, result.stamp)` to
+        make its lookups wait too.
 
         Raises:
             DeadlineExceededError: fewer than `num_gradients` gradients have arrived.
@@ -465,7 +467,7 @@ class ShardStore(AbstractStore):
         _retry_if_lost(restore)
 
     def _load(self, folder: str, *, is_rollback: bool = False) -> int:
-        """Load a checkpoint into the tables, and return its step. The accumulator gets that step after the pause."""
+        """Load a checkpoint, and return its step. The coordinator adopts that step when updates resume."""
         with folders.opened(folder, self._settings) as manifest:
             if is_rollback and not self._history.has(manifest):
                 raise UnavailableError(

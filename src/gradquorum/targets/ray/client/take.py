@@ -5,12 +5,12 @@ and gets a `Detached` reply that lists them. The rows are stored in other actors
 shards to merge (sum or average) the gradients, and joins the results. It then acknowledges that the round is delivered.
 
 If an exception occurs before the result is returned, the client undoes the take with `give_back`, and the coordinator
-keeps the round for the next take. It may be too late for that, for example after an actor has died. This process then
-holds the only copy of the round, and its next take returns that copy.
+keeps the round for the next take. Undoing may come too late, for example if an actor has died since the delivery. This
+process then holds the only copy of the round, and its next take returns that copy.
 
 When an actor dies, the accumulator rolls back to its last saved state and increments its `incarnation` number. Calls
 carry the latest number that this process knows, as `seen`. If that number is outdated, the reply is a `Void` message.
-An accumulator with a checkpoint file (`is_durable`) loses nothing in a rollback.
+A *durable* accumulator, which is one with a checkpoint file, loses nothing in a rollback.
 """
 
 from __future__ import annotations
@@ -55,6 +55,7 @@ class _Request:
         self.num_required = num_required
         self._timeouts = timeouts(timeout)
         self._exact = exact
+        """Whether to take only the first `num_required` gradients, and leave the rest for the next round."""
 
     def options(self) -> tuple[int, float | None, bool]:
         """Return the arguments of the next attempt."""
@@ -62,17 +63,17 @@ class _Request:
 
 
 class Taker:
-    """The takes of one accumulator object, which `number` identifies to the coordinator."""
+    """Runs the takes of one accumulator object. The coordinator knows that object by its `number`."""
 
     def __init__(self, client: Client, number: int, spec: RoundSpec) -> None:
         self._client = client
         self._number = number
         self._members = tuple(spec.members.values())
-        """The spec of each *member*, which is one table or dense parameter of the accumulator."""
+        """The dtype and shape of each *member*, which is one table or dense parameter of the accumulator."""
         self._loops: dict[int, tuple[Any, Merged | None]] = {}
         """The event loop and merged round of each running `take_async`, so that `reclaim` can undo the take."""
         self._to_give_back: dict[int, Any] = {}
-        """The takes that must still be undone. Each maps to its merged round, in case it is too late, or to None.
+        """The takes that must still be undone. Each maps to None, or to a merged round to keep if undoing is too late.
 
         Undoing can fail because the coordinator is down, or because a second Ctrl-C interrupts it. Entries are added
         directly in the `except` block, because a second Ctrl-C could be raised on entry to a helper function.
@@ -131,7 +132,7 @@ class Taker:
     def update(
         self, num_required: int, timeout: float | None, optimizers: Mapping[str, RowOptimizer], max_norm: float | None
     ) -> Update:
-        """Wait for a round, and make the shards update their parameters with it as soon as it is complete.
+        """Wait for a round, and make the shards run an optimizer step on the model parameters that they store.
 
         If a learning rate is a function of the step, the coordinator first asks this process for the current rates.
         """
@@ -144,9 +145,10 @@ class Taker:
         return cast(Update, self._update(request, steps_at))
 
     def update_members(self, num_gradients: int, steps: dict[str, MemberStep]) -> Published:
-        """Update the members in `steps` with a complete round, and drop the gradients of the other members.
+        """Run an optimizer step on the members in `steps`, and drop the gradients of the other members.
 
-        This method does not wait for the shards to finish. Later reads of the parameters do wait.
+        The gradients must have arrived already. This method does not wait for the shards to finish. It records the
+        update's identifier, its `stamp`, so that later reads of the parameters wait for the update.
         """
         answer = self._update(UpdateRequest(num_gradients, 0.0, None, steps, None, waits=False), lambda _: steps)
         published = answer if isinstance(answer, Published) else Published(answer.step + 1, self._client.stamp)
@@ -154,7 +156,7 @@ class Taker:
         return published
 
     def norms(self, num_gradients: int, order: float) -> dict[str, float]:
-        """Return each member's p-norm in a complete round, without taking the round."""
+        """Return the p-norm of each member's gradient, without taking the round. The gradients must have arrived."""
         return self._client.ask(self._client.coordinator.norms, self._number, num_gradients, order)
 
     def _update(self, request: UpdateRequest, steps_at: Callable[[int], dict[str, MemberStep]]) -> Update | Published:
@@ -175,7 +177,7 @@ class Taker:
                     raise
                 if isinstance(answer, RatesWanted):
                     request = request._replace(members=steps_at(answer.step), step=answer.step)
-                elif answer is None:  # The round predates a checkpoint load, so wait for another round.
+                elif answer is None:  # The round was dropped, for example by a checkpoint load. Wait for another.
                     take = client.new_number()
                 else:
                     return answer
@@ -194,7 +196,7 @@ class Taker:
         merge: Callable[[int, Detached], Any] | None = None,
         made: tuple[int, TakeCall] | None = None,
     ) -> tuple[T] | None:
-        """Wait for a take, and return ``(build(merged),)``, or None if the take was withdrawn from the queue.
+        """Wait for a take, and return ``(build(merged),)``, or None if the take was canceled.
 
         If the first call to the coordinator has already been sent, `made` holds its incarnation and the call.
         """
@@ -210,8 +212,9 @@ class Taker:
             return (merge or self._merge)(seen, answer) if isinstance(answer, Detached) else answer
 
         def on_loss(seen: int, loss: Loss) -> None:
+            # Called after a failed attempt. `loss` is the `Void` reply, or Ray's error. Returning causes a retry.
             if isinstance(loss, Void):
-                if loss.began and not client.is_durable:
+                if loss.began and not client.is_durable:  # `began`: the take was already waiting or merging.
                     client.raise_void()
             elif client.incarnation == seen:  # The coordinator has not seen any actor die.
                 words = "a call was lost; the round is kept for the next take_grad call, unless an actor has just died"
@@ -263,7 +266,7 @@ class Taker:
             False if a durable accumulator was rolled back first, so that the round must be taken again.
 
         Raises:
-            UnavailableError: the round was aborted before the acknowledgment.
+            UnavailableError: the round was lost in a rollback before the acknowledgment.
         """
         client, void_in = self._client, None
         # A `final` delivery cannot be undone, so use it only if nothing can interrupt the take anymore. Only the main
@@ -468,5 +471,4 @@ class Taker:
 
 
 def _with_merged(build: Callable[[Any], T]) -> Callable[[Any], tuple[Any, T]]:
-    """Wrap `build` to return its argument together with its result."""
     return lambda merged: (merged, build(merged))

@@ -161,7 +161,7 @@ class RayTarget(AbstractTarget):
         return self._taker.submit_take(num_required, timeout, exact, build)
 
     def take_shards(self, num_required: int, timeout: float | None) -> tuple[list[Any], Detached]:
-        """Take a round, but leave each part of the result on the node that computed it."""
+        """Take a round without fetching its result. Return a Ray reference to each actor's rows, and the round."""
         return self._taker.take_shards(num_required, timeout)
 
     def make_store(self, settings: Settings) -> ShardStore:
@@ -176,12 +176,12 @@ class RayTarget(AbstractTarget):
         answer: Any = self._client.control(self._number, operation)
         match operation:
             case NumUndelivered():
-                answer += self._taker.num_kept  # The coordinator does not count rounds that only this process holds.
+                answer += self._taker.num_kept  # Add the results of interrupted takes that this process has kept.
             case PublishedStep():
                 self._report()
                 answer = self._client.note(answer)
             case LastSequence(worker):
-                # An earlier process may have run this worker. Track its gradients too, in case they are lost.
+                # The worker may have sent gradients from an earlier process. Track them too, to report their loss.
                 self._client.in_flight.take_over(worker, answer, threading.get_ident())
                 self._report(worker)
                 answer = answer.sequence

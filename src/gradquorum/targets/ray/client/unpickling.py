@@ -3,8 +3,8 @@
 To *attach* is to connect to the *coordinator*, the actor that manages the accumulator. The resulting connection is
 called a *target*.
 
-Ray holds one lock for all unpickling, including that of the replies to our calls. It even unpickles a future's result
-in the thread that receives all replies. Waiting for the coordinator during unpickling would therefore hang the process.
+Waiting for the coordinator during unpickling would deadlock. Ray holds a global lock while it unpickles, and needs the
+same lock to unpickle the coordinator's reply. The unpickling thread may even be the one that receives all replies.
 So another thread attaches, while the unpickling thread releases the lock and waits for a limited time.
 """
 
@@ -20,7 +20,7 @@ from gradquorum.targets.interface import AbstractTarget
 from gradquorum.targets.ray._compat import held_unpickling_lock
 
 _WAIT_SECONDS = 2.0
-"""How long unpickling waits. Waiting matters, because only an attached object keeps the accumulator open."""
+"""How long unpickling waits. Until the object has attached, it does not keep the accumulator from closing."""
 
 
 def attach_unpickled(attach: Callable[[], AbstractTarget], address: Any, shared_name: str) -> Any:
@@ -52,7 +52,7 @@ class PendingTarget:
     is_inheritable = False
     """Whether a forked child can reconnect.
 
-    An accumulator's constructor reads this while Ray's lock is held, so the read must not wait in `__getattr__`.
+    This is read during unpickling, so it must not go through `__getattr__`, which would wait with Ray's lock held.
     """
 
     def __init__(self, attached: concurrent.futures.Future[AbstractTarget], address: Any, shared_name: str) -> None:

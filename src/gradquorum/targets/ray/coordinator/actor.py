@@ -2,8 +2,6 @@
 
 The coordinator sees only the metadata of a gradient. Clients send the rows to other actors, the *shards*. A *session*
 is the coordinator's record of one client process. A *handle* stands for one accumulator object in that process.
-
-This module has the remote methods, the sessions and the shutdown. Most remote methods delegate to other classes.
 """
 
 from __future__ import annotations
@@ -139,7 +137,7 @@ class Coordinator:
         """Stay pending until the session ends.
 
         The client calls this method and passes the resulting `ObjectRef` to `open`. The coordinator awaits that
-        reference, which raises when the client dies.
+        reference. The client owns the reference, so Ray makes the `await` raise when the client dies.
         """
         await self._session(token).ended.wait()
 
@@ -151,7 +149,7 @@ class Coordinator:
         """Return the accumulator's status, or the reason that it is not running, or None if it is closed."""
         if not self._is_over:
             with contextlib.suppress(GradQuorumError, MemoryError, TimeoutError):  # The status reports any failure.
-                # A restarted coordinator restores its state on demand.
+                # A restarted coordinator does not restore its state until `ready` is called.
                 await asyncio.wait_for(self.recovery.ready(), _STATUS_SECONDS)
         return None if self._is_over and not self.recovery.is_lost else self.recovery.status()
 
@@ -217,14 +215,14 @@ class Coordinator:
             seen: the latest incarnation that the client has seen.
             keepalive: a list that holds the reference to the client's `keepalive` call.
             numbers: the client's open handles.
-            joined: the workers that have joined through the client.
+            joined: the workers that the client has registered with the accumulator.
             asked: the workers whose sequence numbers the reply should list.
         """
         if self._is_over:
             raise ClosedError("the accumulator has been closed")
         session = self._session(token)
         self._watch(session, keepalive)
-        if seen == self.recovery.incarnation:
+        if seen == self.recovery.incarnation:  # No new rollback yet, so check whether a shard has died unnoticed.
             await self.recovery.check()
         for number in numbers:
             if number not in session.handles:
@@ -241,7 +239,10 @@ class Coordinator:
         return Resumed(self.recovery.incarnation, self.recovery.reason, marks, watermark, is_durable, has_parameters)
 
     async def close(self, token: bytes, number: int, for_all: bool) -> int:
-        """Close a handle, and return the number of discarded gradients. `for_all` works even if a shard is gone."""
+        """Close a handle, and return the number of discarded gradients.
+
+        `for_all` closes the accumulator for all clients, even if a shard has died.
+        """
         count = await self._close(token, number, for_all)
         if for_all:
             if self.recovery.checkpoint is not None:
@@ -391,7 +392,7 @@ class Coordinator:
 
     @_rpc
     async def withdraw_offer(self, token: bytes, number: int) -> None:
-        """Cancel the offer of the gradient with this `number`. If the offer is waiting for memory, answer it now."""
+        """Cancel an offer, and end any wait for memory. Here, `number` identifies the gradient, not a handle."""
         if token in self._sessions:
             self._applies.withdraw(self._sessions[token], number)
 

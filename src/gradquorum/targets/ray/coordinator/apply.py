@@ -47,7 +47,7 @@ class ApplyHandler:
         """Accept or reject each gradient in a batch of offers from one client.
 
         Args:
-            caller: the client process (`Session`) and its open accumulator object (`Handle`). This is None if the
+            caller: the client process (`Session`) and its reference to the accumulator (`Handle`). This is None if the
                 offers were sent to an incarnation that has ended.
             token: the random id of the client process.
             offers: the result of `pack_offers`.
@@ -88,7 +88,7 @@ class ApplyHandler:
         shards, key, deadline = self._recovery.shards, (session.token, number), session.waiting.get(number)
         if deadline is not None:
             self._recovery.host.round.budget.end_wait(deadline)
-        elif key not in shards.pins:
+        elif key not in shards.pins:  # `pins` lists the offers that have arrived and whose rows are still needed.
             session.cancelled.append(number)
             shards.freed.append((key, shards.indices))  # Free the rows now, as the offer may never arrive.
 
@@ -120,8 +120,8 @@ class ApplyHandler:
             session.waiting.pop(number, None)
             del pin
         receipt, version = applied
-        # The last two fields of `Judged` tell the client which of its earlier gradients no rollback can lose any more.
-        if incarnation != recovery.incarnation:  # A rollback has happened meanwhile, so report none.
+        # The last two fields of `Judged` say which earlier gradients are safe from rollbacks and need no tracking.
+        if incarnation != recovery.incarnation:  # A rollback has happened meanwhile, so report no gradient as safe.
             return Judged(receipt, serial, 0, None), version
         marks = None if options.worker is None else recovery.committed.final_marks(options.worker)
         return Judged(receipt, serial, recovery.committed.final_watermark(host.round.oldest_serial), marks), version

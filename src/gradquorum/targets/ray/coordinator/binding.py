@@ -21,8 +21,8 @@ class Binding:
     """The link between the accumulator and the tables on the shards. Only the coordinator's event loop calls it.
 
     Attributes:
-        status: the combined status of all shards. Its `is_bound` says whether the accumulator has tables, even lost
-            ones. Its `version` holds the tables' step, and is None if they are missing or inconsistent.
+        status: the combined status of all shards. Its `is_bound` says whether the accumulator was given tables. Its
+            `version` holds the tables' step, and is None if the tables are now missing or inconsistent.
         stamp: the identifier of the last update that was sent to the shards. Lookups use it to wait for that update.
         first_serial: the number of the first round after the last checkpoint load. Earlier rounds have gradients of
             the old parameters.
@@ -63,14 +63,15 @@ class Binding:
     def begin(self, incarnation: int, round_: Round, own_handle: Handle, committed: CommittedState) -> None:
         """Make the accumulator continue from the tables' step, at startup or after an actor has died.
 
-        `incarnation` numbers these starts. `round_` is the accumulator's state, and `own_handle` is the coordinator's
-        reference to it. `committed` records which gradients have been used or discarded.
+        `incarnation` increases with each restart. `round_` is the accumulator's state, and `own_handle` is the
+        coordinator's reference to it. `committed` records which gradients have been used or discarded.
         """
         self.stamp, self.first_serial, self._is_new = (incarnation, 0), 0, False
         if self.status.is_bound:
             round_.bind_parameters(own_handle)
         if (version := self.status.version) is not None:
-            # The accumulator's checkpoint may have held complete rounds that no caller has received yet.
+            # The accumulator's checkpoint may hold complete rounds that have not updated the tables yet. The tables
+            # should then be at the step of the oldest such round.
             undelivered = round_.snapshot(own_handle).undelivered
             if version.step != min((batch.step for batch in undelivered), default=round_.step):
                 self._roll_back(version.step, round_, own_handle, committed)

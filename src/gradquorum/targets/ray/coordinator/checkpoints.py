@@ -135,9 +135,11 @@ class CheckpointFile:
 class CheckpointWriter:
     """The checkpoint writer for one incarnation. Writes run one at a time, and one write can serve many `save` calls.
 
-    `own_handle` is the coordinator's handle on the accumulator. It is closed when the incarnation ends, and no write
-    starts after that. The next incarnation reads the file after the last write. Snapshots are taken in the event loop,
-    so changes with no `await` between them are saved atomically. Only the coordinator's event loop calls this class.
+    `own_handle.closed` becomes True when the incarnation ends. No write starts after that, and the next incarnation
+    reads the file only after the last write has finished.
+
+    Only the coordinator's event loop calls this class. Snapshots are taken in that loop, so changes with no `await`
+    between them are saved atomically.
     """
 
     def __init__(
@@ -186,8 +188,8 @@ class CheckpointWriter:
 
     async def _write(self) -> bool:
         version = -1
-        # Retry until the snapshot matches `version`. The version can change meanwhile, because other threads add the
-        # gradients that had to wait for free memory.
+        # Retry until the snapshot matches `version`. A gradient that had to wait for free memory is added by another
+        # thread, which can change the version at any time.
         while version != self._round.version:
             if self._own_handle.closed:
                 return False

@@ -25,7 +25,7 @@ from gradquorum.core.values.receipts import ApplyStatus
 from gradquorum.targets.ray.protocol.messages import RollbackPoint, TakeKey
 
 _MAX_DELIVERED = 64
-"""How many delivered takes are remembered, so that a client can acknowledge a result again after a rollback."""
+"""How many delivered takes are remembered. After a rollback, a client may repeat its acknowledgment of a take."""
 _MAX_REVERTIBLE = 64
 """Only this many of the latest deliveries can be reverted."""
 _MAX_WATERMARKS = 64
@@ -57,7 +57,7 @@ class CommittedState:
     loses the delivery if only the coordinator has stored it. While either can happen, the delivery is *provisional*.
 
     `marks` includes provisional deliveries. Replies to workers use `final_marks`, which omits them. A worker forgets a
-    gradient that a reply reports as delivered, and could then no longer resend it.
+    gradient once a reply reports it as delivered, so undoing that delivery would lose the gradient.
 
     Only the coordinator's event loop calls this class.
     """
@@ -70,7 +70,7 @@ class CommittedState:
         self.marks: dict[Worker, Marks] = {} if recorded is None else dict(recorded.marks)
         """Each worker's sequence numbers whose gradients were delivered or discarded."""
         self._is_live: dict[Worker, bool] = {} if recorded is None else dict(recorded.members)
-        """Each worker that has ever joined, and whether it is still there."""
+        """Each worker that has ever joined, and whether it is still active."""
         self._delivered = deque(() if recorded is None else recorded.delivered, _MAX_DELIVERED)
         self.watermark: dict[int, int] = {} if recorded is None else dict(recorded.watermark)
         """For each incarnation, the serial of the oldest round that was neither delivered nor discarded."""
@@ -154,10 +154,7 @@ class CommittedState:
         return self.marks.get(worker)
 
     def final_watermark(self, serial: int) -> int:
-        """Return the serial of the oldest round that is provisional or undelivered.
-
-        `serial` is that of the oldest undelivered round.
-        """
+        """Given the `serial` of the oldest undelivered round, return the oldest provisional or undelivered serial."""
         return min([serial, *[delivery.serial for delivery in self._deliveries.values()]])
 
     def provisional_of(self, worker: Worker) -> dict[int, int]:
@@ -210,7 +207,7 @@ class CommittedState:
         self._trim()
 
     def begin(self) -> None:
-        """Make all deliveries final. Call this when a new incarnation starts, since its state includes them."""
+        """Make all deliveries final. Call this when a new incarnation has started from this state."""
         self._deliveries.clear()
 
     def snapshot(self, num_members: int) -> Snapshot:

@@ -4,7 +4,7 @@ This code runs in the *coordinator*, the actor that tracks an accumulator's grad
 actors dies, the accumulator rolls back to its last stored state. So an operation that changes the accumulator stores
 the new state before it replies. A call that a rollback has aborted gets the reply `Void`.
 
-An *incarnation* is the period between two rollbacks. A *round* is the gradients of one step.
+An *incarnation* is the period between two rollbacks. A *round* is the set of gradients for one step.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class ControlHandler:
         if isinstance(operation, Discard):
             snapshot, serial = round_.snapshot(handle), round_.serial
             result = operation.run(round_, handle)
-            # Mark the gradients as discarded, so that no worker resends them after a rollback.
+            # Record that these gradients were discarded, so that no worker resends them after a rollback.
             self._recovery.committed.commit([*snapshot.log, *snapshot.deferred], serial, None, is_final=True)
         else:
             result = operation.run(round_, handle)
@@ -54,16 +54,16 @@ class ControlHandler:
             if incarnation != recovery.incarnation:
                 return recovery.void()
             raise
-        return Published(published, recovery.binding.stamp)
+        return Published(published, recovery.binding.stamp)  # The stamp identifies the update that lookups wait for.
 
     async def _progress(self, handle: Handle, worker: Worker) -> WorkerProgress | Void:
-        """Return a worker's highest sequence number, and its gradients that a rollback could still lose.
+        """Return a worker's highest sequence number, and which of its gradients a rollback could still lose.
 
         A worker numbers its gradients with sequence numbers, so that a resent gradient is not counted twice.
         """
         round_ = self._recovery.host.round
         sequence, snapshot = round_.last_sequence(handle, worker), round_.snapshot(handle)
-        undelivered = self._recovery.committed.provisional_of(worker)
+        undelivered = self._recovery.committed.provisional_of(worker)  # Delivered to a caller, but not yet final.
         rounds = [(batch.serial, batch.contributions) for batch in snapshot.undelivered]
         # A serial is a round's number. `log` holds the current round's gradients, and `deferred` the next round's.
         for serial, contributions in (*rounds, (round_.serial, snapshot.log), (round_.serial + 1, snapshot.deferred)):

@@ -71,7 +71,7 @@ def _shard_name(shared_name: str, index: int) -> str:
 
 
 def _kill_orphans(shared_name: str, coordinator_id: str) -> None:
-    """Kill the shards that belong to earlier coordinators with this name and that Ray never started.
+    """Kill the shards that earlier coordinators with this name left behind, such as those still waiting for a node.
 
     A running shard is not killed, because it may still store tables for `gradquorum.Parameters`, our parameter server.
     Such a shard exits by itself once it is no longer needed.

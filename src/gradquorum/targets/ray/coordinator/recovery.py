@@ -61,7 +61,7 @@ class Recovery:
     Args:
         actors: the shards.
         bounds: the ids at which the table is split among the shards, or None to split by hash.
-        sessions: the state of each client process, by the token that identifies the process.
+        sessions: the state of each client process, keyed by the process's random token.
         is_gone: returns whether Ray has given up on restarting a shard.
     """
 
@@ -89,7 +89,7 @@ class Recovery:
         self._watches: list[asyncio.Future[None]] = []
         self._tasks: set[asyncio.Future[Any]] = set()
         self._unneeded: dict[int, list[Key]] = {}
-        """For each shard, the keys of the gradients to free in its next `free` call."""
+        """For each shard, the gradients to free in its next `free` call. A `Key` identifies one gradient."""
         self._freeing: set[int] = set()
         """The shards with a `free` call in flight."""
         self._is_updating = False
@@ -100,7 +100,7 @@ class Recovery:
         """Whether a shard died while an incarnation was starting, so that the start must be repeated."""
         self._has_begun = False
         self._reconnected_by = 0.0
-        """The time by which all live clients will have reconnected after the coordinator's restart."""
+        """The deadline for clients to reconnect after the coordinator's restart."""
         self.is_lost = False
         """Whether recovery has failed permanently, because there is no state to start from."""
         self.unanswered: set[int] = set()
@@ -111,11 +111,12 @@ class Recovery:
         self.committed: CommittedState
         self.shards: Shards
         self.host: RoundHost
+        """The accumulator itself. `host.round` tracks its step, its gradients and the waiting calls."""
         self.own_handle: Handle
-        """The coordinator's own handle. It keeps the accumulator open even if all clients with a handle die."""
+        """The coordinator's own reference to the accumulator. It keeps the accumulator open even if all clients die."""
 
     async def ready(self, timeout: float | None = None) -> None:
-        """Wait until an incarnation has started. For the first incarnation, only the clients enforce a timeout.
+        """Wait until an incarnation has started. For the first one, ignore `timeout`: the clients enforce it.
 
         Raises:
             UnavailableError: a later incarnation has not started within `timeout`.
@@ -215,7 +216,7 @@ class Recovery:
             watch.cancel()
 
     async def _begin(self, committed: CommittedState) -> None:
-        """Start an incarnation from `committed`: reset the shards, and rebuild the accumulator and its handles."""
+        """Start an incarnation from `committed`: reset the shards, rebuild the accumulator, reopen it for clients."""
         loop = asyncio.get_running_loop()
 
         def wait(calls: Sequence[Any]) -> list[Any]:
@@ -345,9 +346,9 @@ class Recovery:
             await self.ready()
 
     async def record(self) -> bool:
-        """Store `self.committed` on the shards, or in the checkpoint file. Return False if `save` returns False.
+        """Store `self.committed` on the shards, or in the checkpoint file.
 
-        This is a no-op for a closed accumulator, which is never rolled back.
+        Return False if the incarnation ends before the file is saved. A closed accumulator needs no record.
         """
         if self.own_handle.closed:
             return True

@@ -69,7 +69,7 @@ class RemoteBlock:
         self.pin = pin
         self.row_shape = row_shape
         self.offered = offered
-        """The (worker, sequence number) pair of each gradient in this block that was submitted with both."""
+        """The (worker, sequence number) pairs of this block's gradients. A gradient that lacks either has no pair."""
         self.finite = finite
 
 
@@ -170,7 +170,7 @@ class RemoteReducer:
         return Plan(self._member, tuple([block.entry for block in blocks]), shape, num_gradients)
 
     def log(self, blocks: Sequence[RemoteBlock]) -> Plan:
-        """Return a plan for `blocks`, with the row shape of the first block that has one."""
+        """Like `merge`, but count one gradient per block, and use the first row shape that is known."""
         shape = next((block.row_shape for block in blocks if block.row_shape is not None), ())
         return self.merge(blocks, shape, len(blocks))
 
@@ -231,6 +231,7 @@ def compacted(
 def _split(parts: SparseParts, shards: Shards) -> list[SparseParts]:
     """Split a block's content into one part per shard."""
     owners = parts_of(parts.indices, len(shards.actors), shards.bounds)
+    # `late` is a nested block that holds the weights of stale gradients.
     late = [None] * len(shards.actors) if parts.late is None else _split(parts.late, shards)
     each = []
     for shard in range(len(shards.actors)):
@@ -270,8 +271,8 @@ class RemoteCompactor(Compactor):
         """Whether a compaction is running. It needs no lock: at worst a second thread finds nothing to do."""
 
     def compact_large(self, round_: Round) -> None:
-        # `have` is the number of gradients so far. Summing n gradients shrinks them by a factor of at most n, so
-        # compaction can pay off only if n exceeds `_growth`. Without this test, the thread would keep rechecking a
+        # Compaction pays off if it shrinks the gradients by more than a factor of `_growth`. Summing shrinks them by at
+        # most a factor of `have`, the number of gradients so far. Without this test, the thread would keep rechecking a
         # single large gradient, which is never compacted.
         if not self._is_compacting and round_.wait_stats().have > self._growth:
             self._is_compacting = True

@@ -34,7 +34,7 @@ class Take:
         self.withdrawn = False
         """Whether the client has canceled or undone the take."""
         self.delivered = False
-        """Whether the client has acknowledged the result. The client can still undo that until its next take."""
+        """Whether the client has acknowledged the result. The client can still undo the take until its next one."""
         self.is_answered = False
         """Whether the coordinator has replied to that acknowledgment. Until then, `take_grad` cannot have returned."""
 
@@ -49,9 +49,9 @@ class Session:
         """The numbers of the handles that are waiting for the accumulator to be ready."""
         self.takes: dict[int, Take] = {}
         self.cancelled: deque[int] = deque(maxlen=_MAX_CANCELLED)
-        """The numbers of handles, takes and gradients whose cancellation arrived first, since Ray may reorder calls."""
+        """The numbers of canceled requests. Ray may reorder calls, so a request can arrive after its cancellation."""
         self.waiting: dict[int, Deadline] = {}
-        """The deadline of each gradient that may be waiting for memory, by the gradient's number."""
+        """The deadline of each gradient that may be waiting for room in the memory budget, by gradient number."""
         self.workers: set[Worker] = set()
         self.ended = asyncio.Event()
         self.watch: asyncio.Future[Any] | None = None

@@ -1,4 +1,4 @@
-"""The handling of `take_grad` calls, or *takes*, in the Ray actor that tracks an accumulator's gradients.
+"""Handles `take_grad` calls, or *takes*, in the Ray actor that tracks an accumulator's gradients.
 
 A take waits in a queue until it gets a *round*, the gradients of one step. The rows are stored in other actors, the
 *shards*. The client asks the shards to sum or average the rows, and then acknowledges the result. The round now counts
@@ -27,6 +27,7 @@ class TakeQueue:
     """The pending takes of all client processes. Only the actor's event loop calls these methods.
 
     A `Session` is the record of one client process. `token` identifies the session, and `number` one of its takes.
+    `recovery.host.round` is the accumulator's state. `recovery.committed` records which rounds have been delivered.
     """
 
     def __init__(self, recovery: Recovery, sessions: Mapping[bytes, Session]) -> None:
@@ -61,7 +62,7 @@ class TakeQueue:
         session = self._sessions.get(token)
         take = None if session is None else session.takes.get(number)
         if session is not None and take is None and number in session.cancelled:
-            return None  # `Void` would make the client requeue the take forever.
+            return None  # After `Void`, the client could resend the take forever, since `enqueue` ignores it.
         if session is None or take is None:
             return Void(self._recovery.reason, began=True)
         host, ticket = self._recovery.host, take.ticket
@@ -107,10 +108,10 @@ class TakeQueue:
     async def deliver(self, token: bytes, number: int, final: bool) -> Void | None:
         """Handle a client's acknowledgment of a round.
 
-        A `final` delivery cannot be undone. The client can undo any other delivery until its next take.
+        Unless `final` is set, the client can undo the delivery until its next take.
         """
         if self._recovery.committed.was_delivered((token, number)):
-            # This is a retry, and the first call may not have recorded the delivery yet.
+            # This is a retry, and the first call may not have saved the delivery yet.
             return await self._record_deliveries()
         session = self._sessions.get(token)
         take = None if session is None else session.takes.get(number)
@@ -135,7 +136,7 @@ class TakeQueue:
         return batch
 
     async def _record_deliveries(self) -> Void | None:
-        """Store the deliveries on the shards or in the checkpoint file. Return `Void` if a rollback came first."""
+        """Save the record of deliveries on the shards or in the checkpoint. Return `Void` if a rollback intervenes."""
         return None if await self._recovery.record() else self._recovery.void()
 
     def _finalize(self, session: Session) -> None:

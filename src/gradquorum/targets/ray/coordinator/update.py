@@ -1,4 +1,4 @@
-"""Runs the updates of `Parameters`, our parameter server, on Ray.
+"""Runs optimizer steps on Ray for `Parameters`, the class that stores and trains embedding tables.
 
 The *shards* are the actors that store the tables' rows. This code runs in the *coordinator*, the actor that counts the
 gradients. Each update is requested by the *chief*, the process that created the `Parameters`. The request waits for a
@@ -46,7 +46,7 @@ class UpdateHandler:
 
     def __init__(self, spec: RoundSpec, recovery: Recovery, takes: TakeQueue) -> None:
         self._members = tuple(spec.members.items())
-        """The name and spec of each table. `Plan.member` is an index into this tuple."""
+        """Each table's name and spec. A `Plan` lists one table's gradients, and `Plan.member` indexes this tuple."""
         self._recovery = recovery
         self._binding = recovery.binding
         """The coordinator's record of the tables' status, and of the last update that it sent."""
@@ -65,8 +65,8 @@ class UpdateHandler:
     ) -> UpdateAnswer | Void:
         """Wait for a round, and make the shards apply it.
 
-        `number` identifies the request within the chief's session. Return None if the round was dropped or the request
-        was canceled. The chief then retries with a new `number`.
+        `session` is our record of the chief, and `number` identifies the chief's request. Return None if the round was
+        dropped or the request was canceled. The chief then retries with a new `number`.
         """
         recovery, incarnation, key = self._recovery, self._recovery.incarnation, (session.token, number)
         last = self._binding.status.last_update
@@ -80,7 +80,7 @@ class UpdateHandler:
             return recovery.void()
         self._valid_version()
         self._takes.enqueue(session, handle, number, request.num_required, request.timeout, False)
-        detached = await self._takes.wait(session.token, number)
+        detached = await self._takes.wait(session.token, number)  # `Detached` describes a complete round.
         if not isinstance(detached, Detached):
             return detached
         if request.members is None or request.step not in (None, detached.step):
@@ -103,7 +103,7 @@ class UpdateHandler:
         return task.result() if task.done() else sent.result()
 
     def _forget(self, task: asyncio.Future[Any]) -> None:
-        """Forget a finished update. If it failed, the next call reports that the tables must be reloaded."""
+        """Forget a finished update. If it failed, the chief's next request learns that the tables must be reloaded."""
         self._unawaited.discard(task)
         if not task.cancelled():
             task.exception()
@@ -135,7 +135,7 @@ class UpdateHandler:
         The tables must then adopt that step. Otherwise workers would read the old step, and send stale gradients.
         """
         round_ = self._recovery.host.round
-        # The steps also differ while a complete round awaits its update. `oldest_serial == serial` rules that out.
+        # The steps also differ while a complete round awaits its update. The second test excludes that case.
         return round_.step != self._valid_version().step and round_.oldest_serial == round_.serial
 
     async def _apply(
@@ -157,7 +157,7 @@ class UpdateHandler:
             arguments = ShardTables.try_steps, {name: steps[name].rate for name in names.values()}
             if await self._ask_shards(lambda _, shard: shard.on_tables.remote(*arguments)) is None:
                 return recovery.void()
-        if keyed := [plan for plan in plans if self._members[plan.member][1].keyed]:
+        if keyed := [plan for plan in plans if self._members[plan.member][1].keyed]:  # Keyed tables may need to grow.
             incarnation = recovery.incarnation
             if await self._ask_shards(lambda _, shard: shard.reserve.remote(incarnation, keyed)) is None:
                 return recovery.void()
@@ -247,7 +247,7 @@ class UpdateHandler:
     # Pauses
 
     async def pause(self, session: Session, number: int) -> TableStatus | Void:
-        """Pause updates until `resume`, so that a chief can work on the tables. Return the tables' status."""
+        """Pause updates until `resume`, so that a chief can read or replace the tables. Return the tables' status."""
         if self._paused_by != (session.token, number):  # A retry already holds the lock.
             await self._update_lock.acquire()
             if number in session.cancelled or session.ended.is_set():
@@ -277,7 +277,7 @@ class UpdateHandler:
             await self.resume(session, self._paused_by[1])
 
     async def _sync_with_shards(self) -> bool:
-        """Sync the accumulator with the status of the shards' tables. Return False during or after a rollback."""
+        """Fetch the tables' status, and adopt their step if they are new. Return False if a rollback interferes."""
         recovery, binding = self._recovery, self._binding
         if recovery.is_beginning:
             return False

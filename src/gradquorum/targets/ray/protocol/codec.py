@@ -51,14 +51,15 @@ class _PartMetadata(NamedTuple):
     num_bytes: int
     finite: bool
     late_error: bytes | None
-    """The message of a validation error that the client found and the coordinator must raise."""
+    """The message of a shape error that the client found. The coordinator raises it after its own shape check."""
     row_shape: tuple[int, ...] | None
 
 
 class _Offer(NamedTuple):
-    """The wire form of an `Offer`: its number, its shards, its `ApplyOptions` and each member's metadata."""
+    """The wire form of an `Offer`."""
 
     number: int
+    """Identifies the gradient within its client process."""
     shards: tuple[int, ...]
     local_step: int | None
     worker: bytes | None
@@ -71,15 +72,16 @@ class _Offer(NamedTuple):
 
 
 class _Judged(NamedTuple):
-    """The wire form of a `Judged`."""
+    """The wire form of a `Judged`. A client tracks its gradients for as long as an actor's crash could lose them."""
 
     receipt: tuple[int, int, int, int, int | None]
+    """Whether the gradient was accepted, and if not, why."""
     serial: int
     """The number of the round that was open when the gradient arrived. A round is the gradients of one step."""
     watermark: int
     """The number of the oldest round whose gradients the client must still track."""
     marks: Marks | None
-    """The sequence numbers of the worker's gradients that the client can stop tracking."""
+    """The gradients that the client can stop tracking, by the `sequence` numbers that their worker gave them."""
 
 
 class _Part(NamedTuple):
@@ -133,7 +135,7 @@ def unpack_offers(session: bytes, data: bytes) -> list[Offer]:
 
 
 def pack_judged(answers: list[Judged | Failure | Void]) -> PackedAnswers:
-    """Serialize the replies to offers. A list with an error reply (`Failure` or `Void`) is left for Ray to pickle."""
+    """Serialize the replies to offers. If any is an error (`Failure` or `Void`), return the list for Ray to pickle."""
     packed = []
     for answer in answers:
         if not isinstance(answer, Judged):
@@ -144,7 +146,7 @@ def pack_judged(answers: list[Judged | Failure | Void]) -> PackedAnswers:
 
 
 def unpack_judged(packed: PackedAnswers) -> list[Judged | Failure | Void]:
-    """Deserialize the result of `pack_judged`. The caller must first check for a reply that is a bare `Void`."""
+    """Deserialize the result of `pack_judged`. If the whole reply is one `Void`, the caller must handle it instead."""
     if not isinstance(packed, bytes):
         return packed
     return [

@@ -9,11 +9,11 @@ which accepts or rejects the gradient without seeing any values.
 A *take* is one `take_grad` call. A *round* is the set of gradients that a take merges, by averaging or summing them.
 The coordinator answers a take with a `Plan` for each member, which lists the gradients to merge. The client sends the
 plans to the shards, joins their results in id order, and acknowledges the round. The round is then *delivered*. The
-coordinator stores a new `RollbackPoint` on every shard, and the shards free the rows.
+coordinator stores its new state on every shard, as a `RollbackPoint`, and the shards free the rows.
 
     message                      how many                                            bytes
     rows to a shard              1 for each gradient and shard that gets rows        rows / shards
-    offer, and its receipt       1 for each call; a `Pipeline` batches gradients     about 500 a gradient
+    offer, and its receipt       1 for each gradient, or for each batch of them      about 500 a gradient
     take, acknowledgment         2 for each round                                    about 100 a plan entry
     plan to a shard              1 for each round and shard                          about 100 a plan entry
     the shard's result           1 for each round and shard                          merged rows / shards
@@ -23,8 +23,8 @@ coordinator stores a new `RollbackPoint` on every shard, and the shards free the
 A *compaction* sums gradients before the take, to save memory. `publish` tells workers that new parameters are ready.
 
 When an actor dies, the accumulator returns to the rollback point, and workers must resend their undelivered gradients.
-So each client tracks its gradients until their delivery is *final*: stored on every shard, and impossible to undo.
-Ctrl-C or a cancellation can still undo a take until the same client starts its next take.
+So each client tracks its gradients until their delivery is *final*: recorded on every shard, and impossible to undo.
+Ctrl-C or a cancellation can undo a take until the client that made the take starts its next one.
 
 An *incarnation* is the period between two rollbacks. A round's *serial* is its number within the incarnation. Workers
 number their gradients, so that duplicates can be detected. `Marks` is a set of one worker's recent sequence numbers.
@@ -77,7 +77,7 @@ class PartMetadata(NamedTuple):
     num_bytes: int
     finite: bool
     late_error: str | None
-    """A shape error for the coordinator to raise. A mismatch with the round's row shape is reported first."""
+    """The message of a shape error that the client found, and that the coordinator must raise."""
     row_shape: tuple[int, ...] | None
 
 
@@ -114,7 +114,7 @@ class OfferedContent(NamedTuple):
     finite: bool
     row_shape: tuple[int, ...] | None
     offered: tuple[tuple[Worker, int], ...]
-    """The gradient's (worker, sequence number) pair, or no pair if the gradient lacks either."""
+    """``((worker, sequence_number),)``, or ``()`` if the gradient has no worker or no sequence number."""
 
 
 class Offer(NamedTuple):
@@ -191,9 +191,9 @@ class Judged(NamedTuple):
     serial: int
     """The serial of the round that was open when the gradient arrived."""
     watermark: int
-    """The serial of the oldest round whose delivery or discard is not final yet."""
+    """The serial of the oldest round that is not final. A round becomes final after it is delivered or discarded."""
     marks: Marks | None
-    """The sequence numbers of the worker's gradients whose delivery or discard is final."""
+    """The sequence numbers of the worker's gradients that were delivered or discarded, and are final."""
 
 
 class WorkerProgress(NamedTuple):
@@ -240,7 +240,7 @@ class Resumed(NamedTuple):
 
 
 class Published(NamedTuple):
-    """The step whose parameters are ready. To read them, a lookup must wait until its shard has applied `stamp`."""
+    """The step whose parameters are ready. A lookup must wait until its shard has applied the update `stamp`."""
 
     step: int
     stamp: Stamp

@@ -1,4 +1,4 @@
-"""The messages of `Parameters` on Ray. That class stores and updates tables, like a parameter server.
+"""The Ray messages of the `Parameters` class, which stores and updates tables like a parameter server.
 
 The *shards* are the actors that store the tables' rows. The *coordinator* is the actor that counts the gradients and
 starts each update. The *chief* is the process that created the `Parameters`.
@@ -31,7 +31,7 @@ from gradquorum.targets.ray.protocol.messages import Plan, Published, RollbackPo
 from gradquorum.targets.store import Update
 
 Layout = dict[str, TableLayout]
-"""The layout of each table on one shard. It omits learning rates, which may be functions and come with each update."""
+"""The layout of each table on one shard. It omits learning rates, because each update carries its own."""
 
 
 class Version(NamedTuple):
@@ -50,13 +50,13 @@ class TableStatus(NamedTuple):
     is_bound: bool = False
     """Whether a chief has created parameters for this accumulator. It stays True if a failure destroys the tables."""
     is_closed: bool = False
-    """Whether the accumulator had parameters, and their last chief has closed them."""
+    """Whether the most recent chief has closed its `Parameters`."""
     is_recoverable: bool = False
     """Whether the chief has a checkpoint to roll back to."""
     version: Version | None = None
     """The tables' version, or None if they are missing or inconsistent."""
     last_update: tuple[TakeKey, Update] | None = None
-    """The id of the latest request, and its reply. The reply is resent if the coordinator died before sending it."""
+    """The id of the latest `UpdateRequest`, and its reply. If the reply is lost, the chief's retry gets this copy."""
     history: History | None = None
     """The checkpoints that belong to this training run. A chief that takes over the run needs this record."""
 

@@ -19,7 +19,7 @@ def dense_shard(member: int, num_shards: int) -> int:
 def owned_copy(array: NDArray[Any], dtype: np.dtype[Any]) -> NDArray[Any]:
     """Return a writable copy of an array from Ray.
 
-    The copy uses the given `dtype` object. An unpickled array's dtype is equal to NumPy's, but is a separate object.
+    The copy has the given `dtype` object, because an unpickled dtype would fail an `is` comparison with NumPy's own.
     """
     copied = np.empty(array.shape, dtype)
     copied[...] = array

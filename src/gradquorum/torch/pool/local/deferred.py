@@ -41,7 +41,7 @@ class SharedDeferredUpdates:
     """The chief's side: keeps the state of deferred updates in shared memory, and tells the workers where it is.
 
     Attributes:
-        weights: the model's sparsified parameters, by name.
+        weights: the tracked parameters, by name. While a weight is tracked, its `policy.sharing` is this object.
     """
 
     def __init__(self, storages: SharedStorages) -> None:
@@ -56,27 +56,27 @@ class SharedDeferredUpdates:
     def follow(self, parameters: Mapping[str, Tensor]) -> None:
         """Track the sparsified weights among `parameters`, and stop tracking any others.
 
-        This applies the deferred updates of each weight that it starts or stops tracking. Deferred updates refer to the
-        weight's current memory, so call this before the storages move into or out of shared memory.
+        Each weight that is added or removed is first brought up to date. Deferred updates refer to the weight's
+        current address, so call this before moving the weights into or out of shared memory.
         """
         weights = {name: one for name, one in parameters.items() if type(one) is SparsifiedWeight}
         for name, weight in self.weights.items():
             if weights.get(name) is not weight and type(weight) is SparsifiedWeight:
                 weight.deferred.flush()
-                restore_class(weight.deferred)
+                restore_class(weight.deferred)  # Undo `take_over`.
                 weight.policy.sharing = None
         for weight in weights.values():
             if weight.policy.sharing is not self:
-                ChiefDeferredUpdates.take_over(weight.deferred)
+                ChiefDeferredUpdates.take_over(weight.deferred)  # This changes the object's class in place.
                 weight.policy.sharing = self
         self.weights = weights
         self._rows = {name: _chief_updates(one) for name, one in weights.items()}
 
     @contextlib.contextmanager
     def closing(self) -> Iterator[None]:
-        """Return a context manager around closing the storages. It stops tracking all tables on entry.
+        """Stop tracking all tables. The body of the ``with`` block then moves them out of shared memory.
 
-        Closing may leave a table in memory that the pool allocated. On exit, such a table may defer updates again.
+        A table that cannot be moved keeps the memory that the pool allocated. On exit, it may defer updates again.
         """
         weights = [one for one in self.weights.values() if type(one) is SparsifiedWeight and self.has(one)]
         self.follow({})
@@ -103,7 +103,7 @@ class SharedDeferredUpdates:
 
     def share(self, weight: SparsifiedWeight, moments: Sequence[Tensor], backlog: Backlog) -> Backlog:
         """Move a table's moments and backlog into shared memory, and return the shared backlog."""
-        last, plans = map(torch.from_numpy, backlog)
+        last, plans = map(torch.from_numpy, backlog)  # A backlog consists of these two arrays.
         adopted = [(self._storages.adopt(one), *geometry_of(one)) for one in (*moments, last, plans)]
         _chief_updates(weight).places = [(self._storages.find(weight), *geometry_of(weight)), *adopted]
         if last.data_ptr() == backlog.last.ctypes.data:  # The backlog was already shared.
@@ -162,7 +162,7 @@ class WorkerDeferredUpdates(DeferredUpdates):
 
     def __init__(self) -> None:
         super().__init__()
-        self._places: Places | None = None
+        self._places: Places | None = None  # Where the table, its moments and its backlog are in shared memory.
         self._shared: tuple[AdamTable, Backlog] | None = None
         self._copy: Tensor | None = None
         self._on_copy: list[tuple[Tensor, Tensor]] = []
@@ -170,7 +170,7 @@ class WorkerDeferredUpdates(DeferredUpdates):
 
     @contextlib.contextmanager
     def computing(self, name: str, places: Places | None) -> Iterator[None]:
-        """Return a context manager around one batch. `places` is None if all of the chief's rows are up to date."""
+        """Return a context manager around one batch. `places` is None if no updates are deferred."""
         if places is not None and places != self._places:
             self._shared = map_deferred(places)
             self._places = places

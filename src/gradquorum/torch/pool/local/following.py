@@ -45,11 +45,11 @@ def map_deferred(places: Places) -> tuple[AdamTable, Backlog]:
 class ChiefDeferredUpdates(DeferredUpdates):
     """The chief's side: announces each write to a table, so that forked readers can detect it and retry.
 
-    `take_over` changes the class of a table's `DeferredUpdates` object in place, because several tensors share it.
+    Several tensors refer to a table's `DeferredUpdates` object, so `take_over` changes that object's class in place.
 
     Attributes:
         board: announces the writes. While updates are deferred, its payload is the weight's address and `places`.
-        places: the shared-memory locations of the arrays that are passed to `begin`.
+        places: the shared-memory locations of the weight, its Adam moments and its backlog.
     """
 
     board: Board
@@ -94,7 +94,7 @@ class ForkedDeferredUpdates(DeferredUpdates):
     _parameter: Watched
     _weight: Floats
     _mapped_payload = b""
-    _chiefs: tuple[AdamTable, Backlog] | None = None
+    _chiefs: tuple[AdamTable, Backlog] | None = None  # The chief's arrays, mapped as `_mapped_payload` describes.
 
     @classmethod
     def take_over(cls, weight: Watched) -> None:
@@ -104,8 +104,8 @@ class ForkedDeferredUpdates(DeferredUpdates):
         self.lock = new_rlock()
         self._parameter = weight
         self._weight = weight.memory().numpy()
-        # Other code compares a tensor's memory with `table.weight` to recognize the weight, so `table` must be set.
-        # Nothing updates `table`, because `backlog` is None.
+        # `table` must be set, because other code recognizes the weight by comparing addresses with `table.weight`.
+        # The moments can be empty: no update runs while `backlog` is None.
         self.table = AdamTable(self._weight, self._weight[:0], self._weight[:0])
         self.backlog = None
 

@@ -56,7 +56,7 @@ class _Mapping:
 
 
 _mappings = weakref.WeakValueDictionary[str, _Mapping]()
-"""The mappings by file name. Consecutive jobs reuse a mapping, which saves one page fault per page."""
+"""The mappings by file name. Reusing a mapping avoids a new page fault on each of its pages."""
 
 
 def shared_tensor(address: Address, *geometry: Any) -> torch.Tensor:

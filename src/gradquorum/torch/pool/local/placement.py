@@ -38,17 +38,17 @@ from gradquorum.torch.weights.sparsified import SparsifiedWeight
 _MEMBER_BYTES = 1 << 17
 """Dense gradients below this size are cheaper to send in the worker's reply than through shared memory."""
 _ROWS_SUFFIX = ", rows"
-"""The suffix in the name of the member that holds a table's `TableGradient`, the sparse gradient from `sparsify`.
+"""The name suffix of a table's second member.
 
-After `sparsify`, a table can get a `TableGradient` from one batch and a dense gradient from another. So the table has
-two members.
+After `sparsify`, a table can get a dense gradient from one batch and a sparse `TableGradient` from another. The second
+member holds the `TableGradient`.
 """
 
 _Report = tuple[Bytes | None, dict[str, str]]
 """What a worker tells the chief about one batch.
 
-The first item is None, or the serialized gradients if they could not be written to the slot. The second item lists the
-tables of which the batch read all rows. It maps each table's name to the operation that read them.
+The first item is None, or the serialized gradients if they could not be written to the slot. The second item has an
+entry for each table that the batch read in full. It maps the table's name to the operation that read all rows.
 """
 
 
@@ -77,6 +77,7 @@ class SharedPlacement(AbstractPlacement):
         self._deferred.follow(parameters)  # Track the tables that may defer their updates.
         self._storages.share(parameters)
         addresses = self._storages.addresses()
+        # If this return value changes, the chief sends the model to the workers again.
         return tuple(self._deferred.weights), tuple(
             (one.own.table.handle, one.dtype) if type(one) is KeyedWeight else (addresses.get(name), geometry_of(one))
             for name, one in parameters.items()
@@ -84,7 +85,7 @@ class SharedPlacement(AbstractPlacement):
 
     def link(self) -> _Link:
         tables, members = sparse_tables(self._model), dict[str, SparseSpec | DenseSpec]()
-        # Include frozen parameters, which may be unfrozen later. A sum outside the slots would round differently.
+        # Include frozen parameters. If one is unfrozen later, summing it outside the slots would change the rounding.
         for name, one in self._parameters.items():
             if one.dtype in (torch.float32, torch.float64) and id(one) in tables:
                 members[name] = sparse_spec(one, one.dtype, "SUM")
@@ -101,6 +102,7 @@ class SharedPlacement(AbstractPlacement):
         return _Link(make_sums, {address: name for name, address in self._storages.addresses().items()})
 
     def reduce(self, thing: Any) -> Any:
+        """Return a `__reduce__` tuple that pickles a shared tensor without its values, or `NotImplemented`."""
         if type(thing) is KeyedWeight and any(thing is one for one in self._parameters.values()):
             return thing.reduce_for_worker()
         if type(thing) is SparsifiedWeight and thing.policy.sharing is self._deferred and thing.numel():
@@ -115,7 +117,7 @@ class SharedPlacement(AbstractPlacement):
         return self._step
 
     def parcels(self) -> Mapping[Hashable, Parcel]:
-        """Return the data that each worker needs for this step: the locations of the deferred updates."""
+        """Return the data that each worker needs for this step: where the tables that defer updates are in memory."""
         if not self._deferred.weights:
             return {}
         return {"deferred": self._deferred.parcel()}
@@ -165,7 +167,7 @@ class _Link(AbstractLink):
         self._places: dict[str, Places] = {}
         """For each table with deferred updates, the locations of its arrays in shared memory."""
         self._whole_uses: dict[str, str] = {}
-        """For each table of which the last batch read all rows, the operation that read them."""
+        """For each table that the last batch read in full, the operation that read it."""
 
     @functools.cached_property
     def _sums(self) -> SharedSums:

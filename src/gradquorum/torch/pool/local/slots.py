@@ -4,8 +4,8 @@ Each batch of a step has its own region of that memory, its *slot*. Several work
 first to finish locks the slot, writes the gradients, and then stamps the slot with the step number. A stamped slot is
 not written again until a later step, so the chief reads it without a lock.
 
-No process ever waits for a lock. Linux releases a dead worker's lock. A worker that finds the slot locked sends
-its gradients to the chief in a message instead.
+No process ever waits for a lock: a worker that finds the slot locked sends its gradients to the chief in a message.
+If a worker dies while it holds a lock, Linux releases the lock.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from gradquorum.core.system.memfd import MemoryFile, MemoryHandle, make_sealed
 from gradquorum.core.system.pages import Bytes
 
 _FILE_BYTES = 1 << 56
-"""The file is sparse, so only the pages that are written use memory."""
+"""The maximum size of the in-memory file that holds all slots. Only the pages that are written use memory."""
 _STAMP = struct.Struct("qq48x")
 """The header of a slot: the size of its content, and the step number. The padding aligns the content."""
 

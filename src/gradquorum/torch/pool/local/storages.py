@@ -52,14 +52,14 @@ class Region:
 
 
 class SharedStorages:
-    """Keeps the storages of the *named* tensors, those passed to `share`, in shared memory. No tensor is replaced."""
+    """Keeps tensors in shared memory. Each tensor remains the same object, and only its storage moves."""
 
     def __init__(self, find_views: Callable[[], Iterable[Tensor]]) -> None:
-        """`find_views` returns tensors that may be views of the named tensors. Such views move with their storage."""
+        """`find_views` returns possible views of the tensors passed to `share`. A view moves with its storage."""
         self._find_views = find_views
         self._tensors: dict[Hashable, Tensor] = {}
         self._regions: dict[int, Region] = {}
-        """The regions of the named tensors, by the address of their storage in this process."""
+        """The regions of the tensors passed to `share`, by the address of their storage in this process."""
         self._regions_by_name: dict[Hashable, Region] = {}
         """The same regions, by the name of their tensor."""
         self._adopted = weakref.WeakValueDictionary[int, Region]()
@@ -82,7 +82,7 @@ class SharedStorages:
                 segment.close_file()
 
     def adopt(self, tensor: Tensor) -> Address:
-        """Move the storage of a tensor that was not passed to `share` into shared memory, until the storage is freed.
+        """Move one more tensor into shared memory. It stays shared until it is freed, even if `share` omits it.
 
         The tensor must not have any views yet, because they would not move with it.
         """
@@ -129,8 +129,8 @@ class SharedStorages:
                     target = UntypedStorage(tensors[0].untyped_storage().nbytes(), device="cpu")
                     _move(tensors, target, frees=not region.segment.has_followers, is_shared=True)
                 del region  # This frees the region's memory, which `make_private` would otherwise copy below.
-            # Tensors that we cannot find, as in a `state_dict`, still use the remaining storages. These storages cannot
-            # move, so make their memory private at the same address.
+            # A storage cannot move if tensors that we cannot find still use it, for example in a `state_dict`. Instead,
+            # replace its shared pages with private pages at the same address.
             for segment in list(self._segments):
                 segment.make_private()
         self._tensors = {}
@@ -155,8 +155,8 @@ class SharedStorages:
             tensors = by_storage[address]
             target = region.new_storage()
             self._regions[target.data_ptr()] = region
-            # A tensor that returns to its old region may get a new storage in every step. Do not release that storage's
-            # pages to the OS, because the allocator will reuse them.
+            # If the region is reused, the program may be assigning `weight.data` in every step. In that case, do not
+            # release the source's pages to the OS, because the allocator will reuse them.
             is_new = region is not self._regions_by_name.get(names[address])
             frees = is_new and _owns_memory(tensors[0]) and _are_only_users(tensors)
             _move(tensors, target, frees=frees, is_shared=False)
@@ -171,7 +171,7 @@ class SharedStorages:
         return segment
 
     def _tensors_by_storage(self) -> dict[int, list[Tensor]]:
-        """Group the named tensors and their views by storage address, without duplicates."""
+        """Group `_tensors` and their views by storage address, without duplicates."""
         by_storage: dict[int, list[Tensor]] = {}
         for tensor in {id(one): one for one in (*self._tensors.values(), *self._find_views())}.values():
             by_storage.setdefault(_address(tensor), []).append(tensor)
@@ -189,7 +189,7 @@ class SharedStorages:
 
 
 def _address(tensor: Tensor) -> int:
-    # Bypass `__torch_function__`, or a sparsified table would count this as a read and bring all rows up to date.
+    # Bypass `__torch_function__`, or our tables would treat this as a read and apply all deferred updates.
     with _compat.unguarded():
         return tensor.untyped_storage().data_ptr()
 

@@ -53,7 +53,7 @@ class _SparseMember:
         self._name = name
         self._spec = spec
         self._shape = tuple(-1 if size is None else size for size in spec.shape or ())
-        """The table's shape. A keyed table has -1 rows, which tells the kernels that any id is valid."""
+        """The table's shape. A keyed table's first dimension is -1, which tells the kernels that any id is valid."""
         self._row = self._shape[1:]
         self._reducer = get_engine().sparse_reducer(ReducerSpec(spec.dtype, spec.dtype, "SUM", num_threads))
 
@@ -132,11 +132,11 @@ class SharedSums:
     def offer(self, gradients: dict[str, Tensor], task: Task) -> Bytes | None:
         """Write the members' gradients to the batch's slot, and remove them from `gradients`.
 
-        A dense gradient for a sparse member, or the reverse, stays in `gradients`.
+        A gradient stays in `gradients` if it is dense and its member expects a sparse one, or vice versa.
 
         Returns:
-            None if the gradients are in the slot. If the slot was locked or too small, the serialized gradients. In
-            both cases, pass the result to `SharedSums.take`.
+            None, or the serialized gradients if the slot is too small or another worker has locked it. In both cases,
+            pass the result to `SharedSums.take`.
         """
         index: list[int] = []
         pieces: list[tuple[int, _Piece]] = []

@@ -23,9 +23,9 @@ Arrays = dict[Path, NDArray[Any]]
 _MAX_PARTS = 2048
 """At most this many objects in a batch are searched. Also, an axis that is longer than this is never sliced."""
 _MAX_COLUMNS = 16
-"""Ids are matched against a combination of an array's columns only if the array has at most this many columns."""
+"""`_find_combined_sources` tries an array's columns one by one only if there are at most this many."""
 _SAMPLE = 8
-"""The number of examples that are compared first. Offsets are trusted only if a batch has at least this many."""
+"""The number of examples in a quick first comparison. Also, the minimum batch size for nonzero `IdSource.offsets`."""
 _DTYPES = (torch.int64, torch.int32, torch.int16, torch.uint8, torch.uint64, torch.float32, torch.float64)
 
 

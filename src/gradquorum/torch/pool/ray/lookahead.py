@@ -1,8 +1,8 @@
 """Prefetches the embedding rows that a worker process on Ray will probably need for its next batches.
 
-The tables are split across actors (shards), and prefetching needs only one call to each shard. A *member* is a table's
-name on the shards. A *source* (`IdSource`) is the part of a batch that seems to hold a table's ids. A *miss* is a
-lookup that needs rows that were not prefetched.
+The tables are split across Ray actors, and prefetching needs only one call to each actor. `member` is a table's name.
+A *source* (`IdSource`) is the part of a batch that seems to hold a table's ids. A *miss* is a lookup that needs rows
+that were not prefetched.
 """
 
 from __future__ import annotations
@@ -48,12 +48,12 @@ class Lookahead:
     """
 
     def __init__(self, weights: Mapping[str, ShardedWeight]) -> None:
-        """Attach to the sharded weights of a worker's model, which are given by member name."""
+        """Intercept the lookups in a model's tables. `weights` maps each table's name to its weight."""
         self._weights = weights
         self._sources: dict[str, list[IdSource]] = {}
         self._fetched: dict[str, _Fetched] = {}
         self._calls: list[tuple[str, Ids]] = []
-        """The lookups of the current batch."""
+        """The table name and the ids of each lookup in the current batch."""
         self._missed: set[str] = set()
         """The tables for which the current batch needed rows that were not prefetched."""
         self._num_misses = 0
@@ -111,7 +111,7 @@ class Lookahead:
         return valid
 
     def _find(self, member: str, ids: Ids) -> tuple[IdGroups, NDArray[Any] | None]:
-        """Return the grouped ids, and a copy of their distinct rows if all of those were prefetched."""
+        """Deduplicate a lookup's ids. Also return a copy of the row of each distinct id, or None on a miss."""
         self._calls.append((member, ids))
         fetched = self._fetched.get(member)
         if fetched is not None:

@@ -67,7 +67,7 @@ def _is_all_nan(weight: Tensor) -> bool:
 
 
 class _Guard:
-    """A `state_dict` pre-hook that raises while a table is lost. Pickling or copying its module also raises."""
+    """A `state_dict` pre-hook that raises while a table is lost. It also stops pickling and copying of the module."""
 
     def __init__(self, what: str, is_lost: Callable[[], bool]) -> None:
         self._what = what

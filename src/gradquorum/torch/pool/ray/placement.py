@@ -37,7 +37,7 @@ from gradquorum.torch.weights.keyed import is_keyed
 from gradquorum.torch.weights.sharded import reporting_deaths
 
 _STAMP = "stamp"
-"""The key of the parcel that holds the id of the tables' latest update. A worker's lookups wait for that update."""
+"""The parcel with this key holds the id of the tables' latest update. A worker's lookups wait for that update."""
 
 
 class RayPlacement(AbstractPlacement):
@@ -53,6 +53,7 @@ class RayPlacement(AbstractPlacement):
         """The member name of each table, keyed by the `id` of its weight."""
         self._split_parameters(dict(model.named_parameters()))
         self._tables = ShardedTables(tables, target, seed) if tables else None
+        """The tables on the shards. `_tables.round` tracks their gradients in the current step."""
         self._bundles: dict[str, _Bundle] = {}
         self._parcels: dict[Hashable, Parcel] = {}
 
@@ -60,11 +61,11 @@ class RayPlacement(AbstractPlacement):
     def parameters(self) -> Parameters | None:
         if self._tables is None:
             return None
-        self._tables.round.make_steps()
+        self._tables.round.make_steps()  # Apply the updates that `optimizer.step()` has requested.
         return self._tables.params
 
     def _split_parameters(self, parameters: Mapping[str, Any]) -> None:
-        """Set `_names` to the tables' member names, and `_others` to the other parameters, both by parameter name."""
+        """Map each table's parameter name to its member name in `_names`. Put all other parameters in `_others`."""
         self._names = {name: self._members[id(one)] for name, one in parameters.items() if id(one) in self._members}
         self._others = {name: one for name, one in parameters.items() if name not in self._names}
         for name, one in self._others.items():
@@ -176,7 +177,7 @@ class _Link(AbstractLink):
         self._batches: list[object] = []
         """The current batch, followed by the remaining batches that the chief sent with it."""
         self._queued: list[tuple[CheckedGradient, ApplyOptions]] = []
-        """The tables' gradients that `together` submits when it exits."""
+        """The tables' gradients, which are sent to the shards when the `together` context exits."""
 
     def receive(self, key: Any, content: bytes) -> None:
         if key == _STAMP and self._group is not None:

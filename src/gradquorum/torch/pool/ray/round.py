@@ -25,13 +25,13 @@ class TableRound:
     """Keeps a step's gradients (a round) on the shards until the optimizers have requested their updates.
 
     An update on the shards consumes the gradients of all tables at once, but the tables may have different optimizers.
-    So `optimizer.step()` only requests an update, which runs once every table with a gradient has a request. If the
-    tables are read earlier, the requested updates must run at once. The other gradients are then fetched into the chief
-    as ordinary tensors, and are sent back when their optimizer steps.
+    So `optimizer.step()` only requests an update, which runs once every table with a gradient has a request. If a
+    table is read before then, the requested updates must run at once. The gradients without a request are then fetched
+    into the chief as ordinary tensors. Each is sent back when its optimizer steps.
 
     Attributes:
         store: the storage of the tables.
-        stamp: the id of the last update. The chief does not wait for that update to finish, but workers' lookups do.
+        stamp: the id of the last update, which may still be running. Workers wait for it before they read rows.
         pending: the gradients in the round that have been neither applied nor dropped, by table name.
     """
 
@@ -41,7 +41,7 @@ class TableRound:
         self.stamp = (0, 0)
         self._group, self._weights = group, weights
         self._step = 0
-        """The accumulator's step. It only increases, so a late gradient always stays stale."""
+        """The accumulator's step. It never decreases, so a gradient from an earlier round is always dropped."""
         self._is_empty = True
         """Whether the accumulator is known to be empty and at `_step`. Any exception leaves this False."""
         self._num_gradients = 0
@@ -135,7 +135,7 @@ class TableRound:
         self._reset()
         if not self._is_empty:
             self._step += 1
-            target_of(self._group).control(RollBack(self._step))
+            target_of(self._group).control(RollBack(self._step))  # Drop all gradients, and set the step.
         self._is_empty = False
         return self._step
 

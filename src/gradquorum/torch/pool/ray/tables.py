@@ -106,6 +106,7 @@ def _check_table(usage: Usage, optimizers: Sequence[torch.optim.Optimizer]) -> M
         )
     optimizer, rule = (owners[0][0], row_optimizer(name, *owners[0])) if owners else (None, SGD())
     padding_ids = [module.padding_idx for module in modules if module.padding_idx is not None]
+    # A keyed weight's `own` is a `ModuleTable`, which holds its ids, rows and optimizer state in the chief.
     keying = weight.own.table.keying if isinstance(weight, KeyedWeight) else None
     if keying is not None:
         check_optimizer(optimizer)
@@ -168,7 +169,7 @@ class ShardedTables:
         """Return a context manager that moves the tables into the chief on entry, and back on exit.
 
         If `meta` is False, tables that were created on the ``meta`` device stay on the shards. Inside the
-        block, `state_dict` returns ``meta`` tensors for them, which is what `passes_for_meta` enables.
+        block, their `passes_for_meta` flag makes `state_dict` return ``meta`` tensors for them instead of raising.
         """
         if self._is_closed:
             yield
@@ -194,7 +195,7 @@ class ShardedTables:
 
         Raises:
             UnavailableError: the tables are lost, for example because a shard died. Keyed tables are then empty, and
-                the other tables are filled with NaN. Saving them raises an error until a checkpoint is loaded.
+                the other tables are filled with NaN. Saving a lost table raises until you load a checkpoint.
         """
         if self._is_closed:
             return
@@ -296,10 +297,7 @@ class ShardedTables:
                 self._install(name, *content)
 
     def _read(self, name: str) -> tuple[Part, int, ModuleTable | None]:
-        """Fetch a table from the shards. Return its columns, its number of updates, and a `ModuleTable` or None.
-
-        Only a keyed table gets a `ModuleTable`, which holds its ids, rows and optimizer state in the chief.
-        """
+        """Fetch a table. Return its columns, its number of updates, and its `ModuleTable` if the table is keyed."""
         columns = self._new_columns(name, 0.0)
 
         def receive(part: Part) -> None:
@@ -312,7 +310,7 @@ class ShardedTables:
             return columns, store.read_table(name, own.table.restore if own else receive), own
 
     def _new_keyed(self, name: str, keying: Keying | None, clock: int = 0) -> ModuleTable | None:
-        """Return an empty `ModuleTable` for a keyed table, or None if the table is not keyed."""
+        """Return an empty `ModuleTable` for a keyed table, or else None. `clock` is the table's number of updates."""
         if keying is None:
             return None
         own = ModuleTable.of(tables_of(self.params)[name], keying, clock)
