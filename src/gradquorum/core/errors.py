@@ -162,7 +162,7 @@ class UnavailableError(GradQuorumError, ConnectionError):
         resend: the `(worker, sequence)` of each gradient that was accepted and then lost. `sequence` is the number that
             identifies a gradient among those of its worker. Send these gradients again; they are not dropped as
             duplicates. Only accumulators on Ray can lose gradients.
-        num_lost: the number of lost gradients that had no sequence number.
+        num_lost: an upper bound on the number of lost gradients that had no sequence number.
         step: the step to which `Parameters` were rolled back after a shard died, or None.
     """
 

@@ -63,10 +63,13 @@ class MultiSteps:
     `torch.optim.SparseAdam`, only the touched rows change, both in the embedding and in its optimizer state. Those rows
     get the same values as with a dense gradient.
 
-    A row-wise transformation, such as Adam, receives only the touched rows, so no dense gradient is ever allocated. A
-    transformation that depends on a table's size or on all its rows, such as LAMB, receives whole tables, and a warning
-    is logged once. `optax.masked` and `optax.multi_transform` also receive whole tables if a function computes their
-    mask or labels from array sizes. To avoid that, pass the mask or labels as a pytree.
+    A row-wise transformation receives only the touched rows, so no dense gradient is ever allocated. Examples are SGD,
+    Adam, AdamW, Adagrad, RMSProp, Lion, and clipping by value or by global norm.
+
+    LAMB, LARS, SM3 and `clip_by_block_rms` depend on all rows of a table. They receive whole tables, and a warning is
+    logged once. `optax.masked` and `optax.multi_transform` also receive whole tables if a function computes their mask
+    or labels from array sizes. To avoid that, pass the mask or labels as a pytree. Factored Adafactor raises an error,
+    because its state is not per row.
 
     A jitted update is recompiled after each call of `init`, and JAX's cache keeps the old state's gradients alive. If
     one process does several training runs, call `jax.clear_caches()` between them.

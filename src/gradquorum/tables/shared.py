@@ -57,6 +57,11 @@ def shared_table(shape: Any, dtype: Any, *, consistent: bool = False) -> SharedT
     `table[ids] -= rows` as a read followed by a write, which loses any write in between. Use that form in only one
     process, such as the chief.
 
+    Shared tables do not use ``/dev/shm``, which is often too small for PyTorch's ``share_memory()`` in a container. To
+    share a model there, create a table for each parameter and buffer. In each process, set
+    ``parameter.data = torch.from_numpy(table)``. For bfloat16, use
+    ``torch.from_numpy(table.view("int16")).view(torch.bfloat16)``.
+
     Args:
         shape: `[rows, *row]`, or a single integer. Sizes may be 0, and `()` is a scalar.
         dtype: float16, bfloat16, float32, float64, complex64, complex128, int32 or int64, as for accumulators.
