@@ -38,7 +38,7 @@ def churn(table, num_updates, size=500):
 def check_lookup(table, size=500):
     """Assert that each id returns its own row or zeros, and that all steady ids are present."""
     ids = np.concatenate([STEADY, np.arange(max(table.clock - 30, 0) * size, (table.clock + 2) * size, 7)])
-    rows = table.lookup(ids, draws_missing=False)
+    rows = table.lookup(ids, initialize_missing=False)
     is_there = rows[:, 0] != 0
     assert is_there[: len(STEADY)].all()
     np.testing.assert_array_equal(rows, INIT.draw(0, "emb", ids, 2) * is_there[:, None])
@@ -89,7 +89,7 @@ def limited_address_space():
         assert "ulimit -v" in str(error)
     assert len(table) == table.clock * 100 + len(STEADY)
     assert 0.5 * room < len(table) * 2 * 256 * 8 < room, len(table)
-    np.testing.assert_array_equal(table.lookup(STEADY, draws_missing=False), INIT.draw(0, "emb", STEADY, 256))
+    np.testing.assert_array_equal(table.lookup(STEADY, initialize_missing=False), INIT.draw(0, "emb", STEADY, 256))
 
 
 if __name__ == "__main__":

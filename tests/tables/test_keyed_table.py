@@ -188,7 +188,7 @@ def test_lookup_overlapping_a_removal_never_returns_another_ids_row(monkeypatch)
         return table._gather(places)
 
     monkeypatch.setattr(table, "_gather", overtaken)
-    assert not table.lookup(np.array([1]), draws_missing=False).any()
+    assert not table.lookup(np.array([1]), initialize_missing=False).any()
 
 
 @pytest.fixture

@@ -34,7 +34,8 @@ static_assert(samples_per_range <= range_rows, "a sample has no row twice");
 /// A list of blocks, partitioned into ranges of ids. Empty blocks are left out.
 class Partition {
  public:
-  /// Partitions blocks, which will be summed in this order. Throws std::invalid_argument if a width or type is wrong.
+  /// Partitions blocks, which will be summed in this order. `spec` gives the types of gradients and of sums.
+  /// Throws std::invalid_argument if a block has another type or width.
   Partition(const Spec& spec, const Block* const* blocks, std::size_t num_blocks, std::size_t width) {
     spans_ = Buffer(checked_mul(num_blocks, sizeof(Span)));
     for (std::size_t b = 0; b < num_blocks; ++b) {
@@ -92,8 +93,8 @@ class Partition {
 
   /// Gives the pages of a range's values back to the OS. Call this once the values have been summed.
   ///
-  /// If some blocks are compacted, only those blocks give up their pages. Large blocks request huge pages, which are
-  /// cheap to fault in again. The other blocks keep their pages, so the next step reuses them without page faults.
+  /// If no block is compacted, all blocks give up their pages. Otherwise only the compacted blocks do, because
+  /// they tend to be large enough for huge pages, which are cheap to fault in again.
   void discard(std::size_t range) const noexcept {
     for (std::size_t b = 0; b < num_spans_; ++b) {
       const Span span = part(range, b);

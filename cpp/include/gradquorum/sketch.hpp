@@ -1,7 +1,7 @@
-/// Counting of the distinct ids in several gradients, which predicts how much memory summing them would save.
+/// Counts the distinct ids in several gradients. The count predicts the size of the gradients' sum.
 ///
-/// A *block* holds one gradient's sorted ids and rows. Small counts are exact. Large counts are estimated from a
-/// HyperLogLog *sketch*, a fixed-size summary of a set of ids. Each large block stores its own sketch.
+/// Small counts are exact. Large counts are estimated from a HyperLogLog *sketch*, a fixed-size summary of a set of
+/// ids. A *block* holds one gradient's sorted ids and rows. Each large block also stores a sketch of its ids.
 #pragma once
 
 #include <algorithm>

@@ -75,7 +75,7 @@ class [[maybe_unused]] FloatModes {
 
 /// How long a thread spins (busy-waits) before it sleeps. Waking a thread takes about this long on a busy VM host.
 inline constexpr std::chrono::microseconds spin_time{200};
-/// If the gap between two jobs is shorter than this, more jobs are likely to follow, so the helpers are woken.
+/// A job that starts this soon after the previous one always wakes the helpers, because more jobs are likely.
 inline constexpr std::chrono::microseconds series_gap{50};
 
 /// Spins until done() returns true, for at most spin_time.
@@ -94,8 +94,8 @@ void spin_until(Done&& done) {
   }
 }
 
-/// A special value of `num_threads`: use only cores that are already busy. The job runs on the calling thread, and also
-/// on the team if the team is spinning. OpenMP's threads spin for milliseconds after each PyTorch operation.
+/// A special value of `num_threads`: wake no thread. The job runs on the calling thread, and also on the team if the
+/// team is spinning with nothing to do. OpenMP's threads spin for milliseconds after each PyTorch operation.
 inline constexpr std::size_t idle_threads = 0;
 
 /// Runs the pieces of a job on the calling thread, and on lazily started helper threads or OpenMP's spinning threads.

@@ -181,13 +181,13 @@ class Parameters:
                 f"lookup: expected a mapping of members to ids, such as {{{next(iter(self._tables))!r}: ids}}, got "
                 f"{type(ids).__name__}"
             )
-        checked, draws_missing = {}, check_choice("missing", missing, ("init", "zeros")) == "init"
+        checked, initialize_missing = {}, check_choice("missing", missing, ("init", "zeros")) == "init"
         for name, wanted in ids.items():
             table = settings.check_member("lookup", self._tables, name)
             checked[name] = settings.check_wanted(f"lookup: {name}", table, wanted)
         try:
             source = self._open_store("lookup") if self._is_owner else self._open_reader()
-            return source.lookup(checked, check_timeout(timeout), draws_missing)
+            return source.lookup(checked, check_timeout(timeout), initialize_missing)
         except MemoryError as error:
             raise _no_memory("the rows", error) from error
 

@@ -22,9 +22,9 @@ from gradquorum.targets.ray.cluster import connected_ray, connection
 from gradquorum.targets.ray.shutdown import while_connected
 
 _SMALL_BYTES = 100_000
-"""Ray sends call arguments up to this size inline. We put larger parcels in the object store, for workers to share."""
+"""Ray sends an argument of up to this size with the call itself. Larger arguments go through the object store."""
 _MAX_PIECES = 64
-"""Split a request into at most this many inline arguments. For data that only one worker reads, inline is faster."""
+"""A request is split into at most this many small arguments, because the object store is slower for data used once."""
 
 _logger = logging.getLogger("gradquorum")
 
@@ -57,7 +57,7 @@ class _Actor:
         The first `num_pieces` items of `contents` are pieces of the pickled request. The other items are its parcels,
         with the job last. Ray has already replaced object references with their values.
         """
-        # `task` and `further` are the batches to run. `program` describes the user's modules.
+        # `task` and `further` are batches. `program` describes the user's Python modules. `keys` names the parcels.
         task, further, program, has_job, keys = decode(b"".join(contents[:num_pieces]))
         parcels = [Parcel(content) for content in contents[num_pieces:]]
         job = parcels.pop() if has_job else None

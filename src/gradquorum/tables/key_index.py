@@ -6,7 +6,7 @@ to free the entries of evicted ids.
 
 The index lives in shared memory, in a `GrowingFile`. That file has a header of int64 words, and one numbered region for
 each growable array. The arrays never move, and the writer increments `version` before it reuses an entry or a slot. A
-read is therefore valid if `version` is the same before and after it, and a killed reader blocks nobody.
+read is therefore valid if `version` is the same before and after it.
 """
 
 from __future__ import annotations
@@ -42,10 +42,10 @@ _LARGE = 1 << 18
 _NEARLY_FULL = 0.68
 """The load factor at which a large table starts a sweep."""
 _PACE = 20
-"""The number of entries to sweep for each new id. Sweeping n entries costs less than 2n such steps, so the sweep ends
-within 2n / `_PACE` new ids. That growth of 10% still fits into a nearly full index."""
+"""The number of entries to sweep for each new id. Setup at most doubles the work, so a sweep of n entries ends within
+2n / `_PACE` new ids. That growth of 10% still fits into the old cells."""
 _FREED_BYTES = 1 << 22
-"""The number of bytes of the previous index that are returned to the system at a time."""
+"""After a sweep, each update returns this many bytes of the old cells to the system."""
 
 
 class _NumberAllocator:
@@ -80,9 +80,11 @@ class _NumberAllocator:
 class KeyIndex:
     """A hash index in which each entry holds an id, the time of the id's last update, and the id's *place*.
 
-    Time is counted in updates of the table. A positive place is the slot of the id's row. An id gets a row only after
-    it has appeared in enough updates. Until then, its place is -n after n such updates. A place of 0 means that the id
-    is absent. Slot 0 is therefore reserved, and its row stays zero.
+    Time is counted in updates of the table. An id gets a row only after it has appeared in enough updates.
+
+    * A positive place is the slot of the id's row.
+    * A place of -n means that the id has appeared in n updates, and has no row yet.
+    * A place of 0 means that the id is absent. Slot 0 is therefore reserved, and its row stays zero.
 
     In all methods, `oldest` is the eviction threshold: an id whose last update is before `oldest` counts as absent.
     """
@@ -187,7 +189,7 @@ class KeyIndex:
         self.slots.free = free
 
     def reserve_anew(self, count: int) -> Ints:
-        """Allocate and return the empty cells of the next index, with room for `count` ids in total."""
+        """Reserve the memory that ``clear(count)`` needs. Return the new, empty cells, which readers do not use yet."""
         self._sweep = None
         num_cells = num_cells_for(count)
         self._file.reserve(_ENTRIES, np.int64, (3,), count)
@@ -208,9 +210,9 @@ class KeyIndex:
     # Sweeping
 
     def tidy(self, count: int, num_arrived: int, oldest: int) -> None:
-        """Start or continue a sweep if necessary. This never raises.
+        """Start or continue a sweep if necessary. Call this after each update. It never raises.
 
-        Call this after each update. `count` is the update's number of ids. `num_arrived` counts those that had no row.
+        The update contained `count` ids, of which `num_arrived` had no row before.
         """
         try:
             if self._sweep is None and self._is_sweep_due(count, oldest):

@@ -164,7 +164,7 @@ class KeyedTable(AbstractTable):
     def __len__(self) -> int:
         return self._read(lambda: sum(int((places > 0).sum()) for _, _, places in self._scan(self._oldest())))
 
-    def lookup(self, ids: NDArray[np.int64] | None, draws_missing: bool = True) -> NDArray[Any]:
+    def lookup(self, ids: NDArray[np.int64] | None, initialize_missing: bool = True) -> NDArray[Any]:
         assert ids is not None
         flat = ids.ravel()
 
@@ -173,7 +173,7 @@ class KeyedTable(AbstractTable):
             return places, self._gather(places)
 
         places, rows = self._read(read)
-        if draws_missing and self._words[_DISTRIBUTION]:
+        if initialize_missing and self._words[_DISTRIBUTION]:
             missing = np.flatnonzero(places <= 0)
             self._draw(flat[missing], rows, missing)
         return rows.reshape(ids.shape + self.layout.spec.shape[1:])

@@ -3,7 +3,7 @@
 A table stores several arrays, its *columns*: one for the parameter values, named `rows`, and one for each kind of
 optimizer state. An id's *slot* is its index in these arrays.
 
-On a cluster, a table is divided among processes called *shards*. Each holds only some of the ids, its *share*.
+On a cluster, a table is divided among processes called *shards*. A shard's *share* is the set of ids that it holds.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from gradquorum.tables.settings import Keying, TableSpec
 from gradquorum.tables.share import Share, Slots, slices
 
 Part = dict[str, NDArray[Any]]
-"""The data of n ids of a table: the array `ids` `[n]`, and an array `[n, width]` for each column."""
+"""A chunk of n rows of a table. It maps "ids" to an array `[n]`, and each column's name to an array `[n, width]`."""
 
 
 class TableLayout(NamedTuple):
@@ -75,10 +75,10 @@ class AbstractTable(ABC):
         """Return the number of rows stored in this table."""
 
     @abstractmethod
-    def lookup(self, ids: NDArray[np.int64] | None, draws_missing: bool = True) -> NDArray[Any]:
+    def lookup(self, ids: NDArray[np.int64] | None, initialize_missing: bool = True) -> NDArray[Any]:
         """Return copies of rows, with shape `[*ids.shape, *row_shape]`, or all rows if `ids` is None.
 
-        An id that is absent from a keyed table gets its initial values if `draws_missing` is set, and otherwise zeros.
+        For an id that is absent from a keyed table, return its initial values, or zeros if not `initialize_missing`.
         """
 
     @abstractmethod
@@ -86,7 +86,7 @@ class AbstractTable(ABC):
         """Overwrite rows, or all rows if `ids` is None. The optimizer state does not change."""
 
     def next_step(self, lr: float, *, dense: bool) -> RowUpdate:
-        """Return the coefficients of the optimizer's next update, validated so that `update` cannot reject them."""
+        """Return the optimizer's coefficients for the next `update`. Validate them, so that `update` need not."""
         optimizer = self.layout.optimizer
         assert optimizer is not None
         step = optimizer.row_update(lr, self.num_updates + 1, dense=dense)
@@ -108,7 +108,7 @@ class AbstractTable(ABC):
 
     @abstractmethod
     def restore(self, part: Mapping[str, NDArray[Any]]) -> None:
-        """Write a part that `parts` yielded on any shard. Ids that belong to other shards are skipped."""
+        """Copy a part into the table. The part may come from any shard; ids outside this table's share are skipped."""
 
 
 class Table(AbstractTable):
@@ -133,7 +133,7 @@ class Table(AbstractTable):
     def __len__(self) -> int:
         return len(self._slots)
 
-    def lookup(self, ids: NDArray[np.int64] | None, draws_missing: bool = True) -> NDArray[Any]:
+    def lookup(self, ids: NDArray[np.int64] | None, initialize_missing: bool = True) -> NDArray[Any]:
         if ids is None:
             return self._shaped.copy()
         rows = self._engine.gather_rows(self._rows, self._slots.of(ids.ravel()), IDLE_THREADS)

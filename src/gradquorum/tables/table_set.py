@@ -60,9 +60,9 @@ class TableSet(dict[str, AbstractTable]):
             elif isinstance(init, np.ndarray):
                 table.assign(None, init)
 
-    def lookup(self, ids: Wanted, draws_missing: bool) -> dict[str, NDArray[Any]]:
-        """Return copies of rows. Absent ids get their initial values if `draws_missing` is set, and otherwise zeros."""
-        return {name: self[name].lookup(wanted, draws_missing) for name, wanted in ids.items()}
+    def lookup(self, ids: Wanted, initialize_missing: bool) -> dict[str, NDArray[Any]]:
+        """Return copies of rows. An id without a row gets zeros, or its initial values if `initialize_missing`."""
+        return {name: self[name].lookup(wanted, initialize_missing) for name, wanted in ids.items()}
 
     def export_ids(self, name: str, since: int | None) -> KeyedRows:
         """Return the ids whose rows changed in update number `since` or later, or all ids if `since` is None.
@@ -84,7 +84,7 @@ class TableSet(dict[str, AbstractTable]):
     ) -> Iterator[Callable[[], None]]:
         """Run the parts of an update that can fail, and yield for each member a callback that writes its rows.
 
-        A caller that collects all callbacks before it runs any never leaves an update half applied.
+        Collect all callbacks before you run the first one, so that a failure cannot leave the update half applied.
 
         Args:
             gradients: pairs of a member's name and its merged gradient.

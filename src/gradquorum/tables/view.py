@@ -1,4 +1,4 @@
-"""Read access to the tables of `Parameters`, our class that stores and updates tables like a parameter server.
+"""Read access to the tables of `Parameters`, our equivalent of a parameter server.
 
 The tables are in this process or in shared memory. One process creates and updates them, while workers look up rows.
 Each lookup also returns the tables' step. The accumulator later uses that step to detect a stale gradient.
@@ -72,10 +72,10 @@ class AbstractReader(ABC):
         """The step of the tables, or the last known step if they cannot be reached. This never raises."""
 
     @abstractmethod
-    def lookup(self, ids: Wanted, timeout: float | None, draws_missing: bool = True) -> Rows:
+    def lookup(self, ids: Wanted, timeout: float | None, initialize_missing: bool = True) -> Rows:
         """Return copies of the rows with the given ids, by table name.
 
-        An id that is absent from a keyed table gets its initial values if `draws_missing` is set, and otherwise zeros.
+        An id that is absent from a keyed table gets zeros, or its initial values if `initialize_missing` is set.
         """
 
     @abstractmethod
@@ -106,7 +106,7 @@ class TableView(AbstractReader):
     Three int64 header words precede the rows: the step, a flag that is set on close, and a counter of loads.
 
     Attributes:
-        tables: the tables. Only the creating process has the optimizer state, and writes the rows and the header.
+        tables: the tables. Only the creating process writes to them, and only that process has their optimizer state.
     """
 
     def __init__(
@@ -116,7 +116,10 @@ class TableView(AbstractReader):
         shared: _Shared | None = None,
         keyed: Mapping[str, MemoryHandle] | None = None,
     ) -> None:
-        """Create or open the tables. `shared` holds the header and the fixed-size tables. `keyed` locates the rest."""
+        """Create or open the tables.
+
+        `shared` is the memory of the header and the fixed-size tables. `keyed` has a memory handle per keyed table.
+        """
         self._specs = {name: layout.spec for name, layout in layouts.items()}
         self._options, self._shared, self._process = options, shared, os.getpid()
         self._is_frozen = False
@@ -132,8 +135,8 @@ class TableView(AbstractReader):
         memory = MemoryFile.create(_offsets(layouts)[1])
         return cls(layouts, options, _Shared(memory, memory.handle()))
 
-    def lookup(self, ids: Wanted, timeout: float | None, draws_missing: bool = True) -> Rows:
-        return Rows(*self._read(timeout, self.tables.lookup, ids, draws_missing))
+    def lookup(self, ids: Wanted, timeout: float | None, initialize_missing: bool = True) -> Rows:
+        return Rows(*self._read(timeout, self.tables.lookup, ids, initialize_missing))
 
     def export_rows(self, name: str, since: int | None) -> KeyedRows:
         return self._read(None, self.tables.keyed(name).export_rows, since)[0]
@@ -170,7 +173,7 @@ class TableView(AbstractReader):
 
     @contextlib.contextmanager
     def loading(self, step: int) -> Iterator[None]:
-        """Block lookups while the rows of `step` are loaded. If loading fails, the caller must call `end`."""
+        """Block lookups during a load, then set the step. After a failed load, the caller must call `self.end()`."""
         self._words[2] += 1
         yield
         self.step = step
@@ -186,7 +189,7 @@ class TableView(AbstractReader):
         self._words[0] = step
 
     def freeze(self, step: int) -> None:
-        """Set the final step. The rows never change afterward, so even a forked child's copy of them stays valid."""
+        """Set the step of tables that will never change again. Even a forked child may read such tables."""
         self.step, self._is_frozen = step, True
 
     def end(self) -> None:

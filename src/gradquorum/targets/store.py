@@ -54,13 +54,12 @@ class AbstractStore(ABC):
             ResourceExhaustedError: the tables do not fit in memory.
         """
 
-    def lookup(self, ids: Wanted, timeout: float | None, draws_missing: bool = True) -> Rows:
+    def lookup(self, ids: Wanted, timeout: float | None, initialize_missing: bool = True) -> Rows:
         """Return copies of the rows with the given ids, by table name.
 
-        For an id that is absent from a keyed table, return zeros. With `draws_missing`, return the values that its row
-        would be initialized with.
+        An id that is absent from a keyed table gets its initial values, or zeros if `initialize_missing` is False.
         """
-        return self.reader.lookup(ids, timeout, draws_missing)
+        return self.reader.lookup(ids, timeout, initialize_missing)
 
     @abstractmethod
     def between_updates(self, read: Callable[[], R]) -> R:
@@ -121,7 +120,7 @@ def check_fit(needed: int, available: int, total: int | None = None) -> None:
 
 
 def check_round_fits(name: str, expected: tuple[int, ...], got: tuple[int, ...]) -> None:
-    """Raise if the rows of an accumulated gradient have a different shape than the rows of its table."""
+    """Raise if a *round*, the accumulated gradients of one step, has a different row shape than the table `name`."""
     if got != expected:
         raise InvalidArgumentError(
             f"update: {name}: expected rows of shape {list(expected)}, got {list(got)}. This step's first gradients "

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from gradquorum.core.engine import engine_name, get_engine
 from gradquorum.core.engine.records import IdGroups
-from gradquorum.torch.tensors import COVERED_DTYPES, as_sparse, not_compiled, take_saved
+from gradquorum.torch.tensors import SUPPORTED_DTYPES, as_sparse, not_compiled, take_saved
 
 
 class Bags(NamedTuple):
@@ -86,7 +86,7 @@ class _Sum(torch.autograd.Function):
 
 def coalesced(grad: Any) -> Any:
     """Return `grad.coalesce()`, computed faster. Sorting is skipped if the ids are already ascending and unique."""
-    is_supported = grad.is_cpu and grad.dtype in COVERED_DTYPES and grad.ndim == 2 and grad.sparse_dim() == 1
+    is_supported = grad.is_cpu and grad.dtype in SUPPORTED_DTYPES and grad.ndim == 2 and grad.sparse_dim() == 1
     if grad.is_coalesced() or grad.requires_grad or not is_supported or engine_name != "native":
         return grad.coalesce()
     ids, rows = np.ascontiguousarray(grad._indices().numpy()[0]), grad._values()

@@ -25,14 +25,14 @@ from gradquorum.core.values.text import printable
 from gradquorum.launcher import notes
 
 _MAX_LISTED_TABLES = 10
-"""The report lists this many tables. It only says how many further tables there are."""
+"""The report lists at most this many tables, and summarizes the rest in one line."""
 _MAX_SAME_NAME = 1024
 """At most this many tables with the same name and shape are tracked separately. This bounds memory in long runs."""
 _SAMPLED_STEPS = 16
 """Counting unique ids can take as long as the update itself, so it is done only once per this many steps."""
 
 FIRST_STEP = "a table's first step is never sparse"
-"""An expected reason for a full update. The report omits it."""
+"""The reason for Adam's first update, which is full. The report shows this reason only as a last resort."""
 TOUCHES_MOST = "a step touches most of its rows, so there is no gain from sparsity"
 
 
@@ -92,7 +92,7 @@ class Explanation:
 
     Attributes:
         tables: one report per table, in descending order of size times number of steps.
-        has_stepped: whether `enable` has seen an optimizer step, with or without tables.
+        has_stepped: whether any optimizer has stepped under `enable`, even an optimizer that has no tables.
         reason: why `tables` is empty, or None if it is not.
         has_huge_pages: whether ``gradquorum run`` has enabled huge pages in PyTorch.
         exchange: the report of the gradient exchange, or None unless `DistributedDataParallel` has wrapped a table.
@@ -153,7 +153,7 @@ def _describe(table: TableReport, with_advice: bool) -> list[str]:
 
 
 def _without_folders(line: str) -> str:
-    """Shorten the source location that ends a line to its path within an installed package, or to its file name."""
+    """Shorten the path at the end of a line. Keep only the part below `site-packages`, or else the file name."""
     words, at, place = line.partition(" at ")
     _, packages, within = place.rpartition(f"-packages{os.sep}")
     return words + at + (within if packages else os.path.basename(place))
@@ -224,7 +224,7 @@ def _report(name: str, shape: Sequence[int], parts: Sequence[_Counts]) -> TableR
 
 
 def _group_consecutive(same_name: Sequence[_Counts]) -> list[list[_Counts]]:
-    """Group the counts of tables whose training did not overlap in time, such as the models of successive trials."""
+    """Group the counts of tables that were trained one after another, as in a hyperparameter search."""
     groups: list[list[_Counts]] = []
     for counts in map(_Counts.with_streak, same_name):
         earlier = next((one for one in groups if one[-1].last < counts.first), None)

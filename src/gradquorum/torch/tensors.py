@@ -20,7 +20,7 @@ DTYPES = {np.dtype("float32"): torch.float32, np.dtype("float64"): torch.float64
 _TYPESTRS = {dtype: f"=f{dtype.itemsize}" for dtype in DTYPES.values()}
 
 
-COVERED_DTYPES = (torch.float32, torch.float64)
+SUPPORTED_DTYPES = (torch.float32, torch.float64)
 """The dtypes that our kernels support."""
 
 

@@ -80,6 +80,9 @@ class SyncReplicas:
     To change the quorum while the workers keep running, call `run` on a second `SyncReplicas` for the same group. Do
     not put the second `SyncReplicas` in a ``with`` block, because that would close the group.
 
+    To merge k micro-batches into one gradient, let each worker create a private ``own = AccumulatorGroup(members)``.
+    The worker calls ``own.apply(gradients, local_step=None)`` k times, and then ``worker.apply(own.take(k))``.
+
     To roll back parameters that you keep yourself, restore them between two calls of `run`. Then call `discard` on the
     group, followed by `set_global_step` or `load_state_dict`. If `load_state_dict` raises because another gradient has
     arrived, discard and load again. A gradient that is still being computed from the parameters before the rollback may

@@ -148,7 +148,7 @@ class Chaos:
         self.workers = [None] * NUM_WORKERS
         self.replaced = Counter()
         self.taken = Counter()
-        self.voids = 0
+        self.aborts = 0
         for worker in range(NUM_WORKERS):
             self.start(worker)
 
@@ -167,7 +167,7 @@ class Chaos:
                 assert time.monotonic() < deadline, [ray.wait([call], timeout=0) for _, call in self.workers]
                 self.revive()  # Ray may be slow to notice that a node has died with all workers on it.
             except gq.UnavailableError:
-                self.voids += 1
+                self.aborts += 1
                 return False
         assert (result.values == 1).all() and len(result.indices) == ROWS * result.num_gradients
         firsts = result.indices[::ROWS]
@@ -204,14 +204,14 @@ class Chaos:
         kinds = ["worker", "shard", "coordinator", "worker", "raylet"]
         for number in range(num_kills):
             kind = kinds[number % len(kinds)] if number < len(kinds) else kinds[int(self.rng.integers(len(kinds)))]
-            since, voids = time.monotonic(), self.voids
+            since, aborts = time.monotonic(), self.aborts
             for _ in range(int(self.rng.integers(1, 4))):
                 self.take(int(self.rng.integers(1, 6)))
             self.strike(kind)
             while not self.take(3):
                 self.revive()
             self.revive()
-            print(f"{number}: {kind}; {self.voids - voids} voids, {time.monotonic() - since:.1f} s", flush=True)
+            print(f"{number}: {kind}; {self.aborts - aborts} aborts, {time.monotonic() - since:.1f} s", flush=True)
         ray.get(self.board.end.remote())
         last = [ray.get(call, timeout=WAIT_SECONDS) for _, call in self.workers]
         while self.acc.num_undelivered or self.acc.num_accumulated():
@@ -233,7 +233,7 @@ class Chaos:
         for worker, sequence in enumerate(last):
             assert all(self.taken[worker, earlier] for earlier in range(sequence + 1))
         print(
-            f"{len(receipts)} gradients, {sum(named.values())} named as lost, {self.voids} takes ended by a void round"
+            f"{len(receipts)} gradients, {sum(named.values())} named as lost, {self.aborts} takes aborted"
         )
 
 

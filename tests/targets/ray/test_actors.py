@@ -24,15 +24,15 @@ from gradquorum.targets.ray.client.target import RayTarget
 from gradquorum.targets.ray.coordinator.committed import CommittedState
 from gradquorum.targets.ray.coordinator.reducers import RemoteReducer, Shards, compacted
 from gradquorum.targets.ray.coordinator.take import TakeQueue
-from gradquorum.targets.ray.protocol.codec import pack_judged, pack_rows
+from gradquorum.targets.ray.protocol.codec import pack_replies, pack_rows
 from gradquorum.targets.ray.protocol.messages import (
-    Judged,
+    Aborted,
+    ApplyReply,
     OfferedContent,
     Part,
     Prepared,
     Resumed,
     RollbackPoint,
-    Void,
 )
 from gradquorum.targets.ray.shard import Shard
 from tests.support import TIMEOUT, Call, cut_off
@@ -143,8 +143,8 @@ def lost(worker, *sequences):
     in_flight = InFlight()
     for sequence in sequences:
         receipt = ApplyReceipt(ApplyStatus.ACCEPTED, 0, 0, 1)
-        in_flight.note(ApplyOptions(0, worker, sequence), Judged(receipt, 0, 0, None), 7, 1)
-    in_flight.void(1, Resumed(2, "it died", {}, None, is_durable=False))
+        in_flight.note(ApplyOptions(0, worker, sequence), ApplyReply(receipt, 0, 0, None), 7, 1)
+    in_flight.roll_back(1, Resumed(2, "it died", {}, None, is_durable=False))
     return in_flight
 
 
@@ -207,17 +207,19 @@ def test_retried_delivery_waits_until_the_first_is_recorded(is_recorded):
 
         committed = CommittedState(None)
         committed.commit([], 0, (TOKEN, 1), is_final=True)  # A first call is now waiting for the shards.
-        queue = TakeQueue(SimpleNamespace(committed=committed, record=record, void=lambda: "void"), {})
+        queue = TakeQueue(SimpleNamespace(committed=committed, record=record, aborted_reply=lambda: "aborted"), {})
         again = asyncio.ensure_future(queue.deliver(TOKEN, 1, True))
         _, pending = await asyncio.wait([again], timeout=0)
         assert pending
         may_record.set()
-        assert await again == (None if is_recorded else "void")
+        assert await again == (None if is_recorded else "aborted")
 
     asyncio.run(run())
 
 
-@pytest.mark.parametrize(("answers", "is_delivered"), [([Void(""), None], True), ([Void(""), Void("")], False)])
+@pytest.mark.parametrize(
+    ("answers", "is_delivered"), [([Aborted(""), None], True), ([Aborted(""), Aborted("")], False)]
+)
 def test_delivery_interrupted_during_a_save_is_retried_in_the_next_incarnation(monkeypatch, answers, is_delivered):
     """The checkpoint may record the delivery, so a new take would lose that round and wait for another."""
     monkeypatch.setitem(sys.modules, "ray", SimpleNamespace())
@@ -241,7 +243,7 @@ def test_unnamed_gradient_is_resubmitted_only_if_its_rows_never_arrived(monkeypa
     """Ray runs the coordinator's `offer` only if the calls to the shards have succeeded."""
     monkeypatch.setitem(sys.modules, "ray", SimpleNamespace())
     monkeypatch.setitem(sys.modules, "ray.exceptions", SimpleNamespace(RayError=RuntimeError))
-    accepted = pack_judged([Judged(ApplyReceipt(ApplyStatus.ACCEPTED, 0, 0, 1), 0, 0, None)])
+    accepted = pack_replies([ApplyReply(ApplyReceipt(ApplyStatus.ACCEPTED, 0, 0, 1), 0, 0, None)])
     puts, offers = (
         iter([None if is_held else RuntimeError("the shard has died"), None]),
         iter([RuntimeError(), accepted]),

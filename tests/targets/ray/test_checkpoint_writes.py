@@ -20,8 +20,8 @@ from gradquorum.targets.ray.client.target import RayTarget
 from gradquorum.targets.ray.coordinator import actor, checkpoints, recovery
 from gradquorum.targets.ray.coordinator.actor import Coordinator
 from gradquorum.targets.ray.options import Target
-from gradquorum.targets.ray.protocol.codec import pack_offers, pack_rows, unpack_judged
-from gradquorum.targets.ray.protocol.messages import Detached, Failure, Part, PartMetadata, Prepared, Void
+from gradquorum.targets.ray.protocol.codec import pack_offers, pack_rows, unpack_replies
+from gradquorum.targets.ray.protocol.messages import Aborted, Detached, Failure, Part, PartMetadata, Prepared
 from gradquorum.targets.ray.shard import Shard
 from tests.support import TIMEOUT
 from tests.targets.ray.support import stand_in
@@ -143,7 +143,7 @@ class Cluster:
         while True:
             await self.recovery.ready()
             answer = await getattr(self.actor, method)(TOKEN, self.recovery.incarnation, *arguments)
-            if type(answer_of(answer)) is not Void:
+            if type(answer_of(answer)) is not Aborted:
                 return answer
 
     async def ask(self, method, *arguments):
@@ -165,14 +165,14 @@ class Cluster:
         held = await self.shard.put.remote(seen, TOKEN, *pack_rows(rows))
         answer = await self.actor.offer(TOKEN, seen, self.number, pack_offers(prepared), held)
         answer_of(answer)
-        return [answer] * len(prepared) if type(answer) is Void else unpack_judged(answer)
+        return [answer] * len(prepared) if type(answer) is Aborted else unpack_replies(answer)
 
     async def apply(self, *ids, **name):
         """Resubmit a gradient until it is accepted or rejected, and return its receipt."""
         while True:
             await self.recovery.ready()
             (answer,) = await self.offer([ids], **name)
-            if type(answer) is not Void:
+            if type(answer) is not Aborted:
                 return answer.receipt
 
 
@@ -222,8 +222,8 @@ def test_batched_gradients_count_once_if_a_shard_dies_while_one_is_blocked(run, 
             assert await cluster.recovery.save()
         await cluster.strike()
         first, second = await offering
-        assert (type(first) is Void) is not is_written
-        assert type(second) is Void
+        assert (type(first) is Aborted) is not is_written
+        assert type(second) is Aborted
         await cluster.recovery.ready()
         assert cluster.recovery.incarnation > number
         assert await cluster.control(control.NumAccumulated()) == 1 + is_written
@@ -407,7 +407,7 @@ def test_last_sequence_omits_a_gradient_whose_save_was_aborted(run):
             await cluster.strike()
 
         cluster.shard._shard.export = ask_and_strike
-        assert type((await cluster.offer([[1]], worker="a", sequence=0))[0]) is Void
+        assert type((await cluster.offer([[1]], worker="a", sequence=0))[0]) is Aborted
         assert (await asked[0]).sequence == -1
 
     run(test)

@@ -11,14 +11,14 @@ from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
 from gradquorum.targets.ray.protocol import codec
 from gradquorum.targets.ray.protocol.messages import (
+    Aborted,
+    ApplyReply,
     Entry,
     Failure,
-    Judged,
     OfferedContent,
     PartMetadata,
     Plan,
     Prepared,
-    Void,
 )
 
 LAST = 2**63 - 1
@@ -45,16 +45,16 @@ def test_offer_without_a_sequence_lists_nothing_to_resend(options):
 @pytest.mark.parametrize("marks", [None, NO_MARKS, Marks(LAST, bytes(range(65)))], ids=["none", "empty", "full"])
 def test_receipt_round_trip_preserves_all_fields(status, marks):
     receipts = ApplyReceipt(status, LAST, 2**64 - 1, 0), ApplyReceipt(ApplyStatus.DUPLICATE, 0, 0, 5, status)
-    packed = codec.pack_judged([Judged(receipt, 7, 6, marks) for receipt in receipts])
+    packed = codec.pack_replies([ApplyReply(receipt, 7, 6, marks) for receipt in receipts])
     assert type(packed) is bytes
-    got = [(astuple(receipt), *rest) for receipt, *rest in codec.unpack_judged(packed)]
+    got = [(astuple(receipt), *rest) for receipt, *rest in codec.unpack_replies(packed)]
     assert got == [(astuple(receipt), 7, 6, marks) for receipt in receipts]
 
 
-@pytest.mark.parametrize("other", [Failure(gq.DeadlineExceededError("full", have=1, need=2)), Void("it died")])
+@pytest.mark.parametrize("other", [Failure(gq.DeadlineExceededError("full", have=1, need=2)), Aborted("it died")])
 def test_replies_that_include_a_non_receipt_survive_a_round_trip(other):
-    answers = [Judged(ApplyReceipt(ApplyStatus.ACCEPTED, 0, 0, 1), 0, 0, None), other]
-    assert codec.unpack_judged(codec.pack_judged(list(answers))) == answers
+    answers = [ApplyReply(ApplyReceipt(ApplyStatus.ACCEPTED, 0, 0, 1), 0, 0, None), other]
+    assert codec.unpack_replies(codec.pack_replies(list(answers))) == answers
 
 
 def test_plan_round_trip_preserves_keys_weights_and_shapes():

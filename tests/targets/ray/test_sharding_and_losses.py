@@ -20,7 +20,7 @@ from gradquorum.targets.ray.coordinator import checkpoints
 from gradquorum.targets.ray.coordinator.committed import CommittedState
 from gradquorum.targets.ray.coordinator.recovery import Recovery
 from gradquorum.targets.ray.protocol.codec import pack_rows, unpack_rows
-from gradquorum.targets.ray.protocol.messages import Judged, Part, Resumed, WorkerProgress
+from gradquorum.targets.ray.protocol.messages import ApplyReply, Part, Resumed, WorkerProgress
 from gradquorum.targets.ray.protocol.sharding import join_results
 from tests.support import TIMEOUT
 
@@ -72,8 +72,8 @@ def test_rows_survive_packing_and_unpacking():
     assert got[b"me", 9][1].values.shape == (0, 4)
 
 
-def judged(status=ApplyStatus.ACCEPTED, marks=None, serial=0, watermark=0):
-    return Judged(ApplyReceipt(status, 0, 0, 1), serial, watermark, marks)
+def reply(status=ApplyStatus.ACCEPTED, marks=None, serial=0, watermark=0):
+    return ApplyReply(ApplyReceipt(status, 0, 0, 1), serial, watermark, marks)
 
 
 def resumed(watermark=None, **marks):
@@ -96,18 +96,18 @@ def lost(in_flight, worker):
 def marks_of(*sequences):
     marks = NO_MARKS
     for sequence in sequences:
-        marks = marks.judged(sequence, ApplyStatus.ACCEPTED)
+        marks = marks.with_outcome(sequence, ApplyStatus.ACCEPTED)
     return marks
 
 
 def test_accepted_but_undelivered_gradients_are_reported_lost_once():
     in_flight = InFlight()
     for sequence in range(3):
-        note(in_flight, "a", sequence, judged(marks=marks_of(0)))
-    note(in_flight, "a", 3, judged(ApplyStatus.STALE, marks_of(0)))
-    note(in_flight, "b", 5, judged())
+        note(in_flight, "a", sequence, reply(marks=marks_of(0)))
+    note(in_flight, "a", 3, reply(ApplyStatus.STALE, marks_of(0)))
+    note(in_flight, "b", 5, reply())
     in_flight.report("nothing", "a")
-    in_flight.void(1, resumed(a=marks_of(0, 2)))
+    in_flight.roll_back(1, resumed(a=marks_of(0, 2)))
     assert in_flight.has_unreported("a") and not in_flight.has_unreported("c")
     assert lost(in_flight, "a") == [1]
     assert lost(in_flight, "a") == []
@@ -118,8 +118,8 @@ def test_accepted_but_undelivered_gradients_are_reported_lost_once():
 def test_gradients_without_a_sequence_count_as_lost_unless_delivered():
     in_flight = InFlight()
     for serial, watermark in ((0, 0), (0, 0), (1, 1), (2, 1)):
-        in_flight.note(ApplyOptions(0), judged(serial=serial, watermark=watermark), 7, 1)
-    in_flight.void(1, resumed(watermark=2))
+        in_flight.note(ApplyOptions(0), reply(serial=serial, watermark=watermark), 7, 1)
+    in_flight.roll_back(1, resumed(watermark=2))
     with pytest.raises(gq.UnavailableError) as caught:
         in_flight.report("it died", None)
     assert (caught.value.num_lost, caught.value.resend) == (1, ())
@@ -127,33 +127,33 @@ def test_gradients_without_a_sequence_count_as_lost_unless_delivered():
 
 def test_gradient_with_a_receipt_from_an_ended_incarnation_is_lost_unless_delivered():
     in_flight = InFlight()
-    in_flight.void(1, resumed(watermark=3, a=marks_of(0)))
+    in_flight.roll_back(1, resumed(watermark=3, a=marks_of(0)))
     for sequence in (0, 1):
-        note(in_flight, "a", sequence, judged())
-    in_flight.note(ApplyOptions(0), judged(serial=2), 7, 1)
-    in_flight.note(ApplyOptions(0), judged(serial=3), 7, 1)
-    note(in_flight, "a", 2, judged(), incarnation=2)
+        note(in_flight, "a", sequence, reply())
+    in_flight.note(ApplyOptions(0), reply(serial=2), 7, 1)
+    in_flight.note(ApplyOptions(0), reply(serial=3), 7, 1)
+    note(in_flight, "a", 2, reply(), incarnation=2)
     with pytest.raises(gq.UnavailableError) as caught:
         in_flight.report("it died", "a")
     assert (caught.value.num_lost, caught.value.resend) == (1, (("a", 1),))
-    in_flight.void(2, resumed())
+    in_flight.roll_back(2, resumed())
     assert lost(in_flight, "a") == [2]
 
 
 def test_gradient_below_the_dedup_window_is_lost_unless_delivered():
     in_flight = InFlight()
-    note(in_flight, "a", 1, judged(serial=3))
-    note(in_flight, "a", 2, judged(serial=4))
-    note(in_flight, "a", 3, judged(ApplyStatus.DEFERRED, serial=3))
-    in_flight.void(1, resumed(watermark=4, a=marks_of(500)))
+    note(in_flight, "a", 1, reply(serial=3))
+    note(in_flight, "a", 2, reply(serial=4))
+    note(in_flight, "a", 3, reply(ApplyStatus.DEFERRED, serial=3))
+    in_flight.roll_back(1, resumed(watermark=4, a=marks_of(500)))
     assert lost(in_flight, "a") == [2, 3]
 
 
 def test_take_over_reports_the_lost_gradients_of_the_previous_worker():
     in_flight = InFlight()
     in_flight.take_over("a", WorkerProgress(4, {3: 0, 4: 0}, 1), 7)
-    note(in_flight, "a", 5, judged(marks=marks_of(3)))
-    in_flight.void(1, resumed(a=marks_of(3)))
+    note(in_flight, "a", 5, reply(marks=marks_of(3)))
+    in_flight.roll_back(1, resumed(a=marks_of(3)))
     assert lost(in_flight, "a") == [4, 5]
     in_flight.take_over("a", WorkerProgress(9, {8: 0, 9: 0}, 1), 7)  # This reply is from an ended incarnation.
     assert lost(in_flight, "a") == [8, 9]
@@ -165,23 +165,23 @@ def test_gradient_submitted_by_a_finalizer_during_note_is_tracked():
     class Interrupted:
         """A reply that simulates a finalizer: reading `marks` submits another gradient."""
 
-        receipt, serial, watermark = judged().receipt, 0, 0
+        receipt, serial, watermark = reply().receipt, 0, 0
 
         @property
         def marks(self):
-            note(in_flight, "a", 6, judged())
+            note(in_flight, "a", 6, reply())
             return NO_MARKS
 
     note(in_flight, "a", 5, Interrupted())
-    in_flight.void(1, resumed())
+    in_flight.roll_back(1, resumed())
     assert lost(in_flight, "a") == [5, 6]
 
 
 def test_durable_accumulator_reports_no_losses():
     in_flight = InFlight()
-    note(in_flight, 1, 0, judged())
-    in_flight.void(1, resumed()._replace(is_durable=True))
-    note(in_flight, 1, 1, judged())
+    note(in_flight, 1, 0, reply())
+    in_flight.roll_back(1, resumed()._replace(is_durable=True))
+    note(in_flight, 1, 1, reply())
     assert lost(in_flight, 1) == []
 
 

@@ -24,8 +24,8 @@ _MAX_CLAUSE_SHARE = 0.25
 def split_words(text: str) -> list[str]:
     """Return the words of a text, in lower case and in Unicode's form NFKC.
 
-    A word begins with a letter or `_`, and includes its combining marks and inner apostrophes. `__init__`, `utf_8` and
-    `don't` are words; `3` and `x` are not, but a single Chinese, Japanese or Korean character is.
+    A word begins with a letter or `_`, and includes its combining marks and inner apostrophes, as in `__init__`,
+    `utf_8` and `don't`. Words of one character are dropped, unless they are Chinese, Japanese or Korean.
     """
     text = _TERMINAL_CODE.sub("", text)
     text = text.translate({ord(character): _plain_form(character) for character in set(text)})

@@ -259,7 +259,7 @@ class RoundHost:
         try:
             return self._policy.weight(lag)
         except Exception:
-            if not self.round.was_judged(options.worker, options.sequence):  # A duplicate will be dropped anyway.
+            if not self.round.was_processed(options.worker, options.sequence):  # A duplicate will be dropped anyway.
                 raise
             return 1.0
 

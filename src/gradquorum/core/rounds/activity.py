@@ -155,7 +155,7 @@ class Activity:
         history = self._histories.get(worker) or self._add(worker)
         history.joined = monotonic()
 
-    def judged(self, worker: Worker | None, status: ApplyStatus, step: int, lag: int | None) -> None:
+    def record_apply(self, worker: Worker | None, status: ApplyStatus, step: int, lag: int | None) -> None:
         """Record whether a gradient that arrived at global step `step` was accepted, stale, and so on.
 
         `lag` is the number of steps by which the gradient is late. It is None if the worker did not pass `local_step`,

@@ -42,7 +42,7 @@ class Marks(Struct, frozen=True, gc=False):
         code = self.window[behind]
         return STATUSES[code - 1] if code else None
 
-    def judged(self, sequence: int, status: ApplyStatus) -> Marks:
+    def with_outcome(self, sequence: int, status: ApplyStatus) -> Marks:
         """Return a copy that also records `status` for `sequence`."""
         code = _CODES[STATUSES.index(status)]
         behind = self.highest - sequence

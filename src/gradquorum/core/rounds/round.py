@@ -250,7 +250,7 @@ class Round:
                         self._membership.join(worker, self._open, self._deferred)
                         count = log.num_gradients
                         receipt = ApplyReceipt(ApplyStatus.DUPLICATE, step, self.lag_of(local_step), count, first)
-                        self.activity.judged(worker, ApplyStatus.DUPLICATE, step, 0)
+                        self.activity.record_apply(worker, ApplyStatus.DUPLICATE, step, 0)
                         self._serve()  # Unreachable quorums are detected only once all expected workers have joined.
                         return receipt
                 status, lag = _ACCEPTED, 0
@@ -285,7 +285,7 @@ class Round:
                     elif self._is_bounded and not self.budget.has_room(contribution.num_bytes, self.held_bytes):
                         return None
                 if sequence is not None:
-                    marks = marks.judged(sequence, status)
+                    marks = marks.with_outcome(sequence, status)
                 if worker is not None:
                     self._membership.join(worker, self._open, self._deferred)
                 added = (contribution,)
@@ -306,7 +306,7 @@ class Round:
             elif status is _STALE:
                 self._num_stale += 1
             count = self._open.num_gradients
-            self.activity.judged(worker, status, step, None if local_step is None else lag)
+            self.activity.record_apply(worker, status, step, None if local_step is None else lag)
             if self._queue:
                 self._serve()
         borrower = None  # With `copy=False`, this tells the caller whether the log still uses the caller's array.
@@ -329,7 +329,7 @@ class Round:
         """Return whether a gradient was computed on parameters that have since been rolled back to an earlier step."""
         return self._has_parameters and local_step is not None and local_step > self.step
 
-    def was_judged(self, worker: Worker | None, sequence: int | None) -> bool:
+    def was_processed(self, worker: Worker | None, sequence: int | None) -> bool:
         """Return whether a gradient is a duplicate: its worker's sequence number has already been seen.
 
         Raises:
@@ -347,7 +347,7 @@ class Round:
             InvalidArgumentError: the sequence number is too old to be checked for a duplicate.
         """
         is_late = self.lag_of(local_step) > self._staleness.max_lag and not self._staleness.defers
-        return is_late or self._is_ahead(local_step) or self.was_judged(worker, sequence)
+        return is_late or self._is_ahead(local_step) or self.was_processed(worker, sequence)
 
     def wait_for_room(
         self, handle: Handle, contribution: Contribution, local_step: int | None, deadline: Deadline

@@ -5,7 +5,8 @@ wakes the blocked call. A *take* is a `take_grad` call.
 
 The class `Round` holds an accumulator's state. "The lock" below is the lock that guards this state.
 
-Python handles Ctrl-C only at calls and loop jumps. So the assignments after ``# Commit.`` happen all or not at all.
+Ctrl-C can interrupt Python only at a function call or between two iterations of a loop. The assignments after a
+``# Commit.`` comment have neither between them, so Ctrl-C cannot leave them half done.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ class Waiter(Struct, eq=False):
 
     handle: Handle
     wake: Callable[[], Any] | None = None
-    """A C function that wakes the caller, or None if the caller is not blocked. It runs no Python code."""
+    """A function that wakes the caller without running Python code, or None if the caller is not blocked."""
     error: BaseException | None = None
     """The error that ended the wait. Guarded by the `Round`'s lock until the waiter is woken."""
     _gate: Any = None
@@ -51,7 +52,7 @@ class Waiter(Struct, eq=False):
 
     def prepare_to_wait(self) -> None:
         """Create the lock on which `wait` blocks, and set `wake` to release it. The caller holds the `Round`'s lock."""
-        gate = threading.Lock()  # noqa: TID251  # This lock is never used in a `with`.
+        gate = threading.Lock()  # noqa: TID251  # It is harmless if Ctrl-C leaves this lock held.
         gate.acquire()
         wake = gate.release
         # Commit.
@@ -92,7 +93,7 @@ class Ticket(Waiter, eq=False, kw_only=True):
     called: float = field(default_factory=monotonic)
     """The time at which the take was called."""
     times: TakeTimes | None = None
-    """The take's timestamps, if its gradients completed a step. Guarded by the `Round`'s lock."""
+    """The take's timestamps, or None if this take has not advanced the step. Guarded by the `Round`'s lock."""
 
     @property
     def decided(self) -> bool:
@@ -153,7 +154,7 @@ def cancel_closed(queue: deque[Any], message: str) -> None:
 
 
 def check_may_wait(lock: AnyLock) -> None:
-    """Raise if this thread holds the lock, because no other thread could then acquire the lock to wake it.
+    """Raise if this thread holds the lock. A wait would deadlock, because waking a waiter requires the lock.
 
     Raises:
         GradQuorumError: the caller is a signal handler or finalizer that interrupted a call on the same accumulator.

@@ -1,8 +1,8 @@
 """Fork hooks, and detection of how this process was forked.
 
-A forked child's writes to shared memory would change the parent's parameters, so `segments.py` normally gives the child
-a copy. Copying is too slow for callers that fork often, such as PyTorch's `DataLoader`. This module recognizes those
-callers by inspecting the call stack.
+A worker pool keeps model parameters in shared memory, where a forked child could overwrite them. So gradquorum normally
+gives the child a copy. Copying is too slow for callers that fork often, such as PyTorch's `DataLoader`. This module
+recognizes those callers by inspecting the call stack.
 """
 
 from __future__ import annotations

@@ -1,16 +1,16 @@
 """Locks that Ctrl-C never leaves held. Use them instead of the locks in `threading`.
 
 A signal handler, such as the one for Ctrl-C, can raise after any call of a C function, on entry to any Python function,
-and where a loop jumps back. An exception at any of these three points would leave a lock held:
+and where a loop jumps back. Each of these points can leave a lock held:
 
 * Right after the lock is acquired, before the block that releases it has begun. This affects `acquire` and
   `threading.Condition` on every CPython, and ``with lock`` from 3.14 on (python/cpython#148874). CPython does not check
-  for signals right after it advances an iterator, so this module makes an iterator call `acquire`.
+  for signals right after it advances an iterator, so we acquire a lock by advancing ``iter(lock.acquire, None)``.
 * On entry to an `__exit__` that is written in Python. This module uses the lock's own C function as `__exit__`.
 * At a conditional jump back to the start of a loop, which CPython 3.12 to 3.14 treat as outside the enclosing ``with``
-  (python/cpython#130279). No lock class can fix that. So a test forbids these in a lock's ``with`` block:
-  ``while condition``, a loop whose body ends in an ``if``, a comprehension with an ``if``, and `all` or `any` of a
-  generator expression. Move such code into a function, or rewrite the comprehension as a generator expression.
+  (python/cpython#130279). No lock class can fix that. So a test forbids such jumps in a lock's ``with`` block. They
+  occur in ``while condition``, a loop whose body ends in an ``if``, a comprehension with an ``if``, and
+  ``all(... for ...)`` or ``any(... for ...)``. Move such code into a function.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ def try_acquire(lock: AnyLock, seconds: float = 0.0) -> Iterator[bool]:
 class Condition(_GuardedLock):
     """A condition variable with a reentrant lock, like `threading.Condition`.
 
-    Do not call `wait` while holding the lock more than once. After Ctrl-C, the lock might be held only once.
+    Do not call `wait` inside nested ``with`` blocks of this lock. After Ctrl-C, `wait` may reacquire it only once.
     """
 
     __slots__ = ("_condition",)

@@ -5,7 +5,7 @@ from several gradients that were merged early to save memory. The *coordinator* 
 For each member, it sends a `Plan` that lists the blocks to merge.
 
 When any actor dies, the accumulator rolls back to a recorded state. An *incarnation* is the numbered period between two
-rollbacks. If a call is for a different incarnation, the shard aborts it and replies with `Void`.
+rollbacks. If a call is for a different incarnation, the shard aborts it and replies with `Aborted`.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from gradquorum.tables.table_set import norm_of, split
 from gradquorum.targets.ray._compat import actor_id
 from gradquorum.targets.ray.cluster import find_actor, runtime_context
 from gradquorum.targets.ray.protocol.codec import unpack_plans, unpack_rows
-from gradquorum.targets.ray.protocol.messages import Entry, Failure, Key, Plan, RollbackPoint, Rows, Stamp, Void
+from gradquorum.targets.ray.protocol.messages import Aborted, Entry, Failure, Key, Plan, RollbackPoint, Rows, Stamp
 from gradquorum.targets.ray.protocol.parameters import Order, TableStatus, Version
 from gradquorum.targets.ray.protocol.sharding import dense_shard
 from gradquorum.targets.ray.tables import ShardTables
@@ -98,20 +98,22 @@ class Shard:
         self._held.clear()
         return self._tables.begin(recorded.incarnation)
 
-    async def record(self, recorded: RollbackPoint) -> Void | None:
+    async def record(self, recorded: RollbackPoint) -> Aborted | None:
         """Store a rollback point, unless a newer one has already arrived."""
         if recorded.incarnation != self._incarnation or self._recorded is None:
-            return Void("the shard was restarted")
+            return Aborted("the shard was restarted")
         if recorded.version > self._recorded.version:
             self._recorded = recorded
         return None
 
     # Rows
 
-    async def put(self, incarnation: int, session: bytes, rows: bytes, buffers: Sequence[Any]) -> Failure | Void | None:
+    async def put(
+        self, incarnation: int, session: bytes, rows: bytes, buffers: Sequence[Any]
+    ) -> Failure | Aborted | None:
         """Store rows packed by `pack_rows`. The client notifies the coordinator only after this call returns."""
         if incarnation != self._incarnation:
-            return Void("a shard was restarted")
+            return Aborted("a shard was restarted")
         if session in self._ended_sessions:
             return Failure(ClosedError("the process that sent this gradient has ended"))
         self._held.update(unpack_rows(session, rows, buffers, self._dtypes))
@@ -140,10 +142,10 @@ class Shard:
         """
         return await self.on_tables(ShardTables.lookup, request, stamp, timeout, waits_for_chief)
 
-    async def update(self, order: Order, freed: Sequence[Key]) -> Failure | Void | None:
+    async def update(self, order: Order, freed: Sequence[Key]) -> Failure | Aborted | None:
         """Merge one step's gradients, update the tables, and free the `freed` rows. No other call runs in between."""
         if order.stamp[0] != self._incarnation:
-            return Void("a shard was restarted")
+            return Aborted("a shard was restarted")
         if order.recorded is not None:
             await self.record(order.recorded)
         try:
@@ -154,21 +156,23 @@ class Shard:
             await self.free(freed)
         return None
 
-    async def reserve(self, incarnation: int, plans: Sequence[Plan]) -> Failure | Void | None:
+    async def reserve(self, incarnation: int, plans: Sequence[Plan]) -> Failure | Aborted | None:
         """Reserve the memory that keyed tables may need for an update, before any shard writes a row."""
         if incarnation != self._incarnation:
-            return Void("a shard was restarted")
+            return Aborted("a shard was restarted")
         counts = {}
         for plan in plans:
             held = [one for entry in plan.entries if (one := self._find(plan.member, entry)) is not None]
             counts[self._names[plan.member]] = sum(len(getattr(one, "indices", one)) for one in held)
         return await self.on_tables(ShardTables.reserve, counts)
 
-    async def norm(self, incarnation: int, plans: Sequence[Plan]) -> Norm | Failure | Void:
+    async def norm(self, incarnation: int, plans: Sequence[Plan]) -> Norm | Failure | Aborted:
         """Return the norm of this shard's part of the merged gradient."""
         return await self._run_on_blocks(incarnation, plans, lambda logs: norm_of(self._merged(logs)))
 
-    async def norms(self, incarnation: int, plans: Sequence[Plan], order: float) -> dict[str, float] | Failure | Void:
+    async def norms(
+        self, incarnation: int, plans: Sequence[Plan], order: float
+    ) -> dict[str, float] | Failure | Aborted:
         """Return the p-norm of this shard's part of each member of the merged gradient."""
 
         def norms(logs: Logs) -> dict[str, float]:
@@ -184,7 +188,7 @@ class Shard:
 
     # Arithmetic
 
-    async def merge(self, incarnation: int, plans: Sequence[Plan]) -> list[Any] | Failure | Void:
+    async def merge(self, incarnation: int, plans: Sequence[Plan]) -> list[Any] | Failure | Aborted:
         """Merge the plans, and return a result for each member. A dense member on another shard gets None."""
         names = [self._names[plan.member] for plan in plans]
         return await self._run_on_blocks(
@@ -193,14 +197,14 @@ class Shard:
 
     async def merge_remotely(
         self, incarnation: int, plans: Sequence[Plan]
-    ) -> tuple[Failure | Void | None, list[Any] | None]:
+    ) -> tuple[Failure | Aborted | None, list[Any] | None]:
         """Call `merge`, and return two Ray objects, so a client can fetch the error without fetching the results."""
         results = await self.merge(incarnation, plans)
         return (None, results) if isinstance(results, list) else (results, None)
 
     async def compact(
         self, incarnation: int, plans: bytes, key: Key, growth: float | None
-    ) -> tuple[int, list[int] | None] | Failure | Void:
+    ) -> tuple[int, list[int] | None] | Failure | Aborted:
         """Merge each plan's blocks into one block and store it under a new key, if that saves enough memory.
 
         Args:
@@ -225,8 +229,8 @@ class Shard:
 
         compacted = await self._run_on_blocks(incarnation, unpack_plans(plans), compact)
         if incarnation != self._incarnation:
-            return Void("a shard was restarted")
-        if isinstance(compacted, (Failure, Void)):
+            return Aborted("a shard was restarted")
+        if isinstance(compacted, (Failure, Aborted)):
             return compacted
         distinct, blocks = compacted
         if blocks is None:
@@ -234,7 +238,7 @@ class Shard:
         self._held[key] = {member: block for member, block in enumerate(blocks) if block is not None}
         return distinct, [0 if block is None else block.num_bytes for block in blocks]
 
-    async def export(self, incarnation: int, plan: Plan) -> list[SparseParts | DenseParts | None] | Failure | Void:
+    async def export(self, incarnation: int, plan: Plan) -> list[SparseParts | DenseParts | None] | Failure | Aborted:
         """Return the content of a plan's single block, or None if another shard holds it."""
 
         def export(logs: Logs) -> list[SparseParts | DenseParts | None]:
@@ -247,10 +251,10 @@ class Shard:
 
     async def hold(
         self, incarnation: int, key: Key, member: int, parts: SparseParts | DenseParts, num_gradients: int
-    ) -> list[int] | Failure | Void:
+    ) -> list[int] | Failure | Aborted:
         """Store a block with the given content under `key`, and return its size in bytes."""
         if incarnation != self._incarnation:
-            return Void("a shard was restarted")
+            return Aborted("a shard was restarted")
         try:
             block = self._reducers[member].import_block(parts, num_gradients)
         except (GradQuorumError, MemoryError) as error:
@@ -260,10 +264,10 @@ class Shard:
 
     async def _run_on_blocks(
         self, incarnation: int, plans: Sequence[Plan], do: Callable[[Logs], R]
-    ) -> R | Failure | Void:
+    ) -> R | Failure | Aborted:
         """Call `do` in a thread, and pass it the plans with their blocks."""
         if incarnation != self._incarnation:
-            return Void("a shard was restarted")
+            return Aborted("a shard was restarted")
         logs = self._logs(plans)
 
         def work() -> R | Failure:

@@ -1,11 +1,10 @@
 """Tracking of the `take_grad` requests that TensorFlow operations have queued in a gradquorum accumulator.
 
-A *take* is one such request. Its result, the mean gradient of one step, is called a *round*. A *run* is one
-`Session.run` or `tf.function` call. A run may end early, before it has received its round. The round is then rolled
-back: the accumulator keeps the gradients for the next take.
+A *take* is one such request. A *run* is one `Session.run` or `tf.function` call. If a run ends before it has received
+the take's result, the take is rolled back: the accumulator keeps the gradients for the next take.
 
-Each take has a *run token*, an array that TensorFlow frees when the run no longer needs it. Once the run has received
-the round, a TensorFlow operation *marks* the token by setting a flag in it. The round then counts as delivered.
+To detect that case, each take has a *run token*, an array that TensorFlow frees when the run no longer needs it. Once
+the run has received the result, a TensorFlow operation marks the token by setting a flag in it.
 """
 
 from __future__ import annotations
@@ -32,15 +31,15 @@ _logger = logging.getLogger("gradquorum")
 _POLL_SECONDS = 0.001
 """How often to check whether a run token is marked. Polling is needed because marking a token wakes no thread."""
 _RESOLVE_SECONDS = 1.0
-"""How long to wait, after a run has ended, for the accumulator to confirm or roll back the run's round."""
+"""How long to wait, after a run has ended, for the accumulator to complete or roll back the run's take."""
 
 
 class _Undelivered(CancelledError):
-    """The run ended before it received its round, so the round is rolled back."""
+    """The run ended before it received the result, so the take is rolled back."""
 
 
 class AbstractListener(ABC):
-    """Receives the events of `PendingTakes`, in any thread and in the order below. `number` identifies the take."""
+    """Callbacks for each take, which is identified by `number`. They run in the order below, in any thread."""
 
     @abstractmethod
     def ended(self, number: int) -> None:
@@ -48,9 +47,9 @@ class AbstractListener(ABC):
 
     @abstractmethod
     def delivered(self, number: int) -> None:
-        """Handle a round that its run has received. Called at most once.
+        """Handle a take whose run has received the result. Called at most once.
 
-        By then, the delivery has been confirmed to the accumulator, or the confirmation has failed.
+        By then, the accumulator has been told that the result arrived, unless that message failed.
         """
 
     @abstractmethod
@@ -59,38 +58,38 @@ class AbstractListener(ABC):
 
 
 class _Take:
-    """One take, whose round an operation will read."""
+    """The state of one take."""
 
     future: concurrent.futures.Future[Any]
 
     def __init__(self, announce: Callable[[], None], token: NDArray[np.int64], is_marked: Callable[[], bool]) -> None:
         self.has_ended = False
-        """Whether the round or an error has arrived. This is set before the listener is notified."""
+        """Whether the result or an error has arrived. This is set before the listener is notified."""
         self.is_marked = is_marked
         self.run_ended = SignalSafeEvent()
         """Set when the take's run has ended."""
         self.resolved = SignalSafeEvent()
-        """Set when the round was delivered or rolled back, or when waiting for that timed out."""
+        """Set when the take was delivered or rolled back, or when `_wait` gave up on it."""
         self.is_done = False
         """Whether the listener has received every call except `gone`."""
         self._announce = announce
         self._token = weakref.ref(token)
         self._offered: Any = None
-        """The round, once `offer` has received it."""
+        """The result, once `offer` has received it."""
 
     @property
     def is_abandoned(self) -> bool:
-        """Whether the run ended before it received the round."""
+        """Whether the run ended before it received the result."""
         return self._token() is None and not self.is_marked()
 
     def end(self) -> None:
-        """Notify the listener, at most once, that the round or an error has arrived."""
+        """Notify the listener, at most once, that the result or an error has arrived."""
         if not self.has_ended:
             self.has_ended = True
             self._announce()
 
     def offer(self, result: Any) -> None:
-        """Store the round for `read`, and wait until the run has received it. Runs in a background thread.
+        """Store the result for `read`, and wait until the run has received it. Runs in a background thread.
 
         Raises:
             _Undelivered: the run ended first.
@@ -102,7 +101,7 @@ class _Take:
                 raise _Undelivered("take_grad: the run ended before it received the result; the gradients are kept")
 
     def read(self) -> Any:
-        """Return the round, or raise the take's error. The round counts as delivered once the token is marked."""
+        """Return the result, or raise the take's error."""
         return self.future.result() if self._offered is None else self._offered
 
 
@@ -120,20 +119,19 @@ def _wait(takes: Iterable[_Take]) -> None:
 
 @atexit.register
 def _finish() -> None:
-    """Wait until the accumulators know which rounds were delivered, so that they do not deliver them again."""
+    """Wait until the accumulators know which results were delivered, so that they do not deliver them again."""
     _wait([take for take in tuple(_open) if take.is_marked()])
 
 
 class PendingTakes:
     """The pending takes of one accumulator, by number. A take joins the accumulator's queue as soon as it begins.
 
-    A take consists of several operations. The first operation queues the take, and a later one reads its round, but the
-    run may end in between. To detect that, a run token is passed from the first operation to the last. If TensorFlow
-    frees the token while it is unmarked, the take is withdrawn, and any round that it received goes back to the
-    accumulator. So a run that ends early neither loses a round nor blocks other takes.
+    One TensorFlow operation queues the take, and a later one reads its result. The run token is passed from the first
+    operation to the last. If TensorFlow frees an unmarked token, the run has ended early. The take is then withdrawn
+    from the queue, or rolled back if it has a result. So such a run neither loses gradients nor blocks other takes.
 
-    This cleanup runs in our own threads. In the main thread it would run inside a weak reference's callback, where
-    Python would swallow a KeyboardInterrupt. The next call on the accumulator waits for the cleanup.
+    A weak reference detects that the token is freed. Python would swallow a KeyboardInterrupt in the weak reference's
+    callback, so the cleanup runs in background threads instead. The next call on the accumulator waits for the cleanup.
 
     Takes can end in any thread at any time, so this class has no lock. Each change to a set or dict is one atomic call.
     """
@@ -165,7 +163,7 @@ class PendingTakes:
         return self._takes[number].has_ended
 
     def read(self, number: int) -> Any:
-        """Return the round of a take that has ended. The round counts as delivered only once the token is marked.
+        """Return the result of a take that has ended. The result counts as delivered only once the token is marked.
 
         Raises:
             GradQuorumError: the take failed.
@@ -201,6 +199,7 @@ class PendingTakes:
         self._forget(number, take)
 
     def _forget(self, number: int, take: _Take) -> None:
-        """Forget a take if it is done and its run has ended. `is_open` means that an event is set."""
+        """Forget a take if it is done and its run has ended."""
+        # `is_open` is the equivalent of `threading.Event.is_set`.
         if take.is_done and take.run_ended.is_open and self._takes.pop(number, None) is not None:
             self._listener.gone(number)

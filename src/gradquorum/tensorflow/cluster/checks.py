@@ -69,7 +69,8 @@ class Checks:
         """Add the checks of a sparse gradient. `declared` is the table shape that the accumulator was given.
 
         The gradient may have a table shape of its own, `gradient.shape`, which the user passes as `grad_shape`.
-        TensorFlow's kernel checks the row shape itself, because that check depends on the gradients accumulated so far.
+        We compare the rows' shape only with `grad_shape`. TensorFlow's kernel compares it with `declared` and with the
+        gradients accumulated so far.
         """
         ids = tf.reshape(gradient.indices, [-1])
         dims = tf.shape(gradient.values, tf.int64)
@@ -91,8 +92,7 @@ class Checks:
         expected = _resized(tf.concat([[UNKNOWN], given[1:]], 0), tf.size(dims))
         # If the rows do not fit the declared shape, leave the error to the kernel.
         is_wrong = _differ(expected, dims) & has_declared_rows(gradient.values, declared)
-        # `grad_shape` and the values may differ in rank, as long as no size differs. If both the rank and a size
-        # differ, report the rank, which is the likely cause.
+        # Only a wrong size is an error. But if the ranks also differ, report the ranks, which are the likely cause.
         ranks = tf.size(given), tf.size(dims)
         self.require(
             tf.equal(*ranks) | ~tf.reduce_any(is_wrong), "Shape mismatch: expected values rank {}, got {}", *ranks

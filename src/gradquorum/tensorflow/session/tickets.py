@@ -1,9 +1,11 @@
-"""Stores the gradients of a sparse accumulator in a TensorFlow 1 graph (see `sparse.py`), and merges them.
+"""Stores the gradients of a sparse accumulator in a TensorFlow 1 graph (see `sparse.py`), and reduces them.
 
 Each `Session` has a *gate*, a small built-in TensorFlow accumulator. The gate drops stale gradients, counts the others,
 waits for the quorum and handles cancellation. In place of each gradient, the gate receives a dummy row with a unique
-id, the *ticket*. A *take* is a `take_grad` call. The gate gives each take the tickets of one *round*, the gradients to
-*merge* (sum or average) into one result.
+id, the *ticket*.
+
+A *take* is a `take_grad` call. Once the quorum is reached, the gate returns the tickets that it has counted. The
+gradients with those tickets form a *round*. The take returns their sum or mean.
 
 TensorFlow does not tell us when a `Session.run` call ends. So we give it a small array, the *run token*, and get a
 callback when TensorFlow frees that array (see `callbacks/run_finalizers.py`).
@@ -55,16 +57,16 @@ class StartedTake(NamedTuple):
     has_round: bool
     """Whether the take gets the round of an earlier, interrupted take. Otherwise it must wait on the gate."""
     token: NDArray[np.int64]
-    """The take's run token. The graph *marks* it, by setting a flag in it, once the result has been delivered."""
+    """The take's run token. The graph sets a flag in the token once the result has been delivered."""
 
 
 class TicketStore(AbstractSessionObserver):
     """Stores the gradients of one accumulator by ticket.
 
-    In all methods, the argument `gate` is a session's unique number, the key of that session's `Gate` record.
+    Each session has a unique number. The methods take that number as their `gate` argument.
 
-    A `Session.run` call may end between any two operations. A run token's callback, or *finalizer*, reports the end
-    from another thread. To learn which runs have ended, a method waits for pending finalizers before it takes the lock.
+    A `Session.run` call may end between any two operations. Another thread then runs the run token's callback, the
+    *finalizer*. A method that must know which runs have ended waits for pending finalizers before it acquires the lock.
 
     Guarded by ``_lock``: ``_gates`` and their contents.
     """
@@ -113,6 +115,7 @@ class TicketStore(AbstractSessionObserver):
             raise InvalidArgumentError(gradient.late_error)
         row_shape = gradient.row_shape
         seen = self._row_shape_of_empty(expected) if row_shape is None else row_shape
+        # `lend` allows the stored gradient to share `values`. The caller's own (`borrowed`) memory must be copied.
         block = self._reducer.block(gradient.indices, gradient.values, lend=not gradient.borrowed)
         ticket = next(_tickets)
         token = self._run_token(TicketStore._finalize_apply, gate, ticket)
@@ -127,16 +130,16 @@ class TicketStore(AbstractSessionObserver):
         Args:
             gate: the session's number.
             ticket: the gradient's ticket.
-            seems_counted: whether the gate's count rose while the ticket was submitted. Other gradients may have raised
-                the count, and takes may have lowered it. If no take ran in the meantime, False proves that the gradient
-                was dropped.
+            seems_counted: whether the gate's count rose while the ticket was submitted. This is only a hint, because
+                other gradients also raise the count, and takes lower it.
         """
         with self._lock:
             state = self._gates[gate]
             held = state.held.get(ticket)
             if held is None or held.has_arrived:
                 return
-            # `is_quiet` means that no take was waiting at `offer`. `begun` changes whenever a take begins.
+            # If the count did not rise and no take can have lowered it, the gate has dropped the gradient. `is_quiet`
+            # means that no take was waiting during `offer`. An unchanged `begun` means that none has begun since.
             if not seems_counted and held.is_quiet and held.begun == state.begun:
                 del state.held[ticket]
                 return
@@ -156,8 +159,8 @@ class TicketStore(AbstractSessionObserver):
 
         Args:
             gate: the session's number.
-            num_required: the number of gradients to wait for. If it is below 1, the gate will raise an error, so the
-                take must not be given an interrupted take's round.
+            num_required: the number of gradients to wait for. A value below 1 is invalid. Such a take always goes to
+                the gate, which raises the error.
         """
         wait_for_finalizers()
         with self._lock:
@@ -172,7 +175,7 @@ class TicketStore(AbstractSessionObserver):
         return StartedTake(number, has_round, token)
 
     def merge_take(self, gate: int, number: int, tickets: NDArray[Any]) -> list[NDArray[Any]]:
-        """Merge a take's round, and return its indices, values and shape.
+        """Sum or average a take's round, and return the result's indices, values and shape.
 
         The tickets form a new round, unless `begin_take` already gave this take the round of an interrupted one.
 

@@ -1,8 +1,8 @@
 """Tracking of TensorFlow 1 sessions: which session runs an operation, and when a session is deleted.
 
 Our sparse accumulator has two parts in each session. A built-in TensorFlow accumulator, the *gate*, counts the
-gradients. Python functions store their values (see `tickets.py`). TensorFlow does not tell a Python function which
-session is calling. So each session gets a number, which is stored in the session and passed to the Python functions.
+gradients. Python functions store the gradients' values. TensorFlow does not tell a Python function which session is
+calling. So each session gets a number, which is stored in the session and passed to the Python functions.
 """
 
 from __future__ import annotations
@@ -42,10 +42,11 @@ def observe_sessions(observer: AbstractSessionObserver) -> None:
 def session_number(gate: tf.Tensor) -> tf.Tensor:
     """Return a tensor that evaluates to the number of the running session.
 
-    A session has a separate number for each device, because TensorFlow keeps a gate's state per device. A gate's device
-    is known only at run time, so the number is stored on the same device as `gate`.
+    TensorFlow keeps a gate's state on the gate's device. The number identifies that state, so it is stored on the same
+    device. A session with gates on several devices therefore has one number per device.
     """
     op = gate.op
+    # The actual device is chosen at run time. It depends on `op.device` and on the operations colocated with the gate.
     others = [group for group in op.colocation_groups() if group != f"loc:@{op.name}".encode()]
     return _once_in_graph(f"number of {op.device} {others}", functools.partial(_build_number, op))
 

@@ -19,7 +19,7 @@ from gradquorum.launcher import notes
 from gradquorum.torch import _compat
 from gradquorum.torch.patches import SWAP_TENSORS, Function, Patches
 from gradquorum.torch.report import TableLog
-from gradquorum.torch.tensors import COVERED_DTYPES
+from gradquorum.torch.tensors import SUPPORTED_DTYPES
 from gradquorum.torch.weights.gradients import TableGradient
 from gradquorum.torch.weights.self_check import passes_check
 from gradquorum.torch.weights.sparsified import (
@@ -151,7 +151,7 @@ class AdoptedTables:
         with self._lock:
             weights = list(self._weights.values())
         for weight in weights:
-            if not weight.is_cpu or weight.dtype not in COVERED_DTYPES:
+            if not weight.is_cpu or weight.dtype not in SUPPORTED_DTYPES:
                 self.release(weight)
         return result
 

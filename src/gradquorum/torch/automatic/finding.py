@@ -55,7 +55,7 @@ class TableFinder:
         """Decide which of `matrices`, the parameters to examine, are tables. `may_search` allows a heap scan.
 
         The result maps `id(matrix)` to the matrix's name if it is a table, and to None if it is not. A matrix whose
-        gradient is all zeros cannot be judged yet, so it is omitted.
+        gradient is all zeros cannot be classified yet, so it is omitted.
         """
         names: dict[int, str | None] = {}
         shares: dict[int, float] = {}

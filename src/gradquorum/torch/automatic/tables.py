@@ -21,7 +21,7 @@ from gradquorum.torch.automatic.matrices import Place
 from gradquorum.torch.report import TableLog
 from gradquorum.torch.steps.arrays import is_supported
 from gradquorum.torch.steps.stepper import Group
-from gradquorum.torch.tensors import COVERED_DTYPES
+from gradquorum.torch.tensors import SUPPORTED_DTYPES
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
 _FULL_UPDATES = 8
@@ -142,7 +142,7 @@ class Tables:
     def _is_candidate(self, weight: Tensor) -> bool:
         if type(weight) is SparsifiedWeight:
             return True
-        if type(weight) not in (nn.Parameter, Tensor) or weight.dtype not in COVERED_DTYPES:
+        if type(weight) not in (nn.Parameter, Tensor) or weight.dtype not in SUPPORTED_DTYPES:
             return False
         return weight.numel() >= self._min_size or weight.grad is None or weight.grad.is_sparse
 

@@ -1,8 +1,8 @@
 """`save_checkpoint` and `load_checkpoint`, for a model in this process or in a `WorkerPool` on Ray.
 
-On Ray, the embedding tables are spread over actors called *shards*. A *member* is a table that gets its own files in
-the checkpoint. The members are the tables on shards, keyed (hash) tables, and most tables with sparse gradients.
-Everything else is stored as `state_dict`s.
+On Ray, the embedding tables are spread over actors called *shards*. Sharded tables, keyed (hash) tables and most tables
+with sparse gradients get their own files in the checkpoint. The code calls these tables `members`. Everything else is
+stored as `state_dict`s.
 """
 
 from __future__ import annotations
@@ -90,9 +90,9 @@ def load_checkpoint(
     """Load a checkpoint from `save_checkpoint` in chunks, and return its `extra`.
 
     All files are verified first, so the model and the optimizer are unchanged after any of the errors below. This
-    function calls `load_state_dict` once, so hooks and `set_extra_state` run as usual. If one of those raises, the
-    model and the optimizer are restored from a backup that was made before the load. The backup is in ``TMPDIR``.
-    On Ray, the shards write their backup to the checkpoint folder instead.
+    function calls `load_state_dict`, so hooks and `set_extra_state` run as usual. If a hook or `set_extra_state`
+    raises, the model and the optimizer are restored from a backup that was made before the load. The backup is in
+    ``TMPDIR``. On Ray, the shards write their backup to the checkpoint folder instead.
 
     If a module has a `load_state_dict` pre-hook or overrides ``_load_from_state_dict``, its memory use doubles during
     the load. Keyed tables, and most tables with ``sparse=True``, are loaded before any hook runs, so a hook cannot
@@ -102,8 +102,8 @@ def load_checkpoint(
         folder: a checkpoint that was saved by a single process, or by a pool with any number of shards.
         model: a model with the same structure as the saved one. If its tables exist only on the shards (device
             ``meta``), its `WorkerPool` must be open.
-        optimizer: optimizers that match the saved ones, or None to load only the model. Even with None, the shards
-            load the optimizer state of their tables.
+        optimizer: optimizers that match the saved ones, or None to load only the model. On Ray, the optimizer state
+            of the sharded tables is always loaded.
 
     Raises:
         FileNotFoundError: the folder has no complete checkpoint.
@@ -206,8 +206,8 @@ def _local_tables(usages: Iterable[Usage], optimizers: list[Optimizer]) -> dict[
 def _sharded_tables(usages: list[Usage]) -> list[ShardedWeight]:
     """Return the tables on a pool's shards.
 
-    Raise if any other parameter has no values in the model. Such a parameter is on ``meta``, or keeps its values in
-    `gradquorum.Parameters`, a parameter store outside the model.
+    Raise if another parameter cannot be saved or loaded, because it is on ``meta`` or is a placeholder (`MemberWeight`)
+    for a table in `gradquorum.Parameters`, a parameter store outside the model.
     """
     sharded = {}
     for name, weight, _ in usages:

@@ -19,7 +19,7 @@ from gradquorum.torch import _compat
 from gradquorum.torch.checkpoints import custom
 from gradquorum.torch.checkpoints.trees import Decoder
 from gradquorum.torch.modules import Usage
-from gradquorum.torch.tensors import COVERED_DTYPES
+from gradquorum.torch.tensors import SUPPORTED_DTYPES
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
 StateDict = dict[str, Any]
@@ -59,7 +59,7 @@ class ModelState:
         for usage in usages:
             is_table = usage.embeddings or isinstance(usage.weight, SparsifiedWeight)
             rows = self._rest.get(usage.name)
-            if is_table and type(rows) is Tensor and rows.ndim == 2 and rows.numel() and rows.dtype in COVERED_DTYPES:
+            if is_table and type(rows) is Tensor and rows.ndim == 2 and rows.numel() and rows.dtype in SUPPORTED_DTYPES:
                 tables[usage.name] = rows
         return tables
 

@@ -23,7 +23,7 @@ from gradquorum.tables.share import slices
 from gradquorum.tables.table import Part, TableLayout
 from gradquorum.torch.modules import Usage
 from gradquorum.torch.pool.ray.optimizers import columns_of, group_of, num_updates_of, state_of, state_rule
-from gradquorum.torch.tensors import COVERED_DTYPES
+from gradquorum.torch.tensors import SUPPORTED_DTYPES
 from gradquorum.torch.weights.keyed import KeyedWeight
 
 
@@ -50,7 +50,7 @@ class LocalTable:
         """Wrap the parameter `usage.weight`. Return None if it or its optimizer state cannot be stored as columns."""
         weight = usage.weight
         is_keyed = isinstance(weight, KeyedWeight)
-        if not is_keyed and not (usage.is_table and weight.is_cpu and weight.dtype in COVERED_DTYPES):
+        if not is_keyed and not (usage.is_table and weight.is_cpu and weight.dtype in SUPPORTED_DTYPES):
             return None
         owners = [(one, group) for one in optimizers if (group := group_of(one, weight)) is not None]
         if not owners:

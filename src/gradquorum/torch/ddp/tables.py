@@ -23,7 +23,7 @@ from gradquorum.torch import _compat
 from gradquorum.torch.bags import coalesced
 from gradquorum.torch.modules import Usage, survey
 from gradquorum.torch.nn.sparsify import is_small
-from gradquorum.torch.tensors import COVERED_DTYPES, as_sparse, gradient_dtype
+from gradquorum.torch.tensors import SUPPORTED_DTYPES, as_sparse, gradient_dtype
 from gradquorum.torch.weights.gradients import KeyedGradient, TableGradient, has_rows
 from gradquorum.torch.weights.keyed import KeyedWeight
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
@@ -141,7 +141,9 @@ def _layout_of(usage: Usage) -> Layout | None:
     if type(weight) not in (nn.Parameter, SparsifiedWeight) or not weight.requires_grad:
         return None
     is_matrix = weight.layout is torch.strided and weight.ndim == 2 and weight.numel() and weight.is_contiguous()
-    if not (is_matrix and weight.is_cpu and weight.dtype in COVERED_DTYPES and gradient_dtype(weight) is weight.dtype):
+    if not (
+        is_matrix and weight.is_cpu and weight.dtype in SUPPORTED_DTYPES and gradient_dtype(weight) is weight.dtype
+    ):
         return None
     if usage.has_sparse_gradients:
         return Layout.SPARSE

@@ -18,7 +18,7 @@ from gradquorum.core.engine import engine_name, get_engine
 from gradquorum.torch import _compat
 from gradquorum.torch.bags import Bags, sum_bags
 from gradquorum.torch.modules import check_model
-from gradquorum.torch.tensors import COVERED_DTYPES, as_sparse, take_saved
+from gradquorum.torch.tensors import SUPPORTED_DTYPES, as_sparse, take_saved
 
 M = TypeVar("M", bound=torch.nn.Module)
 
@@ -117,7 +117,7 @@ def _is_supported(module: Any, output: Any) -> bool:
     return bool(
         type(weight) is torch.nn.Parameter
         and weight.requires_grad
-        and weight.dtype in COVERED_DTYPES
+        and weight.dtype in SUPPORTED_DTYPES
         and module.sparse
         and module.max_norm is None
         and not module.scale_grad_by_freq

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.arguments import check_count
 from gradquorum.torch.modules import survey
-from gradquorum.torch.tensors import COVERED_DTYPES
+from gradquorum.torch.tensors import SUPPORTED_DTYPES
 from gradquorum.torch.weights.self_check import passes_check
 from gradquorum.torch.weights.sparsified import SparsifiedWeight, make_plain, make_sparsified, watch_pytorchs_adam
 
@@ -148,7 +148,7 @@ def _tables_of(model: object) -> dict[str, Tensor]:
 
 
 def _convert(name: str, weight: Tensor, min_numel: int) -> None:
-    is_supported = type(weight) is nn.Parameter and weight.is_cpu and weight.dtype in COVERED_DTYPES
+    is_supported = type(weight) is nn.Parameter and weight.is_cpu and weight.dtype in SUPPORTED_DTYPES
     if not is_supported or weight.layout is not torch.strided or weight.ndim != 2:
         _logger.info(
             "%s: sparsify skips this parameter, because it is not a plain float32 or float64 matrix on the CPU", name

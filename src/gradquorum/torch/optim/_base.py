@@ -25,9 +25,9 @@ from gradquorum.torch.weights.sparsified import state_to_save
 class FusedOptimizer:
     """Base class of our optimizers. A subclass sets the stepper class, and has PyTorch's class as its second base.
 
-    This class does not derive from `Optimizer`, because that would break importing pykeen. pykeen requires the
-    subclasses of `Optimizer` to have unique names, but ignores a subclass whose parent is in another package. Our
-    ``Adagrad`` has the same name as PyTorch's, so it must not inherit from `Optimizer` through one of our classes.
+    This class must not derive from `Optimizer`. On import, the pykeen library collects the subclasses of `Optimizer`,
+    and fails if two have the same name, as our ``Adagrad`` and PyTorch's do. pykeen skips a class that is not in the
+    same package as its parent. So it skips our ``Adagrad`` only while no parent in our package is an `Optimizer`.
     """
 
     param_groups: list[Group]
@@ -85,7 +85,7 @@ class FusedOptimizer:
         for action in stepper.prepare(self.param_groups):
             action()
 
-    # Saving and loading. Our temporary hooks run after the user's pre-hooks and before the user's post-hooks.
+    # Saving and loading. The next two methods add hooks that run between the user's pre-hooks and post-hooks.
 
     def state_dict(self: Any) -> dict[str, Any]:
         """Return the state as PyTorch does. A keyed table's state is a copy, with its rows sorted by id."""

@@ -1,7 +1,8 @@
 """Change tracking for a model's state other than its parameters: its buffers and the attributes of its modules.
 
 Each buffer or attribute is an *entry*. A worker pool computes gradients in other processes. The user's process and each
-worker track their own copy of the model, and send the changed entries to the other side.
+worker track their own copy of the model, and send the changed entries to the other side. A *check* is one search for
+changed entries.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ class _Seen:
     value: object
     fingerprint: Fingerprint
     digest: object = None
-    """The checksum of the whole value, for audits. None if the fingerprint misses nothing, or before `begin_audits`."""
+    """The checksum of the whole value, set by `begin_audits`. It stays None if the fingerprint detects every write."""
     age: int = 0
     """The number of checks since the last change."""
     audited_at: int = 0
@@ -68,9 +69,9 @@ class ModelState:
     Each check (a call of `changes`) computes a cheap `Fingerprint` of every entry. A fingerprint can miss a write to a
     large entry, so such entries are occasionally *audited*: read in full.
 
-    When an audit finds a change, the outcome depends on the previous check. If that check also read the entry in full,
-    the change is new: it is reported as usual, and every later check audits the entry. If not, `changes` raises,
-    because the change may be older, and a batch may already have used the outdated value.
+    If an audit finds a write, `changes` normally raises: earlier checks may have missed it, so a batch may have used an
+    outdated value. But if the previous check also read the entry in full, no check can have missed the write. The entry
+    is then reported as changed, and is audited at every later check.
     """
 
     def __init__(self, modules: Mapping[str, torch.nn.Module], parameters: Sequence[torch.Tensor]) -> None:
@@ -85,7 +86,8 @@ class ModelState:
         self.first = {key: seen.value for key, seen in self._seen.items() if seen.fingerprint.summary is not None}
         """The object that each mutable entry held when tracking began.
 
-        The user's loss function may also refer to this object, so a worker updates the object in place.
+        The user's loss function may hold a reference to this object. So a worker that receives a change to the object
+        overwrites its own copy in place, instead of replacing it.
         """
 
     def _entries(self) -> Iterator[tuple[Key, Any]]:
@@ -151,7 +153,7 @@ class ModelState:
             seen = before.pop(key, None)
             if (
                 seen is not None
-                and seen.fingerprint.summary is None
+                and seen.fingerprint.summary is None  # The value cannot change in place.
                 and (seen.value is value or _is_equal(seen.value, value))
             ):
                 self._seen[key] = seen

@@ -33,17 +33,16 @@ M = TypeVar("M", bound=torch.nn.Module)
 _ATTRIBUTE = "_gradquorum_dense"
 """The attribute in which a replica stores its `DenseLayers`, the object that fetches and caches its dense weights."""
 _ONE_READ = (torch.nn.Linear, torch.nn.LayerNorm, *EMBEDDINGS)
-"""Layers that read all their weights in one operation. Other layers need `HeldForward` to avoid repeated lookups."""
+"""Layers that read all their weights in one operation. Others get `HeldForward`, a wrapper that makes one lookup."""
 
 
 def make_replica(model: M, params: Parameters, *, whole: Iterable[str] = ()) -> M:
     """Return a copy of a model, of the same class, that reads its current weights from `params`.
 
-    The replica's embeddings are this package's `Embedding` and `EmbeddingBag`, and no table is copied. Its dense
-    parameters are up to date whenever they are read. They are cached for the duration of a call of the replica, a
-    ``with fetch(...)`` block, or a worker's step in the `SyncReplicas` training loop. At any other time, each read
-    fetches them again. Views such as ``weight.data`` keep their old values. Modifying a parameter, even with
-    `load_state_dict`, raises an error.
+    The replica's embeddings are this package's `Embedding` and `EmbeddingBag`, and no table is copied. Dense
+    parameters are fetched once per call of the replica, ``with fetch(...)`` block, or step of `SyncReplicas`, our
+    training loop. At any other time, each read fetches them again. Views such as ``weight.data`` keep their old values.
+    Modifying a parameter, even with `load_state_dict`, raises an error.
 
     Buffers are copied from the model, and so are frozen parameters that are not in `params`. Parameter hooks run in
     each replica, on that replica's gradient. A replica can be pickled if `params` and those hooks can be pickled.
@@ -127,11 +126,11 @@ def fetch(
     """Prefetch the rows of several embeddings and all dense parameters in one lookup, for a ``with`` block.
 
     Without `fetch`, each call of an embedding makes one lookup, and the dense parameters need another. A call that
-    needs rows that were not prefetched still looks them up. Enter the block after `worker.begin()` has started the
-    training step, so that the values belong to the new step. `apply_grad` discards the prefetched values.
+    needs rows that were not prefetched still looks them up. If a worker starts its steps with `worker.begin()`, enter
+    the block after that call, so that the values belong to the new step. `apply_grad` discards the prefetched values.
 
     You can also call `fetch` in the loss function of a `WorkerPool`. On Ray, it prefetches rows from the tables that
-    are split across actors. In a pool on one machine, or on any other ordinary model, it is a no-op.
+    are split across actors. It is a no-op in a pool on one machine, and for an ordinary model outside a pool.
 
     Args:
         replica: a replica from `make_replica`, or the model of a pool.
@@ -139,7 +138,7 @@ def fetch(
             can also be an iterable of such pairs, in which a module may appear several times.
 
     Raises:
-        InvalidArgumentError: an argument is invalid. `Parameters.lookup` raises all other errors.
+        InvalidArgumentError: an argument is invalid. Errors from `Parameters.lookup` also propagate.
 
     Example:
         >>> import torch, gradquorum as gq, gradquorum.torch as gqt

@@ -33,7 +33,7 @@ from gradquorum.torch.layouts import as_dense
 from gradquorum.torch.report import ledger
 from gradquorum.torch.steps.arrays import as_matrix, gradient_of, is_supported, is_supported_gradient
 from gradquorum.torch.steps.stepper import AbstractStepper, Action, Group
-from gradquorum.torch.tensors import COVERED_DTYPES
+from gradquorum.torch.tensors import SUPPORTED_DTYPES
 from gradquorum.torch.weights.deferred import DeferredUpdates
 from gradquorum.torch.weights.gradients import has_rows
 from gradquorum.torch.weights.keyed import is_keyed
@@ -72,7 +72,8 @@ class AdamStepper(AbstractStepper):
         # `GradScaler` sets `found_inf` when it expects PyTorch's fused step to unscale the gradients.
         if getattr(self.optimizer, "found_inf", None) is not None:
             return self._needs_pytorch("GradScaler with fused=True")
-        # Our kernels would update a repeated parameter twice in sequence. With `foreach` or `fused`, PyTorch does not.
+        # If a parameter is listed twice, our kernels update it twice in sequence, as PyTorch's for-loop does.
+        # PyTorch's `foreach` and `fused` steps can give a different result.
         if (group["foreach"] or group["fused"]) and _has_repeats(group):
             return self._needs_pytorch("a parameter that is listed twice")
         is_finite = math.isfinite(group["lr"] + group["eps"] + group["weight_decay"])
@@ -81,7 +82,7 @@ class AdamStepper(AbstractStepper):
         return self._needs_pytorch("an extreme lr, eps or beta")
 
     def _prepare_group(self, group: Group) -> tuple[list[Action], list[Tensor]]:
-        # Do not suggest `sparsify` if `ledger.is_enabled`, which means that tables are sparsified automatically.
+        # Suggest `sparsify`, unless tables are already sparsified automatically, as under ``gradquorum run``.
         if _logger.isEnabledFor(logging.INFO) and not ledger.is_enabled:
             _log_plain_tables(group["params"], _checked_tables.setdefault(self.optimizer, set()))
         if self.why_unsupported(group) or _has_repeats(group):
@@ -242,7 +243,7 @@ def _has_repeats(group: Group) -> bool:
 
 def _is_count(step: object) -> bool:
     """Return whether a state's step count is a scalar CPU tensor, as PyTorch creates it."""
-    return type(step) is Tensor and step.dtype in COVERED_DTYPES and step.is_cpu and not step.ndim
+    return type(step) is Tensor and step.dtype in SUPPORTED_DTYPES and step.is_cpu and not step.ndim
 
 
 def _count_step(state: dict[str, Tensor]) -> float:
@@ -288,4 +289,4 @@ def _is_small_and_plain(parameter: Tensor, state: dict[str, Any]) -> bool:
     for one in (parameter.grad, state.get("exp_avg"), state.get("exp_avg_sq")) if state else (parameter.grad,):
         if type(one) is not Tensor or one.dtype is not dtype or one.shape != shape or not _is_contiguous(one):
             return False
-    return dtype in COVERED_DTYPES and parameter.is_cpu and parameter.is_contiguous()
+    return dtype in SUPPORTED_DTYPES and parameter.is_cpu and parameter.is_contiguous()

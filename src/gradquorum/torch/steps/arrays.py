@@ -21,7 +21,7 @@ from gradquorum.core.engine.row_updates import RowUpdate
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.tables.keyed import KeyedTable
 from gradquorum.torch.bags import merged
-from gradquorum.torch.tensors import COVERED_DTYPES, DTYPES, as_array
+from gradquorum.torch.tensors import DTYPES, SUPPORTED_DTYPES, as_array
 from gradquorum.torch.weights.gradients import KeyedGradient, TableGradient, has_rows
 from gradquorum.torch.weights.keyed import KeyedWeight
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
@@ -33,7 +33,7 @@ def is_supported(parameter: Tensor, state: Iterable[Tensor]) -> bool:
     """Return whether the kernels can update a parameter with its `.grad`. `state` is its optimizer state."""
     memory = _memory_of(parameter)
     dtype = memory.dtype
-    if dtype not in COVERED_DTYPES or not memory.numel():
+    if dtype not in SUPPORTED_DTYPES or not memory.numel():
         return False
     for one in memory, *state:
         if not (_is_plain(one, dtype) and one.layout is torch.strided and one.is_contiguous()):

@@ -1,10 +1,11 @@
-"""Patches for the PyTorch functions that bypass `__torch_function__` and `__torch_dispatch__` to read tensor memory.
+"""Patches for the PyTorch functions that read tensor memory without `__torch_function__` or `__torch_dispatch__`.
 
 After `sparsify`, a table's row updates are deferred, so its memory may hold out-of-date rows. The table's tensor
 subclass, `Watched`, normally updates the rows before they are read. These patches update the rows for the functions
 that bypass the subclass.
 
-The table's gradient is a `TableGradient`, a tensor subclass that stores only some rows. The patches make it dense.
+The table's gradient is a `TableGradient`, a tensor subclass that stores only some rows. It is made dense when it is
+passed to a patched function.
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ def _keep_compiler_out() -> None:
 
 def _export(original: Function, /, *args: object, **kwargs: object) -> object:
     """Call an exporter such as `to_dlpack`, with plain, up-to-date tensors in place of our subclasses."""
-    # Some exporters take a TorchScript module or graph. We cannot tell which tensors that uses, so update all tables.
+    # Some exporters take a TorchScript module or graph. It may use any table, so update them all.
     if not (args and isinstance(args[0], Tensor)):
         use_all_tables("an export")
     args = replaced(Watched, lambda one: one.as_plain("an export"), args)
@@ -81,6 +82,6 @@ def _make_parameter(original: Function, kind: type, data: object = None, require
 def _before_assignment(value: Tensor) -> None:
     """Prepare for ``other.data = value``, after which a plain tensor shares the memory of `value`."""
     if isinstance(value, Watched):
-        value.deferred.use_whole(value, "an assignment to .data")
+        value.deferred.prepare_full_access(value, "an assignment to .data")
     elif type(value) is TableGradient:
         value.expose_memory()

@@ -5,7 +5,7 @@ the row is needed. The *backlog* records the steps that some rows have missed. T
 brings every row up to date. The arithmetic is in the *engine*, our C++ kernels.
 
 Each `SparsifiedWeight` has one `DeferredUpdates`. The optimizer calls `step`, and the weight calls `read`, `use_rows`
-or `use_whole` before user code sees its values.
+or `prepare_full_access` before user code sees its values.
 """
 
 from __future__ import annotations
@@ -46,8 +46,8 @@ class DeferredUpdates:
             Adam's moments switch their `__class__` to or from our tensor subclasses.
         table: the memory of the weight and its moments while updates are deferred, and None otherwise.
         backlog: the deferred steps.
-        current: a plain view of the flushed weight, or None. It speeds up lookups while the model is being evaluated.
-        whole_use: describes the first operation since the last step that used the whole table, or is None.
+        current: an ordinary tensor that views the flushed weight, or None. It speeds up lookups during evaluation.
+        full_access: describes the first operation since the last step that used the whole table, or is None.
         reads: counts the reads since the last step.
         lockstep: not None if the ranks of `DistributedDataParallel` have agreed that the next update is sparse.
     """
@@ -60,9 +60,9 @@ class DeferredUpdates:
         self.table: AdamTable | None = None
         self.backlog: Backlog | None = None
         self.current: Tensor | None = None
-        # While `whole_use` is set, the next step updates all rows. Saving a checkpoint sets it. It also starts out set,
-        # so that a resumed run has the same rounding errors as the run that saved the checkpoint.
-        self.whole_use: str | None = FIRST_STEP
+        # While `full_access` is set, the next step updates all rows. Saving a checkpoint sets it. A resumed run must
+        # round like the run that saved the checkpoint, so a new object starts with `full_access` set too.
+        self.full_access: str | None = FIRST_STEP
         self.reads = ReadCounter()
         self.lockstep: Lockstep | None = None
         _instances.add(self)
@@ -73,7 +73,7 @@ class DeferredUpdates:
         return type(self) is DeferredUpdates
 
     def make_backlog(self, weight: Floats) -> Backlog:
-        """Return an empty backlog. Reuse the last one if its shape fits, because it may be in shared memory."""
+        """Return an empty backlog. Reuse the previous one if its shape fits, because a worker pool may share it."""
         new = Backlog.empty(weight, min(max(len(weight) // _ROWS_PER_STEP, _MIN_STEPS), _MAX_STEPS))
         if self.backlog is not None and [one.shape for one in self.backlog] == [one.shape for one in new]:
             return self.backlog
@@ -88,9 +88,9 @@ class DeferredUpdates:
         self.table = table
 
     def record_reading_thread(self) -> None:
-        """Record whether the calling thread differs from the thread that trains the table.
+        """Record a read by the calling thread, unless that thread trains the table.
 
-        A long evaluation may turn the weight back into a plain parameter, but only if no other thread has read it.
+        A long evaluation may turn the weight back into a plain parameter, but only if no such read has occurred.
         """
         if self.reads.has_one_reader and not self.reads.is_trainer:
             with self.lock:
@@ -98,13 +98,13 @@ class DeferredUpdates:
 
     def note_update(self) -> None:
         """Reset the record of reads, because a step has been taken."""
-        self.whole_use = None
+        self.full_access = None
         self.current = None
         self.lockstep = None
         self.reads.restart()
 
     def step(self, step: AdamStep, ids: NDArray[np.int64], values: Floats) -> bool:
-        """Update the given rows, and defer the other rows' updates. Return False if the step could not be taken."""
+        """Update the given rows, and defer the other rows' updates. If deferring is impossible, return False."""
         engine, num_threads = get_engine(), torch.get_num_threads()
         with self.lock:
             table, backlog = self.table, self.backlog
@@ -169,9 +169,9 @@ class DeferredUpdates:
             self.current = None
             self.table = None
 
-    def use_whole(self, tensor: Tensor, what: str) -> None:
+    def prepare_full_access(self, tensor: Tensor, what: str) -> None:
         """Bring all rows up to date for an operation that may access any row. `what` names it in the exit report."""
-        self.note_whole_use(what)
+        self.record_full_access(what)
         self.flush()
 
     def use_rows(self, tensor: Tensor, ids: NDArray[np.int64]) -> None:
@@ -183,13 +183,13 @@ class DeferredUpdates:
             if is_weight_of(table, tensor):
                 get_engine().catch_up_some(table, backlog, ids)
             else:
-                self.use_whole(tensor, "a write to the optimizer's state")
+                self.prepare_full_access(tensor, "a write to the optimizer's state")
 
-    def note_whole_use(self, what: str) -> None:
+    def record_full_access(self, what: str) -> None:
         """Record that the operation `what` has used the whole table. The next step then updates all rows."""
         self.record_reading_thread()
-        if self.whole_use is None:
-            self.whole_use = f"{what} at {users_line()}"
+        if self.full_access is None:
+            self.full_access = f"{what} at {users_line()}"
 
 
 RowStep = tuple[DeferredUpdates, AdamStep, NDArray[np.int64], Floats]
@@ -205,7 +205,7 @@ def is_weight_of(table: AdamTable, tensor: Tensor) -> bool:
 def use_all_tables(what: str) -> None:
     """Bring the rows of all tables in this process up to date."""
     for deferred in list(_instances):
-        deferred.note_whole_use(what)
+        deferred.record_full_access(what)
         deferred.flush()
 
 
@@ -215,7 +215,7 @@ def _before_fork() -> None:
         # Flush only if the training thread forks. Other threads fork at unpredictable steps, and a flush changes
         # rounding, so flushing for them would make runs nondeterministic.
         if deferred.is_private and deferred.reads.is_trainer:
-            deferred.note_whole_use("a fork")
+            deferred.record_full_access("a fork")
             deferred.flush()
 
 

@@ -18,7 +18,7 @@ from torch import Tensor
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
 from gradquorum.torch.bags import merged
-from gradquorum.torch.tensors import COVERED_DTYPES
+from gradquorum.torch.tensors import SUPPORTED_DTYPES
 from gradquorum.torch.weights.base import READ_MEMORY, PosesAsTensor, find, name_of, replaced, users_line
 
 USE_OURS = "update a keyed table with SGD, Adagrad, RowWiseAdagrad or SparseAdam from gradquorum.torch.optim"
@@ -144,7 +144,7 @@ def _sum(first: RowGradient, second: RowGradient, alpha: float = 1) -> tuple[NDA
     if alpha != 1:
         added = added * alpha
     ids, rows = np.concatenate([first.ids, second.ids]), torch.cat([first.rows.to(added), added])
-    if rows.dtype not in COVERED_DTYPES:
+    if rows.dtype not in SUPPORTED_DTYPES:
         rows = rows.float()
     ids, rows = merged(ids, rows)
     return ids, rows.to(added)

@@ -29,7 +29,7 @@ class KeyedWeight(AbstractTableWeight):
     Attributes:
         own: a wrapper around the keyed table, which is `own.table`. Loading or a dtype change replaces `own.table`.
         member: the table's name in error messages.
-        fetched: the base class's cache of prefetched rows, or None.
+        fetched: the prefetched rows inside ``with fetch(...)``, or None.
         passes_for_meta: whether `state_dict` returns a ``meta`` tensor instead of the table. `save_checkpoint` uses
             this, because it saves the table separately.
     """
@@ -57,10 +57,10 @@ class KeyedWeight(AbstractTableWeight):
         """The table's shape and dtype."""
         return self.own.table.layout.spec
 
-    def read_rows(self, ids: NDArray[np.int64], draws_missing: bool) -> NDArray[Any]:
-        """Return copies of the rows. An unknown id gets its initial values if `draws_missing` is set, or else zeros."""
-        self.own.copies.warn_if_written()
-        return self.own.table.lookup(ids, draws_missing)
+    def read_rows(self, ids: NDArray[np.int64], initialize_missing: bool) -> NDArray[Any]:
+        """Return copies of the rows. An unknown id gets zeros, or its initial values if `initialize_missing` is set."""
+        self.own.copies.warn_if_written()  # `state_dict` returns copies, so writes to them do not reach the table.
+        return self.own.table.lookup(ids, initialize_missing)
 
     def num_rows(self) -> int:
         return len(self.own.table)
@@ -82,6 +82,7 @@ class KeyedWeight(AbstractTableWeight):
             remove_from_state(optimizer.state.get(self, {}), ids)
 
     def _convert_to(self, other: AbstractTableWeight) -> bool:
+        """Convert the table to the dtype of `other`, for `Module.to`. Return False if `other` has another table."""
         if not isinstance(other, KeyedWeight) or other.own is not self.own:
             return False
         for dtype, torch_dtype in DTYPES.items():
@@ -133,5 +134,5 @@ def _watch_pytorchs_optimizers() -> None:
 
 
 def is_keyed(parameter: Any) -> bool:
-    """Return whether a parameter represents a keyed table, whether a module owns the table or not."""
+    """Return whether a parameter represents a keyed table. The table need not be owned by a module."""
     return issubclass(type(parameter), AbstractTableWeight) and bool(parameter.table.is_keyed)

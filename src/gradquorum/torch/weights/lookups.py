@@ -40,7 +40,7 @@ def embed(weight: AbstractTableWeight, input: Any, padding_idx: int | None, is_t
         values = embed(weight, input.values(), padding_idx, is_training)
         return torch.nested.nested_tensor_from_jagged(values, input.offsets(), input.lengths())
     given = weight.check_ids(input)
-    groups, rows = weight.look_up(given, padding_idx, draws_missing=is_training)
+    groups, rows = weight.look_up(given, padding_idx, initialize_missing=is_training)
     picks = Bags(groups.places, None)  # One bag per id. `places` holds each id's index into `rows`.
     return sum_bags(rows, picks, picks.transposed(groups), given.shape).to(weight.device, weight.dtype)
 
@@ -70,7 +70,7 @@ def embed_bags(
                 f"got mode={mode!r} and {list(factors.shape)}"
             )
         factors = factors.reshape(-1).cpu()
-    groups, rows = weight.look_up(given, padding_idx, draws_missing=is_training)
+    groups, rows = weight.look_up(given, padding_idx, initialize_missing=is_training)
     return pool_rows(rows, groups, bounds, factors, mode, padding_idx).to(weight.device, weight.dtype)
 
 

@@ -41,9 +41,9 @@ _KINDS: list[Any] = [kind and kind.__name__ for kind in DISTRIBUTIONS]
 class ModuleTable:
     """Holds a keyed table. Loading a state or changing the dtype replaces the whole table.
 
-    The optimizer's state for the table is a dict like PyTorch's, with an additional entry ``ids``. Before a step, that
-    state is *attached*: its tensors move into the table, and the dict keeps empty tensors. The table stores the weight
-    and each of these tensors as a *column*, an array with one row per id.
+    The optimizer's state for the table is a dict like PyTorch's, with an additional entry ``ids``. A step needs the
+    state inside the table. To *attach* the state is to move its tensors there, which leaves empty tensors in the dict.
+    The table stores the weight and each state tensor as a *column*, an array with one row per id.
 
     The state moves back into the dict before the table is replaced, and before another optimizer attaches its state. So
     the module and the optimizer can be loaded in either order, and a new optimizer starts with a fresh state.
@@ -52,7 +52,7 @@ class ModuleTable:
     def __init__(self, table: KeyedTable) -> None:
         self.table = table
         self.copies = WatchedCopies()
-        """The weights that `state_dict` has returned. Writing to them does not change the table, so we warn."""
+        """The copies of the weight that `state_dict` has returned. A write to a copy is lost, so we warn about it."""
         self._state_owner: dict[str, Any] = {}
         """The optimizer state dict that is attached, or an empty dict."""
 

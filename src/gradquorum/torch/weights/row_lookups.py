@@ -24,7 +24,7 @@ from gradquorum.core.engine import get_engine
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
 from gradquorum.torch.bags import merged
-from gradquorum.torch.tensors import COVERED_DTYPES, as_sparse, not_compiled, take_saved
+from gradquorum.torch.tensors import SUPPORTED_DTYPES, as_sparse, not_compiled, take_saved
 from gradquorum.torch.weights.gradients import TableGradient
 from gradquorum.torch.weights.lookups import check_bounds, pool_rows
 
@@ -47,7 +47,7 @@ def _is_table(weight: Any) -> bool:
     if weight.deferred.table is not None and weight.requires_grad:
         return True
     is_matrix = weight.ndim == 2 and weight.numel() and weight.is_contiguous()
-    return bool(is_matrix and weight.dtype in COVERED_DTYPES and weight.is_cpu)
+    return bool(is_matrix and weight.dtype in SUPPORTED_DTYPES and weight.is_cpu)
 
 
 def _needs_gradient(weight: Tensor) -> bool:
@@ -63,7 +63,7 @@ def _is_plain(thing: object, *dtypes: torch.dtype) -> bool:
 def _are_supported(weight: Any, padding_idx: int | None, scale_grad_by_freq: bool) -> bool:
     """Return whether our lookups support these options."""
     if scale_grad_by_freq:
-        weight.deferred.note_whole_use("scale_grad_by_freq")
+        weight.deferred.record_full_access("scale_grad_by_freq")
         return False
     return padding_idx is None or bool(-weight.shape[0] <= padding_idx < weight.shape[0])
 

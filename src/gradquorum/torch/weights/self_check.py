@@ -92,8 +92,8 @@ def _assumptions() -> Iterator[tuple[str, bool]]:
         "an assignment to .data": lambda: setattr(memory, "data", weight),
     }
     for name, read in readers.items():
-        weight.deferred.whole_use = None  # The subclass sets this when it intercepts a read of the whole table.
+        weight.deferred.full_access = None  # The subclass sets this when it intercepts a read of the whole table.
         read()
-        yield f"a subclass intercepts {name}", weight.deferred.whole_use is not None
+        yield f"a subclass intercepts {name}", weight.deferred.full_access is not None
     make_plain(weight)
     yield "a parameter can become plain again", type(weight) is torch.nn.Parameter

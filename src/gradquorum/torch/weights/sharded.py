@@ -85,12 +85,12 @@ class ShardedWeight(TableWeight):
         with reporting_deaths():
             yield self.params
 
-    def _find(self, ids: NDArray[np.int64], draws_missing: bool) -> tuple[IdGroups, NDArray[Any]]:
-        if self.find_ahead is None or self.fetched is not None or not draws_missing or not len(ids):
-            return super()._find(ids, draws_missing)
+    def _find(self, ids: NDArray[np.int64], initialize_missing: bool) -> tuple[IdGroups, NDArray[Any]]:
+        if self.find_ahead is None or self.fetched is not None or not initialize_missing or not len(ids):
+            return super()._find(ids, initialize_missing)
         groups, rows = self.find_ahead(self.member, ids)
         if rows is None:
-            rows = self.read_rows(groups.distinct, draws_missing)
+            rows = self.read_rows(groups.distinct, initialize_missing)
         return groups, rows
 
     def check_may_be_left_out(self, what: str) -> None:

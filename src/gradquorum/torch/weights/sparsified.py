@@ -57,7 +57,7 @@ class SparsifiedWeight(Watched, torch.nn.Parameter):
     Its base class `Watched` intercepts every access, so user code never sees an out-of-date row.
 
     The attribute `deferred` holds the state of the deferred updates. `deferred.table` is None unless updates are being
-    deferred. `deferred.whole_use` names an operation that has used the whole table since the last step, or is None.
+    deferred. `deferred.full_access` names an operation that has used the whole table since the last step, or is None.
     """
 
     policy: DeferralPolicy = own_attribute("policy")
@@ -95,7 +95,7 @@ class SparsifiedWeight(Watched, torch.nn.Parameter):
         if _compat.is_in_backward() or torch.compiler.is_compiling():
             return
         with deferred.lock:
-            deferred.use_whole(self, "an evaluation")
+            deferred.prepare_full_access(self, "an evaluation")
             policy = self.policy
             if (
                 policy.release_if_idle
@@ -242,13 +242,13 @@ class DeferralPolicy:
         table = AdamTable(*(as_array(memory_of(one)) for one in (weight, *(state[name] for name in MOMENTS))))
         if not lockstep.step(step, table, deferred.make_backlog(table.weight), ids, values):
             return False
-        deferred.whole_use = _ONE_RANK
+        deferred.full_access = _ONE_RANK
         return True
 
     def deferral(self, weight: SparsifiedWeight) -> Deferral:
         """Return whether this DDP rank can defer updates. The ranks exchange this to agree on the kind of update."""
         with _compat.unguarded():
-            if not self.defers or weight.deferred.whole_use or _is_held(weight):
+            if not self.defers or weight.deferred.full_access or _is_held(weight):
                 return Deferral.IMPOSSIBLE
         return Deferral.POSSIBLE if weight.deferred.table is None else Deferral.ONGOING
 
@@ -257,7 +257,7 @@ class DeferralPolicy:
         deferred = weight.deferred
         deferred.lockstep = None
         if Deferral.IMPOSSIBLE in deferrals or len(set(deferrals)) > 1:
-            deferred.whole_use = deferred.whole_use or _ONE_RANK
+            deferred.full_access = deferred.full_access or _ONE_RANK
         elif ids is not None and not _touches_many(weight, ids):
             deferred.lockstep = Lockstep(ids)
 
@@ -280,7 +280,7 @@ class DeferralPolicy:
             return "Adam's weight_decay gives every row a gradient\nAdamW's does not, but it trains another model."
         if ids is None:
             return why_dense(weight)
-        if use := weight.deferred.whole_use:
+        if use := weight.deferred.full_access:
             return use if use == FIRST_STEP else f"all of it is used by {use}"
         if _touches_many(weight, ids):
             return _TOUCHES_MANY
@@ -380,7 +380,7 @@ def _flush_if_private(deferred: DeferredUpdates, _: object) -> None:
 
 def why_dense(weight: SparsifiedWeight) -> str:
     """Return why a table has a dense gradient in this step."""
-    use = weight.deferred.whole_use
+    use = weight.deferred.full_access
     if use == FIRST_STEP:
         return use
     if use is not None:
@@ -430,7 +430,7 @@ def state_to_save(parameter: object, state: dict[str, Tensor]) -> dict[str, Tens
         flush_moments(state)
         return state
     with deferred.lock:
-        deferred.note_whole_use("the optimizer's state_dict")
+        deferred.record_full_access("the optimizer's state_dict")
         flush_moments(state)
         if deferred.reads.is_trainer:
             return state

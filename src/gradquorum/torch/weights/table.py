@@ -1,7 +1,7 @@
 """Placeholder weights, for embeddings whose rows are stored outside PyTorch. They have a gradient, but no values.
 
-The rows are usually in a `gradquorum.Parameters` object, which stores named tables and updates them with an optimizer.
-Each of these tables is a *member* of that object. A *keyed* table is a hash table that adds a row for each new id.
+The rows are usually in a `gradquorum.Parameters` object, which stores named arrays and updates them with an optimizer.
+Each array is a *member* of that object. A *keyed* table is a hash table that adds a row for each new id.
 """
 
 from __future__ import annotations
@@ -54,11 +54,10 @@ class AbstractTableWeight(MemberWeight):
     table: TableSpec
     fetched: Fetched | None = None
 
-    def read_rows(self, ids: NDArray[np.int64], draws_missing: bool) -> NDArray[Any]:
+    def read_rows(self, ids: NDArray[np.int64], initialize_missing: bool) -> NDArray[Any]:
         """Return copies of the rows of `ids`.
 
-        For an id that is absent from a keyed table, return zeros. With `draws_missing`, return the values that its row
-        would be initialized with.
+        For an id that is absent from a keyed table, return its initial values, or zeros if not `initialize_missing`.
         """
         raise NotImplementedError
 
@@ -91,7 +90,7 @@ class AbstractTableWeight(MemberWeight):
         raise NotImplementedError
 
     def check_may_be_left_out(self, what: str) -> None:
-        """Raise if a `state_dict` without this table would be mistaken for a complete one. By default, do nothing."""
+        """Raise if `state_dict` and `load_state_dict` must not skip this table. By default, they may."""
 
     def check_ids(self, ids: Any) -> NDArray[np.int64]:
         """Validate ids of any shape against the table, and return a copy."""
@@ -99,21 +98,23 @@ class AbstractTableWeight(MemberWeight):
             raise InvalidArgumentError(f"{self.member}: expected ids, got a nested tensor; pass its values and offsets")
         return check_ids(self.member, self.table, ids)
 
-    def look_up(self, ids: NDArray[np.int64], padding_idx: int | None, draws_missing: bool) -> tuple[IdGroups, Any]:
+    def look_up(
+        self, ids: NDArray[np.int64], padding_idx: int | None, initialize_missing: bool
+    ) -> tuple[IdGroups, Any]:
         """Group equal ids, and return the groups and a tensor with one row per group.
 
         The ids must already be validated. The tensor's gradient is accumulated in this weight's `.grad`.
         """
-        groups, rows = self._find(ids.ravel(), draws_missing or not self.table.is_keyed)
+        groups, rows = self._find(ids.ravel(), initialize_missing or not self.table.is_keyed)
         padding = groups.place_of(padding_idx)
         if self.table.is_keyed and padding is not None:
             rows = rows if self.fetched is None else rows.copy()
             rows[padding] = 0
         return groups, _Rows.apply(self, rows, groups.distinct, padding)
 
-    def _find(self, ids: NDArray[np.int64], draws_missing: bool) -> tuple[IdGroups, NDArray[Any]]:
+    def _find(self, ids: NDArray[np.int64], initialize_missing: bool) -> tuple[IdGroups, NDArray[Any]]:
         """Group the ids and return the unique ids' rows. Use the prefetched rows if they include every id."""
-        fetched = self.fetched if draws_missing else None
+        fetched = self.fetched if initialize_missing else None
         if fetched is not None and np.array_equal(ids, fetched.ids):
             return fetched.groups, fetched.rows
         groups = get_engine().group_ids(ids)
@@ -123,7 +124,7 @@ class AbstractTableWeight(MemberWeight):
             rows = pick_rows(fetched.groups.distinct, fetched.rows, groups.distinct)
             if rows is not None:
                 return groups, rows
-        return groups, self.read_rows(groups.distinct, draws_missing)
+        return groups, self.read_rows(groups.distinct, initialize_missing)
 
     @classmethod
     def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -148,7 +149,7 @@ class AbstractTableWeight(MemberWeight):
         raise cls._no_values_error(written[0] if written else weight, name, bool(written))
 
     def _without_values(self, empty: Any) -> Self:
-        """Turn the result of `to`, `detach`, etc. into a placeholder. As a plain tensor, it would read as zeros."""
+        """Turn the result of `to`, `detach`, etc. into a placeholder. A plain tensor would seem to hold zeros."""
         other: Self = _compat.make_subclass(type(self), empty.detach(), False)
         other.__dict__.update({name: value for name, value in vars(self).items() if name in self.OWN_ATTRIBUTES})
         other.fetched = None
@@ -168,7 +169,7 @@ class TableWeight(AbstractTableWeight):
     params: Parameters
 
     def __new__(cls, params: Parameters, member: str, requires_grad: bool = True) -> TableWeight:
-        """Create the weight of a member, after checking that the member is a table."""
+        """Create the weight for `member`, which must be two-dimensional."""
         table = check_member("name", check_params(params), member)
         if len(table.shape) != 2:
             raise InvalidArgumentError(
@@ -182,10 +183,12 @@ class TableWeight(AbstractTableWeight):
         """Return a context manager that yields `params`. A subclass may first run pending optimizer steps."""
         return contextlib.nullcontext(self.params)
 
-    def read_rows(self, ids: NDArray[np.int64], draws_missing: bool) -> NDArray[Any]:
+    def read_rows(self, ids: NDArray[np.int64], initialize_missing: bool) -> NDArray[Any]:
         with self.current() as params:
             wanted = {self.member: ids}
-            return (params.lookup(wanted) if draws_missing else params.lookup(wanted, missing="zeros"))[self.member]
+            return (params.lookup(wanted) if initialize_missing else params.lookup(wanted, missing="zeros"))[
+                self.member
+            ]
 
     def num_rows(self) -> int:
         with self.current() as params:

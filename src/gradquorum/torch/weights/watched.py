@@ -3,8 +3,8 @@
 While Adam's updates of a table are deferred, some rows in memory are out of date. The table's weight and Adam's two
 moments are then `Watched` tensors. A *flush* applies the deferred updates to all rows.
 
-A tensor's `deferred` attribute holds these updates. `deferred.use_whole` flushes, and records the cause for the report
-that is printed at exit. `deferred.table` is None if all rows are up to date.
+A tensor's `deferred` attribute holds these updates. `deferred.prepare_full_access` flushes, and records the cause for
+the report that is printed at exit. `deferred.table` is None if all rows are up to date.
 
 The code here reaches PyTorch's own implementations through two context managers: `unguarded` disables a subclass's
 `__torch_function__`, and `undispatched` disables its `__torch_dispatch__`.
@@ -103,10 +103,10 @@ class Watched(Tensor):
     def flushed_memory(self, what: str) -> Tensor:
         """Flush, and return a plain tensor that shares this tensor's memory. `what` names the cause in the report."""
         deferred = self.deferred
-        # While the plain tensor exists, optimizer steps defer no updates. Before it exists, the lock keeps a step in
-        # another thread from making rows out of date again.
+        # Optimizer steps defer no updates while a plain tensor shares the memory. Hold the lock until that tensor
+        # exists, or a step in another thread could defer an update right after the flush.
         with deferred.lock:
-            deferred.use_whole(self, what)
+            deferred.prepare_full_access(self, what)
             return memory_of(self)
 
     def readable(self) -> Tensor | None:
@@ -164,10 +164,10 @@ class Watched(Tensor):
                     return function(*args)
             if name in ("data", "detach") and args:
                 return _alias(function, args[0])
-            if name == "data=" and args[0] is args[1]:  # `Module.to` ends with this assignment if it is a no-op.
+            if name == "data=" and args[0] is args[1]:  # A no-op `Module.to` runs `weight.data = weight`.
                 return None
             if name not in _MAY_DO_NOTHING:
-                _use_whole(name, (*args, *kwargs.values()))
+                _prepare_full_access(name, (*args, *kwargs.values()))
             if name in READ_MEMORY and isinstance(args[0], Watched):
                 return function(args[0].memory().requires_grad_(args[0].requires_grad), *args[1:], **kwargs)
             if all(kind is Tensor or issubclass(kind, Watched) for kind in types):
@@ -183,7 +183,7 @@ class Watched(Tensor):
         name, kwargs = name_of(operator), kwargs or {}
         if name not in _NEED_NO_FLUSH:
             for one in find(Watched, (*args, *kwargs.values())):
-                one.deferred.use_whole(one, name)
+                one.deferred.prepare_full_access(one, name)
         if all(issubclass(kind, Watched) for kind in types):
             with _compat.unguarded(), _compat.undispatched():
                 return operator(*args, **kwargs)
@@ -220,7 +220,7 @@ class Alias(Watched, metaclass=PosesAsTensor):
         """Return up-to-date copies of the given rows. If this tensor is one of Adam's moments, flush first."""
         table = self.deferred.table
         if table and not is_weight_of(table, self):
-            self.deferred.use_whole(self, "a lookup in the optimizer's state")
+            self.deferred.prepare_full_access(self, "a lookup in the optimizer's state")
         return super().read_rows(ids)
 
 
@@ -242,11 +242,11 @@ def _look_up(function: Callable[..., Tensor], args: Sequence[Any], kwargs: dict[
     return rows
 
 
-def _use_whole(name: str, arguments: Sequence[object]) -> None:
+def _prepare_full_access(name: str, arguments: Sequence[object]) -> None:
     """Flush each `Watched` tensor among the arguments of the function `name`."""
     watched = find(Watched, arguments)
     for one in watched:
-        one.deferred.use_whole(one, name)
+        one.deferred.prepare_full_access(one, name)
     if watched and isinstance(watched[0], Watched):  # `count_read` may change the class, so call it last.
         watched[0].count_read(OPERATION_COST)
 
@@ -255,8 +255,8 @@ def _alias(function: Callable[[Tensor], Tensor], source: Watched) -> Tensor:
     """Implement ``.data`` or ``detach()``.
 
     If all rows are up to date, the result is a plain tensor. That tensor raises the memory's reference count, which
-    keeps optimizer steps from deferring updates. If another process owns the table, the result is always an `Alias`,
-    because the owner's reference count does not include this process's tensors.
+    keeps optimizer steps from deferring updates. If another process updates the table, the result is always an `Alias`,
+    because that process cannot see our references.
     """
     deferred = source.deferred
     source.count_read(LOOKUP_COST)

@@ -160,7 +160,7 @@ class Sender:
             options.timeout,
         )
         reply = self._client.exchange(connection, message, outcome_known=False, ahead=True)
-        if type(reply) is m.Judged:  # This is the normal reply. It lists the blocks that the server is done with.
+        if type(reply) is m.ApplyReply:  # This is the normal reply. It lists the blocks that the server is done with.
             connection.give_back(reply.freed, reply.reclaimed)
         elif type(reply) is m.Reclaimed:
             connection.give_back((), reply.reclaimed)

@@ -2,7 +2,7 @@
 
 Each method sends a request through a `Client`, which holds this process's connections to the server. A *round* is the
 gradients of one step. A *take* is a request for their mean or sum, as in `take_grad`. A *spec* describes the
-accumulator's tensors and options. The base class, `AbstractTarget`, documents the public methods.
+accumulator's tensors and options.
 """
 
 from __future__ import annotations
@@ -72,8 +72,8 @@ def open_remote(address: str, shared_name: str, spec: RoundSpec | None, create: 
         if type(reply) is m.Failure:
             return reply
         target = ProcessTarget(client, shared_name, reply, spec or from_spec(reply.spec))
-        # Send an empty request to confirm that the handle arrived. Otherwise the server closes the handle when this
-        # connection ends.
+        # Any further request confirms that the handle arrived, so send one that does nothing. The server closes an
+        # unconfirmed handle when this connection ends.
         connection.channel.send(encode(m.Release(())))
         return target
 
@@ -82,7 +82,7 @@ def open_remote(address: str, shared_name: str, spec: RoundSpec | None, create: 
 
 
 class ProcessTarget(AbstractTarget):
-    """One handle on an accumulator in a server."""
+    """One handle on an accumulator in a server. `AbstractTarget` documents the public methods."""
 
     is_inheritable = True  # A forked child can open its own handle on the same accumulator.
 
@@ -110,12 +110,14 @@ class ProcessTarget(AbstractTarget):
         return self._sender.apply(gradients, options)  # If the handle is closed, the server reports the error.
 
     def apply_plain(self, indices: Any, values: Any, options: ApplyOptions) -> ApplyReceipt | None:
-        return self._sender.apply_plain(indices, values, options)
+        return self._sender.apply_plain(indices, values, options)  # This fast path returns None if `apply` is needed.
 
-    # Takes. `build` converts a round's mean or sum to the caller's result. The server keeps the round until the client
-    # acknowledges it. If the delivery fails, the next take gets the round. An acknowledgment is undone in two cases:
-    # * This process dies before it reads the reply to the acknowledgment.
-    # * An exception such as Ctrl-C interrupts `take`. `give_up` then retracts the acknowledgment.
+    # Takes. With `exact`, a take uses only `num_required` gradients, even if more have arrived. `build` converts their
+    # mean or sum to the caller's result.
+    #
+    # `take` acknowledges the result, and waits for the server to confirm. The next take gets the same round if:
+    # * this process dies before it has read the confirmation, or
+    # * an exception such as Ctrl-C interrupts `take`. `give_up` then retracts any acknowledgment.
 
     def take(self, num_required: int, timeout: float | None, exact: bool, build: Callable[[Merged], T]) -> T:
         self._check_open()
@@ -247,6 +249,7 @@ class ProcessTarget(AbstractTarget):
         """Return a `ThreadedTake` that has not been started.
 
         One of the three `on_` callbacks runs in its thread. `on_result` must release the connection with `check_in`.
+        `is_orphan` returns whether the caller is gone, in which case the take is canceled.
         """
 
         def on_reply(connection: Connection, reply: Any) -> None:

@@ -47,7 +47,7 @@ FROM_SERVER = msgspec.msgpack.Decoder(
     m.Welcome
     | m.Opened
     | m.Lent
-    | m.Judged
+    | m.ApplyReply
     | m.Taken
     | m.Withdrawn
     | m.Result

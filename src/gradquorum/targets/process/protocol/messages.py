@@ -17,7 +17,7 @@ In this table, a "descriptor" is the file descriptor of shared memory. These are
     3 Close             38 Result: the number of gradients discarded
     4 Release           none
     5 Lend              34 Lent, and a descriptor
-    6 Apply             35 Judged, or 47 Reclaimed
+    6 Apply             35 ApplyReply, or 47 Reclaimed
     7 Take              if asked for, 43 Queued and 42 Detached; then 36 Taken or 37 Withdrawn
     8 Cancel            none; the canceled take is answered instead
     9 Acknowledge       Result, if asked for
@@ -289,7 +289,7 @@ class Opened(_Message, tag=33):
 
 
 class Lent(_Message, tag=34):
-    """The reply to `Lend`: a new block, whose descriptor follows. `freed` and `reclaimed` are as in `Judged`."""
+    """The reply to `Lend`: a new block, whose descriptor follows. `freed` and `reclaimed` are as in `ApplyReply`."""
 
     block: Size
     num_bytes: Size
@@ -297,7 +297,7 @@ class Lent(_Message, tag=34):
     reclaimed: Ids
 
 
-class Judged(_Message, tag=35):
+class ApplyReply(_Message, tag=35):
     """The reply to `Apply`: the fields of the `ApplyReceipt`, and changes to the connection's blocks."""
 
     status: Annotated[int, Meta(ge=0, le=15)]

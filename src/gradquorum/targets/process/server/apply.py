@@ -67,7 +67,7 @@ def handle_lend(server: ServerContext, peer: Peer, message: m.Lend) -> tuple[m.L
     ), descriptor
 
 
-def handle_apply(server: ServerContext, peer: Peer, message: m.Apply) -> m.Judged | m.Reclaimed:
+def handle_apply(server: ServerContext, peer: Peer, message: m.Apply) -> m.ApplyReply | m.Reclaimed:
     """Apply a gradient. The reply also tells the client which of its blocks are freed or reclaimed."""
     # `_apply` is a separate function so that its views of the block are deleted on return. The block is then reusable,
     # unless the accumulator uses it in place.
@@ -76,7 +76,7 @@ def handle_apply(server: ServerContext, peer: Peer, message: m.Apply) -> m.Judge
         return m.Reclaimed(peer.buffers.reclaimed())
     if server.budget.waiting:  # Other requests are waiting for memory, so this client must not keep unused blocks.
         peer.buffers.reclaim()
-    return m.Judged(*pack_receipt(receipt), peer.buffers.freed(), peer.buffers.reclaimed())
+    return m.ApplyReply(*pack_receipt(receipt), peer.buffers.freed(), peer.buffers.reclaimed())
 
 
 def _apply(server: ServerContext, peer: Peer, message: m.Apply) -> ApplyReceipt | None:

@@ -1,8 +1,9 @@
 """Server side of one connection: a thread that does the handshake, then handles one request at a time.
 
-A *session* is all connections of one client process. A *take* is one `take_grad` call. After the client acknowledges
-the result, it can still *retract* (undo) the take for a short time, for example after Ctrl-C. When that time is over,
-the take becomes *final*, and its gradients are freed.
+The server shares accumulators between processes. A *session* is all connections of one client process.
+
+A *take* is one `take_grad` call. For a short time after acknowledging the result, the client can still *retract* (undo)
+the take, for example after Ctrl-C. Then the take becomes *final*, and its gradients are freed.
 """
 
 from __future__ import annotations
@@ -23,13 +24,13 @@ from gradquorum.targets.process.protocol.codec import FROM_CLIENT, encode, to_fa
 from gradquorum.targets.process.protocol.messages import (
     VERSION,
     Apply,
+    ApplyReply,
     Control,
     Failure,
     GetState,
     Goodbye,
     Hello,
     Join,
-    Judged,
     Leave,
     LoadState,
     Reclaimed,
@@ -44,16 +45,13 @@ from gradquorum.targets.process.server.peer import Peer
 _RETRACT_SECONDS = 0.1
 """How long a take can be retracted after its acknowledgment, unless the client sends another request first."""
 _RELIED_ON = (Apply, Join, Leave, LastSequence, NumAccepted)
-"""Workers rely on the replies to these requests.
-
-If the server saves each change to disk before it replies, a failed save makes such a request fail.
-"""
+"""The requests whose replies must stay true after a restart. With `saves_each_change`, they fail if the save fails."""
 
 _logger = logging.getLogger("gradquorum")
 
 
 class Connection:
-    """The request loop for one client connection, whose state is in a `Peer`. It runs in its own thread."""
+    """The request loop for one client connection. It runs in its own thread. `peer` holds the connection's state."""
 
     def __init__(self, server: ServerContext, peer: Peer) -> None:
         self._server = server
@@ -115,14 +113,13 @@ class Connection:
         if kind is Goodbye:
             peer.session.orderly = True
             return False
-        # A read-only request may come from a signal handler that has interrupted the client's `take_grad`. The handler
-        # may still raise, which retracts the take. So a read-only request must not make the take final early.
+        # A new request normally makes the take final. But a read-only request may come from a signal handler that has
+        # interrupted the client's `take_grad`. If that handler goes on to raise, the client must be able to retract.
         may_raise = _is_query(message) and peer.busy_since < final_at
-        # Any other request makes the take final, except `Retract` and `Release`. `Release` is exempt because the client
-        # may send one just ahead of a read-only request, to report garbage-collected accumulators.
+        # `Release` reports garbage-collected accumulators. It is exempt because it may precede a read-only request.
         if peer.take.acknowledged and kind not in (Retract, Release) and not may_raise:
             peer.take.finalize()
-        peer.opened = None
+        peer.opened = None  # A new request proves that the client has received the reply to any earlier `Open`.
         reply = self._reply(message)
         peer.request = None
         del message
@@ -170,8 +167,8 @@ class Connection:
             try:
                 self._peer.session.get(message.handle)[0].save()
             except BaseException as error:
-                # `Judged`, the reply to `Apply`, will not be sent. Keep its list of freed memory for the next reply.
-                if type(reply) is Judged:
+                # An error replaces this reply, so a later reply must tell the client which shared memory was freed.
+                if type(reply) is ApplyReply:
                     self._peer.buffers.restore_notices(reply.freed, reply.reclaimed)
                 if not isinstance(error, GradQuorumError):
                     raise

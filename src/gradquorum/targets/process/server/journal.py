@@ -1,11 +1,11 @@
 """The writer of an accumulator's journal, for a server that saves each gradient before it replies to the worker.
 
 A *snapshot* is a file with the accumulator's whole state. The *journal* is an append-only file of the changes since the
-last snapshot. The snapshot and each record in the journal store a `Link`, which ties the records to their snapshot.
+last snapshot. Each snapshot has an identifier, its `Link`. The journal's records store the link of their snapshot.
 
-The journal file is created before a snapshot that refers to it is written. It is emptied only after a newer snapshot is
-on disk. A failed write or a crash can leave an incomplete record. Nothing more is appended until a new snapshot is
-written, so an incomplete record is always the last one.
+A snapshot with a link needs its journal, so the journal file is created first. The journal is emptied only after a
+newer snapshot is on disk. A failed write or a crash can leave an incomplete record. Nothing more is appended until a
+new snapshot is written, so an incomplete record is always the last one.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class Journal:
     def __init__(self, snapshot_path: str) -> None:
         self.path = journal_path(snapshot_path)
         self.link: Link | None = None
-        """The link of the latest snapshot, or None if that snapshot needs no journal.
+        """The link of the latest snapshot, or None if that snapshot was saved without a journal.
 
         It is set before the snapshot is written, so after a failed write the file on disk may have an older link.
         """
@@ -110,10 +110,10 @@ def _empty(descriptor: int) -> None:
 
 
 class JournalCompactor(Compactor):
-    """Sums accumulated gradients early, to save memory. It skips unsaved gradients, unless memory is short.
+    """Saves memory by replacing the oldest gradients of the current step with their sum.
 
-    The journal records gradients one by one, which is impossible once they are summed. A `Prefix` lists the oldest
-    gradients of the current step. `num_mergeable` returns how many of them may be summed.
+    The journal records gradients one by one. So a gradient is summed only after it is on disk, unless memory is short.
+    A `Prefix` lists the oldest gradients, and `num_mergeable` returns how many of them may be summed.
     """
 
     def __init__(self, spec: RoundSpec, reducers: Sequence[Any], num_mergeable: Callable[[Prefix], int]) -> None:
@@ -121,7 +121,7 @@ class JournalCompactor(Compactor):
         self._num_mergeable = num_mergeable
 
     def _merged_prefix(self, prefix: Prefix, growth: float | None) -> tuple[Contribution | None, float]:
-        # `growth` is None in a routine compaction. Any other value means that memory is needed now, so skip nothing.
+        # `growth` is None in a routine compaction. Any other value means that memory is short, so sum them all.
         if growth is None:
             del prefix.contributions[self._num_mergeable(prefix) :]
             prefix.num_bytes = sum(contribution.num_bytes for contribution in prefix.contributions)

@@ -1,11 +1,11 @@
 """The client side of `apply_grad`: coalesces the gradient, sends its rows to the shards, then tells the coordinator.
 
 The *shards* are the Ray actors that store the rows. The *coordinator* is the actor that accepts or rejects a gradient.
-It gets only the gradient's metadata, called an *offer*. Its reply, a `Judged`, holds the receipt for the user.
+It gets only the gradient's metadata, called an *offer*. Its reply holds the *receipt*, the result of `apply_grad`.
 
 When an actor dies, the accumulator rolls back to an earlier state, and may lose gradients that it had accepted. The
 period between two rollbacks is an *incarnation*. In this file, `seen` is the number of the latest incarnation that this
-process knows of. Each call passes `seen`, and gets the reply `Void` if that incarnation has ended.
+process knows of. Each call passes `seen`, and gets the reply `Aborted` if that incarnation has ended.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ from gradquorum.core.system.clock import Deadline
 from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.targets.coalescing import coalesce
 from gradquorum.targets.ray.client.calls import Call
-from gradquorum.targets.ray.client.session import Client, Loss
-from gradquorum.targets.ray.protocol.codec import PackedAnswers, pack_offers, pack_rows, unpack_judged
-from gradquorum.targets.ray.protocol.messages import Failure, Judged, Part, PartMetadata, Prepared, Void
+from gradquorum.targets.ray.client.session import Client, RetryCause
+from gradquorum.targets.ray.protocol.codec import PackedAnswers, pack_offers, pack_rows, unpack_replies
+from gradquorum.targets.ray.protocol.messages import Aborted, ApplyReply, Failure, Part, PartMetadata, Prepared
 from gradquorum.targets.ray.protocol.sharding import dense_shard
 
-OfferCall = Call[PackedAnswers | Void]
+OfferCall = Call[PackedAnswers | Aborted]
 
 _MAX_PLAIN_COPY = 1 << 20
 """The largest buffer that Ray copies with a plain `memcpy` (kMemcopyDefaultThreshold in its serializer)."""
@@ -45,11 +45,11 @@ _WITHDRAW_SECONDS = 5.0
 
 
 class Sender:
-    """The sender of one accumulator object's gradients. It is immutable after `__init__`."""
+    """Sends gradients to an accumulator on Ray. A sender is immutable after `__init__`."""
 
     def __init__(self, client: Client, number: int, spec: RoundSpec) -> None:
         self._client = client
-        self._number = number  # Identifies the accumulator object to the coordinator.
+        self._number = number  # Tells the coordinator which of the user's accumulator objects is calling.
         self._finite_checkers = make_reducers(spec) if spec.options.on_nonfinite != "keep" else None
         self._split = get_engine(spec.options.engine).split
         self._mergers = make_mergers(spec)
@@ -58,13 +58,13 @@ class Sender:
         """Submit a gradient. The gradient is always copied, so the caller may reuse its arrays immediately.
 
         Args:
-            gradients: the validated gradient, with one entry for each *member*, a table or dense parameter.
+            gradients: the validated gradient, with one entry per *member*. A member is a table or a dense parameter.
             options: the other arguments of `apply_grad`.
 
         Raises:
             GradQuorumError: any error that an in-process accumulator would raise.
-            UnavailableError: a rollback has lost earlier gradients of this worker, which the error lists. This gradient
-                was not accepted, unless the error's `outcome_known` is False, in which case it may have been.
+            UnavailableError: a rollback has lost earlier gradients of this worker, which the error lists. If the
+                error's `outcome_known` is True, this gradient was not accepted. If False, it may have been accepted.
         """
         return self.call_with_retry(self.prepare(gradients, options), threading.get_ident())
 
@@ -87,16 +87,17 @@ class Sender:
         seen = self._client.incarnation
         with contextlib.suppress(RayError, GradQuorumError):
             call = self.send_together(seen, prepared, [])
-            if call is not None and not isinstance(packed := self._client.get(call), Void):
-                answers = zip(prepared, unpack_judged(packed), strict=True)
-                receipts = [self.receipt(one.options, judged, thread, seen) for one, judged in answers]
-                return not any(isinstance(receipt, Void) for receipt in receipts)
+            if call is not None and not isinstance(packed := self._client.get(call), Aborted):
+                answers = zip(prepared, unpack_replies(packed), strict=True)
+                receipts = [self.receipt(one.options, reply, thread, seen) for one, reply in answers]
+                return not any(isinstance(receipt, Aborted) for receipt in receipts)
         return False
 
     def send_together(self, seen: int, prepared: Sequence[Prepared], put_calls: list[Any]) -> OfferCall | None:
-        """Call `send`. Return None instead if a rollback has lost gradients and the user has not been told yet.
+        """Register the gradients' workers, send the gradients, and return the call to the coordinator.
 
-        The caller must then apply each gradient separately, which raises the error that tells the user.
+        If a rollback has lost gradients and the user has not been told yet, send nothing and return None. The caller
+        must then apply each gradient separately, which raises the error that tells the user.
         """
         workers = [one.options.worker for one in prepared]
         if any(self._client.in_flight.has_unreported(worker) for worker in workers):
@@ -115,7 +116,7 @@ class Sender:
 
         client, options, put_calls = self._client, prepared.options, list[Call[Any]]()
 
-        def attempt(seen: int) -> ApplyReceipt | Void:
+        def attempt(seen: int) -> ApplyReceipt | Aborted:
             client.check()
             client.in_flight.report(client.reason, options.worker)  # Raise if a rollback has lost earlier gradients.
             if options.worker is not None:
@@ -133,21 +134,26 @@ class Sender:
                 raise
             if isinstance(answer, Failure):
                 raise answer.error
-            return answer if isinstance(answer, Void) else self.receipt(options, unpack_judged(answer)[0], thread, seen)
+            return (
+                answer
+                if isinstance(answer, Aborted)
+                else self.receipt(options, unpack_replies(answer)[0], thread, seen)
+            )
 
-        def on_loss(seen: int, loss: Loss) -> None:
+        def on_retry(seen: int, cause: RetryCause) -> None:
             nonlocal prepared
-            if not isinstance(loss, Void):
+            if not isinstance(cause, Aborted):
                 may_have_counted = self.may_have_arrived(put_calls)
                 client.in_flight.report(client.reason, options.worker, outcome_known=not may_have_counted)
+                # Without a sequence number, the accumulator could not recognize the retry as a duplicate.
                 if options.sequence is None and may_have_counted:
                     words = (
-                        f"a call was lost, because {client.reason or loss}; whether the gradient counted is not known"
+                        f"a call was lost, because {client.reason or cause}; whether the gradient counted is not known"
                     )
-                    raise UnavailableError(words, outcome_known=False) from loss
+                    raise UnavailableError(words, outcome_known=False) from cause
             prepared = self.renewed(prepared)
 
-        return client.retry(attempt, on_loss)
+        return client.retry(attempt, on_retry)
 
     def _withdraw(self, prepared: Prepared, call: OfferCall | None, thread: int, seen: int) -> str | None:
         """Cancel the offer of an interrupted apply. If it may be too late to cancel, return a note for the user.
@@ -158,10 +164,12 @@ class Sender:
         try:
             client.submit(client.coordinator.withdraw_offer, client.token, prepared.number)
             answer = None if call is None else client.get(call, _WITHDRAW_SECONDS)
-            if answer is None or isinstance(answer, Void):
+            if answer is None or isinstance(answer, Aborted):
                 return None
-            receipt = self.receipt(prepared.options, unpack_judged(answer)[0], thread, seen)
-            return None if isinstance(receipt, Void) else f"the gradient was already processed: {receipt.status.name}"
+            receipt = self.receipt(prepared.options, unpack_replies(answer)[0], thread, seen)
+            return (
+                None if isinstance(receipt, Aborted) else f"the gradient was already processed: {receipt.status.name}"
+            )
         except GradQuorumError as error:
             if getattr(error, "outcome_known", True):
                 return None
@@ -170,15 +178,15 @@ class Sender:
         return "whether the gradient counts is not known"
 
     def receipt(
-        self, options: ApplyOptions, judged: Judged | Failure | Void, thread: int, seen: int
-    ) -> ApplyReceipt | Void:
+        self, options: ApplyOptions, reply: ApplyReply | Failure | Aborted, thread: int, seen: int
+    ) -> ApplyReceipt | Aborted:
         """Return the receipt from a reply, or raise its error. Track the gradient in case a rollback loses it."""
-        if isinstance(judged, Failure):
-            raise judged.error
-        if isinstance(judged, Void):
-            return judged
-        self._client.in_flight.note(options, judged, thread, seen)
-        return judged.receipt
+        if isinstance(reply, Failure):
+            raise reply.error
+        if isinstance(reply, Aborted):
+            return reply
+        self._client.in_flight.note(options, reply, thread, seen)
+        return reply.receipt
 
     def may_have_arrived(self, put_calls: Sequence[Call[Any]]) -> bool:
         """Return whether an offer without a reply may have reached the coordinator.
@@ -250,6 +258,7 @@ class Sender:
         if self._finite_checkers is None:
             return True
         values = gradient[:2] if isinstance(gradient, CheckedSparse) else gradient[:1]
+        # `block` sums the rows of repeated ids. `lend=True` lets it avoid a copy.
         finite: bool = self._finite_checkers[member].block(*values, lend=True, check_finite=True).finite
         return finite
 
@@ -267,7 +276,7 @@ class Sender:
         indices, values = coalesce(self._mergers[member], gradient)
         num_bytes, shape = indices.nbytes + values.nbytes, values.shape[1:]
         values = np.ascontiguousarray(values)
-        is_lent = values is gradient.values and gradient.borrowed
+        is_lent = values is gradient.values and gradient.borrowed  # Whether `values` is still the user's memory.
         if num_shards == 1 and len(values) and values.nbytes and not (keep and is_lent):
             return num_bytes, [(0, Part(len(indices), shape, (indices, *_buffers(values))))]
         split = self._split(indices, values, num_shards, self._client.bounds)
@@ -278,7 +287,7 @@ class Sender:
 def _pieces(rows: PackedRows) -> tuple[Any, ...]:
     """Return the ids and values of `rows` in one buffer, or in two buffers if they are large.
 
-    Smaller buffers are more likely to stay within `_MAX_PLAIN_COPY`, above which Ray starts six threads for a copy.
+    Ray starts six threads to copy a buffer larger than `_MAX_PLAIN_COPY`. Two smaller buffers may avoid that cost.
     """
     if len(rows.memory) <= _MAX_PLAIN_COPY:
         return (rows.memory,)
@@ -287,5 +296,5 @@ def _pieces(rows: PackedRows) -> tuple[Any, ...]:
 
 
 def _buffers(values: NDArray[Any]) -> tuple[Any, ...]:
-    """Return `(values as bytes,)`, or `()` if empty. Bytes are needed because some dtypes lack the buffer protocol."""
+    """Return one buffer, or none for an empty array. Use uint8, because some dtypes lack the buffer protocol."""
     return (np.ascontiguousarray(values).reshape(-1).view(np.uint8),) if values.size else ()

@@ -20,7 +20,7 @@ from gradquorum.core.rounds.membership import Worker, sort_workers
 from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.system.locks import new_rlock
 from gradquorum.core.values.receipts import ApplyStatus
-from gradquorum.targets.ray.protocol.messages import Judged, Resumed, WorkerProgress
+from gradquorum.targets.ray.protocol.messages import ApplyReply, Resumed, WorkerProgress
 
 _KEPT = (ApplyStatus.ACCEPTED, ApplyStatus.DEFERRED)
 
@@ -64,9 +64,9 @@ class InFlight:
         with self._lock:
             return list(self._accepted)
 
-    def note(self, options: ApplyOptions, judged: Judged, thread: int, incarnation: int) -> None:
+    def note(self, options: ApplyOptions, reply: ApplyReply, thread: int, incarnation: int) -> None:
         """Track a gradient, given the accumulator's reply to it. Forget the gradients that have been delivered."""
-        receipt, serial = judged.receipt, judged.serial
+        receipt, serial = reply.receipt, reply.serial
         # If the gradient is a duplicate, `first_status` is the status of the original.
         kept = receipt.status in _KEPT or receipt.first_status in _KEPT
         if ApplyStatus.DEFERRED in (receipt.status, receipt.first_status):
@@ -74,7 +74,7 @@ class InFlight:
         with self._lock:
             rollback = self._rollback_after(incarnation)
             if rollback is None:
-                for other in (other for other in list(self._unsequenced) if other < judged.watermark):
+                for other in (other for other in list(self._unsequenced) if other < reply.watermark):
                     self._unsequenced.pop(other, None)
             if options.worker is not None and options.sequence is not None:
                 serials = {options.sequence: serial} if kept else {}
@@ -82,7 +82,7 @@ class InFlight:
                     _add(self._accepted, options.worker, serials, thread)
                     accepted = self._accepted[options.worker].serials
                     before = dict(accepted)
-                    for sequence in before.keys() - _undelivered(before, judged.marks, judged.watermark):
+                    for sequence in before.keys() - _undelivered(before, reply.marks, reply.watermark):
                         accepted.pop(sequence, None)
                 else:
                     self._lose(options.worker, serials, thread, incarnation, rollback)
@@ -119,7 +119,7 @@ class InFlight:
         if lost:
             _add(self._lost, worker, lost, thread)
 
-    def void(self, ended: int, resumed: Resumed) -> None:
+    def roll_back(self, ended: int, resumed: Resumed) -> None:
         """Determine which gradients were lost when the incarnation `ended` was rolled back."""
         with self._lock:
             self._ended, self._resumed = ended, resumed

@@ -5,7 +5,7 @@ that accepts or rejects the gradient. The coordinator replies with a receipt, th
 
 When an actor dies, the accumulator rolls back to an earlier state. The period between two rollbacks is an
 *incarnation*. Each batch carries `seen`, the number of the latest incarnation that this process knows of. If that
-incarnation has ended, the batch gets the reply `Void`, and its gradients are resent one by one.
+incarnation has ended, the batch gets the reply `Aborted`, and its gradients are resent one by one.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.targets.futures import SteadyFuture
 from gradquorum.targets.ray.client.apply import OfferCall, Sender
 from gradquorum.targets.ray.client.session import Client
-from gradquorum.targets.ray.protocol.codec import unpack_judged
-from gradquorum.targets.ray.protocol.messages import Failure, Judged, Prepared, Void
+from gradquorum.targets.ray.protocol.codec import unpack_replies
+from gradquorum.targets.ray.protocol.messages import Aborted, ApplyReply, Failure, Prepared
 
 _MAX_CALLS = 2
 """The maximum number of concurrent calls. The coordinator handles one batch while the next is assembled."""
@@ -123,12 +123,12 @@ class SubmittingTarget:
 
     def _finish(self, batch: list[_Submitted], seen: int, call: OfferCall | None, put_calls: list[Any]) -> None:
         """Resolve the futures of a batch. A gradient that got no reply is retried separately."""
-        answers: list[Judged | Failure | Void] | None = None
+        answers: list[ApplyReply | Failure | Aborted] | None = None
         unsaved: UnavailableError | None = None
         if call is not None:
             try:
                 packed = self._client.get(call)
-                answers = [packed] * len(batch) if isinstance(packed, Void) else unpack_judged(packed)
+                answers = [packed] * len(batch) if isinstance(packed, Aborted) else unpack_replies(packed)
             except GradQuorumError as error:
                 call = None  # The coordinator replied with an error, so treat the batch as not sent.
                 if isinstance(error, UnavailableError) and not error.outcome_known:
@@ -147,7 +147,7 @@ class SubmittingTarget:
                     self._client.resume(seen)
                     raise _unknown_outcome_error()
                 receipt = None if answers is None else self._sender.receipt(options, answers[i], one.thread, seen)
-                if receipt is None or isinstance(receipt, Void):
+                if receipt is None or isinstance(receipt, Aborted):
                     receipt = self._sender.call_with_retry(self._sender.renewed(one.prepared), one.thread)
             except BaseException as error:
                 self._end(one.future.set_exception, error)

@@ -95,7 +95,7 @@ class Placement(NamedTuple):
 
 
 class ShardReader(AbstractReader):
-    """A reader that calls the shards directly, so it still works after the accumulator has closed.
+    """A reader that calls the shards directly, so it still works after the gradients' accumulator is closed.
 
     A shard that dies loses its rows. With `waits_for_chief`, the reader waits for the chief to restore the tables. The
     chief's own reader must raise instead, because that error is what makes the chief restore them.
@@ -108,7 +108,7 @@ class ShardReader(AbstractReader):
         self._waits_for_chief = waits_for_chief
         self._caller = Caller()
         self.last_step = 0
-        """The latest known step of the tables. `step` returns it if the shards cannot be read."""
+        """The latest known step of the tables. The `step` property falls back to it if the shards cannot be read."""
 
     @property
     def step(self) -> int:
@@ -117,16 +117,16 @@ class ShardReader(AbstractReader):
         except GradQuorumError:
             return self.last_step
 
-    def lookup(self, ids: Wanted, timeout: float | None, draws_missing: bool = True) -> Rows:
+    def lookup(self, ids: Wanted, timeout: float | None, initialize_missing: bool = True) -> Rows:
         """Return the rows of `ids`, which maps each table's name to its ids, or to None for the whole table.
 
-        An id that is absent from a keyed table gets its initial values if `draws_missing` is set, and otherwise zeros.
+        An id that is absent from a keyed table gets its initial values, or zeros if `initialize_missing` is False.
         """
         tables, deadline = self._placement.tables, Deadline(timeout)
         large = [name for name, wanted in ids.items() if wanted is None and self._is_large(name)]
         while True:
             small = {name: one for name, one in ids.items() if name not in large}
-            arrays, versions = self._fetch(small, deadline, draws_missing)
+            arrays, versions = self._fetch(small, deadline, initialize_missing)
             for name in large:
                 arrays[name] = np.empty(tables[name].shape, tables[name].dtype.name)
                 for piece in self._placement.pieces(name, len(arrays[name])):
@@ -172,7 +172,7 @@ class ShardReader(AbstractReader):
         return math.prod(shape) * dtype.itemsize > _PIECE_BYTES
 
     def _fetch(
-        self, ids: Wanted, deadline: Deadline, draws_missing: bool = True
+        self, ids: Wanted, deadline: Deadline, initialize_missing: bool = True
     ) -> tuple[dict[str, NDArray[Any]], set[Version]]:
         """Return the rows, and the versions (generation and step) that the shards reported."""
         placement = self._placement
@@ -190,7 +190,7 @@ class ShardReader(AbstractReader):
             routes[name] = placement.route(name, distinct), inverse
             for shard, positions in routes[name][0]:
                 requests.setdefault(shard, {})[name] = distinct[positions]
-        calls = {shard: (TableSet.lookup, one, draws_missing) for shard, one in (requests or {0: {}}).items()}
+        calls = {shard: (TableSet.lookup, one, initialize_missing) for shard, one in (requests or {0: {}}).items()}
         answers = self._ask(calls, deadline)
         arrays = {}
         for name, (route, inverse) in routes.items():
@@ -224,6 +224,7 @@ class ShardReader(AbstractReader):
         while True:
             caller.check()
             timeout = None if deadline.timeout is None else deadline.left()
+            # A shard replies only after it has applied the latest update that this process knows of (`stamp_seen`).
             options = stamp_seen(self._placement.shared_name), timeout, self._waits_for_chief
             try:
                 calls = {
@@ -259,7 +260,7 @@ class ShardReader(AbstractReader):
 
 
 class _Connection:
-    """Connects to Ray when it is unpickled. It is pickled first, because unpickling an actor needs a connection."""
+    """Unpickling this object connects to Ray. It must precede the shards, whose handles need Ray to be unpickled."""
 
     def __reduce__(self) -> tuple[object, ...]:
         return connected_ray, ()

@@ -5,7 +5,7 @@ Each accumulator object in the process has a numbered *handle* in the session.
 
 When an actor dies, the accumulator rolls back to its last saved state. The period between two rollbacks is an
 *incarnation*. Each call carries `seen`, the number of the latest incarnation that this process knows. If that
-incarnation has ended, the coordinator replies with a `Void` message, and `Client.resume` switches to the new one.
+incarnation has ended, the coordinator replies with an `Aborted` message, and `Client.resume` switches to the new one.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from gradquorum.targets.ray._compat import actor_id
 from gradquorum.targets.ray.client.calls import Caller, future_of, raise_unless_lost
 from gradquorum.targets.ray.client.in_flight import InFlight
 from gradquorum.targets.ray.cluster import ACTOR_OPTIONS, actor_name, find_actor, placed, runtime_context
-from gradquorum.targets.ray.protocol.messages import Abandoned, Opened, Published, Resumed, Stamp, Void
+from gradquorum.targets.ray.protocol.messages import Abandoned, Aborted, Opened, Published, Resumed, Stamp
 from gradquorum.targets.ray.shutdown import while_connected
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
-Loss = Void | Exception
+RetryCause = Aborted | Exception
 """The reason that a call has no result: its incarnation has ended, or Ray failed to complete (*lost*) the call."""
 
 _RESTART_SECONDS = 60.0
@@ -248,19 +248,21 @@ class Client(Caller):
         self.check()
         return self.call(method, *arguments)
 
-    def ask(self, method: Callable[[bytes, int, *Ts], Awaitable[T | Void]], *arguments: *Ts, once: bool = False) -> T:
+    def ask(
+        self, method: Callable[[bytes, int, *Ts], Awaitable[T | Aborted]], *arguments: *Ts, once: bool = False
+    ) -> T:
         """Call a coordinator method in the current incarnation, and retry after a rollback.
 
         Raises:
             UnavailableError: `once` is set and the reply was lost, so the call cannot safely be retried.
         """
 
-        def on_loss(seen: int, loss: Loss) -> None:
-            if once and not isinstance(loss, Void):
-                words = f"a call was lost, because {self.reason or loss}; whether it took effect is not known"
-                raise UnavailableError(words, outcome_known=False) from loss
+        def on_retry(seen: int, cause: RetryCause) -> None:
+            if once and not isinstance(cause, Aborted):
+                words = f"a call was lost, because {self.reason or cause}; whether it took effect is not known"
+                raise UnavailableError(words, outcome_known=False) from cause
 
-        return self.retry(lambda seen: self.attempt(method, seen, *arguments), on_loss)
+        return self.retry(lambda seen: self.attempt(method, seen, *arguments), on_retry)
 
     def control(self, number: int, operation: Operation[Any]) -> Any:
         """Run a short operation on a handle, such as reading the step, and return the coordinator's answer."""
@@ -268,13 +270,13 @@ class Client(Caller):
 
     def retry(
         self,
-        attempt: Callable[[int], T | Void],
-        on_loss: Callable[[int, Loss], None] = lambda seen, loss: None,
+        attempt: Callable[[int], T | Aborted],
+        on_retry: Callable[[int, RetryCause], None] = lambda seen, cause: None,
         seen: int | None = None,
     ) -> T:
-        """Repeat `attempt(incarnation)` until it is neither lost nor answered with `Void`. Raise as `resume` does.
+        """Repeat `attempt(incarnation)` until it is neither lost nor answered with `Aborted`. Raise as `resume` does.
 
-        `on_loss` is called after each reconnect, and may raise. If the first attempt waits for a call that was already
+        `on_retry` is called after each reconnect, and may raise. If the first attempt waits for a call that was already
         sent, pass that call's incarnation as `seen`.
         """
         from ray.exceptions import RayError
@@ -285,12 +287,12 @@ class Client(Caller):
                 answer = attempt(seen)
             except RayError as error:
                 self.resume(seen, error)
-                on_loss(seen, error)
+                on_retry(seen, error)
             else:
-                if not isinstance(answer, Void):
+                if not isinstance(answer, Aborted):
                     return answer
                 self.resume(seen)
-                on_loss(seen, answer)
+                on_retry(seen, answer)
             seen = self.incarnation
 
     def open(self, spec: RoundSpec | None, deadline: Deadline) -> tuple[int, Opened]:
@@ -501,7 +503,7 @@ class Client(Caller):
                         time.sleep(_RETRY_SECONDS)
                         return
                     self.reason = resumed.reason
-                    self.in_flight.void(seen, resumed)
+                    self.in_flight.roll_back(seen, resumed)
                     self.is_durable = resumed.is_durable
                     self.incarnation = resumed.incarnation
 
@@ -531,7 +533,7 @@ class Client(Caller):
             ) from reason
         time.sleep(_RETRY_SECONDS)
 
-    def raise_void(self, cause: BaseException | None = None) -> NoReturn:
+    def raise_aborted(self, cause: BaseException | None = None) -> NoReturn:
         """Raise the error for a `take_grad` call whose gradients were lost in a rollback."""
         raise UnavailableError(
             f"the current round was lost, because {self.reason}; each worker's next call reports what to resend"

@@ -1,8 +1,8 @@
 """The Ray client for `Parameters`, the class that stores and updates tables like a parameter server.
 
 This code runs in a *chief*, a process that has created a `Parameters` object. Several chiefs can share the same tables.
-The *shards* are the Ray actors that store the tables' rows. The *coordinator* is the actor that counts an accumulator's
-gradients and starts each update.
+One accumulator collects the gradients of all tables. Each table is a *member* of it. The *shards* are the Ray
+actors that store the tables' rows. The *coordinator* is the actor that counts the gradients and starts each update.
 
 Updates go through the coordinator. For everything else, the chief calls the shards directly. It pauses updates before
 it writes or saves. If a shard dies, the chief rolls all tables back to the checkpoint, and reports that with an error.
@@ -53,7 +53,7 @@ from gradquorum.targets.ray.client.reader import Placement, ShardReader
 from gradquorum.targets.ray.client.session import Client, release_later
 from gradquorum.targets.ray.client.take import Taker
 from gradquorum.targets.ray.cluster import shard_name
-from gradquorum.targets.ray.protocol.messages import Published, Void
+from gradquorum.targets.ray.protocol.messages import Aborted, Published
 from gradquorum.targets.ray.protocol.parameters import Layout, MemberStep, TableStatus, Version
 from gradquorum.targets.ray.protocol.sharding import dense_shard
 from gradquorum.targets.ray.tables import ShardTables
@@ -87,7 +87,8 @@ class _Maker(Caller):
 
     def join(self) -> None:
         """Register with each shard. A shard allocates its tables if it has none yet."""
-        # Wrap each reference in a list, or Ray would wait for its result.
+        # A `keepalive` call never returns. A shard awaits its `ObjectRef`, which raises when this chief dies. Wrap the
+        # `ObjectRef` in a list, or Ray would wait for its result before running `join`.
         alive = [[self.submit(shard.keepalive)] for shard in self._shards]
         each = {i: (self.token, alive[i], layout, self._is_recoverable) for i, layout in enumerate(self._layouts)}
         self.ask_some(ShardTables.join, each)
@@ -159,7 +160,7 @@ class ShardStore(AbstractStore):
         self.reader = ShardReader(self._placement, shards, spec.options.engine, waits_for_chief=False)
         self._lock = new_rlock()
         self._unreported: dict[str, int] = {}
-        """The last rollback's step, for each kind of call ("update" or "other") that must still report the rollback."""
+        """The kinds of call ("update", "other") that have yet to report a rollback. Values are the restored step."""
         self._is_closed, self.num_loads = False, 0
         self._promised_step: int | None = None
         """The step that the last `update_members` should lead to. `_paused` checks that the tables have reached it."""
@@ -195,7 +196,7 @@ class ShardStore(AbstractStore):
             finally:
                 self._ask_coordinator(coordinator.resume_updates, number)
 
-    def _ask_coordinator(self, method: Callable[[bytes, int, int], Awaitable[R | Void]], number: int) -> R | None:
+    def _ask_coordinator(self, method: Callable[[bytes, int, int], Awaitable[R | Aborted]], number: int) -> R | None:
         """Call a coordinator method, and return its reply, or None if the accumulator is closed."""
         with contextlib.suppress(ClosedError):
             return self._client.ask(method, number)
@@ -204,8 +205,8 @@ class ShardStore(AbstractStore):
     def _recovering(self, call: Callable[[], R], kind: str | None = "other") -> R:
         """Return `call()`. If a shard has lost its tables, roll all tables back to the checkpoint.
 
-        `kind` decides what follows a rollback. If it is "update" or "other", an error reports the rollback. If it is
-        None, `call` is retried.
+        After a rollback, retry `call` if `kind` is None, and otherwise raise. `kind` is "update" if `call` is part of
+        an update, and "other" if not.
 
         Raises:
             UnavailableError: the tables were rolled back to their checkpoint, or are permanently lost.
@@ -234,7 +235,7 @@ class ShardStore(AbstractStore):
             _logger.warning("a shard has lost its parameters; all tables were rolled back to step %d", step)
 
     def _report_rollback(self, kind: str | None) -> None:
-        """Raise if this is the first call, or the first update, since a rollback. Do nothing if `kind` is None."""
+        """Raise in the first call after a rollback, and also in the first update. Do nothing if `kind` is None."""
         if kind is None:
             return
         with self._lock:
@@ -307,8 +308,8 @@ class ShardStore(AbstractStore):
 
     # Reading and writing
 
-    def lookup(self, ids: Wanted, timeout: float | None, draws_missing: bool = True) -> Rows:
-        return self._recovering(functools.partial(self.reader.lookup, ids, timeout, draws_missing), None)
+    def lookup(self, ids: Wanted, timeout: float | None, initialize_missing: bool = True) -> Rows:
+        return self._recovering(functools.partial(self.reader.lookup, ids, timeout, initialize_missing), None)
 
     def between_updates(self, read: Callable[[], R]) -> R:
         def paused() -> R:
@@ -329,8 +330,8 @@ class ShardStore(AbstractStore):
 
         `steps` holds each table's optimizer settings. All `num_gradients` gradients must have arrived already.
 
-        Later calls from this process wait for the update. Another process can call `see_stamp(name, result.stamp)` to
-        make its lookups wait too.
+        Later calls from this process wait for the update. The result's `stamp` identifies the update. Another process
+        can pass it to `see_stamp`, to make its own lookups wait too.
 
         Raises:
             DeadlineExceededError: fewer than `num_gradients` gradients have arrived.
@@ -374,7 +375,7 @@ class ShardStore(AbstractStore):
         return self._placement.piece_size(name, 1 + len(self._settings.optimizers[name].state_names))
 
     def read_keying(self, name: str) -> tuple[Keying, int]:
-        """Return a keyed table's settings and its clock. The clock counts the table's updates."""
+        """Return a keyed table's settings and its `clock`, which counts the table's updates."""
         [(keying, clock)] = self.between_updates(lambda: self._maker.ask_some(ShardTables.read_keying, {0: (name,)}))
         return keying, clock
 

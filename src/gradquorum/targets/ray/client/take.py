@@ -9,7 +9,7 @@ keeps the round for the next take. Undoing may come too late, for example if an 
 process then holds the only copy of the round, and its next take returns that copy.
 
 When an actor dies, the accumulator rolls back to its last saved state and increments its `incarnation` number. Calls
-carry the latest number that this process knows, as `seen`. If that number is outdated, the reply is a `Void` message.
+pass `seen`, the latest incarnation that this process knows. If `seen` is outdated, the reply is an `Aborted` message.
 A *durable* accumulator, which is one with a checkpoint file, loses nothing in a rollback.
 """
 
@@ -36,14 +36,14 @@ from gradquorum.core.system.threads import Daemon
 from gradquorum.tables.optimizers import RowOptimizer, is_custom
 from gradquorum.targets.futures import LongWait, TakeFuture, log_waiting, outcome_of, try_to_resolve
 from gradquorum.targets.ray.client.calls import Call
-from gradquorum.targets.ray.client.session import Client, Loss, timeouts
-from gradquorum.targets.ray.protocol.messages import Detached, Published, Void
+from gradquorum.targets.ray.client.session import Client, RetryCause, timeouts
+from gradquorum.targets.ray.protocol.messages import Aborted, Detached, Published
 from gradquorum.targets.ray.protocol.parameters import MemberStep, RatesWanted, UpdateAnswer, UpdateRequest
 from gradquorum.targets.ray.protocol.sharding import dense_shard, join_results, owned_copy
 from gradquorum.targets.store import Update
 
 T = TypeVar("T")
-TakeCall = Call[Detached | Void | None]
+TakeCall = Call[Detached | Aborted | None]
 
 _POLL_SECONDS = 30.0
 
@@ -73,13 +73,13 @@ class Taker:
         self._loops: dict[int, tuple[Any, Merged | None]] = {}
         """The event loop and merged round of each running `take_async`, so that `reclaim` can undo the take."""
         self._to_give_back: dict[int, Any] = {}
-        """The takes that must still be undone. Each maps to None, or to a merged round to keep if undoing is too late.
+        """The takes that must still be undone, each with its merged round or None.
 
-        Undoing can fail because the coordinator is down, or because a second Ctrl-C interrupts it. Entries are added
-        directly in the `except` block, because a second Ctrl-C could be raised on entry to a helper function.
+        The round moves to `_kept` if undoing comes too late. Undoing can also fail, because the coordinator is down or
+        a second Ctrl-C arrives. That Ctrl-C could interrupt a helper function, so `except` blocks add entries directly.
         """
         self._kept: dict[int, Merged] = {}
-        """The rounds that only this process holds, because it was too late to undo their takes. Keyed by take."""
+        """The rounds that only this process holds, by take number. It was too late to undo their takes."""
 
     def take(
         self,
@@ -120,12 +120,12 @@ class Taker:
         client = self._client
         references: list[Any] = []
 
-        def merge(seen: int, detached: Detached) -> Detached | Void:
+        def merge(seen: int, detached: Detached) -> Detached | Aborted:
             calls = [actor.merge_remotely.options(num_returns=2) for actor in client.shards]
             returns: list[Any] = [client.submit(call, seen, detached.plans) for call in calls]
-            void = next((error for error in [client.get(error) for error, _ in returns] if error is not None), None)
+            aborted = next((error for error in [client.get(error) for error, _ in returns] if error is not None), None)
             references[:] = [results for _, results in returns]
-            return detached if void is None else void._replace(began=True)
+            return detached if aborted is None else aborted._replace(began=True)
 
         return references, self.take(num_required, timeout, False, lambda detached: detached, merge)
 
@@ -163,7 +163,7 @@ class Taker:
         self.reclaim()
         client, left, take = self._client, timeouts(request.timeout), self._client.new_number()
 
-        def attempt(seen: int) -> UpdateAnswer | Void:
+        def attempt(seen: int) -> UpdateAnswer | Aborted:
             renewed = request._replace(timeout=next(left))
             return client.attempt(client.coordinator.update, seen, self._number, take, renewed)
 
@@ -198,7 +198,7 @@ class Taker:
     ) -> tuple[T] | None:
         """Wait for a take, and return ``(build(merged),)``, or None if the take was canceled.
 
-        If the first call to the coordinator has already been sent, `made` holds its incarnation and the call.
+        If the first call to the coordinator has already been sent, `made` is ``(seen, call)``.
         """
         client = self._client
         seen, under_way = (None, []) if made is None else (made[0], [made[1]])
@@ -211,21 +211,21 @@ class Taker:
             answer = self._wait(under_way.pop(), request.num_required)
             return (merge or self._merge)(seen, answer) if isinstance(answer, Detached) else answer
 
-        def on_loss(seen: int, loss: Loss) -> None:
-            # Called after a failed attempt. `loss` is the `Void` reply, or Ray's error. Returning causes a retry.
-            if isinstance(loss, Void):
-                if loss.began and not client.is_durable:  # `began`: the take was already waiting or merging.
-                    client.raise_void()
+        def on_retry(seen: int, cause: RetryCause) -> None:
+            # Called after a failed attempt. `cause` is the `Aborted` reply, or Ray's error. Returning causes a retry.
+            if isinstance(cause, Aborted):
+                if cause.began and not client.is_durable:  # `began`: the take was already waiting or merging.
+                    client.raise_aborted()
             elif client.incarnation == seen:  # The coordinator has not seen any actor die.
                 words = "a call was lost; the round is kept for the next take_grad call, unless an actor has just died"
-                raise UnavailableError(f"{words}: {loss}") from loss
+                raise UnavailableError(f"{words}: {cause}") from cause
             elif not client.is_durable:
-                client.raise_void(loss)
+                client.raise_aborted(cause)
 
-        merged = client.retry(attempt, on_loss, seen)
+        merged = client.retry(attempt, on_retry, seen)
         return None if merged is None else (build(merged),)
 
-    def _wait(self, call: TakeCall, num_required: int) -> Detached | Void | None:
+    def _wait(self, call: TakeCall, num_required: int) -> Detached | Aborted | None:
         """Wait for the reply to a take, and log long waits."""
         from ray.exceptions import GetTimeoutError
 
@@ -237,14 +237,14 @@ class Taker:
                 if wait.is_due():
                     log_waiting(lambda: self._client.control(self._number, GetWaitStats()), num_required, wait)
 
-    def _merge(self, seen: int, detached: Detached) -> Merged | Void:
+    def _merge(self, seen: int, detached: Detached) -> Merged | Aborted:
         """Make the shards merge a round, and join their results."""
         client = self._client
         calls = [client.submit(actor.merge, seen, detached.plans) for actor in client.shards]
         each = [client.get(call) for call in calls]
-        void = next((answer for answer in each if isinstance(answer, Void)), None)
-        if void is not None:
-            return void._replace(began=True)
+        aborted = next((answer for answer in each if isinstance(answer, Aborted)), None)
+        if aborted is not None:
+            return aborted._replace(began=True)
         members: list[Any] = []
         try:
             for i, member in enumerate(self._members):
@@ -268,26 +268,26 @@ class Taker:
         Raises:
             UnavailableError: the round was lost in a rollback before the acknowledgment.
         """
-        client, void_in = self._client, None
+        client, aborted_in = self._client, None
         # A `final` delivery cannot be undone, so use it only if nothing can interrupt the take anymore. Only the main
         # thread gets signals such as Ctrl-C.
         final = not may_be_cancelled and threading.current_thread() is not threading.main_thread()
 
-        def attempt(seen: int) -> bool | Void:
-            # `void_in` is the incarnation that replied with `Void`. If a later one has started, ask again, because the
-            # checkpoint that it loaded may record the delivery.
-            if seen == void_in:
+        def attempt(seen: int) -> bool | Aborted:
+            # `aborted_in` is the incarnation that replied with `Aborted`. Ask again if a later incarnation has started,
+            # because its checkpoint may record the delivery.
+            if seen == aborted_in:
                 return False
             return client.call(client.coordinator.deliver, take, final) or True
 
-        def on_loss(seen: int, loss: Loss) -> None:
-            nonlocal void_in
-            if isinstance(loss, Void):
+        def on_retry(seen: int, cause: RetryCause) -> None:
+            nonlocal aborted_in
+            if isinstance(cause, Aborted):
                 if not client.is_durable:
-                    client.raise_void()
-                void_in = seen
+                    client.raise_aborted()
+                aborted_in = seen
 
-        return client.retry(attempt, on_loss)
+        return client.retry(attempt, on_retry)
 
     def _give_back(self, take: int) -> None:
         """Undo a take, however far it got: remove it from the queue, or keep its round for the next take."""
@@ -295,14 +295,14 @@ class Taker:
 
         client = self._client
         if client.usable:
-            is_back: bool | Void = True
+            is_back: bool | Aborted = True
             try:
                 is_back = client.call(client.coordinator.give_back, take)
             except RayError as error:
-                is_back = Void(str(error))
+                is_back = Aborted(str(error))
             except GradQuorumError:
                 pass  # The accumulator is closed.
-            if isinstance(is_back, Void):  # An actor has died, so `reclaim` will retry.
+            if isinstance(is_back, Aborted):  # An actor has died, so `reclaim` will retry.
                 self._to_give_back.setdefault(take, None)
                 return
             merged = self._to_give_back.get(take)

@@ -198,7 +198,7 @@ class RayTarget(AbstractTarget):
         client, left = self._client, timeouts(timeout)
         published = client.retry(
             lambda seen: client.attempt(client.coordinator.wait_published, seen, self._number, step, next(left)),
-            lambda seen, loss: self._report(),  # Raise: without the lost gradients, `step` may never be reached.
+            lambda seen, cause: self._report(),  # Raise: without the lost gradients, `step` may never be reached.
         )
         return client.note(published)
 

@@ -33,7 +33,7 @@ from gradquorum.targets.ray.coordinator.sessions import Session
 from gradquorum.targets.ray.coordinator.take import TakeQueue
 from gradquorum.targets.ray.coordinator.update import UpdateHandler
 from gradquorum.targets.ray.protocol.codec import PackedAnswers
-from gradquorum.targets.ray.protocol.messages import Abandoned, Detached, Failure, Opened, Published, Resumed, Void
+from gradquorum.targets.ray.protocol.messages import Abandoned, Aborted, Detached, Failure, Opened, Published, Resumed
 from gradquorum.targets.ray.protocol.parameters import TableStatus, UpdateAnswer, UpdateRequest
 from gradquorum.targets.status import RoundStatus
 
@@ -78,13 +78,13 @@ def _rpc(method: C) -> C:
 
 def _on_handle(
     method: Callable[[Coordinator, Session, Handle, *Ts], Coroutine[Any, Any, T]],
-) -> Callable[[Coordinator, bytes, int, int, *Ts], Coroutine[Any, Any, T | Void]]:
+) -> Callable[[Coordinator, bytes, int, int, *Ts], Coroutine[Any, Any, T | Aborted]]:
     """Decorate as `_rpc` does, and resolve the caller's `token`, `incarnation` and `number` to a session and handle."""
 
     @functools.wraps(method)
-    async def call(self: Coordinator, token: bytes, incarnation: int, number: int, *arguments: *Ts) -> T | Void:
+    async def call(self: Coordinator, token: bytes, incarnation: int, number: int, *arguments: *Ts) -> T | Aborted:
         found = self._get(token, incarnation, number)
-        return self.recovery.void() if found is None else await method(self, *found, *arguments)
+        return self.recovery.aborted_reply() if found is None else await method(self, *found, *arguments)
 
     del call.__wrapped__  # Otherwise Ray would check calls against the signature of `method`.
     return _rpc(call)
@@ -100,7 +100,7 @@ class Coordinator:
 
     When an actor dies, the accumulator rolls back to its last recorded state. Each rollback starts a new *incarnation*.
     The argument `incarnation` is the number of the latest one that the client has seen. If that number is out of date,
-    the reply is `Void`, which makes the client call `resume`.
+    the reply is `Aborted`, which makes the client call `resume`.
     """
 
     def __init__(self, shared_name: str, spec: RoundSpec, target: Any) -> None:
@@ -382,8 +382,8 @@ class Coordinator:
 
     @_rpc
     async def offer(
-        self, token: bytes, incarnation: int, number: int, offers: bytes, *stored: Failure | Void | None
-    ) -> PackedAnswers | Void:
+        self, token: bytes, incarnation: int, number: int, offers: bytes, *stored: Failure | Aborted | None
+    ) -> PackedAnswers | Aborted:
         """Accept or reject a batch of gradients. An *offer* is the metadata of one gradient.
 
         `stored` holds the replies of the shards that were sent the rows. Ray delays this call until they have arrived.
@@ -402,7 +402,7 @@ class Coordinator:
     @_on_handle
     async def take(
         self, session: Session, handle: Handle, take: int, num_required: int, timeout: float | None, exact: bool
-    ) -> Detached | Void | None:
+    ) -> Detached | Aborted | None:
         self._takes.enqueue(session, handle, take, num_required, timeout, exact)
         return await self._takes.wait(session.token, take)
 
@@ -414,7 +414,7 @@ class Coordinator:
         self._takes.enqueue(session, handle, take, num_required, timeout, exact)
 
     @_rpc
-    async def await_take(self, token: bytes, take: int) -> Detached | Void | None:
+    async def await_take(self, token: bytes, take: int) -> Detached | Aborted | None:
         return await self._takes.wait(token, take)
 
     @_rpc
@@ -422,45 +422,49 @@ class Coordinator:
         return await self._takes.withdraw(token, take)
 
     @_rpc
-    async def deliver(self, token: bytes, take: int, final: bool) -> Void | None:
+    async def deliver(self, token: bytes, take: int, final: bool) -> Aborted | None:
         return await self._takes.deliver(token, take, final)
 
     @_rpc
-    async def give_back(self, token: bytes, take: int) -> bool | Void:
+    async def give_back(self, token: bytes, take: int) -> bool | Aborted:
         return await self._takes.give_back(token, take)
 
     # Updating the model's parameters, if the shards store them
 
     @_on_handle
-    async def update(self, session: Session, handle: Handle, take: int, request: UpdateRequest) -> UpdateAnswer | Void:
+    async def update(
+        self, session: Session, handle: Handle, take: int, request: UpdateRequest
+    ) -> UpdateAnswer | Aborted:
         return await self._updates.update(session, handle, take, request)
 
     @_on_handle
-    async def norms(self, session: Session, handle: Handle, num_required: int, order: float) -> dict[str, float] | Void:
+    async def norms(
+        self, session: Session, handle: Handle, num_required: int, order: float
+    ) -> dict[str, float] | Aborted:
         return await self._updates.norms(handle, num_required, order)
 
     @_rpc
-    async def pause_updates(self, token: bytes, incarnation: int, pause: int) -> TableStatus | Void:
+    async def pause_updates(self, token: bytes, incarnation: int, pause: int) -> TableStatus | Aborted:
         """Pause updates. This needs no handle, because a client may save parameters after closing its handle."""
         session = self._sessions.get(token)
-        return self.recovery.void() if session is None else await self._updates.pause(session, pause)
+        return self.recovery.aborted_reply() if session is None else await self._updates.pause(session, pause)
 
-    async def resume_updates(self, token: bytes, incarnation: int, pause: int) -> Failure | Void | None:
+    async def resume_updates(self, token: bytes, incarnation: int, pause: int) -> Failure | Aborted | None:
         """Resume updates. The pause must end even while a shard is restarting, so this method does not use `_rpc`."""
         session = self._sessions.get(token)
         try:
-            return self.recovery.void() if session is None else await self._updates.resume(session, pause)
+            return self.recovery.aborted_reply() if session is None else await self._updates.resume(session, pause)
         except GradQuorumError as error:
             return Failure(error)
 
     # Control
 
     @_rpc
-    async def leave(self, token: bytes, incarnation: int, worker: Worker) -> Void | None:
+    async def leave(self, token: bytes, incarnation: int, worker: Worker) -> Aborted | None:
         """Record that a worker has left. This needs no handle, because the worker's handle may be closed already."""
         session = self._sessions.get(token)
         if session is None or incarnation != self.recovery.incarnation:
-            return self.recovery.void()
+            return self.recovery.aborted_reply()
         self._leases.end(worker)
         return None
 
@@ -471,7 +475,7 @@ class Coordinator:
     @_on_handle
     async def wait_published(
         self, session: Session, handle: Handle, step: int, timeout: float | None
-    ) -> Published | Void:
+    ) -> Published | Aborted:
         return await self._control.wait_published(handle, step, timeout)
 
     @_on_handle
@@ -485,9 +489,9 @@ class Coordinator:
         self._leases.watch(worker, call[0])
 
     @_on_handle
-    async def state(self, session: Session, handle: Handle) -> dict[str, NDArray[Any]] | Void:
+    async def state(self, session: Session, handle: Handle) -> dict[str, NDArray[Any]] | Aborted:
         return await self.recovery.in_thread(self.recovery.host.state, handle)
 
     @_on_handle
-    async def load_state(self, session: Session, handle: Handle, state: Mapping[str, Any]) -> Void | None:
+    async def load_state(self, session: Session, handle: Handle, state: Mapping[str, Any]) -> Aborted | None:
         return await self._control.load_state(handle, state)

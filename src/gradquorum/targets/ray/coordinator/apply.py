@@ -1,10 +1,10 @@
 """The coordinator's side of `apply_grad`: accepts or rejects gradients whose rows are already on the shards.
 
 The *shards* are the Ray actors that store the rows. The *coordinator* is the actor that tracks the gradients. It
-receives only a gradient's metadata, an `Offer`. Its reply, a `Judged`, says whether the gradient was accepted.
+receives only a gradient's metadata, an `Offer`. Its reply, an `ApplyReply`, says whether the gradient was accepted.
 
 When an actor dies, the accumulator rolls back to an earlier state. The period between two rollbacks is an
-*incarnation*. An offer that was sent to an incarnation that has ended gets the reply `Void`.
+*incarnation*. An offer that was sent to an incarnation that has ended gets the reply `Aborted`.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.targets.ray.coordinator.leases import Leases
 from gradquorum.targets.ray.coordinator.recovery import Recovery
 from gradquorum.targets.ray.coordinator.sessions import Session
-from gradquorum.targets.ray.protocol.codec import PackedAnswers, pack_judged, unpack_offers
-from gradquorum.targets.ray.protocol.messages import Failure, Judged, Offer, Void
+from gradquorum.targets.ray.protocol.codec import PackedAnswers, pack_replies, unpack_offers
+from gradquorum.targets.ray.protocol.messages import Aborted, ApplyReply, Failure, Offer
 
 _NO_VERSION = -1
-"""The version returned for an offer that changed nothing. A real version counts the accumulator's changes."""
+"""An accumulator's *version* counts its changes. An offer that changed nothing gets this placeholder instead."""
 
 
 class ApplyHandler:
@@ -34,7 +34,7 @@ class ApplyHandler:
     def __init__(self, recovery: Recovery, leases: Leases, *, may_wait: bool) -> None:
         """Create the handler. `may_wait` says whether an offer can block until memory is available."""
         self._recovery = recovery
-        self._leases = leases
+        self._leases = leases  # Tracks which client processes run which workers.
         self._may_wait = may_wait
 
     async def process_offers(
@@ -42,8 +42,8 @@ class ApplyHandler:
         caller: tuple[Session, Handle] | None,
         token: bytes,
         offers: bytes,
-        stored: Sequence[Failure | Void | None],
-    ) -> PackedAnswers | Void:
+        stored: Sequence[Failure | Aborted | None],
+    ) -> PackedAnswers | Aborted:
         """Accept or reject each gradient in a batch of offers from one client.
 
         Args:
@@ -54,7 +54,7 @@ class ApplyHandler:
             stored: the replies of the shards that received the rows.
 
         Returns:
-            The packed replies. A gradient whose reply is `Void` was not processed, or was rolled back.
+            The packed replies. A gradient whose reply is `Aborted` was not processed, or was rolled back.
 
         Raises:
             GradQuorumError: a shard could not store the rows. No gradient has been processed.
@@ -62,26 +62,34 @@ class ApplyHandler:
         """
         recovery, incarnation, writer = self._recovery, self._recovery.incarnation, self._recovery.writer
         for reply in stored:
-            if isinstance(reply, Void):
+            if isinstance(reply, Aborted):
                 if caller is not None:
                     recovery.roll_back(reply.reason)  # A shard has restarted unnoticed, and its rows are gone.
-                return recovery.void()
+                return recovery.aborted_reply()
             if isinstance(reply, Failure):
                 raise reply.error
         if caller is None:
-            return recovery.void()
-        answers: list[Judged | Failure | Void] = []
+            return recovery.aborted_reply()
+        answers: list[ApplyReply | Failure | Aborted] = []
         versions = []
         for offer in unpack_offers(token, offers):
             is_over = incarnation != recovery.incarnation
-            answer, version = (recovery.void(), _NO_VERSION) if is_over else await self._process_offer(*caller, offer)
+            answer, version = (
+                (recovery.aborted_reply(), _NO_VERSION) if is_over else await self._process_offer(*caller, offer)
+            )
             answers.append(answer)
             versions.append(version)
         if writer is not None and not await writer.save():
             # A rollback has interrupted the checkpoint write, and has undone the offers that were not written.
             is_saved = [version <= writer.version for version in versions]
-            answers = [answer if saved else recovery.void() for answer, saved in zip(answers, is_saved, strict=True)]
-        return recovery.void() if all(isinstance(answer, Void) for answer in answers) else pack_judged(answers)
+            answers = [
+                answer if saved else recovery.aborted_reply() for answer, saved in zip(answers, is_saved, strict=True)
+            ]
+        return (
+            recovery.aborted_reply()
+            if all(isinstance(answer, Aborted) for answer in answers)
+            else pack_replies(answers)
+        )
 
     def withdraw(self, session: Session, number: int) -> None:
         """Cancel an offer. If it is waiting for memory, end the wait. If it has not arrived, reject it on arrival."""
@@ -94,23 +102,23 @@ class ApplyHandler:
 
     async def _process_offer(
         self, session: Session, handle: Handle, offer: Offer
-    ) -> tuple[Judged | Failure | Void, int]:
+    ) -> tuple[ApplyReply | Failure | Aborted, int]:
         """Accept or reject one gradient. Return the reply, and the accumulator's version afterwards."""
         recovery, options = self._recovery, offer.options
-        host, incarnation = recovery.host, recovery.incarnation
-        parts: Any = offer.parts  # These stand in for validated gradients in `host.apply`, but hold no values.
+        host, incarnation = recovery.host, recovery.incarnation  # `host` implements the accumulator's logic.
+        parts: Any = offer.parts  # `host.apply` gets this metadata in place of the gradient's arrays.
         pin = recovery.shards.offered(offer.key, offer.shards)  # The shards keep the rows while this object is alive.
         serial, number = host.round.serial, offer.key[1]  # A round is one step's gradients, and `serial` is its number.
         try:
             if number in session.cancelled:
                 raise CancelledError("apply was cancelled")
-            recovery.binding.check_not_lost()
+            recovery.binding.check_not_lost()  # Raise if a crash has destroyed the model's tables for good.
             if options.worker is not None:
                 self._leases.join(session, options.worker)
             if self._may_wait:
                 deadline = session.waiting[number] = Deadline(options.timeout)
                 applied = await recovery.in_thread(_apply, host, handle, parts, options, deadline)
-                if isinstance(applied, Void):
+                if isinstance(applied, Aborted):
                     return applied, _NO_VERSION
             else:
                 applied = _apply(host, handle, parts, options, None)
@@ -120,11 +128,12 @@ class ApplyHandler:
             session.waiting.pop(number, None)
             del pin
         receipt, version = applied
-        # The last two fields of `Judged` say which earlier gradients are safe from rollbacks and need no tracking.
+        # The reply also says which earlier gradients are safe from rollbacks. The watermark is the oldest round that is
+        # not safe yet. The marks hold the sequence numbers of this worker's safe gradients.
         if incarnation != recovery.incarnation:  # A rollback has happened meanwhile, so report no gradient as safe.
-            return Judged(receipt, serial, 0, None), version
+            return ApplyReply(receipt, serial, 0, None), version
         marks = None if options.worker is None else recovery.committed.final_marks(options.worker)
-        return Judged(receipt, serial, recovery.committed.final_watermark(host.round.oldest_serial), marks), version
+        return ApplyReply(receipt, serial, recovery.committed.final_watermark(host.round.oldest_serial), marks), version
 
 
 def _apply(

@@ -97,7 +97,7 @@ class CommittedState:
         for worker, sequence in delivery.sequences:
             marks = self.marks.get(worker, NO_MARKS)
             if marks.highest - sequence <= WINDOW:  # Marks have no room for older sequence numbers.
-                self.marks[worker] = marks.judged(sequence, ApplyStatus.ACCEPTED)
+                self.marks[worker] = marks.with_outcome(sequence, ApplyStatus.ACCEPTED)
 
     def revert(self, take: TakeKey) -> bool:
         """Undo the delivery of a take, but keep later deliveries. Return False if the delivery is already final."""

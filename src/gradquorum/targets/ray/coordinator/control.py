@@ -2,7 +2,7 @@
 
 This code runs in the *coordinator*, the actor that tracks an accumulator's gradients. If any of the accumulator's
 actors dies, the accumulator rolls back to its last stored state. So an operation that changes the accumulator stores
-the new state before it replies. A call that a rollback has aborted gets the reply `Void`.
+the new state before it replies. A call that a rollback has aborted gets the reply `Aborted`.
 
 An *incarnation* is the period between two rollbacks. A *round* is the set of gradients for one step.
 """
@@ -19,7 +19,7 @@ from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.clock import Deadline
 from gradquorum.targets.ray.coordinator.committed import sequences_in
 from gradquorum.targets.ray.coordinator.recovery import Recovery
-from gradquorum.targets.ray.protocol.messages import Published, Void, WorkerProgress
+from gradquorum.targets.ray.protocol.messages import Aborted, Published, WorkerProgress
 
 
 class ControlHandler:
@@ -42,9 +42,9 @@ class ControlHandler:
             self._recovery.committed.commit([*snapshot.log, *snapshot.deferred], serial, None, is_final=True)
         else:
             result = operation.run(round_, handle)
-        return result if not operation.mutates or await self._recovery.record() else self._recovery.void()
+        return result if not operation.mutates or await self._recovery.record() else self._recovery.aborted_reply()
 
-    async def wait_published(self, handle: Handle, step: int, timeout: float | None) -> Published | Void:
+    async def wait_published(self, handle: Handle, step: int, timeout: float | None) -> Published | Aborted:
         """Wait until the parameters for `step` are ready. Return the latest step whose parameters are ready."""
         recovery, incarnation = self._recovery, self._recovery.incarnation
         recovery.binding.check_not_lost()
@@ -52,11 +52,11 @@ class ControlHandler:
             published = await recovery.host.round.publication.wait_async(handle, step, Deadline(timeout))
         except GradQuorumError:
             if incarnation != recovery.incarnation:
-                return recovery.void()
+                return recovery.aborted_reply()
             raise
         return Published(published, recovery.binding.stamp)  # The stamp identifies the update that lookups wait for.
 
-    async def _progress(self, handle: Handle, worker: Worker) -> WorkerProgress | Void:
+    async def _progress(self, handle: Handle, worker: Worker) -> WorkerProgress | Aborted:
         """Return a worker's highest sequence number, and which of its gradients a rollback could still lose.
 
         A worker numbers its gradients with sequence numbers, so that a resent gradient is not counted twice.
@@ -70,16 +70,16 @@ class ControlHandler:
             undelivered.update({found: serial for who, found in sequences_in(contributions) if who == worker})
         progress = WorkerProgress(sequence, undelivered, self._recovery.incarnation)
         writer = self._recovery.writer
-        return progress if writer is None or await writer.wait_for_write() else self._recovery.void()
+        return progress if writer is None or await writer.wait_for_write() else self._recovery.aborted_reply()
 
-    async def load_state(self, handle: Handle, state: Mapping[str, Any]) -> Void | None:
-        """Replace the accumulator's state with a snapshot. Return `Void` if a rollback has undone the load."""
+    async def load_state(self, handle: Handle, state: Mapping[str, Any]) -> Aborted | None:
+        """Replace the accumulator's state with a snapshot. Return `Aborted` if a rollback has undone the load."""
         incarnation = self._recovery.incarnation
         await self._recovery.in_thread(self._recovery.host.load_state, handle, state)
         if incarnation != self._recovery.incarnation:
-            return self._recovery.void()
+            return self._recovery.aborted_reply()
         self._recovery.committed.adopt(self._recovery.host.round.snapshot(handle))
         is_recorded = await self._recovery.record()
         # The loaded gradients survive a rollback only if there is a checkpoint file.
         is_kept = self._recovery.checkpoint is not None or incarnation == self._recovery.incarnation
-        return None if is_recorded and is_kept else self._recovery.void()
+        return None if is_recorded and is_kept else self._recovery.aborted_reply()

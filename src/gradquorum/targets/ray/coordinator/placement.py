@@ -71,10 +71,10 @@ def _shard_name(shared_name: str, index: int) -> str:
 
 
 def _kill_orphans(shared_name: str, coordinator_id: str) -> None:
-    """Kill the shards that earlier coordinators with this name left behind, such as those still waiting for a node.
+    """Kill leftover shards that are not running, for example because they are still waiting for a node.
 
-    A running shard is not killed, because it may still store tables for `gradquorum.Parameters`, our parameter server.
-    Such a shard exits by itself once it is no longer needed.
+    A leftover shard belongs to an earlier coordinator with the same name. If it is running, it may still store tables
+    for `gradquorum.Parameters`, our parameter server. It then exits by itself once it is no longer needed.
     """
     import ray
 

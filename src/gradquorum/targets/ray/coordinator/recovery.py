@@ -3,9 +3,9 @@
 The *shards* are the actors that store the gradients' rows. The *coordinator* is the actor that tracks the gradients and
 runs this code. An *incarnation* is the accumulator's life between two failures.
 
-A gradient is *delivered* once a `take_grad` call has returned it. A failure loses all undelivered gradients. The next
-incarnation starts from the checkpoint file if there is one. Without a file, it starts from the `CommittedState`, the
-record of delivered gradients. Calls from the old incarnation get the reply `Void`, which means that they were aborted.
+A gradient is *delivered* once a `take_grad` call has returned it. The next incarnation starts from the checkpoint
+file if there is one. Without a file, it loses all undelivered gradients, and starts from the `CommittedState`, the
+record of delivered gradients. Calls that the failure interrupted get the reply `Aborted`.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from gradquorum.targets.ray.coordinator.checkpoints import CheckpointFile, Check
 from gradquorum.targets.ray.coordinator.committed import CommittedState
 from gradquorum.targets.ray.coordinator.reducers import RemoteCompactor, RemoteReducer, Shards
 from gradquorum.targets.ray.coordinator.sessions import Session
-from gradquorum.targets.ray.protocol.messages import Key, Void
+from gradquorum.targets.ray.protocol.messages import Aborted, Key
 from gradquorum.targets.ray.tables import ShardTables
 from gradquorum.targets.status import RoundStatus
 
@@ -56,7 +56,7 @@ _logger = logging.getLogger("gradquorum")
 class Recovery:
     """The accumulator's current incarnation, and the rollback that starts the next one.
 
-    Only the coordinator's event loop calls this class. Each incarnation replaces the public attributes.
+    Only the coordinator's event loop calls this class. Each incarnation has a new `host`, `shards` and `writer`.
 
     Args:
         actors: the shards.
@@ -97,14 +97,14 @@ class Recovery:
         self.reason = "the coordinator was restarted"
         """Why the previous incarnation ended."""
         self._must_begin_again = False
-        """Whether a shard died while an incarnation was starting, so that the start must be repeated."""
+        """Whether a shard died while an incarnation was starting, which means that the start must be repeated."""
         self._has_begun = False
         self._reconnected_by = 0.0
         """The deadline for clients to reconnect after the coordinator's restart."""
         self.is_lost = False
         """Whether recovery has failed permanently, because there is no state to start from."""
         self.unanswered: set[int] = set()
-        """The shards that a starting incarnation is still waiting for."""
+        """The shards that have not replied yet while an incarnation is starting."""
         self.binding = Binding()
         """The status of the embedding tables, if the shards store any. It is the same object in all incarnations."""
         self.incarnation = 0
@@ -116,7 +116,7 @@ class Recovery:
         """The coordinator's own reference to the accumulator. It keeps the accumulator open even if all clients die."""
 
     async def ready(self, timeout: float | None = None) -> None:
-        """Wait until an incarnation has started. For the first one, ignore `timeout`: the clients enforce it.
+        """Wait until an incarnation has started. During the first start, ignore `timeout`: clients time out themselves.
 
         Raises:
             UnavailableError: a later incarnation has not started within `timeout`.
@@ -175,7 +175,7 @@ class Recovery:
 
     async def _begin_first(self) -> None:
         """Begin the first incarnation, or the first after the coordinator was restarted."""
-        found = await self._call_all("rollback_point")
+        found = await self._call_all("rollback_point")  # Each shard's copy of the `CommittedState`, or None.
         known = [recorded for recorded in found if recorded is not None]
         if known:
             self._reconnected_by = monotonic() + _RECONNECT_SECONDS
@@ -197,7 +197,7 @@ class Recovery:
         self.committed.capture(self.host, self.own_handle)
         self.incarnation += 1
         self._start(self._begin(self.committed))
-        # Closing wakes the waiting calls, which then reply with `Void`.
+        # Closing wakes the waiting calls, which then reply with `Aborted`.
         self.host.round.close(self.own_handle, for_all=True)
 
     @property
@@ -287,7 +287,7 @@ class Recovery:
         """Save the accumulator to its file, if it has one. Call this before replying to a call that changed it.
 
         Return False if the incarnation ends before the save. The next incarnation then lacks the change, so the caller
-        must reply with `Void`, and the client retries.
+        must reply with `Aborted`, and the client retries.
 
         Raises:
             UnavailableError: the save failed.
@@ -362,7 +362,7 @@ class Recovery:
             return is_saved
         calls = [actor.record.remote(recorded) for actor in self._actors]
         answers = await asyncio.gather(*calls, return_exceptions=True)
-        if any(isinstance(answer, (Void, BaseException)) for answer in answers):
+        if any(isinstance(answer, (Aborted, BaseException)) for answer in answers):
             if recorded.incarnation == self.incarnation:
                 self.roll_back("a shard has died or was restarted")
             await self.ready()  # Starting an incarnation also records the state.
@@ -372,12 +372,12 @@ class Recovery:
 
     # Helpers for the methods that clients call on the coordinator
 
-    def void(self) -> Void:
+    def aborted_reply(self) -> Aborted:
         """Return the reply to a call whose incarnation has ended."""
-        return Void(self.reason)
+        return Aborted(self.reason)
 
-    async def in_thread(self, call: Callable[[*Ts], T], *arguments: *Ts) -> T | Void:
-        """Run a blocking call in a thread. Return `Void` if it fails because the incarnation has ended."""
+    async def in_thread(self, call: Callable[[*Ts], T], *arguments: *Ts) -> T | Aborted:
+        """Run a blocking call in a thread. Return `Aborted` if it fails because the incarnation has ended."""
         incarnation = self.incarnation
         try:
             return await asyncio.get_running_loop().run_in_executor(self._threads, call, *arguments)
@@ -385,7 +385,7 @@ class Recovery:
             if isinstance(error, UnavailableError) and incarnation == self.incarnation:
                 await self.check()  # The call may have seen a shard's death before our watcher did.
             if incarnation != self.incarnation:
-                return self.void()
+                return self.aborted_reply()
             raise
 
     # Freeing rows on the shards
@@ -436,7 +436,7 @@ class Recovery:
             session.workers.discard(worker)
 
     def forget_session(self, token: bytes) -> None:
-        """Make the shards free the rows from a dead client, except for gradients that the coordinator still uses."""
+        """Make the shards free a dead client's gradients, except those that the coordinator still uses."""
         kept = [key for key in self.shards.pins if key[0] == token]
         for actor in self._actors:
             self._spawn(_ignore_death(actor.end_session.remote(token, kept)))

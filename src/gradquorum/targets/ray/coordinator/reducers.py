@@ -29,7 +29,7 @@ from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.round import Round
 from gradquorum.targets.ray.protocol.codec import pack_plans
-from gradquorum.targets.ray.protocol.messages import Entry, Failure, Key, OfferedContent, Plan, Void
+from gradquorum.targets.ray.protocol.messages import Aborted, Entry, Failure, Key, OfferedContent, Plan
 from gradquorum.targets.ray.protocol.sharding import dense_shard
 
 _logger = logging.getLogger("gradquorum")
@@ -135,7 +135,7 @@ class Shards:
         for answer in answers:
             if isinstance(answer, Failure):
                 raise answer.error
-            if isinstance(answer, Void):
+            if isinstance(answer, Aborted):
                 raise UnavailableError(answer.reason)
         return answers
 

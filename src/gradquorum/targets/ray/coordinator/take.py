@@ -5,7 +5,7 @@ A take waits in a queue until it gets a *round*, the gradients of one step. The 
 as delivered. If the client is interrupted, for example by Ctrl-C, it can undo the delivery with `give_back`.
 
 When an actor dies, the accumulator rolls back to its last saved state and increments its `incarnation` number. Takes
-that were pending get the reply `Void`, which means that they were aborted.
+that were pending get the reply `Aborted`.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from gradquorum.core.system.clock import Deadline
 from gradquorum.targets.futures import reclaim_abandoned
 from gradquorum.targets.ray.coordinator.recovery import Recovery
 from gradquorum.targets.ray.coordinator.sessions import Session, Take
-from gradquorum.targets.ray.protocol.messages import Detached, Void
+from gradquorum.targets.ray.protocol.messages import Aborted, Detached
 
 
 class TakeQueue:
@@ -57,14 +57,14 @@ class TakeQueue:
         self._recovery.host.round.enqueue(ticket)
         session.takes[take] = Take(ticket, decided, Deadline(timeout), self._recovery.incarnation)
 
-    async def wait(self, token: bytes, number: int) -> Detached | Void | None:
+    async def wait(self, token: bytes, number: int) -> Detached | Aborted | None:
         """Wait for a queued take, and describe its round in a `Detached` reply. Return None if the client cancels."""
         session = self._sessions.get(token)
         take = None if session is None else session.takes.get(number)
         if session is not None and take is None and number in session.cancelled:
-            return None  # After `Void`, the client could resend the take forever, since `enqueue` ignores it.
+            return None  # `Aborted` could cause endless retries, because `enqueue` ignores a canceled take.
         if session is None or take is None:
-            return Void(self._recovery.reason, began=True)
+            return Aborted(self._recovery.reason, began=True)
         host, ticket = self._recovery.host, take.ticket
         while not ticket.decided and not take.withdrawn:
             try:
@@ -73,7 +73,7 @@ class TakeQueue:
             except TimeoutError:
                 host.round.expire(ticket)
         if take.incarnation != self._recovery.incarnation:
-            return Void(self._recovery.reason, began=True)
+            return Aborted(self._recovery.reason, began=True)
         if take.withdrawn:
             session.takes.pop(number, None)
             return None
@@ -105,7 +105,7 @@ class TakeQueue:
             take.decided.set()
         return take.withdrawn
 
-    async def deliver(self, token: bytes, number: int, final: bool) -> Void | None:
+    async def deliver(self, token: bytes, number: int, final: bool) -> Aborted | None:
         """Handle a client's acknowledgment of a round.
 
         Unless `final` is set, the client can undo the delivery until its next take.
@@ -116,7 +116,7 @@ class TakeQueue:
         session = self._sessions.get(token)
         take = None if session is None else session.takes.get(number)
         if session is None or take is None or self.commit(session, number, final=final) is None:
-            return self._recovery.void()
+            return self._recovery.aborted_reply()
         try:
             return await self._record_deliveries()
         finally:
@@ -135,9 +135,9 @@ class TakeQueue:
             session.forget_take(number)
         return batch
 
-    async def _record_deliveries(self) -> Void | None:
-        """Save the record of deliveries on the shards or in the checkpoint. Return `Void` if a rollback intervenes."""
-        return None if await self._recovery.record() else self._recovery.void()
+    async def _record_deliveries(self) -> Aborted | None:
+        """Save which rounds were delivered, on the shards or on disk. Return `Aborted` if a rollback comes first."""
+        return None if await self._recovery.record() else self._recovery.aborted_reply()
 
     def _finalize(self, session: Session) -> None:
         """Make a session's acknowledged deliveries final, so that they can no longer be undone."""
@@ -151,7 +151,7 @@ class TakeQueue:
             if take.incarnation == self._recovery.incarnation:
                 self._recovery.host.round.abandoned.append(take.ticket)
 
-    async def give_back(self, token: bytes, number: int) -> bool | Void:
+    async def give_back(self, token: bytes, number: int) -> bool | Aborted:
         """Undo a take whose result never reached the caller of `take_grad`. Keep its round for the next take.
 
         Returns:
@@ -169,4 +169,4 @@ class TakeQueue:
         reclaim_abandoned(self._recovery.host.round)
         take.withdrawn = True
         take.decided.set()
-        return not take.delivered or await self._recovery.record() or self._recovery.void()
+        return not take.delivered or await self._recovery.record() or self._recovery.aborted_reply()

@@ -5,7 +5,7 @@ gradients. Each update is requested by the *chief*, the process that created the
 complete *round*, the gradients of one step. The shards then combine these gradients and update their tables.
 
 If an actor dies, the accumulator rolls back to its last recorded state, and `Recovery.incarnation` increases. A call
-that began before this rollback is aborted, with the reply `Void`.
+that began before this rollback is aborted, with the reply `Aborted`.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from gradquorum.core.values.norms import Norm, p_norm
 from gradquorum.targets.ray.coordinator.recovery import Recovery
 from gradquorum.targets.ray.coordinator.sessions import Session
 from gradquorum.targets.ray.coordinator.take import TakeQueue
-from gradquorum.targets.ray.protocol.messages import Detached, Failure, Plan, Published, TakeKey, Void
+from gradquorum.targets.ray.protocol.messages import Aborted, Detached, Failure, Plan, Published, TakeKey
 from gradquorum.targets.ray.protocol.parameters import (
     MemberStep,
     Order,
@@ -62,7 +62,7 @@ class UpdateHandler:
 
     async def update(
         self, session: Session, handle: Handle, number: int, request: UpdateRequest
-    ) -> UpdateAnswer | Void:
+    ) -> UpdateAnswer | Aborted:
         """Wait for a round, and make the shards apply it.
 
         `session` is our record of the chief, and `number` identifies the chief's request. Return None if the round was
@@ -77,7 +77,7 @@ class UpdateHandler:
                 if incarnation == recovery.incarnation and self._was_step_changed():
                     await self._send_update(recovery.host.round.step, (), {})
         if incarnation != recovery.incarnation:
-            return recovery.void()
+            return recovery.aborted_reply()
         self._valid_version()
         self._takes.enqueue(session, handle, number, request.num_required, request.timeout, False)
         detached = await self._takes.wait(session.token, number)  # `Detached` describes a complete round.
@@ -87,10 +87,10 @@ class UpdateHandler:
             return RatesWanted(detached.step)  # The chief must ask again, with the learning rates for this step.
         steps = request.members
 
-        async def apply(sent: asyncio.Future[Published] | None) -> Update | Void | None:
+        async def apply(sent: asyncio.Future[Published] | None) -> Update | Aborted | None:
             async with self._update_lock:
                 if incarnation != recovery.incarnation:
-                    return recovery.void()
+                    return recovery.aborted_reply()
                 return await self._apply(session, number, detached, steps, request, sent)
 
         if request.waits:
@@ -108,7 +108,7 @@ class UpdateHandler:
         if not task.cancelled():
             task.exception()
 
-    async def norms(self, handle: Handle, num_required: int, order: float) -> dict[str, float] | Void:
+    async def norms(self, handle: Handle, num_required: int, order: float) -> dict[str, float] | Aborted:
         """Return the p-norm of each table's gradient in the current round. The round must be complete, and is kept."""
         recovery, incarnation = self._recovery, self._recovery.incarnation
         held = recovery.host.round.snapshot(handle)  # While `held` lives, the shards do not free these gradients.
@@ -119,7 +119,7 @@ class UpdateHandler:
         plans = [plan for plan in merged.members if plan.member not in merged.left_out]
         each = await self._ask_shards(lambda _, shard: shard.norms.remote(incarnation, plans, order))
         if each is None:
-            return recovery.void()
+            return recovery.aborted_reply()
         names = [self._members[plan.member][0] for plan in plans]
         return {name: p_norm(np.array([norms.get(name, 0.0) for norms in each]), order) for name in names}
 
@@ -146,7 +146,7 @@ class UpdateHandler:
         steps: dict[str, MemberStep],
         request: UpdateRequest,
         sent: asyncio.Future[Published] | None,
-    ) -> Update | Void | None:
+    ) -> Update | Aborted | None:
         """Check that the shards can apply a complete round, compute its clipping factor, and send the update."""
         recovery, key = self._recovery, (session.token, number)
         self._valid_version()
@@ -156,16 +156,16 @@ class UpdateHandler:
         if request.is_custom:  # Do a dry run of user-defined optimizers, so that an error in one loses no gradients.
             arguments = ShardTables.try_steps, {name: steps[name].rate for name in names.values()}
             if await self._ask_shards(lambda _, shard: shard.on_tables.remote(*arguments)) is None:
-                return recovery.void()
+                return recovery.aborted_reply()
         if keyed := [plan for plan in plans if self._members[plan.member][1].keyed]:  # Keyed tables may need to grow.
             incarnation = recovery.incarnation
             if await self._ask_shards(lambda _, shard: shard.reserve.remote(incarnation, keyed)) is None:
-                return recovery.void()
+                return recovery.aborted_reply()
         if request.max_norm is not None:
             incarnation = recovery.incarnation
             norms = await self._ask_shards(lambda _, shard: shard.norm.remote(incarnation, plans))
             if norms is None:
-                return recovery.void()
+                return recovery.aborted_reply()
             factor = Norm.of(norms).factor(request.max_norm)
             steps = {name: step._replace(factor=factor) for name, step in steps.items()}
         batch = None if session.ended.is_set() else self._takes.commit(session, number, final=True)
@@ -174,7 +174,7 @@ class UpdateHandler:
         del batch  # Once nothing refers to the gradients, the update below also tells the shards to free them.
         record = Update(detached.step, detached.num_gradients, detached.workers)
         is_applied = await self._send_update(detached.step + 1, plans, steps, (key, record), sent)
-        return record if is_applied else recovery.void()
+        return record if is_applied else recovery.aborted_reply()
 
     def _check_shapes(self, plans: tuple[Plan, ...]) -> None:
         for plan in plans:
@@ -234,8 +234,8 @@ class UpdateHandler:
             try:
                 answers.append(await pending)
             except RayActorError as error:
-                answers.append(Void(str(error)))
-        if incarnation == recovery.incarnation and any(isinstance(answer, Void) for answer in answers):
+                answers.append(Aborted(str(error)))
+        if incarnation == recovery.incarnation and any(isinstance(answer, Aborted) for answer in answers):
             recovery.roll_back("a shard has died or was restarted")
         if incarnation != recovery.incarnation:
             return None
@@ -246,7 +246,7 @@ class UpdateHandler:
 
     # Pauses
 
-    async def pause(self, session: Session, number: int) -> TableStatus | Void:
+    async def pause(self, session: Session, number: int) -> TableStatus | Aborted:
         """Pause updates until `resume`, so that a chief can read or replace the tables. Return the tables' status."""
         if self._paused_by != (session.token, number):  # A retry already holds the lock.
             await self._update_lock.acquire()
@@ -254,12 +254,12 @@ class UpdateHandler:
                 self._update_lock.release()
                 return self._binding.status
             self._paused_by = session.token, number
-        return self._binding.status if await self._sync_with_shards() else self._recovery.void()
+        return self._binding.status if await self._sync_with_shards() else self._recovery.aborted_reply()
 
-    async def resume(self, session: Session, number: int) -> Void | None:
+    async def resume(self, session: Session, number: int) -> Aborted | None:
         """Adopt a chief's changes to the tables, and resume updates.
 
-        Return `Void` if a rollback prevented adopting the changes. Updates resume even then.
+        Return `Aborted` if a rollback prevented adopting the changes. Updates resume even then.
         """
         session.cancelled.append(number)  # The matching `pause` may still be waiting or in flight.
         if self._paused_by == (session.token, number):
@@ -267,7 +267,7 @@ class UpdateHandler:
         else:  # This is a retry, or the pause was canceled, or the coordinator has restarted since.
             await self._update_lock.acquire()
         try:
-            return None if await self._sync_with_shards() else self._recovery.void()
+            return None if await self._sync_with_shards() else self._recovery.aborted_reply()
         finally:
             self._update_lock.release()
 

@@ -1,10 +1,9 @@
 """Serialization of the most frequent messages as typed msgpack. Array buffers are sent separately.
 
-Ray passes bytes through unchanged, but would pickle named tuples one by one. That takes longer than the work of
-accepting a gradient.
+Ray passes bytes through unchanged. If Ray pickled the messages, that would take longer than accepting a gradient.
 
 A client sends a gradient's rows to the *shards*, the Ray actors that store them. It then sends the gradient's metadata,
-an `Offer`, to the *coordinator* actor. The coordinator accepts or rejects the gradient, and replies with a `Judged`.
+an `Offer`, to the *coordinator* actor. The coordinator accepts or rejects the gradient in an `ApplyReply`.
 
 A gradient has one array for each table or dense parameter, which is called a *member*. A `session` argument is the
 token that identifies a client process. `messages.py` describes the messages and their fields.
@@ -25,8 +24,9 @@ from gradquorum.core.rounds.dedup import Marks
 from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.targets.codec import from_text, from_worker, pack_receipt, to_text, to_worker, unpack_receipt
 from gradquorum.targets.ray.protocol.messages import (
+    Aborted,
+    ApplyReply,
     Failure,
-    Judged,
     Key,
     Offer,
     OfferedContent,
@@ -36,10 +36,9 @@ from gradquorum.targets.ray.protocol.messages import (
     Plan,
     Prepared,
     Rows,
-    Void,
 )
 
-PackedAnswers = bytes | list[Judged | Failure | Void]
+PackedAnswers = bytes | list[ApplyReply | Failure | Aborted]
 
 _INT64 = np.dtype(np.int64)
 
@@ -51,7 +50,7 @@ class _PartMetadata(NamedTuple):
     num_bytes: int
     finite: bool
     late_error: bytes | None
-    """The message of a shape error that the client found. The coordinator raises it after its own shape check."""
+    """A shape error that the client found. The coordinator first checks for a mismatch with earlier gradients."""
     row_shape: tuple[int, ...] | None
 
 
@@ -71,17 +70,17 @@ class _Offer(NamedTuple):
     metadata: list[_PartMetadata]
 
 
-class _Judged(NamedTuple):
-    """The wire form of a `Judged`. A client tracks its gradients for as long as an actor's crash could lose them."""
+class _ApplyReply(NamedTuple):
+    """The wire form of an `ApplyReply`. A gradient is *safe* once an actor's crash can no longer lose it."""
 
     receipt: tuple[int, int, int, int, int | None]
     """Whether the gradient was accepted, and if not, why."""
     serial: int
     """The number of the round that was open when the gradient arrived. A round is the gradients of one step."""
     watermark: int
-    """The number of the oldest round whose gradients the client must still track."""
+    """The number of the oldest round whose gradients are not safe yet."""
     marks: Marks | None
-    """The gradients that the client can stop tracking, by the `sequence` numbers that their worker gave them."""
+    """The `sequence` numbers of this worker's safe gradients."""
 
 
 class _Part(NamedTuple):
@@ -95,7 +94,7 @@ class _Part(NamedTuple):
 
 _encode = msgpack.Encoder().encode
 _decode_offers = msgpack.Decoder(list[_Offer]).decode
-_decode_judged = msgpack.Decoder(list[_Judged]).decode
+_decode_replies = msgpack.Decoder(list[_ApplyReply]).decode
 _decode_plans = msgpack.Decoder(list[Plan]).decode
 _decode_rows = msgpack.Decoder(list[tuple[int, list[_Part]]]).decode
 
@@ -134,24 +133,24 @@ def unpack_offers(session: bytes, data: bytes) -> list[Offer]:
     return offers
 
 
-def pack_judged(answers: list[Judged | Failure | Void]) -> PackedAnswers:
-    """Serialize the replies to offers. If any is an error (`Failure` or `Void`), return the list for Ray to pickle."""
+def pack_replies(answers: list[ApplyReply | Failure | Aborted]) -> PackedAnswers:
+    """Serialize the replies to offers. If any reply is an error, return the list for Ray to pickle."""
     packed = []
     for answer in answers:
-        if not isinstance(answer, Judged):
+        if not isinstance(answer, ApplyReply):
             return answers
         receipt, serial, watermark, marks = answer
-        packed.append(_Judged(pack_receipt(receipt), serial, watermark, marks))
+        packed.append(_ApplyReply(pack_receipt(receipt), serial, watermark, marks))
     return _encode(packed)
 
 
-def unpack_judged(packed: PackedAnswers) -> list[Judged | Failure | Void]:
-    """Deserialize the result of `pack_judged`. If the whole reply is one `Void`, the caller must handle it instead."""
+def unpack_replies(packed: PackedAnswers) -> list[ApplyReply | Failure | Aborted]:
+    """Deserialize the result of `pack_replies`. The caller must first check for a bare `Aborted` error."""
     if not isinstance(packed, bytes):
         return packed
     return [
-        Judged(unpack_receipt(*receipt), serial, watermark, marks)
-        for receipt, serial, watermark, marks in _decode_judged(packed)
+        ApplyReply(unpack_receipt(*receipt), serial, watermark, marks)
+        for receipt, serial, watermark, marks in _decode_replies(packed)
     ]
 
 

@@ -183,7 +183,7 @@ class Abandoned(NamedTuple):
     """The resources that each shard requires."""
 
 
-class Judged(NamedTuple):
+class ApplyReply(NamedTuple):
     """The coordinator's reply to one offer: the receipt, and which earlier gradients the client can stop tracking."""
 
     receipt: ApplyReceipt
@@ -252,7 +252,7 @@ class Failure(NamedTuple):
     error: BaseException
 
 
-class Void(NamedTuple):
+class Aborted(NamedTuple):
     """The reply to a call that was aborted because its incarnation has ended."""
 
     reason: str

@@ -124,7 +124,7 @@ class SharedDeferredUpdates:
         `uses` maps each table's name to the operation that read it.
         """
         for name, use in uses.items():
-            self.weights[name].deferred.whole_use = use
+            self.weights[name].deferred.full_access = use
 
 
 def _chief_updates(weight: SparsifiedWeight) -> ChiefDeferredUpdates:
@@ -176,7 +176,7 @@ class WorkerDeferredUpdates(DeferredUpdates):
             self._places = places
         # Reset before each batch, not after it. A batch's output is pickled later, which may read the table again.
         self._drop_copy()
-        self.table = self.whole_use = None
+        self.table = self.full_access = None
         if places is not None and self._shared is not None:
             self.begin(*self._shared)
         try:
@@ -193,9 +193,9 @@ class WorkerDeferredUpdates(DeferredUpdates):
         self._on_copy.clear()
         self._copy = None
 
-    def use_whole(self, tensor: Tensor, what: str) -> None:
+    def prepare_full_access(self, tensor: Tensor, what: str) -> None:
         """Point `tensor` to an up-to-date copy of the table, before the operation `what` uses all its rows."""
-        self.note_whole_use(what)
+        self.record_full_access(what)
         if self.table is not None and memory_of(tensor).data_ptr() == self.table.weight.ctypes.data:
             if self._copy is None:
                 with torch.inference_mode(False):
@@ -204,7 +204,9 @@ class WorkerDeferredUpdates(DeferredUpdates):
             _rebind(tensor, self._copy)
 
     def use_rows(self, tensor: Tensor, ids: NDArray[np.int64]) -> None:
-        self.use_whole(tensor, "a write")  # The write goes to the copy, where `computing` detects it and raises.
+        self.prepare_full_access(
+            tensor, "a write"
+        )  # The write goes to the copy, where `computing` detects it and raises.
 
     def _read_all(self) -> Any:
         assert self.table is not None

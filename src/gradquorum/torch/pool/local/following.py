@@ -141,7 +141,7 @@ class ForkedDeferredUpdates(DeferredUpdates):
             self._mapped_payload = payload
         return self._chiefs
 
-    def use_whole(self, tensor: Tensor, what: str) -> None:
+    def prepare_full_access(self, tensor: Tensor, what: str) -> None:
         """Give this child an up-to-date private copy of the table, because the operation `what` uses all rows."""
         with self.lock:
             if type(self) is not ForkedDeferredUpdates or self._has_own_memory() or self.board.read(self._map) is None:
@@ -157,7 +157,7 @@ class ForkedDeferredUpdates(DeferredUpdates):
             restore_class(self)
 
     def use_rows(self, tensor: Tensor, ids: NDArray[np.int64]) -> None:
-        self.use_whole(tensor, "a write")
+        self.prepare_full_access(tensor, "a write")
 
     def flush(self) -> None:
         """Do nothing: only the chief brings its rows up to date."""

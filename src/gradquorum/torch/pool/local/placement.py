@@ -166,7 +166,7 @@ class _Link(AbstractLink):
         self._names = names
         self._places: dict[str, Places] = {}
         """For each table with deferred updates, the locations of its arrays in shared memory."""
-        self._whole_uses: dict[str, str] = {}
+        self._full_accesses: dict[str, str] = {}
         """For each table that the last batch read in full, the operation that read it."""
 
     @functools.cached_property
@@ -190,7 +190,7 @@ class _Link(AbstractLink):
             yield
         if written:
             raise write_error(self._names[written[0]])
-        self._whole_uses = {name: one.whole_use for name, one in tables.items() if one.whole_use}
+        self._full_accesses = {name: one.full_access for name, one in tables.items() if one.full_access}
 
     def submit(self, gradients: dict[str, Any], task: Task) -> _Report:
         for name in [name for name, one in gradients.items() if type(one) is TableGradient]:
@@ -199,6 +199,6 @@ class _Link(AbstractLink):
             else:
                 gradients[name] = gradients[name].dense()
         try:
-            return self._sums.offer(gradients, task), self._whole_uses
+            return self._sums.offer(gradients, task), self._full_accesses
         except MemoryError as error:
             raise no_memory(error) from error

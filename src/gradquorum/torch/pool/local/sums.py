@@ -30,7 +30,7 @@ from gradquorum.pool.worker import Task
 from gradquorum.targets.coalescing import coalesce
 from gradquorum.targets.process.protocol import layout
 from gradquorum.torch.pool.local.slots import Slots
-from gradquorum.torch.tensors import COVERED_DTYPES, as_sparse, as_tensor
+from gradquorum.torch.tensors import SUPPORTED_DTYPES, as_sparse, as_tensor
 from gradquorum.torch.weights.gradients import KeyedGradient, RowGradient
 
 
@@ -65,7 +65,7 @@ class _SparseMember:
             ids, rows = gradient._indices().numpy()[0], gradient._values()
         else:
             return None
-        if rows.dtype in COVERED_DTYPES:
+        if rows.dtype in SUPPORTED_DTYPES:
             block = self._reducer.plain_block(ids, rows.numpy(force=True), self._row, self._shape[0], 1.0, True, False)
             if block is not None:
                 return _Piece(len(block), block.packed_bytes, functools.partial(self._reducer.pack, block))

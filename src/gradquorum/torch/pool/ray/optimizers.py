@@ -94,7 +94,7 @@ def columns_of(name: str, weight: Any, state: Mapping[str, Any], rule: RowOptimi
     shape = rows.shape[:1] if rule.is_rowwise else rows.shape
     columns = {"rows": rows}
     for column in rule.state_names:
-        first = np.broadcast_to(np.array(rule.initial_state, rows.dtype), shape)
+        first = np.broadcast_to(np.array(rule.initial_state, rows.dtype), shape)  # The state before any update.
         values = state[column].detach().numpy() if column in state else first
         if values.shape != shape:
             raise InvalidArgumentError(
@@ -105,7 +105,7 @@ def columns_of(name: str, weight: Any, state: Mapping[str, Any], rule: RowOptimi
 
 
 def num_updates_of(state: Mapping[str, Any]) -> int:
-    """Return the step count in an optimizer state. Without a count, return 1, or 0 if the state is empty."""
+    """Return the step count of an optimizer state. An empty state counts as 0, and any other without `step` as 1."""
     return int(state.get("step", bool(state)))
 
 

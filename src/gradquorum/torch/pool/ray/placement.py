@@ -1,9 +1,9 @@
 """Keeps a model's parameters where the workers of a `WorkerPool` on Ray can read them.
 
 The embedding tables and their gradients are split across actors called *shards*. All other parameters stay in the
-*chief*, the user's process. Whenever these parameters change, the chief sends their bytes to the workers in a `Parcel`.
+*chief*, the user's process. Whenever these parameters change, the chief sends their bytes to the workers as a *parcel*.
 
-`RayPlacement` runs in the chief, and `_Link` is its counterpart in each worker. The tables share one
+`RayPlacement` runs in the chief, and `_Link` is its counterpart in each worker. The tables' accumulators form one
 `AccumulatorGroup`. A table's name in that group is its *member name*.
 """
 
@@ -41,7 +41,7 @@ _STAMP = "stamp"
 
 
 class RayPlacement(AbstractPlacement):
-    """Sums the tables' gradients in an accumulator on the shards. The workers send other gradients to the chief."""
+    """Places the tables on the shards, and all other parameters in the chief. Gradients go to the same places."""
 
     def __init__(self, model: Any, target: Any, optimizer: Any, seed: int) -> None:
         if not isinstance(target, Target) and not (isinstance(target, str) and target == "ray"):
@@ -174,6 +174,7 @@ class _Link(AbstractLink):
         """The member name of each table, keyed by parameter name."""
         self._bundles = bundles
         self._lookahead: Lookahead | None = None
+        """Prefetches the rows that `_batches` will probably need."""
         self._batches: list[object] = []
         """The current batch, followed by the remaining batches that the chief sent with it."""
         self._queued: list[tuple[CheckedGradient, ApplyOptions]] = []
@@ -215,6 +216,7 @@ class _Link(AbstractLink):
         reached = [name for name in self._members if name in gradients]
         if self._group is not None:
             slices = {self._members[name]: as_slices(gradients.pop(name)) for name in reached}
+            # `task.slot`, the batch's index within the step, serves as the worker's id.
             options = ApplyOptions(task.local_step, task.slot, sequence=None, weight=1.0, lend=False, timeout=None)
             self._queued.append((check_group(members_of(self._group), slices), options))
         return reached
