@@ -232,9 +232,7 @@ class Chaos:
                 assert times - 1 == named[worker, sequence], (worker, sequence, times)
         for worker, sequence in enumerate(last):
             assert all(self.taken[worker, earlier] for earlier in range(sequence + 1))
-        print(
-            f"{len(receipts)} gradients, {sum(named.values())} named as lost, {self.aborts} takes aborted"
-        )
+        print(f"{len(receipts)} gradients, {sum(named.values())} named as lost, {self.aborts} takes aborted")
 
 
 def main():
