@@ -147,8 +147,9 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase):
         target: where the accumulator lives. This is the only argument that TensorFlow lacks. The address of a
             `gradquorum.Server` selects that server. ``"local"`` averages the gradients in this process. ``"graph"``
             uses only built-in TensorFlow operations, and needs a TensorFlow 1 graph. None selects the server that was
-            passed to `gradquorum.connect`. Without such a server, None means ``"graph"`` on a cluster's device, and
-            ``"local"`` everywhere else.
+            passed to `gradquorum.connect`. Without such a server, None means ``"graph"`` in a graph on a cluster's
+            device, and ``"local"`` everywhere else. On such a device, complex and integer dtypes fall back to
+            ``"local"``, so the parameter server must then run in this process.
 
     Raises:
         ValueError: an argument is invalid. Eager mode raises `tf.errors.InvalidArgumentError` instead. However, an

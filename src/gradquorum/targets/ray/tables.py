@@ -40,7 +40,8 @@ class ShardTables:
 
     Attributes:
         status: what the coordinator needs to know after a failure. `status.version` includes the tables' step, and is
-            None while they are unusable. `status.is_bound` is True once a chief has created them, even after a loss.
+            None while they are unusable. `status.is_bound` is True from their creation until they are closed, even
+            after a loss.
     """
 
     def __init__(self, spec: RoundSpec, index: int) -> None:
@@ -90,7 +91,7 @@ class ShardTables:
         """Wait for the update whose id is `stamp`, and then run `request`.
 
         `request` is a read-only `TableSet` method, followed by its arguments. With `waits_for_chief`, also wait until a
-        chief has finished loading the tables, or has restored lost tables.
+        chief has finished loading the tables, or has restored lost tables. Tables that are lost for good raise at once.
         """
         if self._must_wait(stamp, waits_for_chief):
             try:

@@ -46,8 +46,9 @@ class _Finalizer(weakref.ref[Any]):
 class _FinalizerThread:
     """Runs the callbacks of released tokens in a dedicated thread, in the order of release.
 
-    TensorFlow releases tokens in any thread, including the main thread when a session's `run` ends. After Ctrl-C, a
-    Python callback in the main thread would raise a KeyboardInterrupt that nothing can catch. So the weak reference's
+    TensorFlow releases tokens in any thread, including the main thread when a session's `run` ends. If the user has
+    pressed Ctrl-C, the next Python code in the main thread raises KeyboardInterrupt. Python ignores exceptions in a
+    weak reference's callback, so a callback written in Python would lose both the interrupt and the cleanup. So the
     callback is a C function, `SimpleQueue.put`, which only passes the finalizer to the dedicated thread.
     """
 
@@ -93,8 +94,11 @@ def run_token(callback: Callable[[bool], object]) -> RunToken:
     """Create a run token, which is an array that records how far a run has progressed.
 
     After TensorFlow releases the array, the finalizer thread calls `callback(is_marked)`. A run that ends early also
-    releases the array. An array that was converted to a tensor with DLPack is released right after its last use. Any
-    other array is released only when the session's `run` returns, or at the next call into TensorFlow.
+    releases the array.
+
+    The time of the release depends on how TensorFlow received the array. If `as_tensor` has wrapped the array (with
+    DLPack), TensorFlow releases it right after its last use. If a `tf.numpy_function` has returned the array,
+    TensorFlow keeps it until the session's `run` returns, or until the next call into TensorFlow.
     """
     memory = np.zeros(_ALIGNMENT + 8, np.uint8)
     start = -memory.ctypes.data % _ALIGNMENT

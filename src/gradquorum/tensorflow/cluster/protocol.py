@@ -222,7 +222,10 @@ class ClusterRound:
             return self.top_up(self.num_required - self._gate.num_accumulated())
 
     def interrupt(self) -> tf.Operation:
-        """Build an operation that makes `chosen` raise `tf.errors.OutOfRangeError`, by submitting dummy tickets."""
+        """Build an operation that makes `chosen` raise `tf.errors.OutOfRangeError`, by submitting dummy tickets.
+
+        Only `begin` resets the gate afterwards.
+        """
         with on_device(self._server), tf.control_dependencies([self._end.close(cancel_pending_enqueues=True)]):
             return tf.group([self._submit(_NO_TICKET, NEVER_STALE) for _ in range(self.num_required)])
 

@@ -56,7 +56,8 @@ _logger = logging.getLogger("gradquorum")
 class Recovery:
     """The accumulator's current incarnation, and the rollback that starts the next one.
 
-    Only the coordinator's event loop calls this class. Each incarnation has a new `host`, `shards` and `writer`.
+    Only the coordinator's event loop calls this class. Each incarnation has a new `host`, `own_handle`, `shards` and
+    `writer`.
 
     Args:
         actors: the shards.
@@ -348,7 +349,8 @@ class Recovery:
     async def record(self) -> bool:
         """Store `self.committed` on the shards, or in the checkpoint file.
 
-        Return False if the incarnation ends before the file is saved. A closed accumulator needs no record.
+        Return False if the incarnation ends before the file is saved. This is a no-op for a closed accumulator, which
+        is never rolled back.
         """
         if self.own_handle.closed:
             return True

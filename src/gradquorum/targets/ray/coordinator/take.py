@@ -4,7 +4,7 @@ A take waits in a queue until it gets a *round*, the gradients of one step. The 
 *shards*. The client asks the shards to sum or average the rows, and then acknowledges the result. The round now counts
 as delivered. If the client is interrupted, for example by Ctrl-C, it can undo the delivery with `give_back`.
 
-When an actor dies, the accumulator rolls back to its last saved state and increments its `incarnation` number. Takes
+When an actor dies, the accumulator rolls back to its last saved state and gets a higher `incarnation` number. Takes
 that were pending get the reply `Aborted`.
 """
 
