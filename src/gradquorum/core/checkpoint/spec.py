@@ -27,7 +27,7 @@ _FORMAT_1_OPTIONS = {
     "on_full": "raise",
     "staleness": "strict",
 }
-"""The options that format 1 lists, in its order, with their defaults. This must never change."""
+"""The default of each option in format 1. Its text lists the options in this order. Never change this dict."""
 
 
 class SavedMember(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):

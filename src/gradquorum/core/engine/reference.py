@@ -361,7 +361,7 @@ def _ascends(indices: NDArray[np.int64]) -> bool:
 def _coalesce(
     indices: NDArray[np.int64], rows: NDArray[Any], accumulate: np.dtype[Any]
 ) -> tuple[NDArray[np.int64], NDArray[Any]]:
-    """Sort by id, and sum the rows of repeated ids in the accumulate dtype. Each sum starts from its first row."""
+    """Sort by id, and sum repeated ids' rows in order, in the accumulate dtype. A sum starts from its first row."""
     if _ascends(indices):
         return indices, rows.copy()
     unique, first, inverse = np.unique(indices, return_index=True, return_inverse=True)

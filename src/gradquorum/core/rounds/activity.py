@@ -146,7 +146,7 @@ class Activity:
         self._older = Totals()
         """The totals of the older takes. Summing them in batches is cheaper than summing in each take."""
         self._expired_seconds = 0.0
-        """The total wait of the takes that timed out in this step. It is added to the next successful take's wait."""
+        """The total wait of the takes that timed out since the last quorum. The next successful take includes it."""
 
     # Workers
 

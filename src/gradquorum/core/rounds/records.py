@@ -205,7 +205,7 @@ class Overview(NamedTuple):
     num_taken_ever: int
     """The total number of gradients in all taken rounds."""
     num_undelivered: int
-    """The number of rounds that are detached but not yet delivered."""
+    """The number of detached rounds that wait for the next `take_grad` call. Rounds being merged do not count."""
     num_bytes: int
     """The memory of all undelivered gradients."""
     workers: tuple[int | str, ...]
