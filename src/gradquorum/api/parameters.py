@@ -87,8 +87,9 @@ class Parameters:
         overlaps an update may mix rows from two steps. If the group has ``staleness="strict"``, it always drops a
         gradient computed from such rows. With another `staleness`, it treats that gradient like any stale one.
 
-        Ctrl-C and other common signals are delayed during an update, `save` and `load`. So a signal handler never sees
-        a partial update, and may call `save`.
+        In the main thread, Ctrl-C and other common signals are delayed while this process writes an update's rows, and
+        during `save` and `load`. So a signal handler may call `save`, and never saves a partial update. Ctrl-C still
+        interrupts the wait for gradients.
 
     Example:
         >>> import gradquorum as gq

@@ -58,7 +58,8 @@ class Server(AbstractServer):
 
     An accumulator closes when its last handle is closed. If the process with the last handle dies, an accumulator with
     a `shared_name` stays open. That accumulator keeps its step, and still recognizes retried gradients. It closes when
-    a process opens a new handle and closes that handle, or when the server closes.
+    a process opens a new handle and closes that handle, or when the server closes. An accumulator that the server
+    checkpoints stays open even without handles.
 
     An accumulator without a `shared_name` can be reached only through the handle that created it and pickled copies of
     that handle. The names of accumulators and workers are limited to 256 KiB, and a group is limited to 4096 tensors.

@@ -85,10 +85,13 @@ class AbstractWorker(AbstractReceiver):
         return step
 
     def leave(self) -> None:
-        """Unregister the worker. If too few workers remain to reach the quorum, `take_grad` raises.
+        """Unregister the worker.
 
-        Leaving again is a no-op. If the same accumulator object has since returned a newer handle with this name, the
-        worker stays registered until the newer handle leaves.
+        If `expected_workers` and `max_per_worker` are set, `take_grad` raises when too few workers remain to reach the
+        quorum.
+
+        Leaving again is a no-op. The worker stays registered if the same accumulator object has since returned a newer
+        handle with this name, and that handle still exists and has not left.
         """
         if self._live:
             newest = self._accumulator._newest_workers.get(self._name, self)

@@ -2,7 +2,7 @@
 
 The field `rounds`, in `Status` and in the JSON output, has one entry per accumulator. The *published* step is the step
 whose parameters the workers can read now. A worker is *missing* if it has no gradient in the current step. A mean is
-*undelivered* if its gradients have been taken but no caller has received it yet.
+*undelivered* if an interrupted `take_grad` call has left it behind for the next call.
 """
 
 from __future__ import annotations
