@@ -207,7 +207,7 @@ def parameters_lost() -> ParametersLostError:
 
 
 class StaleGradientWarning(UserWarning):
-    """A gradient was dropped as stale, and the caller did not say in which step it was computed.
+    """A gradient was dropped as stale, and its `local_step` was 0 or its worker never called `begin`.
 
     Pass the step of the parameters as `local_step`, which defaults to 0. With ``worker = acc.worker(name)``, call
     `worker.begin()` before you read the parameters. Each accumulator warns once.
