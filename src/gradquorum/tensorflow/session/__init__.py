@@ -4,8 +4,9 @@ We average sparse gradients in Python, in a `tf.numpy_function`. Such a function
 most of TensorFlow's errors. We therefore leave the waiting to a small built-in TensorFlow accumulator, the *gate*. The
 gate also counts gradients and drops stale ones.
 
-Each gradient stays in Python, and the gate receives only a unique number for it, the *ticket*. The gate's `take_grad`
-returns the accepted tickets, and we average or sum their gradients.
+Each gradient stays in Python, and gets a unique number, the *ticket*. The gate is a sparse accumulator. In place of the
+gradient, it receives one dummy row whose id is the ticket. So the row ids that the gate's `take_grad` returns are the
+accepted tickets. We then average or sum the gradients with those tickets.
 
 * `tracking`: identifies the session that runs an operation.
 * `tickets`: stores each gradient in Python until `take_grad` uses it or the gate drops it.

@@ -32,14 +32,15 @@ class SessionReplica(AbstractReplica):
 
     def __init__(self, spec: ReplicaSpec) -> None:
         self._spec = spec
-        with spec.own_scope():
+        with spec.own_scope():  # Ignore the caller's device and control dependencies.
             self._round = open_round(spec.pairs, spec.num_required)
             self.tokens = self._round.tokens
             self._local_round = local_variable("local_round", 0, tf.int64)
             """The number of the round for which this replica computes gradients."""
             with tf.compat.v1.name_scope(""):
                 self.local_step = local_variable("sync_rep_local_step", 0, spec.global_step.dtype.base_dtype)
-            # The `Session.run` call that initializes `local_step` may also be initializing the global step.
+            # The `Session.run` call that initializes `local_step` may also be initializing the global step. Reading an
+            # uninitialized variable raises, so copy the global step only if it already has a value.
             with tf.control_dependencies([self.local_step.initializer]):
                 has_step = tf.compat.v1.is_variable_initialized(spec.global_step)
             first_step = only_if(has_step, lambda: self.local_step.assign(spec.global_step.read_value()))

@@ -39,13 +39,15 @@ def backed_up(folder: str, model: nn.Module, optimizers: Sequence[Optimizer], st
     """Restore a model, its optimizers and the tensors in `states` if the ``with`` block raises.
 
     `states` holds the current state dicts of the model and the optimizers. A `WorkerPool` on Ray stores its tables in
-    Ray actors called *shards*. They write their backups in the checkpoint's `folder`, which all nodes can access.
+    Ray actors called *shards*. They write their backups in the checkpoint's `folder`, because it may be the only
+    folder that they can access.
     """
     with contextlib.ExitStack() as files, contextlib.ExitStack() as undo:
         try:
             backup = _Backup(files.enter_context(tempfile.TemporaryFile(buffering=0)), undo)
             backup.add([*model.parameters(), *model.buffers(), *optimizers, states], with_values=True)
-            # Back up the modules' attributes too. Do not copy other tensors, such as a dataset: no load writes to them.
+            # Back up the modules' attributes too. These may hold other tensors, such as a dataset. Loading a checkpoint
+            # does not modify such tensors, so their values need no copy.
             backup.add(model, with_values=False)
             for module in filter(custom.has_extra_state, model.modules()):
                 backup.add_extra_state(module)
@@ -150,7 +152,8 @@ class _Backup:
                 tensor.data = memory
             for piece, read in pieces:
                 old = read()
-                if not np.array_equal(old, bytes_of(piece)):  # Write only what changed, as the memory may be read-only.
+                # Skip unchanged pieces. A tensor in read-only memory never changes, and a write to it would crash.
+                if not np.array_equal(old, bytes_of(piece)):
                     piece.copy_(torch.from_numpy(old).view(piece.dtype).view(piece.shape))
 
         self._undo.callback(restore)

@@ -90,12 +90,12 @@ def load_checkpoint(
     """Load a checkpoint from `save_checkpoint` in chunks, and return its `extra`.
 
     All files are verified first, so the model and the optimizer are unchanged after any of the errors below. This
-    function calls `load_state_dict`, so hooks and `set_extra_state` run as usual. If a hook or `set_extra_state`
+    function calls `load_state_dict`, so hooks and `set_extra_state` run as usual. If a hook or a custom loading method
     raises, the model and the optimizer are restored from a backup that was made before the load. The backup is in
     ``TMPDIR``. On Ray, the shards write their backup to the checkpoint folder instead.
 
     If a module has a `load_state_dict` pre-hook or overrides ``_load_from_state_dict``, its memory use doubles during
-    the load. Keyed tables, and most tables with ``sparse=True``, are loaded before any hook runs, so a hook cannot
+    the load. Keyed tables, and most tables with ``sparse=True``, are loaded before any load hook runs, so a hook cannot
     rename or skip them.
 
     Args:

@@ -43,7 +43,7 @@ class MicroBatchAccumulator:
 
     PyTorch accumulates sparse gradients by concatenation, and copies all rows for each new gradient. This class sums
     the rows with the same id, so memory is proportional to the number of unique ids. The rows are summed whenever
-    there are twice as many rows as unique ids.
+    there are twice as many rows as unique ids, and also after half of the `steps` micro-batches.
 
     Call `step()` after each backward pass. It moves every `.grad` into the accumulator, and sets the `.grad` to None.
     After `steps` micro-batches, it *merges* them into one gradient per parameter, puts that into `.grad`, and returns

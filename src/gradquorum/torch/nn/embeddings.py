@@ -22,7 +22,10 @@ _logger = logging.getLogger("gradquorum")
 
 
 class AbstractEmbedding(torch.nn.Module):
-    """Base class of our embeddings. The weight is a placeholder without values, so `state_dict` omits it."""
+    """Base class of our embeddings. The weight is a placeholder without values.
+
+    `state_dict` omits a table that is stored in `Parameters`. It includes a keyed table that the module owns.
+    """
 
     _replaces: tuple[str, frozenset[str]] = "", frozenset()
     """The replaced embedding's name in the model, and the names of its methods that this module lacks.

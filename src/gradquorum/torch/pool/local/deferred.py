@@ -204,9 +204,8 @@ class WorkerDeferredUpdates(DeferredUpdates):
             _rebind(tensor, self._copy)
 
     def use_rows(self, tensor: Tensor, ids: NDArray[np.int64]) -> None:
-        self.prepare_full_access(
-            tensor, "a write"
-        )  # The write goes to the copy, where `computing` detects it and raises.
+        # The write goes to the copy, where `computing` detects it and raises.
+        self.prepare_full_access(tensor, "a write")
 
     def _read_all(self) -> Any:
         assert self.table is not None

@@ -2,7 +2,7 @@
 
 Workers map the memory privately and read-only, so a write kills the worker without corrupting anything. To find out
 which parameter was written, another worker repeats the batch with writes allowed. Linux then makes a private copy of
-each written page, and the copies show up in /proc/self/pagemap.
+each written page, and the copies show up in /proc/self/pagemap. Each worker's first batch is checked this way too.
 """
 
 from __future__ import annotations
