@@ -36,7 +36,7 @@ class Requirement(NamedTuple):
     def take(self, group: AbstractAccumulator[Any], take: Callable[[int, float], R], seconds: float) -> R:
         """Call ``take(num_required, timeout)`` with the quorum for the current workers, waiting at most `seconds`.
 
-        The `take` callback waits for `num_required` gradients and averages them. It raises `UnavailableError` if too
+        The `take` callback waits for `num_required` gradients and merges them. It raises `UnavailableError` if too
         few workers remain to provide that number.
 
         Raises:

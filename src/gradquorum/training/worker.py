@@ -1,6 +1,6 @@
 """One worker of `SyncReplicas`, our synchronous training loop. The worker runs in a thread or a separate process.
 
-A *round* is the gradients of one step. The *chief* is the thread that averages each round and updates the parameters.
+A *round* is the gradients of one step. The *chief* is the thread that merges each round and updates the parameters.
 It then *publishes* the next step, which tells the workers that the new parameters are ready.
 
 A worker's *turn* lasts from its `begin` to its `apply`. Other modules may cache the parameters during a turn. The
@@ -47,8 +47,8 @@ class ReplicaWorker(AbstractReceiver):
     the loop repeats the step. To count toward the quorum without sending rows, call ``apply(([], []))`` for a sparse
     accumulator. For an `AccumulatorGroup`, which collects the gradients of several parameters, call ``apply({})``.
 
-    When training is closed, the ``with`` block exits without an exception. Other exceptions propagate as usual. If the
-    worker runs in the chief's process, `SyncReplicas.run` raises them too. If not, the worker logs them.
+    When training is closed, the ``with`` block exits without an exception. Other exceptions propagate as usual. In the
+    chief's process, `SyncReplicas.run` also re-raises any `Exception`. In other processes, the worker logs it.
     `SystemExit` and `KeyboardInterrupt` are not failures: the worker simply leaves.
     """
 

@@ -70,13 +70,13 @@ class WorkerPool(AbstractPool):
 
         **Your program.** Workers inherit `torch.compile`, the default dtype, CPU autocast, and the settings for
         determinism and anomaly detection. They also get the global variables of your own modules and of editable
-        installs, but not those of other installed packages. The pool misses changes to an unpicklable value, unless the
-        value's type changes.
+        installs, but not those of other installed packages. If a variable cannot be pickled, the pool notices only a
+        change of its type.
 
-        **Memory.** Opening the pool moves the parameters to shared memory. An existing view of a parameter, such as an
-        entry of an earlier `state_dict`, then no longer sees updates. If a table has no such view, moving it needs no
-        memory for a second copy. A worker caches up to 256 MB of freed memory; set ``MALLOC_TRIM_THRESHOLD_`` to change
-        this limit.
+        **Memory.** On one machine, opening the pool moves the parameters to shared memory. A view of a parameter that
+        is kept outside the model, such as an entry of an earlier `state_dict`, then no longer sees updates. If a table
+        has no such view, moving it needs no memory for a second copy. A worker caches up to 256 MB of freed memory; set
+        ``MALLOC_TRIM_THRESHOLD_`` to change this limit.
 
         **Forked children.** A fork does not copy shared memory, so a child would see the parameters change as you
         train. The pool therefore gives the child a snapshot, unless that would take over half of the free memory.

@@ -1,8 +1,9 @@
 """A worker of a `WorkerPool`, which computes the gradient of one batch at a time on a copy of the model.
 
-The *chief* is the user's process. It sends a `Job` once per training loop, and then a `Task` for each batch. The chief
-sends each change to the model as a *parcel*, a serialized value. The job's *link* gives access to the parameters, in
-shared memory or on Ray, and submits the large gradients for averaging. `loss_of` is the user's loss function.
+The *chief* is the user's process. It sends a `Job` at the start of a training loop, and then a `Task` for each batch.
+It sends a new job if the model's structure changes. Other changes arrive as *parcels*, which are serialized values.
+The job's *link* gives access to the parameters, in shared memory or on Ray, and submits the large gradients for
+averaging. `loss_of` is the user's loss function.
 """
 
 from __future__ import annotations

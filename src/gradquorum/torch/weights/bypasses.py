@@ -1,11 +1,11 @@
 """Patches for the PyTorch functions that read tensor memory without `__torch_function__` or `__torch_dispatch__`.
 
-After `sparsify`, a table's row updates are deferred, so its memory may hold out-of-date rows. The table's tensor
+After `sparsify`, Adam may defer a table's row updates, so its memory may hold out-of-date rows. The table's tensor
 subclass, `Watched`, normally updates the rows before they are read. These patches update the rows for the functions
 that bypass the subclass.
 
 The table's gradient is a `TableGradient`, a tensor subclass that stores only some rows. It is made dense when it is
-passed to a patched function.
+exported, or assigned to another tensor's `.data`.
 """
 
 from __future__ import annotations
@@ -26,7 +26,10 @@ _patches: Patches | None = None
 
 
 def close_bypasses() -> None:
-    """Install the patches, once. This imports PyTorch's compiler, so it is not called until a table is sparsified."""
+    """Install the patches, once.
+
+    Call this only when a table is about to be sparsified, because it triggers the slow import of PyTorch's compiler.
+    """
     global _patches
     if _patches is not None:
         return

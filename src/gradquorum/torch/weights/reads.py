@@ -1,6 +1,6 @@
 """A heuristic that detects when a program has switched from training a table to evaluating it.
 
-After `sparsify`, the update of a row is deferred until the row is needed, so each read of the table has some overhead.
+After `sparsify`, Adam may defer a row's update until the row is needed, so each read of the table has some overhead.
 Applying all deferred updates takes one pass over the table, and makes further reads cheap. The table makes that
 pass once the reads since the last step have cost as much as the pass would.
 

@@ -4,7 +4,8 @@ While Adam's updates of a table are deferred, some rows in memory are out of dat
 moments are then `Watched` tensors. A *flush* applies the deferred updates to all rows.
 
 A tensor's `deferred` attribute holds these updates. `deferred.prepare_full_access` flushes, and records the cause for
-the report that is printed at exit. `deferred.table` is None if all rows are up to date.
+the report that is printed at exit. `deferred.table` refers to the table's memory while updates are deferred. A flush
+sets it to None.
 
 The code here reaches PyTorch's own implementations through two context managers: `unguarded` disables a subclass's
 `__torch_function__`, and `undispatched` disables its `__torch_dispatch__`.
@@ -103,8 +104,8 @@ class Watched(Tensor):
     def flushed_memory(self, what: str) -> Tensor:
         """Flush, and return a plain tensor that shares this tensor's memory. `what` names the cause in the report."""
         deferred = self.deferred
-        # Optimizer steps defer no updates while a plain tensor shares the memory. Hold the lock until that tensor
-        # exists, or a step in another thread could defer an update right after the flush.
+        # Once the plain tensor exists, optimizer steps see that the memory is shared, and update every row. Until then,
+        # the lock keeps a step in another thread from making rows out of date again.
         with deferred.lock:
             deferred.prepare_full_access(self, what)
             return memory_of(self)
@@ -132,7 +133,7 @@ class Watched(Tensor):
         """
 
     def detach(self) -> Tensor:
-        """Override `Tensor.detach`, so that `state_dict` gets a plain tensor."""
+        """Like `Tensor.detach`. If the caller is `Module.state_dict`, flush and return a plain tensor."""
         if torch.compiler.is_dynamo_compiling():
             return torch.detach(self)
         caller = sys._getframe(1).f_code  # noqa: SLF001
@@ -255,8 +256,10 @@ def _alias(function: Callable[[Tensor], Tensor], source: Watched) -> Tensor:
     """Implement ``.data`` or ``detach()``.
 
     If all rows are up to date, the result is a plain tensor. That tensor raises the memory's reference count, which
-    keeps optimizer steps from deferring updates. If another process updates the table, the result is always an `Alias`,
-    because that process cannot see our references.
+    keeps optimizer steps from deferring updates. Otherwise the result is an `Alias`.
+
+    A pool's worker or forked child gets an `Alias` even if all rows are up to date. Another process runs the optimizer,
+    and a plain tensor here would not keep that process from deferring updates.
     """
     deferred = source.deferred
     source.count_read(LOOKUP_COST)

@@ -135,8 +135,8 @@ class SharedSums:
         A gradient stays in `gradients` if it is dense and its member expects a sparse one, or vice versa.
 
         Returns:
-            None, or the serialized gradients if the slot is too small or another worker has locked it. In both cases,
-            pass the result to `SharedSums.take`.
+            None, or the serialized gradients if the slot is too small or another worker has locked it. Pass the
+            result to `SharedSums.take`, even if it is None.
         """
         index: list[int] = []
         pieces: list[tuple[int, _Piece]] = []

@@ -19,7 +19,7 @@ from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.tables.optimizers import SGD, Adagrad, RowOptimizer, RowWiseAdagrad, SparseAdam
 
 _KINDS = {kind.kind: kind for kind in (SGD, Adagrad, SparseAdam, RowWiseAdagrad)}
-"""The row optimizer classes, by the name of the equivalent PyTorch class."""
+"""The row optimizer classes, by the name of the equivalent class in `torch.optim` or `gradquorum.torch.optim`."""
 _UNSUPPORTED_OPTIONS = ("momentum", "lr_decay", "maximize", "differentiable")
 """Optimizer options that the shards do not support."""
 _WITH_COUPLED_DECAY = (SGD, Adagrad)
