@@ -1,8 +1,8 @@
 """Optimizer steps that change only the touched rows of a table and of its state.
 
-Our version of `optax.MultiSteps` averages the gradients of several micro-batches. It then uses `RowStepper` to run the
-user's optax transformation (optimizer), called `inner`. A transformation is *row-wise* if it gives the same result on
-the touched rows alone as on the whole table.
+Our version of `optax.MultiSteps` averages or sums the gradients of several micro-batches. It then uses `RowStepper` to
+run the user's optax transformation (optimizer), called `inner`. A transformation is *row-wise* if it gives the same
+result on the touched rows alone as on the whole table.
 
 Under `jax.jit`, gradients are padded to a fixed size. The padding rows have ids that are out of range.
 """
@@ -59,11 +59,11 @@ class RowStepper:
         self._has_warned = False
 
     def step(self, inner: Any, merged: list[Any], inner_state: Any, params: Any, extra: Any) -> tuple[list[Any], Any]:
-        """Return the updates for the averaged gradients, and the complete new state.
+        """Return the updates for the averaged (or summed) gradients, and the complete new state.
 
         Args:
             inner: the transformation. It may differ between calls, for example to change the learning rate.
-            merged: the averaged gradients: `(ids, rows)` for each sparse one, and an array for each dense one.
+            merged: those gradients: `(ids, rows)` for each sparse one, and an array for each dense one.
             inner_state: the complete state of the transformation.
             params: the complete parameters, or None.
             extra: further arguments for the transformation.

@@ -168,7 +168,7 @@ class Dispatcher:
 
     def _listen(self, seconds: float, plan: Plan | None, results: dict[int, bytes]) -> None:
         """Wait up to `seconds` for answers and worker deaths, and handle them. Raise failures only with a `plan`."""
-        # Messages move only during `receive`, so the time since the last call must not make a worker count as hung.
+        # Long messages move only during `receive`, so the time since the last call must not make a worker look hung.
         self._schedule.excuse(self._clock() - self._listened_at)
         errors, events = [], self.backend.receive(max(seconds, 0.0))
         self._listened_at = self._clock()

@@ -3,9 +3,9 @@
 The *chief*, the user's process, reads each file once. So all workers run the same code even if the file is edited
 during training.
 
-The chief may have changed a module's global variables since importing the module. Before each batch, `program.py`
-copies these changes to the worker, but only for the modules that the worker has already imported. If the worker imports
-another module during the batch, `Importer` interrupts the batch with `LateImport`.
+The chief may have changed a module's global variables since importing the module. `program.py` copies these changes
+to a worker before its first batch of a loop, but only for the modules that the worker has imported by then. If the
+worker imports another module during a batch, `Importer` interrupts the batch with `LateImport`.
 """
 
 from __future__ import annotations

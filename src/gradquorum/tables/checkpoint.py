@@ -48,10 +48,10 @@ _PART_ROWS = 1 << 20
 _PIECE_BYTES = 1 << 19
 """The size of the pieces in which a file's rows are copied into a table."""
 SPLIT_BYTES = 1 << 20
-"""Tensors in `rest` of at least this size are split. `rest` holds each tensor as a uint8 array named "0", "1", etc."""
+"""An array in `rest` is split from this size on, if it holds a tensor's bytes: a uint8 array named "0", "1", etc."""
 _SPLIT_PART_BYTES = 16_000_000
 TABLE_PREFIX = "table:"
-"""The name prefix of the embedding weights that are stored in `rest`. These arrays are always split."""
+"""The name prefix of the embedding weights in `rest`, by which `gq.load_tables` finds them. They are always split."""
 
 _Count = Annotated[int, msgspec.Meta(ge=0)]
 

@@ -81,7 +81,7 @@ class Normal(Initializer, frozen=True):
 
 
 DISTRIBUTIONS: tuple[type[Uniform] | type[Normal] | None, ...] = (None, Uniform, Normal)
-"""The supported initializers. None means zeros. Keyed tables store an initializer as its index in this tuple."""
+"""The initializers that a keyed table supports. None means zeros. The table stores an index into this tuple."""
 
 
 def key_of(seed: int, member: str) -> int:

@@ -149,7 +149,7 @@ class KeyIndex:
         return num_entries - self._entries.num_used
 
     def reserve(self, count: int, oldest: int) -> None:
-        """Make room for `count` more ids. A second call for the same ids in the same update allocates nothing.
+        """Make room for `count` more ids. A later call for any of those ids in the same update allocates nothing.
 
         Raises:
             ResourceExhaustedError: memory ran out. Nothing visible has changed.

@@ -46,7 +46,7 @@ def shared_table(shape: Any, dtype: Any, *, consistent: bool = False) -> SharedT
 
     Torn reads are harmless when you train with an accumulator. The only writer is the *chief*, the process that takes
     the mean gradient. Taking the mean advances the accumulator's step before the chief writes. So a worker whose read
-    is torn is still on an earlier step, and its gradient is dropped as stale.
+    is torn is still on an earlier step, and the default staleness policy drops its gradient.
 
     With ``consistent=True`` the table is double-buffered, so other readers, such as an evaluation or a checkpoint,
     never see a torn read. `table[index]` returns a copy from a single version. `table[index] = values` creates the next

@@ -82,7 +82,8 @@ class AbstractReader(ABC):
     def export_rows(self, name: str, since: int | None) -> KeyedRows:
         """Return the rows of a keyed table that changed since an earlier export, or all rows if `since` is None.
 
-        `since` is the `clock` of that export, which counts the table's updates.
+        `since` is the `clock` of that export, which counts the table's updates. Rows that were last written at exactly
+        that clock are returned again.
         """
 
     @abstractmethod

@@ -22,7 +22,7 @@ def coalesce(merger: Any, gradient: CheckedSparse) -> tuple[Any, Any]:
 
     Args:
         merger: the object that sorts and sums the rows, or None to leave the gradient unchanged.
-        gradient: the gradient to coalesce. It is not modified. An empty gradient has no `row_shape`.
+        gradient: the gradient to coalesce. It is not modified. An empty gradient may have no `row_shape`.
     """
     indices, values = gradient.indices, gradient.values
     if merger is not None and gradient.row_shape is not None and not is_coalesced(indices):

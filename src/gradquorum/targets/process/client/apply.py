@@ -213,7 +213,7 @@ def _piece(merger: Any, gradient: CheckedSparse | CheckedDense, copied: bool) ->
         merger is not None
         and isinstance(gradient, CheckedSparse)
         and gradient.late_error is None  # A gradient with a shape error is sent on, and the server raises the error.
-        and gradient.row_shape is not None  # None means that the caller passed no gradient for this member.
+        and gradient.row_shape is not None  # None means that this member's gradient is omitted or empty.
         and not (copied and (is_coalesced(gradient.indices) or is_coalesced(np.sort(gradient.indices))))
     ):
         block = merger.plain_block(*gradient[:2], gradient.row_shape, MAX_INT64, 1.0, True, False)
