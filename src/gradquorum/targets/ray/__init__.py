@@ -1,6 +1,6 @@
 """Accumulators on a Ray cluster.
 
-One actor, the *coordinator*, manages an accumulator. Other actors, the *shards*, hold and average the gradients' rows.
+One actor, the *coordinator*, manages an accumulator. Other actors, the *shards*, hold and combine the gradients' rows.
 
 Each layer imports only from the layers below it:
 
@@ -11,7 +11,7 @@ Each layer imports only from the layers below it:
 * `protocol`, `cluster`, `options`: messages, access to Ray, and `gradquorum.ray.Target`.
 
 When an actor dies, the accumulator rolls back to a state that it has stored on the shards. Workers must then resend the
-gradients whose mean has not been returned yet. An accumulator with a checkpoint file, called *durable*, rolls back to
+gradients that `take_grad` has not returned yet. An accumulator with a checkpoint file, called *durable*, rolls back to
 that file instead, and loses nothing. The period between two rollbacks is an *incarnation*.
 
 `protocol.messages` describes the path of a gradient, and `protocol.parameters` that of a parameter update.

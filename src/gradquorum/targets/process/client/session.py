@@ -3,9 +3,9 @@
 The session has a pool of connections, and no two calls use a connection at the same time. The session's first
 connection is its *anchor*. The anchor carries no calls, and stays open so that each side notices when the other exits.
 
-A *handle* is the server's number for an accumulator that this process has opened. A *take* is a request for the mean of
-the gradients, as in `take_grad`. If the caller never gets the mean, the server *rolls the take back*, so that the next
-take gets the same gradients.
+A *handle* is the server's number for an accumulator that this process has opened. A *take* is a request for the mean or
+sum of the gradients, as in `take_grad`. If the caller never gets the result, the server *rolls the take back*, so that
+the next take gets the same gradients.
 """
 
 from __future__ import annotations
@@ -288,8 +288,8 @@ class Client:
         try:
             return Connection(self._connect(self._token)[0])
         except (UnavailableError, ClosedError) as error:
-            # The server is alive but accepts no connection, perhaps for lack of descriptors. Other calls continue.
             if self.alive:
+                # The server is running, but may be out of file descriptors. Fail only this call, not the session.
                 raise
             self._raise_ended(self._end(error), outcome_known=True)
 
@@ -338,9 +338,10 @@ class Client:
         Args:
             connection: a connection that the caller has checked out, and must close if this raises.
             message: the request.
-            outcome_known: whether the request is known to have had no effect if no reply arrives.
-            ahead: whether to read past the end of the reply, which saves a system call. Do not set it if a file
-                descriptor can follow the reply, because the descriptor would be lost.
+            outcome_known: pass False if the request changes the accumulator. If the connection then breaks before the
+                reply arrives, the error says that the request may or may not have taken effect.
+            ahead: whether to read the reply's length and content in one system call. That call may also consume data
+                that follows the reply. Do not set it if a file descriptor can follow, because it would be lost.
 
         Raises:
             UnavailableError: the server is gone.
@@ -379,7 +380,7 @@ class Client:
             connection: the connection that the request was sent over.
             log: an optional callback that logs a long wait.
             on_progress: an optional callback for progress messages that precede the reply. It receives their type,
-                `Heartbeat` or `Detached`. `Detached` means that the server has begun to compute a take's mean.
+                `Heartbeat` or `Detached`. `Detached` means that the server has begun to compute a take's result.
             ahead: as for `exchange`.
 
         Raises:
@@ -429,8 +430,9 @@ class Client:
                 raise BrokenChannel(f"no answer for {ANSWER_SECONDS:.0f} s")
 
     def drop(self, handle: int) -> None:
-        """Release a garbage-collected handle, even if no call follows. This never blocks, so finalizers can use it."""
-        # The `Release` message below may be lost or late. So also queue the handle, for the next call to release first.
+        """Tell the server to release a garbage-collected handle. This never blocks, so finalizers can use it."""
+        # Send `Release` now, because this process may never make another call. That message may be lost or late, so
+        # also queue the handle. The next call then releases it again before sending its own request.
         self._dropped.append(handle)
         with contextlib.suppress(OSError):
             self._anchor.sender(encode(m.Release((handle,))))()

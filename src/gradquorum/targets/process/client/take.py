@@ -51,7 +51,8 @@ class ThreadedTake:
         Args:
             client: this process's client, which owns the pool of connections to the server.
             queue: queues the take, and returns the connection on which the reply will arrive.
-            wait: waits for the reply and returns it. Its `on_progress` argument is a callback for earlier messages.
+            wait: waits for the reply and returns it. It calls its `on_progress` argument for each progress message,
+                such as a heartbeat, that arrives before the reply.
             on_reply: receives the reply, and takes ownership of the connection.
             on_error: receives the error if the take fails.
             on_withdrawn: is called if the take was removed from the queue.
@@ -69,7 +70,10 @@ class ThreadedTake:
         """Set when the take has ended and its connection is released."""
         self._connection: Connection | None = None
         self._claims = [None]
-        """A one-time token. Either the thread or a failed `start` pops it, and must then release the connection."""
+        """A token that decides who releases the connection.
+
+        Normally the thread takes the token. If `start` fails before that happens, `start` takes the token instead.
+        """
 
     def start(self) -> None:
         """Queue the take and start the thread. The thread may be running even if this raises, as after Ctrl-C."""
@@ -86,7 +90,8 @@ class ThreadedTake:
 
     def _claim(self) -> bool:
         """Return True to the first caller only, which then owns the connection."""
-        if self._claims:  # No function is called between this test and the pop, so no thread switch can intervene.
+        # No lock is needed: Python does not switch threads between the next two lines.
+        if self._claims:
             self._claims.pop()
             return True
         return False
@@ -174,9 +179,10 @@ class Handover(Generic[T]):
             if self._loop.is_closed():
                 break
         if self._accepted:
-            # The coroutine has sent an `Acknowledge` that asks for no reply, because an undelivered reply would make
-            # the server roll the take back. The server handles requests in order, so the reply to this harmless request
-            # proves that the server has handled the `Acknowledge`.
+            # Wait until the server has handled the coroutine's `Acknowledge`. The server handles requests in order, so
+            # send any read-only request, here `IsClosed`, and wait for its reply.
+            # The `Acknowledge` itself asks for no reply. If it did, and this process exited without reading that reply,
+            # the server would roll the take back, although the coroutine already has the result.
             self._client.exchange(connection, to_control(self._handle, IsClosed()))
         if not self._accepted:
             raise BrokenChannel("the caller is no longer waiting for the result")
@@ -205,7 +211,8 @@ class Handover(Generic[T]):
             if not self.job.withdraw(_SYNC_SECONDS):
                 self.refuse()
         self.job.done.wait(_SYNC_SECONDS)
-        return True  # Even after a timeout: the caller then drops this handover, and never waits for it again.
+        # Return True even if the wait timed out. The caller then forgets this handover, so it delays no later call.
+        return True
 
     def accept(self) -> None:
         """Accept the result. Runs in the coroutine."""

@@ -8,8 +8,8 @@ The message that goes with the buffer has one `Part` per member, which gives onl
 each compute the offsets from the parts. The layout of a sparse member must match `AbstractSparseReducer.pack`, which
 also writes gradients into such buffers.
 
-If a member has an invalid shape, the client sends no arrays for it. The client puts the error message in
-`Part.late_error`, and the server raises the error.
+If a sparse member's rows or a dense member's array have the wrong shape, the client sends no arrays for that member.
+The client puts the error message in `Part.late_error`, and the server raises the error.
 """
 
 from __future__ import annotations

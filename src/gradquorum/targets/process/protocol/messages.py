@@ -4,7 +4,7 @@ Every message is a msgpack array that begins with its tag. A message that cannot
 `codec.py` serializes messages, `channel.py` frames them, and `layout.py` and `state.py` define the layout of arrays.
 
 A *handle* is the number by which a client refers to an accumulator that it has opened. An accumulator's *members* are
-its tensors. A *round* is the gradients of one step. A *take* is a `take_grad` call, which returns a round's mean.
+its tensors. A *round* is the gradients of one step. A *take* is a `take_grad` call. It returns a round's mean or sum.
 
 Requests are answered in order. A client opens one connection for each concurrent call. All its connections form one
 *session*. The client keeps one extra connection open, and the session ends when that connection closes.
@@ -387,7 +387,7 @@ class RoundOverview(_Message):
     overview: Overview
     workers: tuple[Text, ...]
     missing: tuple[Text, ...]
-    """The registered workers that have no gradient in the current round."""
+    """The live workers that have no gradient in the current round."""
     recording: Recording
     num_failed_saves: Size
     save_error: bytes | None

@@ -6,13 +6,14 @@ one step.
 
 ``docs/checkpoints.md`` says when the files are written and what that guarantees. These are the rare cases:
 
-* If an accumulator used the C++ extension and this server lacks it, the restored accumulator uses NumPy.
+* Accumulators are restored before the server accepts connections. If an accumulator used the C++ extension and this
+  server lacks it, the restored accumulator uses NumPy.
 * The `staleness` option can hold a user's function that weights late gradients. A function cannot be saved, so such an
   accumulator is restored only when the program creates it again with that option.
 * A restarted server remembers which workers had left the training run. If all had left, it assumes a new run.
 * `take_async`, the asyncio form of `take_grad`, returns its result shortly before the server records the delivery.
 * Even with ``--every 0``, direct calls from the server's own process are saved only once per second.
-* If a save fails during `take_grad`, the accumulator keeps the gradients. If it fails during any other call, that call
+* If a save fails during `take_grad`, the accumulator keeps the gradients. Any other call that depends on the save
   raises `UnavailableError`, and may or may not have taken effect.
 * If a save fails in the background, or while recording a delivery, the error is logged and the save is retried.
 * The folder may also hold a checkpoint of the model's tables, from `gq.Parameters`. The server ignores it.
@@ -225,7 +226,7 @@ class RoundFile:
                 snapshot, serial = _snapshot(host, own_handle)
                 saved = Saved.of(snapshot, serial)
                 try:
-                    # Some changes need no write, such as summing gradients to save memory, or closing a client.
+                    # Some changes need no write, such as summing gradients to save memory, or closing a handle.
                     if saved != self._saved:
                         self._write(host, snapshot, serial)
                     self._saved = saved

@@ -30,7 +30,7 @@ That limit bounds the time that a restart needs to replay the journal.
 
 
 class Journal:
-    """The journal of one snapshot file. It is not thread-safe, so the caller must hold a lock."""
+    """The journal of one snapshot file. The caller must hold the lock of the `RoundFile` that owns the journal."""
 
     def __init__(self, snapshot_path: str) -> None:
         self.path = journal_path(snapshot_path)

@@ -380,7 +380,7 @@ class ShardStore(AbstractStore):
         return keying, clock
 
     def read_table(self, name: str, receive: Callable[[Part], None]) -> int:
-        """Pass a table's rows and optimizer state to `receive`, in parts. Return the table's number of updates."""
+        """Pass a sparse table's rows and optimizer state to `receive`, in parts. Return its number of updates."""
 
         def read() -> int:
             counts = self._maker.ask(ShardTables.begin_reading, name, self._part_size(name))
@@ -392,7 +392,7 @@ class ShardStore(AbstractStore):
         return self.between_updates(read)
 
     def write_table(self, name: str, content: Mapping[str, NDArray[Any]] | KeyedTable, num_updates: int) -> None:
-        """Replace a table's rows, optimizer state and number of updates.
+        """Replace a sparse table's rows, optimizer state and number of updates.
 
         `content` is a keyed table, or maps "rows" and the name of each optimizer state to a whole array.
         """

@@ -207,7 +207,7 @@ class Coordinator:
     ) -> Resumed:
         """Register a client's handles and workers again after a rollback.
 
-        Each worker numbers its gradients in sequence. The reply lists the numbers of the gradients that were already
+        A worker may give its gradients sequence numbers. The reply lists the numbers of the gradients that were already
         returned by `take_grad` or discarded. From that list, the client can tell which of its gradients were lost.
 
         Args:
