@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import gc
 import logging
 import sys
 import threading
@@ -55,8 +56,10 @@ class _BlockedRun:
 
     def check(self, frame: FrameType) -> None:
         """Start a diagnosis of the call's training steps, unless the previous diagnosis is still running."""
-        session = frame.f_locals["self"]
-        replicas = _replicas_of(session.graph, frame.f_locals["fetches"])
+        with _paused_garbage_collection():
+            arguments = frame.f_locals
+        session = arguments["self"]
+        replicas = _replicas_of(session.graph, arguments["fetches"])
         if not replicas:
             return
         is_due = time.monotonic() - self._last_report >= REPORT_SECONDS
@@ -134,14 +137,35 @@ def watch(step: tf.Tensor, replica: AbstractReplica) -> None:
     _watchdog.start()
 
 
-def _session_runs() -> Iterator[FrameType]:
-    """Yield the frame of each call of `Session.run` that is under way."""
-    for innermost in sys._current_frames().values():  # noqa: SLF001  # Python documents this function.
-        frame: FrameType | None = innermost
-        while frame is not None and frame.f_code is not tf.compat.v1.Session.run.__code__:
-            frame = frame.f_back
-        if frame is not None:
-            yield frame
+@contextlib.contextmanager
+def _paused_garbage_collection() -> Iterator[None]:
+    """Make it safe to read the frames of other threads.
+
+    Reading a frame allocates objects, and in Python 3.11 any allocation can start a collection. If a finalizer then
+    releases the GIL, the other thread may return from the frame that is being read, and the interpreter crashes.
+    """
+    must_pause = sys.version_info < (3, 12) and gc.isenabled()
+    if must_pause:
+        gc.disable()
+    try:
+        yield
+    finally:
+        if must_pause:
+            gc.enable()
+
+
+def _session_runs() -> list[FrameType]:
+    """Return the frame of each call of `Session.run` that is under way."""
+    run = tf.compat.v1.Session.run.__code__
+    frames = []
+    with _paused_garbage_collection():
+        for innermost in sys._current_frames().values():  # noqa: SLF001  # Python documents this function.
+            frame: FrameType | None = innermost
+            while frame is not None and frame.f_code is not run:
+                frame = frame.f_back
+            if frame is not None:
+                frames.append(frame)
+    return frames
 
 
 def _replicas_of(graph: tf.Graph, fetches: object) -> set[AbstractReplica]:
