@@ -240,7 +240,10 @@ def test_take_grad_raises_and_keeps_the_round_if_ids_need_x64(make):
 def test_take_grad_rejects_float64_without_x64_and_changes_nothing(make):
     acc = make.sparse("float64", (10, 2))
     acc.apply_grad(IDS, ROWS.astype(np.float64))
-    with unchanged(acc), pytest.raises(gq.InvalidDTypeError, match=r"float64; set jax\.config\.update"):
+    with (
+        unchanged(acc),
+        pytest.raises(gq.InvalidDTypeError, match=r"float64 only with jax_enable_x64; set jax\.config\.update"),
+    ):
         gqj.take_grad(acc, 1, timeout=0)
 
 

@@ -104,5 +104,5 @@ def test_labels_for_exactly_one_size_are_rejected_with_a_fix():
     params = parameters()
     tx = gqj.MultiSteps(by_size(lambda leaf: len(leaf) == 100, optax.adam(1.0)), 1)
     grads = {**params, "table": gqj.as_bcoo(IDS, jnp.ones((2, 2)), 100)}
-    with pytest.raises(gq.InvalidArgumentError, match="exactly 100 rows; compute its mask or labels once"):
+    with pytest.raises(gq.InvalidArgumentError, match=r"exactly 100 rows, .*; compute its mask or labels once"):
         tx.update(grads, tx.init(params), params)

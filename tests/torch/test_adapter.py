@@ -144,7 +144,7 @@ def test_apply_rejects_a_mismatch_between_accumulator_and_gradient(make):
         gqt.apply_grad(group, {"other": weight})
     with (
         unchanged(group),
-        pytest.raises(gq.InvalidArgumentError, match=r"the parameter has no gradient; call backward\(\)"),
+        pytest.raises(gq.InvalidArgumentError, match=r"no parameter has a gradient; call backward\(\)"),
     ):
         gqt.apply_grad(group, {"emb": torch.nn.Parameter(torch.zeros(10, 2))})
     with pytest.raises(gq.InvalidArgumentError, match="got str"):

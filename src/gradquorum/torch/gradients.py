@@ -105,7 +105,8 @@ def apply_grad(accumulator: Any, parameter_or_grad: Any, **options: Any) -> Appl
         remedy = "it is frozen (`requires_grad` is False)" if frozen else "call backward()"
         if not is_one:
             remedy += ". If a worker's batch is empty, pass {}"
-        raise InvalidArgumentError(f"grad: the parameter has no gradient; {remedy}")
+        problem = "the parameter has no gradient" if is_one else "no parameter has a gradient"
+        raise InvalidArgumentError(f"grad: {problem}; {remedy}")
     return offer(accumulator, found["grad"] if is_one else found, options)
 
 

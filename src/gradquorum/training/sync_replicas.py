@@ -260,7 +260,8 @@ class SyncReplicas:
 
         If `Parameters.assign` has overwritten rows since the last run, `run` first waits for the gradients in progress,
         and drops them together with the current round. The workers then compute new ones. When only backup workers are
-        still computing, `run` waits at most 10 more seconds for them.
+        still computing, `run` waits at most 10 more seconds for them. This is slow, so do not assign after every
+        step.
 
         Args:
             rounds: the number of rounds to run. None runs until the remaining workers cannot complete another round.

@@ -205,7 +205,7 @@ def test_changed_parameter_shape_or_dtype_is_rejected_and_nothing_is_lost(sparse
     with pytest.raises(gq.InvalidArgumentError, match=r"params\[0\]: the shape .* changed from \[5, 2\]"):
         micro_batches.flush()
     weight.grad = grad = torch.ones_like(weight).to_sparse(1) if sparse else torch.ones_like(weight)
-    with pytest.raises(gq.InvalidArgumentError, match=r"have changed from .* and torch.float32 to"):
+    with pytest.raises(gq.InvalidArgumentError, match=r"has changed from .* and torch.float32 to"):
         micro_batches.step()
     assert weight.grad is grad
     weight.grad, weight.data = None, data

@@ -69,7 +69,7 @@ NUM_NEIGHBORS = 6
     "--output",
     type=click.Path(path_type=Path, readable=False),
     metavar="FILE",
-    help="Write the trained vectors to this file, in word2vec's text format.",
+    help="Write the trained vectors to this file, mean-centered and in word2vec's text format.",
 )
 @click.option(
     "--report",

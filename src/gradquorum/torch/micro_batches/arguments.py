@@ -16,7 +16,7 @@ def check_forms(parameters: list[Any], forms: list[Form]) -> None:
         got = form_of(parameter)
         if got != form:
             raise InvalidArgumentError(
-                f"params[{i}]: the shape and dtype have changed from {list(form[0])} and {form[1]} to {list(got[0])} "
+                f"params[{i}]: the shape or dtype has changed from {list(form[0])} and {form[1]} to {list(got[0])} "
                 f"and {got[1]}; call flush() before you change a parameter, and create a new MicroBatchAccumulator "
                 "afterwards"
             )

@@ -123,6 +123,7 @@ def growth(call):
 @pytest.mark.skipif("asan" in os.environ.get("LD_PRELOAD", ""), reason="the sanitizer has memory of its own")
 @pytest.mark.parametrize("keeps_view", [False, True])
 def test_opening_and_closing_do_not_duplicate_the_table(keeps_view):
+    gq.torch.WorkerPool(ones(64), 0).close()  # The first pool of a process imports modules, which take memory too.
     model = ones(48 * MIB + 64)
     files = shared_files()
     pool, opening = growth(lambda: gq.torch.WorkerPool(model, 0))
