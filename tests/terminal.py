@@ -17,7 +17,7 @@ from tests.support import TIMEOUT, Call, wait_until
 SLOW = "w2"
 _PAUSES = {"w0": 0.02, "w1": 0.02, SLOW: 0.3, "w3": 0.02}
 _NAMES_THE_SLOW_ONE = re.compile(rf"slowest worker: {SLOW} .*\nworker .*\n{SLOW} +\d+ +[1-9]".encode())
-_FIRST_HEADING = b"\x1b[1maccumulator"
+_FIRST_HEADING = b"\x1b[1mname"
 
 
 @contextlib.contextmanager

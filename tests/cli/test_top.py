@@ -1,13 +1,16 @@
 """``gradquorum top`` shows what a server's accumulators are waiting for, and which worker is slow."""
 
+import io
 import json
 import subprocess
 import types
 
 import pytest
+from rich.console import Console
 
 import gradquorum as gq
 from gradquorum.cli import main
+from gradquorum.cli.top import _screen
 from gradquorum.core.rounds.records import Overview
 from gradquorum.targets.process.client.session import fetch_status
 from tests import terminal
@@ -50,7 +53,7 @@ def test_fetch_status_returns_an_overview_of_each_accumulator(server, acc):
 def test_top_prints_once_without_a_terminal(server, acc):
     done = top(server.address)
     heading, row, _, totals, slowest, _, *workers = done.stdout.splitlines()
-    assert heading.split()[:3] == ["accumulator", "step", "gradients"]
+    assert heading.split()[:3] == ["name", "step", "gradients"]
     assert " ".join(row.split()) == "[emb] 4 (3 is published) 2 of 3 3 b 1 0 0.0 MiB"
     assert totals == "[emb]: 0 steps, 0.0 steps/s; 1 of 3 gradients stale (33%)"
     assert slowest.startswith("slowest worker: ")
@@ -77,6 +80,15 @@ def test_top_names_the_slow_worker_within_five_screens_and_the_report_agrees(ser
     with terminal.training(acc):
         assert 1 <= terminal.watch(server.address) <= 5
         terminal.check_report(acc, tmp_path / "run.html")
+
+
+def test_top_truncates_no_heading_in_80_columns(server, acc):
+    for name in "def":
+        acc.worker(f"worker {name}")
+    console = Console(width=80, file=io.StringIO())
+    console.print(_screen(fetch_status(server.address), 24))
+    heading = console.file.getvalue().splitlines()[0]
+    assert heading.split() == ["name", "step", "gradients", "workers", "missing", "stale", "undelivered", "memory"]
 
 
 def test_top_in_a_terminal_draws_immediately_and_refreshes_every_second(server, acc, capsys, monkeypatch):

@@ -121,8 +121,8 @@ def _screen(status: Status, height: int | None) -> RenderableType:
 
 def _table(rounds: dict[str, RoundStatus]) -> Table:
     table = Table(box=None, pad_edge=False, header_style="bold")
-    for heading in ("accumulator", "step", "gradients", "workers", "missing", "stale", "undelivered", "memory"):
-        table.add_column(heading, justify="left" if heading in ("accumulator", "missing") else "right")
+    for heading in ("name", "step", "gradients", "workers", "missing", "stale", "undelivered", "memory"):
+        table.add_column(heading, justify="left" if heading in ("name", "missing") else "right")
     for name, status in rounds.items():
         seen = status.overview
         out = "" if seen.published_step == seen.step else f" ({seen.published_step} is published)"

@@ -100,7 +100,7 @@ REPLACEMENTS = {
     "it did not pay: it was slower": "it was slower",
     "(3 is out)": "(3 is published)",
     "runs without us (": "runs without gradquorum (",
-    "[1mround": "[1maccumulator",
+    "[1mround": "[1mname",
     "hears of state_dict": "intercepts state_dict",
 }
 """Text that is replaced in the exported tests, so that they keep running instead of being listed as failures."""
