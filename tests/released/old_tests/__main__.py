@@ -13,8 +13,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.released.old_tests.wording import ignore_wording
-
 HERE = Path(__file__).parent
 ROOT = HERE.parents[2]
 RELEASES = sorted(file.stem for file in HERE.glob("*.toml"))
@@ -80,6 +78,21 @@ REPLACEMENTS = {
     "(1 so far): the round 'emb'": "(1 so far): the accumulator 'emb'",
     '"round of a Server"': '"target=gradquorum.Server()"',
     "the round 'dropped' ended": "the last handle on the accumulator 'dropped' was dropped",
+    '"may have arrived"': '"may already have been delivered"',
+    "a round has arrived, but its server may not know": "could not acknowledge the merged gradients",
+    "only a study has several:": "only a study has several seeds:",
+    "give --study too": "add --study",
+    "no round has ended in": "no round finished within",
+    "9 files of rows but": "9 row files but",
+    "is live over another connection, too": "is already active on another connection",
+    "nobody asked for its steps": "its steps were never iterated",
+    "several threads step it": "several threads update it",
+    "take gradquorum.torch.optim": "use gradquorum.torch.optim",
+    "a round was delivered, but where it lives does not know": "delivered, but its receipt could not be confirmed",
+    "where it lives does not know": "could not be confirmed",
+    "To begin anew": "To start over",
+    "could not be switched on": "could not be enabled",
+    "could not be kept on disk": "could not be backed up to disk",
     "give threads_per_worker": "pass threads_per_worker",
     "hooks outlast": "hooks survive",
     "expected a PyTorch that has torch": ".* lacks the required torch",
@@ -115,7 +128,7 @@ def export(release, folder):
         sys.exit(f"The tests of {release} are in commit {commit}. Run this in a clone with the whole history.")
     subprocess.run(["tar", "-x"], cwd=folder, input=archive.stdout, check=True)
     for file in (folder / "tests").rglob("*.py"):
-        content = ignore_wording(file.read_bytes())
+        content = file.read_bytes()
         for old, new in REPLACEMENTS.items():
             content = content.replace(old.encode(), new.encode())
         file.write_bytes(content)

@@ -3,7 +3,6 @@
 import pytest
 
 from tests.released.old_tests import known_failures
-from tests.released.old_tests.wording import ignore_wording
 
 OLD_TESTS = """
 import pytest
@@ -55,23 +54,3 @@ def test_wording_of_errors_and_warnings_is_ignored_but_their_types_are_checked(p
     result = pytester.runpytest_inprocess("-v", plugins=[known_failures])
     result.assert_outcomes(passed=2, failed=2)
     result.stdout.fnmatch_lines(["*test_error?ValueError? PASSED*", "*test_warning?UserWarning? PASSED*"])
-
-
-@pytest.mark.parametrize(
-    ("old", "new"),
-    [
-        ('assert "old" in str(caught.value)', "assert bool(str(caught.value))"),
-        ('assert code == 2 and "ж" in done.stderr, done', "assert code == 2 and bool(done.stderr), done"),
-        ('assert (\n    "old"\n    in caplog.text\n)', "assert (\n    bool(caplog.text\n)\n)"),
-    ],
-)
-def test_assertion_on_wording_only_requires_a_message(old, new):
-    assert ignore_wording(old.encode()).decode() == new
-
-
-@pytest.mark.parametrize(
-    "source",
-    ['assert "loss 0.5" in done.stdout', 'assert "old" not in caplog.text', 'found = "old" in str(error)'],
-)
-def test_other_comparisons_are_kept(source):
-    assert ignore_wording(source.encode()).decode() == source
