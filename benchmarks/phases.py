@@ -15,19 +15,19 @@ from benchmarks.measure import digits
 from gradquorum import SparseConditionalAccumulator
 from gradquorum.core.engine import get_engine
 from gradquorum.core.engine.records import ReducerSpec
-from gradquorum.core.host.host import RoundHost
-from gradquorum.core.rounds.round import Round
+from gradquorum.core.host.host import AccumulatorHost
+from gradquorum.core.rounds.state import AccumulatorState
 
 PHASES = ("plain_block", "offer", "distinct_bytes", "compact", "merge")
 NUM_ROUNDS = 7
 
 
 @contextmanager
-def _clocked(host: RoundHost, engine: str, spent: dict[str, float]) -> Iterator[None]:
+def _clocked(host: AccumulatorHost, engine: str, spent: dict[str, float]) -> Iterator[None]:
     """Patch the library's functions within the context, so that they add their CPU time to `spent`."""
     float32 = np.dtype(np.float32)
     reducer = type(get_engine(engine).sparse_reducer(ReducerSpec(float32, float32, "MEAN")))
-    places: dict[str, Any] = dict.fromkeys(PHASES, reducer) | {"plain_block": host, "offer": Round}
+    places: dict[str, Any] = dict.fromkeys(PHASES, reducer) | {"plain_block": host, "offer": AccumulatorState}
     attributes = {name: "_plain_block" if name == "plain_block" else name for name in PHASES}
     before = {name: getattr(place, attributes[name]) for name, place in places.items()}
 

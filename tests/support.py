@@ -154,11 +154,11 @@ def wait_until(condition, what="the condition"):
 
 
 def round_of(acc):
-    """Return an accumulator's private `Round`. A test that calls this must be marked `no_ray`."""
+    """Return an accumulator's private `AccumulatorState`. A test that calls this must be marked `no_ray`."""
     target = acc._target
     if isinstance(target, LocalTarget):
-        return target._round
-    return servers[target.address]._service.rounds._rounds[target.shared_name].round
+        return target._state
+    return servers[target.address]._service.registry._accumulators[target.shared_name].state
 
 
 def is_on_ray(acc):
@@ -176,14 +176,14 @@ def look_into(actor, look):
 def num_waiting(acc):
     """Return the number of takes that wait in the accumulator's private queue."""
     if is_on_ray(acc):
-        return look_into(acc._target._client.coordinator, lambda self: len(self.recovery.host.round._queue))
+        return look_into(acc._target._client.coordinator, lambda self: len(self.recovery.host.state._queue))
     return len(round_of(acc)._queue)
 
 
 def num_blocked(acc):
     """Return the number of applies that are blocked until memory is free."""
     if is_on_ray(acc):
-        return look_into(acc._target._client.coordinator, lambda self: len(self.recovery.host.round.budget._line))
+        return look_into(acc._target._client.coordinator, lambda self: len(self.recovery.host.state.budget._line))
     return len(round_of(acc).budget._line)
 
 

@@ -39,7 +39,7 @@ gq::Reduction reduction_of(std::string_view name) {
 }
 
 std::atomic<bool> ending{false};    // Whether the interpreter is about to shut down.
-std::atomic<long> num_unlocked{0};  // Counts the threads that released the GIL. Modified only under the GIL.
+std::atomic<long> num_unlocked{0};  // How many `Unlocked` objects have released the GIL. Written under the GIL.
 
 PyTypeObject* ndarray_type = nullptr;  // numpy.ndarray. The reference is never released.
 std::int64_t nothing = 0;              // Provides a valid address for empty buffers.
@@ -121,9 +121,9 @@ constexpr char native_order = '>';
 constexpr char native_order = '<';
 #endif
 
-/// The Python object that owns an array's memory. This hand-written type is three times as fast to instantiate as a
-/// nanobind class. A PyCapsule would be as fast, but lacks the buffer protocol. NumPy can make a read-only array
-/// writable again only if the array's owner supports that protocol.
+/// The Python object that owns an array's memory. This hand-written type is instantiated with a 3x speedup over a
+/// nanobind class. A PyCapsule would be as fast, but lacks the buffer protocol. NumPy lets a user make a read-only
+/// array writable again only if the array's owner provides a writable buffer.
 struct Memory {
   PyObject head;
   gq::Buffer buffer;
@@ -170,7 +170,8 @@ Unlocked::~Unlocked() {
   --num_unlocked;
 }
 
-// Runs at exit, and waits for all `Unlocked` objects. Reacquiring the GIL during shutdown could abort the process.
+// Runs at exit, and waits until all `Unlocked` objects are destroyed. Their destructors reacquire the GIL, which could
+// abort the process once the interpreter is shutting down.
 void Unlocked::end_calls() {
   ending = true;
   while (num_unlocked != 0) {
@@ -278,14 +279,14 @@ void find_numpy() {
 }
 
 // Returns a pointer that keeps the array alive. Any thread may drop the pointer.
-std::shared_ptr<const void> lend(ArrayIn array) {
-  const auto give_up = [](const ArrayIn* lent) {
+std::shared_ptr<const void> hold_reference(ArrayIn array) {
+  const auto release = [](const ArrayIn* held) {
     if (!Py_IsInitialized()) return;  // The interpreter and its objects are already gone.
     const nb::gil_scoped_acquire gil;
-    delete lent;
+    delete held;
   };
-  // If the shared_ptr constructor throws, it calls `give_up`, so the array does not leak.
-  return std::shared_ptr<const ArrayIn>(new ArrayIn(std::move(array)), give_up);
+  // If the shared_ptr constructor throws, it calls `release`, so the array does not leak.
+  return std::shared_ptr<const ArrayIn>(new ArrayIn(std::move(array)), release);
 }
 
 Dims to_shape(nb::handle shape, bool with_rows) {

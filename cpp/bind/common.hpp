@@ -1,8 +1,7 @@
 /// Helpers that the bindings share: dtype names, array arguments and results, and releasing the GIL.
 ///
 /// A *reducer* is the object that Python calls to sum the gradients of one parameter. It stores each gradient as an
-/// immutable *block*. A *log* is a list of blocks, in the order in which the reducer sums them. The *core* is the C++
-/// library in namespace `gq`, which does not depend on Python.
+/// immutable *block*. The *core* is the C++ library in namespace `gq`, which does not depend on Python.
 #pragma once
 
 #include <nanobind/nanobind.h>
@@ -35,7 +34,7 @@ struct BoundSpec {
 
 /// Releases the GIL for its lifetime, unless the interpreter is about to shut down.
 ///
-/// Before 3.14, CPython ends any daemon thread that asks for the GIL during shutdown, by unwinding the thread's stack.
+/// CPython before 3.14 ends any daemon thread that asks for the GIL during shutdown, by unwinding the thread's stack.
 /// This class asks for the GIL in its destructor, and unwinding out of a destructor aborts the process. To prevent
 /// that, end_calls() runs at the start of shutdown, and waits until every `Unlocked` object has been destroyed. An
 /// `Unlocked` that is created after that point does not release the GIL.
@@ -83,7 +82,7 @@ class ArrayIn {
   std::size_t ndim() const { return static_cast<std::size_t>(view_.ndim); }              ///< Number of dims.
   std::size_t dim(std::size_t i) const { return static_cast<std::size_t>(view_.shape[i]); }  ///< Size of a dim.
   std::size_t num_bytes() const { return static_cast<std::size_t>(view_.len); }          ///< Total size.
-  /// Returns whether the elements have this type, are in native byte order, and are aligned to item_bytes(type).
+  /// Returns whether the elements have this type, are in native byte order, and are aligned to the type's size.
   bool is_of(gq::DType type, bool complex) const;
 
  private:
@@ -93,7 +92,7 @@ class ArrayIn {
 /// A writable view that keeps a Python object's buffer alive. Creating and destroying it requires the GIL.
 class WritableBytes {
  public:
-  /// Propagates the object's error if it has no contiguous, writable buffer.
+  /// Throws nb::python_error if the object has no contiguous, writable buffer.
   explicit WritableBytes(nb::handle object);
   ~WritableBytes();
   WritableBytes(const WritableBytes&) = delete;
@@ -123,8 +122,8 @@ ArrayIn ids_arg(nb::handle array);
 /// Copies memory into a new buffer.
 gq::Buffer copied(const void* from, std::size_t bytes);
 
-/// Returns a handle that keeps the array alive. Any thread may drop the handle, because its deleter acquires the GIL.
-std::shared_ptr<const void> lend(ArrayIn array);
+/// Returns a pointer that keeps the array alive. Any thread may drop the pointer, because its deleter acquires the GIL.
+std::shared_ptr<const void> hold_reference(ArrayIn array);
 
 /// Wraps a buffer in a Python object that owns it and exports it as writable bytes. Requires the GIL.
 nb::object to_python(gq::Buffer buffer);
@@ -166,8 +165,10 @@ Dims to_shape(nb::handle shape, bool with_rows = false);
 /// Returns the product of the dims, starting at index `from`. Throws std::bad_alloc on overflow.
 std::size_t product(const Dims& shape, std::size_t from);
 
-/// A snapshot of a Python list of blocks, because the list may change while the GIL is released. `Core` is the C++ type
-/// of a block, and `Bound` is the type that wraps it for Python.
+/// A copy of the Python list of blocks (stored gradients) that a reducer sums.
+///
+/// The copy is needed because the original list could change while the GIL is released.
+/// `Core` is the C++ type of a block, and `Bound` is the type that wraps it for Python.
 template <class Bound, class Core>
 class Log {
  public:
@@ -184,7 +185,7 @@ class Log {
       pointers_.push_back(&block->core);
     }
   }
-  const Core* const* data() const { return pointers_.data(); }  ///< In log order.
+  const Core* const* data() const { return pointers_.data(); }  ///< The blocks, in the list's order.
   std::size_t size() const { return pointers_.size(); }         ///< Number of blocks.
 
  private:

@@ -44,9 +44,9 @@ bool adopt_openmp() {
 
 void bind_memory(nb::module_& m) {
   m.def(
-      "trim_memory", [](std::size_t from_bytes) { return gq::MemoryPool::instance().trim(from_bytes); },
-      nb::arg("from_bytes") = 0,
-      "Free the cached buffers of at least `from_bytes` bytes each. Return the number of bytes freed.");
+      "trim_memory", [](std::size_t min_bytes) { return gq::MemoryPool::instance().trim(min_bytes); },
+      nb::arg("min_bytes") = 0,
+      "Free the cached buffers of at least `min_bytes` bytes each. Return the number of bytes freed.");
   m.def(
       "set_memory_cap", [](std::size_t cap_bytes) { gq::MemoryPool::instance().set_cap(cap_bytes); },
       nb::arg("cap_bytes"), "Set the maximum number of bytes that are cached for reuse, and free any excess.");
@@ -77,9 +77,9 @@ NB_MODULE(_native, m) {
   m.def("end_calls", &Unlocked::end_calls,
         "Wait for all native calls that have released the GIL, and make later calls keep the GIL. Call this at exit: "
         "a daemon thread that reacquires the GIL during shutdown would abort the process.");
-  // Two separate functions set and restore the floating-point modes. One function with a callback would keep a
-  // nanobind frame on the stack while Python code runs. The interpreter unwinds daemon threads at shutdown, and
-  // unwinding through nanobind's frames crashes.
+  // Two separate functions set and restore the floating-point modes. A single function that ran a Python callback in
+  // between would keep a nanobind frame on the stack during the callback. The interpreter unwinds daemon threads at
+  // shutdown, and unwinding through nanobind's frames crashes.
   m.def("enter_float_modes", &gq::FloatModes::enter,
         "Set this thread's floating-point modes to the defaults, which keep subnormal numbers. Return the previous "
         "modes.");

@@ -1,6 +1,7 @@
 /// The Python bindings for summing dense gradients.
 ///
 /// A *block* holds one gradient, or the sum of several. A *log* is a list of blocks in the order of summation.
+/// A gradient's *weight* is its factor in a weighted mean.
 /// `core/engine/interface.py` documents the methods of `DenseReducer`.
 #include <nanobind/stl/string_view.h>
 
@@ -22,8 +23,8 @@ class DenseReducer {
   DenseReducer(std::string_view dtype, std::string_view accumulate, std::string_view reduction, std::size_t num_threads)
       : bound_(dtype, accumulate, reduction, num_threads) {}
 
-  /// Builds a block. None gives an empty block. With `lends`, the block borrows the array instead of copying it.
-  DenseBlock block(nb::handle array, double weight, bool lends, bool check_finite) const {
+  /// Builds a block, which is empty if `array` is None. With `zero_copy`, it borrows the array instead of copying it.
+  DenseBlock block(nb::handle array, double weight, bool zero_copy, bool check_finite) const {
     DenseBlock out;
     out.core.weight = weight;
     if (array.is_none()) return out;
@@ -31,11 +32,11 @@ class DenseReducer {
     std::size_t size = bound_.parts();  // A complex element counts as two real elements.
     for (std::size_t i = 0; i < value.ndim(); ++i) size = gq::checked_mul(size, value.dim(i));
     const auto* const elements = static_cast<const unsigned char*>(value.data());
-    std::shared_ptr<const void> lender;  // Keeps a borrowed array alive.
-    if (lends) lender = lend(std::move(value));
+    std::shared_ptr<const void> keep_alive;  // Keeps a borrowed array alive.
+    if (zero_copy) keep_alive = hold_reference(std::move(value));
     // Release the GIL, unless the array is small.
     const UnlockedFor unlocked(gq::checked_mul(size, gq::item_bytes(bound_.spec.storage)));
-    out.core = gq::make_dense(bound_.spec, elements, size, weight, check_finite, std::move(lender));
+    out.core = gq::make_dense(bound_.spec, elements, size, weight, check_finite, std::move(keep_alive));
     return out;
   }
 
@@ -109,13 +110,13 @@ void bind_dense(nb::module_& m) {
   nb::class_<DenseBlock>(m, "DenseBlock", nb::is_final(), nb::is_weak_referenceable(),
                          "One dense gradient, or the sum of several. Immutable.")
       .def_prop_ro("num_bytes", [](const DenseBlock& self) { return self.core.num_bytes(); })
-      .def_prop_ro("lent", [](const DenseBlock& self) { return self.core.lent(); })
+      .def_prop_ro("is_zero_copy", [](const DenseBlock& self) { return self.core.is_zero_copy(); })
       .def_prop_ro("finite", [](const DenseBlock& self) { return self.core.finite; });
   nb::class_<DenseReducer>(m, "DenseReducer", nb::is_final(),
                            "Converts the gradients of one dense parameter to `DenseBlock` objects, and sums them.")
       .def(nb::init<std::string_view, std::string_view, std::string_view, std::size_t>(), nb::arg("dtype"),
            nb::arg("accumulate_dtype"), nb::arg("reduction_type"), nb::arg("num_threads"))
-      .def("block", &DenseReducer::block, nb::arg("value").none(), nb::arg("weight"), nb::arg("lend"),
+      .def("block", &DenseReducer::block, nb::arg("value").none(), nb::arg("weight"), nb::arg("zero_copy"),
            nb::arg("check_finite"))
       .def("merge", &DenseReducer::merge, nb::arg("blocks"), nb::arg("shape"), nb::arg("num_gradients"))
       .def("compact", &DenseReducer::compact, nb::arg("blocks"))
@@ -125,6 +126,6 @@ void bind_dense(nb::module_& m) {
            "of gradients that contributed values.")
       .def("import_block", &DenseReducer::import_block, nb::arg("total").none(), nb::arg("summed"), nb::arg("weight"),
            nb::arg("compacted"), nb::arg("count"),
-           "Rebuild a block from the fields that `export_block` returned, in either the native or the NumPy engine.")
+           "Rebuild a block from the fields that `export_block` returned, in C++ or in NumPy.")
       .def("distinct_bytes", &DenseReducer::distinct_bytes, nb::arg("blocks"));
 }

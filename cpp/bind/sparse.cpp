@@ -3,7 +3,7 @@
 /// A *block* holds the sorted, unique ids and the rows of one gradient, or of the sum of several. A *log* is a list of
 /// blocks in the order of summation. `core/engine/interface.py` documents the methods of `SparseReducer`.
 ///
-/// If the argument `lends` is true and the ids are already sorted and unique, a new block refers to the caller's rows
+/// If `zero_copy` is true and the ids are already sorted and unique, a new block refers to the caller's rows
 /// instead of copying them. The argument `weight` is the gradient's weight in a weighted mean.
 #include <nanobind/stl/optional.h>
 #include <nanobind/stl/string_view.h>
@@ -29,7 +29,7 @@ using SparseLog = Log<SparseBlock, gq::Block>;
 /// about 25 microseconds. Passing the GIL to a sleeping thread and getting it back would take longer.
 constexpr std::size_t locked_ids = 8192;
 
-/// Returns whether the dims after the first equal the tuple `row_shape`.
+/// Returns whether `values.shape[1:]` equals the tuple `row_shape`.
 bool ends_in(const ArrayIn& values, nb::handle row_shape) {
   if (!PyTuple_Check(row_shape.ptr()) || values.ndim() != 1 + static_cast<std::size_t>(PyTuple_Size(row_shape.ptr())))
     return false;
@@ -49,18 +49,18 @@ class SparseReducer {
                 std::size_t num_threads)
       : bound_(dtype, accumulate, reduction, num_threads) {}
 
-  SparseBlock block(nb::handle indices, nb::handle rows, double weight, bool lends, bool check_finite) const {
+  SparseBlock block(nb::handle indices, nb::handle rows, double weight, bool zero_copy, bool check_finite) const {
     const ArrayIn ids = ids_arg(indices);
     ArrayIn values = array_arg("values", rows, bound_.spec.storage, bound_.complex);
     if (values.ndim() == 0) throw nb::value_error("values: 0-dimensional");
     if (values.dim(0) != ids.dim(0)) throw nb::value_error("values: not as many rows as ids");
-    return made(ids, std::move(values), weight, lends, check_finite);
+    return made(ids, std::move(values), weight, zero_copy, check_finite);
   }
 
   /// The fast path of block(), for arguments that Python has not validated. Returns None if they are invalid or need a
   /// conversion.
   std::optional<SparseBlock> plain_block(nb::handle indices, nb::handle rows, nb::handle row_shape,
-                                         std::int64_t num_table_rows, double weight, bool lends,
+                                         std::int64_t num_table_rows, double weight, bool zero_copy,
                                          bool check_finite) const {
     ArrayIn ids;
     ArrayIn values;
@@ -68,12 +68,12 @@ class SparseReducer {
     if (ids.ndim() != 1 || !ids.is_of(gq::DType::i64, false)) return {};
     if (!values.is_of(bound_.spec.storage, bound_.complex)) return {};
     if (values.ndim() == 0 || values.dim(0) != ids.dim(0) || !ends_in(values, row_shape)) return {};
-    return in_table(made(ids, std::move(values), weight, lends, check_finite), row_shape, num_table_rows);
+    return in_table(made(ids, std::move(values), weight, zero_copy, check_finite), row_shape, num_table_rows);
   }
 
   /// Like plain_block(), for ids and rows that share one buffer in the layout of packed.hpp.
   std::optional<SparseBlock> packed_block(nb::handle memory, std::size_t num_rows, nb::handle row_shape,
-                                          std::int64_t num_table_rows, double weight, bool lends,
+                                          std::int64_t num_table_rows, double weight, bool zero_copy,
                                           bool check_finite) const {
     ArrayIn packed;
     if (!packed.hold(memory) || reinterpret_cast<std::uintptr_t>(packed.data()) % sizeof(std::int64_t) != 0) return {};
@@ -86,7 +86,7 @@ class SparseReducer {
     const std::size_t row_bytes = gq::checked_mul(gradient.width, gq::item_bytes(bound_.spec.storage));
     const auto* const bytes = static_cast<const unsigned char*>(packed.data());
     if (num_rows == 0 || !gq::unpack(bytes, packed.num_bytes(), num_rows, row_bytes, gradient)) return {};
-    return in_table(made(gradient, std::move(packed), weight, lends, check_finite), row_shape, num_table_rows);
+    return in_table(made(gradient, std::move(packed), weight, zero_copy, check_finite), row_shape, num_table_rows);
   }
 
   void pack(const SparseBlock& block, nb::handle memory) const {
@@ -97,7 +97,8 @@ class SparseReducer {
     gq::pack(bound_.spec, block.core, to.data());
   }
 
-  /// Reduces blocks to one gradient. Returns its ids, its rows, and the number of gradients that touched each id.
+  /// Sums blocks, and divides the sums as the reduction type requires. Returns the ids, the rows, and the number of
+  /// gradients that touched each id.
   std::tuple<nb::object, nb::object, nb::object> merge(nb::handle blocks, nb::handle row_shape,
                                                        std::int64_t num_gradients) const {
     const SparseLog log(blocks);
@@ -150,8 +151,8 @@ class SparseReducer {
   /// Estimates the size of the blocks after compact(), so that the caller can decide whether to compact them.
   std::size_t distinct_bytes(nb::handle blocks) const {
     const SparseLog log(blocks);
-    // Estimate the work, to decide whether to release the GIL. A large block has a sketch, a HyperLogLog summary of its
-    // ids. Reading a sketch takes about as long as hashing 512 bytes of ids.
+    // Estimate the work in bytes, to decide whether to release the GIL. A large block has a sketch, a HyperLogLog
+    // summary that we read instead of its ids. Reading a sketch costs about as much as hashing 512 bytes of ids.
     std::size_t bytes = 0;
     for (std::size_t b = 0; b < log.size(); ++b)
       bytes += log.data()[b]->sketch.num_bytes() != 0 ? 512 : log.data()[b]->ids.size();
@@ -217,29 +218,29 @@ class SparseReducer {
 
  private:
   /// Builds a block from validated arrays.
-  SparseBlock made(const ArrayIn& ids, ArrayIn values, double weight, bool lends, bool check_finite) const {
+  SparseBlock made(const ArrayIn& ids, ArrayIn values, double weight, bool zero_copy, bool check_finite) const {
     gq::Gradient gradient;
     gradient.num_rows = ids.dim(0);
     gradient.width = bound_.parts();
     for (std::size_t i = 1; i < values.ndim(); ++i) gradient.width = gq::checked_mul(gradient.width, values.dim(i));
     gradient.ids = static_cast<const std::int64_t*>(ids.data());
     gradient.values = static_cast<const unsigned char*>(values.data());
-    return made(gradient, std::move(values), weight, lends, check_finite);
+    return made(gradient, std::move(values), weight, zero_copy, check_finite);
   }
 
   /// Builds a block from a gradient whose values are in `memory`.
-  SparseBlock made(gq::Gradient& gradient, ArrayIn memory, double weight, bool lends, bool check_finite) const {
+  SparseBlock made(gq::Gradient& gradient, ArrayIn memory, double weight, bool zero_copy, bool check_finite) const {
     gradient.weight = weight;
     gradient.check_finite = check_finite;
     const std::size_t row_bytes = gq::checked_mul(gradient.width, gq::item_bytes(bound_.spec.storage));
     const std::size_t bytes = gq::checked_mul(gradient.num_rows, gq::checked_add(row_bytes, sizeof(std::int64_t)));
-    if (lends) gradient.lender = lend(std::move(memory));
+    if (zero_copy) gradient.keep_alive = hold_reference(std::move(memory));
     SparseBlock out;
     std::optional<UnlockedFor> unlocked;
     const auto unlock = [&] {
       if (!unlocked) unlocked.emplace(bytes);
     };
-    if (!lends || gradient.num_rows > locked_ids) unlock();
+    if (!zero_copy || gradient.num_rows > locked_ids) unlock();
     out.core = gq::make_block(bound_.spec, gradient, unlock);
     return out;
   }
@@ -248,7 +249,7 @@ class SparseReducer {
   /// (hash) table, which accepts every id.
   static std::optional<SparseBlock> in_table(SparseBlock block, nb::handle row_shape, std::int64_t num_table_rows) {
     if (block.core.num_rows == 0) return {};
-    // If one dim is 0, the array uses no memory, so its other dims may be too large. Let Python validate the shape.
+    // A row shape such as (0, n) takes no memory, so n could be too large for NumPy. Leave that check to Python.
     if (block.core.width == 0 && nb::len(row_shape) > 1) return {};
     const std::int64_t* const ordered = block.core.ids.as<std::int64_t>();
     if (num_table_rows != -1 && (ordered[0] < 0 || ordered[block.core.num_rows - 1] >= num_table_rows)) return {};
@@ -258,7 +259,8 @@ class SparseReducer {
   const BoundSpec bound_;  ///< The reducer's configuration.
 };
 
-/// Splits a gradient by id. Returns each part's number of rows, and a buffer with its ids and rows (see packed.hpp).
+/// Splits a gradient into `num_parts` parts by id. For each part, returns the number of rows and a buffer that holds
+/// the ids and the rows (see packed.hpp).
 nb::list split(nb::handle indices, nb::handle rows, std::size_t num_parts, nb::handle bounds) {
   const ArrayIn ids = ids_arg(indices);
   ArrayIn values;
@@ -289,7 +291,7 @@ void bind_sparse(nb::module_& m) {
                           "The sorted, unique ids and the rows of one sparse gradient, or of the sum of several. "
                           "Immutable.")
       .def_prop_ro("num_bytes", [](const SparseBlock& self) { return self.core.num_bytes(); })
-      .def_prop_ro("lent", [](const SparseBlock& self) { return self.core.lent(); })
+      .def_prop_ro("is_zero_copy", [](const SparseBlock& self) { return self.core.is_zero_copy(); })
       .def_prop_ro("finite", [](const SparseBlock& self) { return self.core.finite; })
       .def_prop_ro("packed_bytes", [](const SparseBlock& self) { return gq::packed_bytes(self.core); },
                    "The size in bytes of the buffer that `SparseReducer.pack` needs.")
@@ -299,13 +301,14 @@ void bind_sparse(nb::module_& m) {
       .def(nb::init<std::string_view, std::string_view, std::string_view, std::size_t>(), nb::arg("dtype"),
            nb::arg("accumulate_dtype"), nb::arg("reduction_type"), nb::arg("num_threads"))
       .def("block", &SparseReducer::block, nb::arg("indices"), nb::arg("values"),
-           nb::arg("weight"), nb::arg("lend"), nb::arg("check_finite"))
+           nb::arg("weight"), nb::arg("zero_copy"), nb::arg("check_finite"))
       .def("plain_block", &SparseReducer::plain_block, nb::arg("indices").none(), nb::arg("values").none(),
-           nb::arg("row_shape"), nb::arg("num_table_rows"), nb::arg("weight"), nb::arg("lend"), nb::arg("check_finite"),
+           nb::arg("row_shape"), nb::arg("num_table_rows"), nb::arg("weight"), nb::arg("zero_copy"),
+           nb::arg("check_finite"),
            "Build a block from arguments that Python has not validated. This is the fast path of `block`. Return None "
            "if the arguments are invalid or need a conversion, or if the gradient is empty.")
       .def("packed_block", &SparseReducer::packed_block, nb::arg("memory"), nb::arg("num_rows"), nb::arg("row_shape"),
-           nb::arg("num_table_rows"), nb::arg("weight"), nb::arg("lend"), nb::arg("check_finite"),
+           nb::arg("num_table_rows"), nb::arg("weight"), nb::arg("zero_copy"), nb::arg("check_finite"),
            "Build a block as `plain_block` does, from a buffer in the layout that `pack` writes.")
       .def("pack", &SparseReducer::pack, nb::arg("block"), nb::arg("memory"),
            "Write a block to a buffer: first its ids, then its values at the next multiple of 64 bytes.")
@@ -313,7 +316,7 @@ void bind_sparse(nb::module_& m) {
       .def("consume", &SparseReducer::consume, nb::arg("blocks"), nb::arg("row_shape"), nb::arg("num_gradients"),
            nb::arg("results"),
            "Merge blocks as `merge` does, and append the buffers of the ids, values and counts to `results` as one "
-           "tuple. This may free the blocks' values, except for borrowed ones, so do not use the blocks again.")
+           "tuple. This may free the blocks' values, unless they are zero-copy, so do not use the blocks again.")
       .def("compact", &SparseReducer::compact, nb::arg("blocks"))
       .def("export_block", &SparseReducer::export_block, nb::arg("block"),
            "Return `(num_rows, width, summed, weight, ids, values, counts)`. The last three are copies. `summed` is "
@@ -321,7 +324,7 @@ void bind_sparse(nb::module_& m) {
            "unless the block is compacted.")
       .def("import_block", &SparseReducer::import_block, nb::arg("indices"), nb::arg("rows"), nb::arg("summed"),
            nb::arg("counts").none(), nb::arg("weight"), nb::arg("num_gradients"),
-           "Rebuild a block from the fields that `export_block` returned, in either the native or the NumPy engine.")
+           "Rebuild a block from the fields that `export_block` returned, in C++ or in NumPy.")
       .def("distinct_bytes", &SparseReducer::distinct_bytes, nb::arg("blocks"));
   m.def("split", &split, nb::arg("indices"), nb::arg("values"), nb::arg("num_parts"), nb::arg("bounds").none(),
         "Split a gradient by id: into ranges if `bounds` is given, and otherwise by hash. Return `(num_rows, buffer)` "

@@ -180,7 +180,7 @@ class AdamTableIn {
     return values;
   }
 
-  /// Calls work(T{}) with the table's element type T. Releases the GIL if `num_rows` rows hold enough data.
+  /// Calls work(T{}) with the table's element type T. `work` processes `num_rows` rows. A large job releases the GIL.
   template <class Work>
   auto run(std::size_t num_rows, Work&& work) const {
     const UnlockedFor unlocked(num_rows * table.width * gq::item_bytes(table.type));
@@ -194,15 +194,16 @@ class AdamTableIn {
 };
 
 /// A backlog argument (`Backlog` in `dense_adam.py`). A row's Adam steps can be deferred until the row is needed. The
-/// *backlog* records the steps since all rows were last up to date. `last[row]` is the number of these steps that have
-/// been applied to the row. `last` has one extra element at the end, which is the total number of steps. `plans[i]`
-/// holds the coefficients that bring a row up to date if `last[row]` is i.
+/// *backlog* records the steps since all rows were last up to date. It consists of two arrays:
+///
+/// - `last[row]` counts the steps that have been applied to the row. `last[num_rows]` is the total number of steps.
+/// - `plans[i]` holds the coefficients that apply the remaining steps to a row that has had i steps.
 class BacklogIn {
  public:
   BacklogIn(const gq::Table& table, nb::handle last, nb::handle plans)
       : BacklogIn(table, last, plans, array_arg("last", last, gq::DType::i32), array_arg("plans", plans, gq::DType::f64)) {}
 
-  /// `numbers` and `matrix` are views of `last` and `plans` that provide their types and shapes.
+  /// `numbers` is a typed view of `last`, and `matrix` is a typed view of `plans`. They are used only for validation.
   BacklogIn(const gq::Table& table, nb::handle last, nb::handle plans, const ArrayIn& numbers, const ArrayIn& matrix)
       : last_(last), plans_(plans), num_rows_(table.num_rows) {
     const std::size_t plan_bytes = table.type == gq::DType::f32 ? sizeof(gq::Plan<float>) : sizeof(gq::Plan<double>);
@@ -254,8 +255,8 @@ nb::tuple tuple_at(const nb::tuple& items, std::size_t place, std::size_t size) 
   return nb::borrow<nb::tuple>(item);
 }
 
-/// One table's arguments for defer_adams (`DeferTask` in `dense_adam.py`). The destructor calls commit(), so that
-/// this table's step is recorded even if another table's update throws.
+/// One table's arguments for defer_adam_many (`DeferTask` in `dense_adam.py`). The destructor calls
+/// BacklogIn::commit(), so that this table's step is recorded even if another table's update throws.
 struct DeferTaskIn {
   explicit DeferTaskIn(const nb::tuple& task)
       : step(adam_step_of(tuple_at(task, 0, 6))),
@@ -272,7 +273,7 @@ struct DeferTaskIn {
 };
 
 /// Runs an Adam step on each table's touched rows, and defers the step for its other rows.
-nb::list defer_adams(nb::tuple given, std::size_t num_threads) {
+nb::list defer_adam_many(nb::tuple given, std::size_t num_threads) {
   std::deque<DeferTaskIn> held;
   std::vector<gq::DeferTask> tasks;
   std::size_t num_bytes = 0;
@@ -290,18 +291,21 @@ nb::list defer_adams(nb::tuple given, std::size_t num_threads) {
   return done;
 }
 
-void catch_up(nb::tuple arrays, nb::handle last, nb::handle plans, std::size_t num_threads) {
+void flush_deferred(nb::tuple arrays, nb::handle last, nb::handle plans, std::size_t num_threads) {
   const AdamTableIn in(arrays);
   BacklogIn missed(in.table, last, plans);
-  in.run(in.table.num_rows, [&](auto zero) { gq::catch_up<decltype(zero)>(in.table, missed.backlog, num_threads); });
+  in.run(in.table.num_rows,
+         [&](auto zero) { gq::flush_deferred<decltype(zero)>(in.table, missed.backlog, num_threads); });
   missed.commit();
 }
 
-void catch_up_some(nb::tuple arrays, nb::handle last, nb::handle plans, nb::handle indices) {
+void flush_deferred_rows(nb::tuple arrays, nb::handle last, nb::handle plans, nb::handle indices) {
   const AdamTableIn in(arrays);
   const BacklogIn missed(in.table, last, plans);
   const ArrayIn ids = ids_arg(indices);
-  in.run(ids.dim(0), [&](auto zero) { gq::catch_up_some<decltype(zero)>(in.table, missed.backlog, ints(ids), ids.dim(0)); });
+  in.run(ids.dim(0), [&](auto zero) {
+    gq::flush_deferred_rows<decltype(zero)>(in.table, missed.backlog, ints(ids), ids.dim(0));
+  });
 }
 
 nb::object current_rows(nb::tuple arrays, nb::handle last, nb::handle plans, nb::handle indices, std::size_t num_threads) {
@@ -316,8 +320,9 @@ nb::object current_rows(nb::tuple arrays, nb::handle last, nb::handle plans, nb:
   return array_on(std::move(out), in.table.type, false, shape);
 }
 
-/// `cells` holds the buckets of the hash index, and `salt` seeds its hash function. `entries` has one row per id
-/// (`KeyEntry` in `keyed.hpp`). A used bucket holds an *entry number*, which is a row number in `entries`.
+/// `cells` holds the buckets of the hash index, and `salt` seeds its hash function. `entries` has one record per id
+/// (`KeyEntry` in `keyed.hpp`). A used bucket holds an *entry number*, which is an index into `entries`.
+/// `oldest` is a time, counted in updates of the table. An id that was last updated before that time has expired.
 nb::tuple find_keys(nb::handle cells, std::uint64_t salt, nb::handle entries, nb::handle indices, std::int64_t oldest) {
   const ArrayIn words = ids_arg(cells), table = array_arg("entries", entries, gq::DType::i64), ids = ids_arg(indices);
   if (table.ndim() != 2 || table.dim(1) != 3) throw nb::value_error("entries: expected three columns");
@@ -377,12 +382,13 @@ void bind_table(nb::module_& m) {
   m.def("step_adam", &step_adam, nb::arg("step"), nb::arg("table"), nb::arg("indices").none(), nb::arg("values"),
         nb::arg("num_threads"),
         "Apply a dense Adam step to all rows, in place. If `indices` is given, the other rows get a zero gradient.");
-  m.def("defer_adams", &defer_adams, nb::arg("tasks"), nb::arg("num_threads"),
+  m.def("defer_adam_many", &defer_adam_many, nb::arg("tasks"), nb::arg("num_threads"),
         "Apply an Adam step to the rows that each table's gradient touches, and defer the step for the other rows. "
         "Return a bool for each table, which is false if the step could not be deferred and was not applied.");
-  m.def("catch_up", &catch_up, nb::arg("table"), nb::arg("last"), nb::arg("plans"), nb::arg("num_threads"),
+  m.def("flush_deferred", &flush_deferred, nb::arg("table"), nb::arg("last"), nb::arg("plans"), nb::arg("num_threads"),
         "Bring all rows up to date by applying their deferred Adam steps.");
-  m.def("catch_up_some", &catch_up_some, nb::arg("table"), nb::arg("last"), nb::arg("plans"), nb::arg("indices"),
+  m.def("flush_deferred_rows", &flush_deferred_rows, nb::arg("table"), nb::arg("last"), nb::arg("plans"),
+        nb::arg("indices"),
         "Bring the rows at `indices` up to date by applying their deferred Adam steps.");
   m.def("current_rows", &current_rows, nb::arg("table"), nb::arg("last"), nb::arg("plans"), nb::arg("indices"),
         nb::arg("num_threads"),

@@ -156,7 +156,7 @@ std::optional<std::pair<TensorMemory, TensorMemory>> coo_memory(nb::handle indic
 }
 
 /// Keeps a NumPy array alive while a framework tensor uses the array's memory.
-struct Lent {
+struct ExportedTensor {
   Managed managed;                   ///< The struct that the framework receives.
   ArrayIn array;                     ///< Holds the array's buffer.
   std::int64_t shape[max_dims + 1];  ///< Sizes.
@@ -168,31 +168,31 @@ struct Lent {
 nb::object tensor_on(const ExchangeApi& api, nb::handle array, nb::dlpack::dtype type, bool wrap) {
   ArrayIn held;
   if (!is_plain_array(array) || !held.hold(array) || held.ndim() > max_dims) return {};
-  auto lent = std::make_unique<Lent>(Lent{{}, std::move(held), {}, {}});
+  auto exported = std::make_unique<ExportedTensor>(ExportedTensor{{}, std::move(held), {}, {}});
   const std::size_t first = wrap ? 1 : 0;
-  const std::size_t ndim = lent->array.ndim() + first;
+  const std::size_t ndim = exported->array.ndim() + first;
   std::int64_t stride = 1;
-  for (std::size_t i = ndim; i-- > 0; stride *= lent->shape[i]) {
-    lent->shape[i] = i < first ? 1 : static_cast<std::int64_t>(lent->array.dim(i - first));
-    lent->strides[i] = stride;
+  for (std::size_t i = ndim; i-- > 0; stride *= exported->shape[i]) {
+    exported->shape[i] = i < first ? 1 : static_cast<std::int64_t>(exported->array.dim(i - first));
+    exported->strides[i] = stride;
   }
-  lent->managed.major = api.major;
-  lent->managed.minor = api.minor;
-  lent->managed.context = lent.get();
-  lent->managed.deleter = [](Managed* self) {
+  exported->managed.major = api.major;
+  exported->managed.minor = api.minor;
+  exported->managed.context = exported.get();
+  exported->managed.deleter = [](Managed* self) {
     if (!Py_IsInitialized()) return;  // The interpreter and its objects are already gone.
     const nb::gil_scoped_acquire gil;
-    delete static_cast<Lent*>(self->context);
+    delete static_cast<ExportedTensor*>(self->context);
   };
-  Tensor& tensor = lent->managed.tensor;
-  tensor.data = const_cast<void*>(lent->array.data());
+  Tensor& tensor = exported->managed.tensor;
+  tensor.data = const_cast<void*>(exported->array.data());
   tensor.device.device_type = cpu;
   tensor.ndim = static_cast<std::int32_t>(ndim);
   tensor.dtype = type;
-  tensor.shape = lent->shape;
-  tensor.strides = lent->strides;
+  tensor.shape = exported->shape;
+  tensor.strides = exported->strides;
   void* made = nullptr;
-  if (api.make(&lent.release()->managed, &made) != 0) throw nb::python_error();
+  if (api.make(&exported.release()->managed, &made) != 0) throw nb::python_error();
   return nb::steal(static_cast<PyObject*>(made));
 }
 

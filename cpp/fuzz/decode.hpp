@@ -143,7 +143,7 @@ struct FuzzLog {
   void compact(std::size_t prefix) {
     const std::vector<const gq::Block*> all = log();
     gq::Block merged = gq::compact_log(spec, all.data(), prefix);
-    CHECK(merged.compacted && !merged.lent());
+    CHECK(merged.compacted && !merged.is_zero_copy());
     if (prefix % 2 == 0) merged.core = ~std::size_t{0};  // Pretend that another CPU core merged it.
     blocks.erase(blocks.begin(), blocks.begin() + static_cast<std::ptrdiff_t>(prefix));
     blocks.insert(blocks.begin(), std::move(merged));

@@ -6,18 +6,18 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   {
     gq::Spec spec = decode_spec(bytes);
     const std::size_t width = fuzz_widths[bytes.below(std::size(fuzz_widths))];
-    const bool lend = bytes.flag();
+    const bool zero_copy = bytes.flag();
     const bool check_finite = bytes.flag();
     const Offer offer = decode_offer(bytes, spec, width);
     spec.reduction = gq::Reduction::sum;  // Coalescing sums duplicate rows, and never divides.
-    const gq::Block block = block_of(spec, offer, width, lend, check_finite);
+    const gq::Block block = block_of(spec, offer, width, zero_copy, check_finite);
     const Expected expected = model_of(spec, {offer}, width);
 
     CHECK(block.num_rows == expected.ids.size());
     CHECK(block.width == width && !block.compacted && block.num_gradients == 1 && block.weight == offer.weight);
     CHECK(block.dtype == spec.storage || block.dtype == spec.accumulate);
-    CHECK(!block.lent() || lend);
-    if (block.lent()) CHECK(block.values == offer.values.data());
+    CHECK(!block.is_zero_copy() || zero_copy);
+    if (block.is_zero_copy()) CHECK(block.values == offer.values.data());
     const std::int64_t* const ids = block.ids.as<std::int64_t>();
     CHECK(std::equal(expected.ids.begin(), expected.ids.end(), ids));
     if (check_finite && gq::is_real(spec.storage)) {

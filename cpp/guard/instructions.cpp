@@ -44,13 +44,13 @@ struct Work {
     return out;
   }
 
-  gq::Gradient gradient(std::size_t i, bool lend) const {
+  gq::Gradient gradient(std::size_t i, bool zero_copy) const {
     gq::Gradient out;
     out.ids = ids[i].data();
     out.values = values[i].data();
     out.num_rows = ids[i].size();
     out.width = width;
-    if (lend) out.lender = std::make_shared<int>(0);
+    if (zero_copy) out.keep_alive = std::make_shared<int>(0);
     return out;
   }
 };
@@ -258,7 +258,7 @@ void run_dense_adam(const std::string& set) {
   gq::Backlog backlog{last.data(), plans.data(), num_steps, 0};
   run("dense Adam in one pass, float32" + set, [&] { gq::step_adam(step, table, ids.data(), values.data(), count, 1); });
   run("dense Adam with waiting rows, float32" + set, [&] {
-    gq::catch_up<float>(table, backlog, 1);
+    gq::flush_deferred<float>(table, backlog, 1);
     for (std::size_t i = 0; i < num_steps; ++i) CHECK(gq::defer_adam(step, table, backlog, &ids[i * count], values.data(), count, 1));
   });
   run("lookup of waiting rows, float32" + set, [&] { CHECK(gq::current_rows<float>(table, backlog, ids.data(), num_rows, 1).size() != 0); });

@@ -12,7 +12,7 @@ class AdamCheck {
   AdamCheck(std::size_t num_rows, std::size_t width, std::size_t capacity, std::size_t num_threads)
       : last_(num_rows), plans_(capacity), backlog_{last_.data(), plans_.data(), capacity, 0}, num_threads_(num_threads) {
     const std::vector<T> zeros(num_rows * width);
-    dense_ = passed_ = waiting_ = Arrays<T>{num_rows, width, std::vector<T>(zeros.size(), 1), zeros, zeros};
+    dense_ = passed_ = deferred_ = Arrays<T>{num_rows, width, std::vector<T>(zeros.size(), 1), zeros, zeros};
   }
 
   /// Runs one step with values from `draw`. Invalid ids must be rejected.
@@ -30,22 +30,23 @@ class AdamCheck {
     const auto pass = [&](Arrays<T>& arrays) { gq::step_adam(step, table(arrays), ids.data(), values.data(), count, num_threads_); };
     CHECK(valid == accepts([&] { pass(passed_); }));
     CHECK(valid == accepts([&] {
-            if (gq::defer_adam(step, table(waiting_), backlog_, ids.data(), values.data(), count, num_threads_)) return;
-            catch_up();
-            pass(waiting_);
+            if (gq::defer_adam(step, table(deferred_), backlog_, ids.data(), values.data(), count, num_threads_)) return;
+            flush_deferred();
+            pass(deferred_);
           }));
     if (valid) gq::step_adam(step, table(dense_), whole.data(), num_threads_);
     const std::vector<std::int64_t> twice(2, static_cast<std::int64_t>(count));
-    CHECK((count < dense_.num_rows) == accepts([&] { gq::catch_up_some<T>(table(waiting_), backlog_, twice.data(), 2); }));
+    CHECK((count < dense_.num_rows) ==
+          accepts([&] { gq::flush_deferred_rows<T>(table(deferred_), backlog_, twice.data(), 2); }));
   }
 
   /// Returns the largest error that the deferred updates caused.
   double finish() {
-    catch_up();
+    flush_deferred();
     CHECK(same_numbers(passed_.rows, dense_.rows) && same_numbers(passed_.a, dense_.a) && same_numbers(passed_.b, dense_.b));
     double largest = 0;
     for (std::size_t i = 0; i < dense_.rows.size(); ++i) {
-      const double difference = std::abs(waiting_.rows[i] - dense_.rows[i]);
+      const double difference = std::abs(deferred_.rows[i] - dense_.rows[i]);
       largest = std::isnan(difference) ? HUGE_VAL : std::max(largest, difference);
     }
     return largest;
@@ -67,15 +68,15 @@ class AdamCheck {
   }
 
   /// Brings the table up to date, and checks that a lookup beforehand gave bitwise identical rows.
-  void catch_up() {
+  void flush_deferred() {
     std::vector<std::int64_t> all(dense_.num_rows);
     for (std::size_t i = 0; i < all.size(); ++i) all[i] = static_cast<std::int64_t>(i);
-    const gq::Buffer rows = gq::current_rows<T>(table(waiting_), backlog_, all.data(), all.size(), num_threads_);
-    gq::catch_up<T>(table(waiting_), backlog_, num_threads_);
-    CHECK(same_numbers(waiting_.rows, std::vector<T>(rows.as<T>(), rows.as<T>() + waiting_.rows.size())));
+    const gq::Buffer rows = gq::current_rows<T>(table(deferred_), backlog_, all.data(), all.size(), num_threads_);
+    gq::flush_deferred<T>(table(deferred_), backlog_, num_threads_);
+    CHECK(same_numbers(deferred_.rows, std::vector<T>(rows.as<T>(), rows.as<T>() + deferred_.rows.size())));
   }
 
-  Arrays<T> dense_, passed_, waiting_;
+  Arrays<T> dense_, passed_, deferred_;
   std::vector<std::int32_t> last_;
   std::vector<gq::Plan<T>> plans_;
   gq::Backlog backlog_;

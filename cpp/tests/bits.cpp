@@ -175,7 +175,7 @@ void dense_adam(Random& random, Digest& digest, std::size_t num_threads) {
         ++num_deferred;
         continue;
       }
-      gq::catch_up<T>(own.table, backlog, num_threads);
+      gq::flush_deferred<T>(own.table, backlog, num_threads);
       gq::step_adam(step, own.table, ids.data(), values.data(), ids.size(), num_threads);
       own.add_to(digest);
     }

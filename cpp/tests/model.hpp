@@ -160,8 +160,9 @@ inline Offer random_offer(Random& random, const gq::Spec& spec, std::size_t rows
   return offer;
 }
 
-/// Builds a block, the engine's coalesced form of a gradient. With `lend`, the block may borrow the values.
-inline gq::Block block_of(const gq::Spec& spec, const Offer& offer, std::size_t width, bool lend, bool check = false) {
+/// Builds a block, the engine's coalesced form of a gradient. With `zero_copy`, the block may borrow the values.
+inline gq::Block block_of(const gq::Spec& spec, const Offer& offer, std::size_t width, bool zero_copy,
+                          bool check = false) {
   gq::Gradient gradient;
   gradient.ids = offer.ids.data();
   gradient.values = offer.values.data();
@@ -169,7 +170,7 @@ inline gq::Block block_of(const gq::Spec& spec, const Offer& offer, std::size_t 
   gradient.width = width;
   gradient.weight = offer.weight;
   gradient.check_finite = check;
-  if (lend) gradient.lender = std::make_shared<int>(0);
+  if (zero_copy) gradient.keep_alive = std::make_shared<int>(0);
   return gq::make_block(spec, gradient);
 }
 

@@ -51,7 +51,7 @@ class SparseBlock:
     def num_bytes(self) -> int: ...
 
     @property
-    def lent(self) -> bool: ...
+    def is_zero_copy(self) -> bool: ...
 
     @property
     def finite(self) -> bool: ...
@@ -69,14 +69,14 @@ class SparseReducer:
 
     def __init__(self, dtype: str, accumulate_dtype: str, reduction_type: str, num_threads: int) -> None: ...
 
-    def block(self, indices: object, values: object, weight: float, lend: bool, check_finite: bool) -> SparseBlock: ...
+    def block(self, indices: object, values: object, weight: float, zero_copy: bool, check_finite: bool) -> SparseBlock: ...
 
-    def plain_block(self, indices: object | None, values: object | None, row_shape: object, num_table_rows: int, weight: float, lend: bool, check_finite: bool) -> SparseBlock | None:
+    def plain_block(self, indices: object | None, values: object | None, row_shape: object, num_table_rows: int, weight: float, zero_copy: bool, check_finite: bool) -> SparseBlock | None:
         """
         Build a block from arguments that Python has not validated. This is the fast path of `block`. Return None if the arguments are invalid or need a conversion, or if the gradient is empty.
         """
 
-    def packed_block(self, memory: object, num_rows: int, row_shape: object, num_table_rows: int, weight: float, lend: bool, check_finite: bool) -> SparseBlock | None:
+    def packed_block(self, memory: object, num_rows: int, row_shape: object, num_table_rows: int, weight: float, zero_copy: bool, check_finite: bool) -> SparseBlock | None:
         """
         Build a block as `plain_block` does, from a buffer in the layout that `pack` writes.
         """
@@ -90,7 +90,7 @@ class SparseReducer:
 
     def consume(self, blocks: object, row_shape: object, num_gradients: int, results: list) -> None:
         """
-        Merge blocks as `merge` does, and append the buffers of the ids, values and counts to `results` as one tuple. This may free the blocks' values, except for borrowed ones, so do not use the blocks again.
+        Merge blocks as `merge` does, and append the buffers of the ids, values and counts to `results` as one tuple. This may free the blocks' values, unless they are zero-copy, so do not use the blocks again.
         """
 
     def compact(self, blocks: object) -> SparseBlock: ...
@@ -102,7 +102,7 @@ class SparseReducer:
 
     def import_block(self, indices: object, rows: object, summed: bool, counts: object | None, weight: float, num_gradients: int) -> SparseBlock:
         """
-        Rebuild a block from the fields that `export_block` returned, in either the native or the NumPy engine.
+        Rebuild a block from the fields that `export_block` returned, in C++ or in NumPy.
         """
 
     def distinct_bytes(self, blocks: object) -> int: ...
@@ -119,7 +119,7 @@ class DenseBlock:
     def num_bytes(self) -> int: ...
 
     @property
-    def lent(self) -> bool: ...
+    def is_zero_copy(self) -> bool: ...
 
     @property
     def finite(self) -> bool: ...
@@ -131,7 +131,7 @@ class DenseReducer:
 
     def __init__(self, dtype: str, accumulate_dtype: str, reduction_type: str, num_threads: int) -> None: ...
 
-    def block(self, value: object | None, weight: float, lend: bool, check_finite: bool) -> DenseBlock: ...
+    def block(self, value: object | None, weight: float, zero_copy: bool, check_finite: bool) -> DenseBlock: ...
 
     def merge(self, blocks: object, shape: object, num_gradients: int) -> object: ...
 
@@ -144,7 +144,7 @@ class DenseReducer:
 
     def import_block(self, total: object | None, summed: bool, weight: float, compacted: bool, count: int) -> DenseBlock:
         """
-        Rebuild a block from the fields that `export_block` returned, in either the native or the NumPy engine.
+        Rebuild a block from the fields that `export_block` returned, in C++ or in NumPy.
         """
 
     def distinct_bytes(self, blocks: object) -> int: ...
@@ -177,15 +177,15 @@ def step_adam(step: tuple, table: tuple, indices: object | None, values: object,
     Apply a dense Adam step to all rows, in place. If `indices` is given, the other rows get a zero gradient.
     """
 
-def defer_adams(tasks: tuple, num_threads: int) -> list:
+def defer_adam_many(tasks: tuple, num_threads: int) -> list:
     """
     Apply an Adam step to the rows that each table's gradient touches, and defer the step for the other rows. Return a bool for each table, which is false if the step could not be deferred and was not applied.
     """
 
-def catch_up(table: tuple, last: object, plans: object, num_threads: int) -> None:
+def flush_deferred(table: tuple, last: object, plans: object, num_threads: int) -> None:
     """Bring all rows up to date by applying their deferred Adam steps."""
 
-def catch_up_some(table: tuple, last: object, plans: object, indices: object) -> None:
+def flush_deferred_rows(table: tuple, last: object, plans: object, indices: object) -> None:
     """
     Bring the rows at `indices` up to date by applying their deferred Adam steps.
     """
@@ -215,9 +215,9 @@ def fence() -> None:
     Issue a full memory fence: other threads see this thread's earlier reads and writes before its later ones.
     """
 
-def trim_memory(from_bytes: int = 0) -> int:
+def trim_memory(min_bytes: int = 0) -> int:
     """
-    Free the cached buffers of at least `from_bytes` bytes each. Return the number of bytes freed.
+    Free the cached buffers of at least `min_bytes` bytes each. Return the number of bytes freed.
     """
 
 def set_memory_cap(cap_bytes: int) -> None:

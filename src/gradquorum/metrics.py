@@ -1,4 +1,4 @@
-"""Prometheus metrics for the accumulators on a server. Requires the ``metrics`` extra.
+"""Prometheus metrics for the accumulators in a server process (`gradquorum.Server`). Requires the ``metrics`` extra.
 
 A *round* is the gradients that one `take_grad` call averages. After updating the parameters, the program *publishes*
 the next step, which tells the workers that the new parameters are ready.
@@ -21,7 +21,7 @@ from gradquorum.core.rounds.stats import Stats, WorkerStats, summarize
 from gradquorum.core.values.text import from_worker, worker_label
 from gradquorum.targets.interface import PRIVATE
 from gradquorum.targets.process.client.session import connect_to, fetch_status
-from gradquorum.targets.status import RoundStatus, Status
+from gradquorum.targets.status import AccumulatorStatus, Status
 
 __all__ = ["ServerCollector"]
 
@@ -49,7 +49,7 @@ _OVERVIEW_METRICS: dict[str, tuple[str, Callable[[Overview], int | None]]] = {
     "taken_gradients_total": ("Gradients in all rounds that were taken.", lambda overview: overview.num_taken_ever),
     "stale_gradients_total": ("Gradients dropped as stale.", lambda overview: overview.num_stale_ever),
 }
-_SAVE_METRICS: dict[str, tuple[str, Callable[[RoundStatus], int]]] = {
+_SAVE_METRICS: dict[str, tuple[str, Callable[[AccumulatorStatus], int]]] = {
     "save_failing": ("Whether the accumulator's last save failed.", lambda status: int(bool(status.save_error))),
     "failed_saves_total": ("Failed saves of the accumulator.", lambda status: status.num_failed_saves),
 }
@@ -71,18 +71,19 @@ _WORKER_METRICS: dict[str, tuple[str, Callable[[WorkerStats], float | None]]] = 
 }
 
 
-class ServerCollector(Collector):  # type: ignore[misc] # mypy skips its package
+class ServerCollector(Collector):  # type: ignore[misc] # mypy skips prometheus_client
     """A prometheus_client collector for the accumulators on a server.
 
     Each metric's name starts with ``gradquorum_``. Despite its name, the label ``round`` holds the accumulator's
-    `shared_name`. Accumulators without a shared name are omitted. ``gradquorum_up`` has no label, and is 0 while the
-    server does not respond. A registry can hold only one such collector, so use one registry per server.
+    `shared_name`, by which clients find it on the server. Accumulators without a shared name are omitted.
+    ``gradquorum_up`` has no label, and is 0 while the server does not respond. A registry can hold only one
+    `ServerCollector`, so use one registry per server.
 
     Args:
         address: the path of the server's socket (`Server.address`).
         authkey: the server's `authkey`. None reads the key from the file next to the socket.
-        max_workers: the maximum number of values of the ``worker`` label per accumulator. The earliest workers get
-            their own label. Gradients from later workers and unnamed workers are counted under ``(other)``.
+        max_workers: the number of workers per accumulator that get their own ``worker`` label, in order of arrival.
+            Gradients from later workers, and gradients sent without a worker name, are counted under ``(other)``.
 
     Raises:
         InvalidArgumentError: `address` is not a path, `authkey` is invalid, or `max_workers` is below 1.
@@ -128,16 +129,18 @@ class ServerCollector(Collector):  # type: ignore[misc] # mypy skips its package
 
 def _families(status: Status, max_workers: int) -> Iterator[Metric]:
     """Convert a server's status to Prometheus metric families."""
-    rounds = {(_label(name),): seen for name, seen in status.rounds.items() if not name.startswith(PRIVATE)}
-    stats = {labels: summarize(seen.recording) for labels, seen in rounds.items()}
-    yield from _tabulate("", _OVERVIEW_METRICS, {labels: seen.overview for labels, seen in rounds.items()}, ["round"])
-    yield from _tabulate("", _SAVE_METRICS, rounds, ["round"])
+    accumulators = {(_label(name),): seen for name, seen in status.accumulators.items() if not name.startswith(PRIVATE)}
+    stats = {labels: summarize(seen.recording) for labels, seen in accumulators.items()}
+    yield from _tabulate(
+        "", _OVERVIEW_METRICS, {labels: seen.overview for labels, seen in accumulators.items()}, ["round"]
+    )
+    yield from _tabulate("", _SAVE_METRICS, accumulators, ["round"])
     yield from _tabulate("", _TIME_METRICS, stats, ["round"])
-    failed = dict.fromkeys(rounds, 0) | {(_label(name),): 1 for name in status.unavailable}
+    failed = dict.fromkeys(accumulators, 0) | {(_label(name),): 1 for name in status.unavailable}
     yield _family("restore_failed", _RESTORE_FAILED, ["round"], failed)
 
     workers = {}
-    for (label,), seen in rounds.items():
+    for (label,), seen in accumulators.items():
         by_name = stats[label,].workers
         for record in seen.recording.workers[:max_workers]:  # Workers are in order of arrival, so labels are stable.
             name = from_worker(record.name)

@@ -1,4 +1,6 @@
-"""Accumulators on a Ray cluster. Pass ``target="ray"``, or a `Target` for more control. Requires the ``ray`` extra.
+"""Accumulators on a Ray cluster. Requires the ``ray`` extra.
+
+To create one, pass ``target="ray"`` to the accumulator's constructor, or pass a `Target` for more control.
 
 The rows of the gradients are partitioned across Ray actors, the *shards*. A *round* is the gradients that one
 `take_grad` call averages. An `AccumulatorGroup`, or *group*, accumulates the gradients of several parameters, which are
@@ -35,8 +37,8 @@ class Pipeline:
     """Sends gradients to an accumulator asynchronously. Ray calls overlap, and queued gradients are sent in batches.
 
     Each gradient gets a *receipt*, which says whether the accumulator accepted it. Exiting a ``with`` block waits for
-    all receipts. Gradients may be processed out of submission order. Duplicates are still detected if you pass
-    `submit_apply` the worker's name as `worker`, and the gradient's sequence number as `sequence`.
+    all receipts. Gradients may be processed out of submission order. Duplicates are still detected if you call
+    `submit_apply` with `worker` (the worker's name) and `sequence` (the gradient's sequence number).
 
     Args:
         accumulator: an accumulator or group on Ray.
@@ -55,7 +57,7 @@ class Pipeline:
         if not 1 <= number <= 64:
             raise InvalidArgumentError(f"max_in_flight: expected 1 to 64, got {number}")
         target = _on_ray(accumulator)
-        self._handle = target  # This handle on the Ray actors would close if it were garbage collected.
+        self._handle = target  # This connection to the Ray actors would close if it were garbage collected.
         self._target = target.new_pipeline(number)
         self._accumulator = with_target(accumulator, self._target)
         weakref.finalize(self, self._target.end).atexit = False
@@ -128,13 +130,15 @@ def take_shards(
 def watch(accumulator: AbstractAccumulator[Any], calls: Mapping[W, Any]) -> None:
     """Make the accumulator monitor workers. Each worker counts as running until its Ray call finishes.
 
-    For a task, pass the task's own reference. For an actor, pass the reference of any pending call.
+    For a task, pass the task's own reference. For an actor, pass the reference of a call that stays pending for as long
+    as the worker runs.
 
     If too few workers remain for a quorum, `take_grad` raises `UnavailableError`. If a worker's call failed, the
     message includes the cause. For worker 3, it might say "left: 3 raised ValueError: ...".
 
     Args:
-        accumulator: an accumulator or group on Ray, created with `expected_workers` and `max_per_worker`.
+        accumulator: an accumulator or group on Ray, created with the options `expected_workers` and `max_per_worker`.
+            It needs both to tell whether a quorum is still possible.
         calls: a mapping from worker names to `ObjectRef`s.
 
     Raises:

@@ -40,12 +40,12 @@ def acc(server):
     accept(acc, [0], [1.0], worker=7)
     acc.apply_grad([0], [[1.0]], local_step=1)
     acc.submit_take(3)
-    wait_until(lambda: fetch_status(server.address).rounds["[emb]"].overview.num_required, "the take")
+    wait_until(lambda: fetch_status(server.address).accumulators["[emb]"].overview.num_required, "the take")
     return acc
 
 
 def test_fetch_status_returns_an_overview_of_each_accumulator(server, acc):
-    (seen,) = [status.overview for status in fetch_status(server.address).rounds.values()]
+    (seen,) = [status.overview for status in fetch_status(server.address).accumulators.values()]
     assert seen == Overview(4, 3, 2, 3, 1, 1, 0, 0, seen.num_bytes, (7, "a", "b"), ("b",))
     assert 0 < seen.num_bytes < 10_000
 

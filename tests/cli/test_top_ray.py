@@ -21,7 +21,9 @@ def test_top_names_the_slow_worker_within_five_screens_and_the_report_agrees(ray
     with terminal.training(acc), confined():
         assert 1 <= terminal.watch("ray", RAY_ADDRESS=ray_cluster.get_runtime_context().gcs_address) <= 5
         terminal.check_report(acc, tmp_path / "run.html")
-    wait_until(lambda: "watched" not in {**fetch_status().rounds, **fetch_status().unavailable}, "the round's end")
+    wait_until(
+        lambda: "watched" not in {**fetch_status().accumulators, **fetch_status().unavailable}, "the round's end"
+    )
 
 
 def test_top_shows_a_failed_save_until_a_save_succeeds(ray_cluster, tmp_path, capsys):

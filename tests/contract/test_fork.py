@@ -53,7 +53,7 @@ future = acc.submit_take(2)
 held, over = threading.Event(), threading.Event()
 
 def hold():
-    with acc._target._round._lock:
+    with acc._target._state._lock:
         held.set()
         over.wait()
 

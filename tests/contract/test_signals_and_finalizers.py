@@ -61,7 +61,7 @@ def test_calls_from_a_signal_handler_neither_block_nor_lose_gradients(engine):
 @only_local("only there a call can hold the lock of the round")
 def test_blocking_take_in_a_signal_handler_under_the_lock_raises(make):
     acc = make.sparse("float32", (2, 1))
-    with acc._target._round._lock, pytest.raises(gq.GradQuorumError, match="signal handler"):
+    with acc._target._state._lock, pytest.raises(gq.GradQuorumError, match="signal handler"):
         acc.take_grad(1)
     assert acc.apply_grad([0], column(1))
 

@@ -7,7 +7,7 @@ import pytest
 
 import gradquorum as gq
 from gradquorum import ApplyStatus, Defer, Weighted, Window
-from gradquorum.core.inputs.staleness import from_words, to_words
+from gradquorum.core.inputs.staleness import deserialize_policy, serialize_policy
 from tests.late import POLICIES, at_step, late, only_where_functions_are
 from tests.support import TARGETS, accept, assert_rows, column, unchanged
 
@@ -71,21 +71,21 @@ def test_policies_compare_by_value_and_are_immutable():
 
 @pytest.mark.parametrize("policy", POLICIES, ids=repr)
 def test_policies_round_trip_through_serialization(policy):
-    words = to_words(policy)
+    words = serialize_policy(policy)
     assert all(word is None or isinstance(word, str | int | float) for word in words)
-    assert from_words(words) == policy
-    assert repr(from_words(words)) == repr(policy)
+    assert deserialize_policy(words) == policy
+    assert repr(deserialize_policy(words)) == repr(policy)
 
 
 def test_custom_weight_function_cannot_be_serialized():
     with pytest.raises(gq.InvalidArgumentError, match="another process"):
-        to_words(Weighted(math.exp))
+        serialize_policy(Weighted(math.exp))
 
 
 @pytest.mark.parametrize("words", [[], ["Loose"], ["Window"], ["Window", "x"], [["Window"]]], ids=repr)
 def test_malformed_serialized_policy_is_rejected(words):
     with pytest.raises(gq.InvalidArgumentError):
-        from_words(words)
+        deserialize_policy(words)
 
 
 def test_shared_name_with_another_policy_is_rejected(make):

@@ -1,11 +1,11 @@
-"""The commit rule of `gradquorum.core.rounds.round`: no user code can run during a commit."""
+"""The commit rule of `gradquorum.core.rounds.state`: no user code can run during a commit."""
 
 import dis
 import inspect
 
 import pytest
 
-from gradquorum.core.rounds import round as round_module
+from gradquorum.core.rounds import state as state_module
 from gradquorum.core.rounds import waiters
 
 MARK = "# Commit."
@@ -13,7 +13,7 @@ MARK = "# Commit."
 
 def commits():
     """Yield the methods that commit, and the line of each commit."""
-    for module in (round_module, waiters):
+    for module in (state_module, waiters):
         for _, owner in inspect.getmembers(module, inspect.isclass):
             for name, method in vars(owner).items():
                 if owner.__module__ != module.__name__ or not inspect.isfunction(method):
@@ -26,7 +26,7 @@ def commits():
 
 @pytest.mark.parametrize(("method", "line"), list(commits()))
 def test_commit_allocates_no_container_before_its_first_call(method, line):
-    # An allocation can trigger garbage collection, which can run a finalizer that re-enters the same `Round`.
+    # An allocation can trigger garbage collection, which can run a finalizer that re-enters the same accumulator.
     number = 0
     for instruction in dis.get_instructions(method):
         at = instruction.positions.lineno

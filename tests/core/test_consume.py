@@ -14,12 +14,12 @@ RANGE_ROWS = 2 * 8192
 """The approximate number of rows that are merged and freed at a time."""
 
 
-def blocks_of(reducer, num_rows=20_000, width=64, lend=False):
+def blocks_of(reducer, num_rows=20_000, width=64, zero_copy=False):
     rng = np.random.default_rng(5)
     blocks = []
     for _ in range(4):
         ids = np.sort(rng.choice(2 * num_rows, num_rows, replace=False))
-        blocks.append(reducer.block(ids, rng.standard_normal((num_rows, width), "f4"), lend=lend))
+        blocks.append(reducer.block(ids, rng.standard_normal((num_rows, width), "f4"), zero_copy=zero_copy))
     return blocks
 
 
@@ -64,7 +64,7 @@ def test_consume_frees_only_the_compacted_block_after_a_compaction():
 
 def test_consume_leaves_borrowed_values_unchanged():
     reducer = NATIVE.sparse_reducer(SPEC)
-    blocks = blocks_of(reducer, lend=True)
+    blocks = blocks_of(reducer, zero_copy=True)
     want = reducer.merge(blocks, (64,), 4)
     reducer.consume(blocks, (64,), 4, [])
     assert_same(reducer.merge(blocks, (64,), 4), want)

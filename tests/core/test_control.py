@@ -5,7 +5,7 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.core.host import control
-from gradquorum.core.rounds.round import Round
+from gradquorum.core.rounds.state import AccumulatorState
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.targets.codec import from_worker
 from gradquorum.targets.process.protocol import messages as m
@@ -19,7 +19,7 @@ def test_new_operation_sends_its_arguments_and_result_through_a_server(monkeypat
         worker: int | str
         steps: control.Count
 
-        def run(self, round_: Round, handle: Handle) -> tuple[int, bool]:
+        def run(self, round_: AccumulatorState, handle: Handle) -> tuple[int, bool]:
             return round_.step + self.steps, self.worker == worker
 
     monkeypatch.setitem(control.OPERATIONS, "Ahead", Ahead)

@@ -23,14 +23,14 @@ def train(engine, table, num_steps, capacity, num_threads=1):
         values = (rng.normal(size=(len(ids), width)) * 0.1 ** (ids[:, None] % 9)).astype(table.weight.dtype)
         if not engine.defer_adam(step, table, backlog, ids, values, num_threads):
             num_passes += 1
-            engine.catch_up(table, backlog, num_threads)
+            engine.flush_deferred(table, backlog, num_threads)
             engine.step_adam(step, table, ids, values, num_threads)
-        engine.catch_up_some(table, backlog, written := np.array([count, 0, count]) % num_rows)
+        engine.flush_deferred_rows(table, backlog, written := np.array([count, 0, count]) % num_rows)
         table.weight[written] *= 0.5
     before = np.array(table)
     rows = engine.current_rows(table, backlog, np.arange(num_rows), num_threads)
     np.testing.assert_array_equal(table, before)
-    engine.catch_up(table, backlog, num_threads)
+    engine.flush_deferred(table, backlog, num_threads)
     np.testing.assert_array_equal(rows, table.weight)
     return num_passes
 
@@ -81,6 +81,6 @@ def test_batched_table_updates_are_bitwise_identical_to_separate_calls(num_threa
 
     together, alone = list(tasks()), list(tasks())
     for count in range(3):
-        done = get_engine().defer_adams(together, num_threads)
+        done = get_engine().defer_adam_many(together, num_threads)
         assert done == [get_engine("reference").defer_adam(*task, 1) for task in alone] == [n > count for n in range(6)]
     np.testing.assert_equal(together, alone)

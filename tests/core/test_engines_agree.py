@@ -39,9 +39,9 @@ def random_ids(rng, n, kind):
     return rng.integers(0, {"repeats": n // 2 + 1, "few": 5}[kind], n)
 
 
-def make_blocks(reducer, gradients, rng, lend):
+def make_blocks(reducer, gradients, rng, zero_copy):
     return [
-        reducer.block(ids.copy(), values, weight=weight, lend=lend and bool(rng.integers(2)))
+        reducer.block(ids.copy(), values, weight=weight, zero_copy=zero_copy and bool(rng.integers(2)))
         for ids, values, weight in gradients
     ]
 
@@ -62,7 +62,7 @@ def test_sparse_merge_matches_the_reference_bitwise_with_any_compaction(kernels,
         if seed % 4 == 0:
             gradients.append((np.empty(0, np.int64), np.empty(0, dtype), 1.0))
         expected = reference.merge(make_blocks(reference, gradients, rng, False), row, len(gradients))
-        blocks = make_blocks(native, gradients, rng, lend=True)
+        blocks = make_blocks(native, gradients, rng, zero_copy=True)
         for _ in range(3):
             actual = native.merge(blocks, row, len(gradients))
             for got, want in zip(actual, expected, strict=True):
@@ -85,7 +85,7 @@ def test_large_multithreaded_merge_matches_the_reference_bitwise(dtype, accumula
     expected = reference.merge(make_blocks(reference, gradients, rng, False), (width,), 5)
     for num_threads in (1, 2, 5, None):
         native = NATIVE.sparse_reducer(ReducerSpec(dtype, accumulate, reduction, num_threads))
-        blocks = make_blocks(native, gradients, rng, lend=True)
+        blocks = make_blocks(native, gradients, rng, zero_copy=True)
         for got, want in zip(native.merge(blocks, (width,), 5), expected, strict=True):
             assert same_bits(got, want)
 
@@ -101,7 +101,7 @@ def test_very_large_merge_with_lazily_sorted_ranges_matches_the_reference_bitwis
         gradients.append((ids, numbers(rng, dtype, (len(ids), 9)), 1.0 if dtype.kind == "i" else weight))
     native, reference = NATIVE.sparse_reducer(spec), REFERENCE.sparse_reducer(spec)
     expected = reference.merge(make_blocks(reference, gradients, rng, False), (9,), 4)
-    blocks = make_blocks(native, gradients, rng, lend=True)
+    blocks = make_blocks(native, gradients, rng, zero_copy=True)
     for log in (blocks, [native.compact(blocks[:2]), *blocks[2:]], [native.compact(blocks)]):
         for got, want in zip(native.merge(log, (9,), 4), expected, strict=True):
             assert same_bits(got, want)
@@ -134,7 +134,7 @@ def test_dense_merge_matches_the_reference_bitwise_with_any_compaction(kernels, 
             weights = [1.0] * len(values)
         pairs = list(zip(values, weights, strict=True))
         expected = reference.merge([reference.block(v, weight=w) for v, w in pairs], shape, len(values))
-        blocks = [native.block(v, weight=w, lend=bool(rng.integers(2))) for v, w in pairs]
+        blocks = [native.block(v, weight=w, zero_copy=bool(rng.integers(2))) for v, w in pairs]
         for _ in range(3):
             assert same_bits(native.merge(blocks, shape, len(values)), expected)
             prefix = int(rng.integers(1, len(blocks) + 1))
@@ -148,16 +148,17 @@ def test_check_finite_matches_the_reference(kernels, dtype, accumulate):
         rng = np.random.default_rng(seed)
         ids = random_ids(rng, 6, rng.choice(["ascending", "repeats"]))
         values = numbers(rng, dtype, (len(ids), 5))
-        for lend in (False, True):
+        for zero_copy in (False, True):
             got, want = (
-                engine.sparse_reducer(spec).block(ids.copy(), values, lend=lend, check_finite=True)
+                engine.sparse_reducer(spec).block(ids.copy(), values, zero_copy=zero_copy, check_finite=True)
                 for engine in (NATIVE, REFERENCE)
             )
-            assert (got.finite, got.lent) == (want.finite, want.lent)
+            assert (got.finite, got.is_zero_copy) == (want.finite, want.is_zero_copy)
             got, want = (
-                engine.dense_reducer(spec).block(values, lend=lend, check_finite=True) for engine in (NATIVE, REFERENCE)
+                engine.dense_reducer(spec).block(values, zero_copy=zero_copy, check_finite=True)
+                for engine in (NATIVE, REFERENCE)
             )
-            assert (got.finite, got.lent) == (want.finite, want.lent)
+            assert (got.finite, got.is_zero_copy) == (want.finite, want.is_zero_copy)
 
 
 def test_distinct_bytes_is_exact_for_few_ids_and_close_for_many():
@@ -183,8 +184,8 @@ class TestMemory:
 
         values = np.ones((3, 4), "f4").view(Lender)
         alive = weakref.ref(values)
-        block = NATIVE.sparse_reducer(self.spec).block(np.arange(3), values, lend=True)
-        assert block.lent
+        block = NATIVE.sparse_reducer(self.spec).block(np.arange(3), values, zero_copy=True)
+        assert block.is_zero_copy
         del values
         gc.collect()
         assert alive() is not None

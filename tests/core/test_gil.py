@@ -35,25 +35,25 @@ def lets_another_thread_run(call, seconds):
         thread.join()
 
 
-def making_of_block(ids, lend, check_finite=False):
+def making_of_block(ids, zero_copy, check_finite=False):
     reducer = get_engine("native").sparse_reducer(ReducerSpec(FLOAT32, FLOAT32, "MEAN", 1))
     values = np.ones((len(ids), 64), FLOAT32)
-    return lambda: reducer.block(ids, values, lend=lend, check_finite=check_finite)
+    return lambda: reducer.block(ids, values, zero_copy=zero_copy, check_finite=check_finite)
 
 
 @pytest.mark.parametrize(
-    ("ids", "lend", "check_finite"),
+    ("ids", "zero_copy", "check_finite"),
     [
         pytest.param(np.arange(4096), False, False, id="copied"),
         pytest.param(np.arange(4096), True, True, id="looked at"),
         pytest.param(np.arange(4096)[::-1].copy(), True, False, id="put in order"),
-        pytest.param(np.arange(8193), True, False, id="lent with many ids"),
+        pytest.param(np.arange(8193), True, False, id="zero-copy with many ids"),
     ],
 )
-def test_gil_is_released_for_a_large_gradient(ids, lend, check_finite):
-    assert lets_another_thread_run(making_of_block(ids, lend, check_finite), TIMEOUT)
+def test_gil_is_released_for_a_large_gradient(ids, zero_copy, check_finite):
+    assert lets_another_thread_run(making_of_block(ids, zero_copy, check_finite), TIMEOUT)
 
 
-@pytest.mark.parametrize(("num_rows", "lend"), [(8, False), (8192, True)])
-def test_gil_is_kept_for_cheap_calls(num_rows, lend):
-    assert not lets_another_thread_run(making_of_block(np.arange(num_rows), lend), 0.1)
+@pytest.mark.parametrize(("num_rows", "zero_copy"), [(8, False), (8192, True)])
+def test_gil_is_kept_for_cheap_calls(num_rows, zero_copy):
+    assert not lets_another_thread_run(making_of_block(np.arange(num_rows), zero_copy), 0.1)

@@ -8,7 +8,7 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.core.host.control import MostGradients
-from gradquorum.core.rounds.round import Round
+from gradquorum.core.rounds.state import AccumulatorState
 
 
 def lines_run(call):
@@ -76,7 +76,7 @@ def test_run_for_all_workers_after_half_have_left_is_linear():
 @pytest.mark.parametrize("how", ["one by one", "all others"])
 def test_closing_all_handles_of_an_accumulator_is_linear(how):
     def prepare(number):
-        round_ = Round(1)
+        round_ = AccumulatorState(1)
         handles = sorted((round_.open() for _ in range(number)), key=list_position(round_))
         if how == "all others":
             return lambda: round_.close_others(handles[-1])
@@ -95,12 +95,12 @@ def test_releasing_a_handle_for_each_worker_of_a_session_is_linear():
     from gradquorum.targets.process.server.sessions import Session
 
     def prepare(number):
-        rounds, name = server._service.rounds, str(number)
+        rounds, name = server._service.registry, str(number)
         kept.append(server.accumulator("float32", (4, 1), name))
         session = Session(rounds, b"token", None)
         numbers = [session.add(*rounds.open(name, None)) for _ in range(number)]
         for worker in range(number):
-            session.join(rounds._rounds[name], worker)
+            session.join(rounds._accumulators[name], worker)
         return lambda: [session.release(handle) for handle in numbers]
 
     kept = []

@@ -5,7 +5,7 @@ import pytest
 from gradquorum.core.checkpoint import state
 from gradquorum.core.engine import available_engines
 from gradquorum.core.errors import ResourceExhaustedError, no_memory
-from gradquorum.core.host.host import RoundHost
+from gradquorum.core.host.host import AccumulatorHost
 from gradquorum.core.inputs.specs import Options, RoundSpec, SparseSpec
 from gradquorum.core.rounds.records import Batch
 
@@ -18,13 +18,13 @@ def test_memory_error_always_gives_a_reason(monkeypatch, error, reason):
     assert str(no_memory(error)) == f"no memory to keep the gradient: {reason}; nothing has changed"
 
     options = Options(engine=available_engines()[0])
-    host = RoundHost(RoundSpec("SparseConditionalAccumulator", {"": SparseSpec("float32")}, options))
-    handle = host.round.open()
+    host = AccumulatorHost(RoundSpec("SparseConditionalAccumulator", {"": SparseSpec("float32")}, options))
+    handle = host.state.open()
     monkeypatch.setattr(state, "encode", fail)
     monkeypatch.setattr(state, "decode", fail)
     monkeypatch.setattr(type(host._reducers[0]), "merge", fail)
     with pytest.raises(ResourceExhaustedError, match=f"no memory for the state: {reason}$"):
-        host.state(handle)
+        host.state_dict(handle)
     with pytest.raises(ResourceExhaustedError, match=f"no memory for the state: {reason}$"):
         host.load_state(handle, {})
     with pytest.raises(ResourceExhaustedError, match=f"no memory for the result: {reason}; the round is kept"):

@@ -154,8 +154,10 @@ def deferred_adam(engine):
         step = AdamStep(lr=0.01, eps=1e-8, beta1=0.9, beta2=0.999, keep=0.9999)
         for seed in range(6):
             ids = np.unique(hashed(seed, [8]) % 30)
-            assert engine.defer_adams([(step, table, backlog, ids, values(seed, (len(ids), 5), dtype))], 1) == [True]
-        engine.catch_up(table, backlog, 1)
+            assert engine.defer_adam_many([(step, table, backlog, ids, values(seed, (len(ids), 5), dtype))], 1) == [
+                True
+            ]
+        engine.flush_deferred(table, backlog, 1)
         engine.step_adam(step._replace(penalty=0.1), table, None, values("dense", (30, 5), dtype), 1)
         yield from table
 

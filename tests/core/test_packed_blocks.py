@@ -22,7 +22,7 @@ DTYPES = [np.dtype(name) for name in ("float32", "float64", "complex64", "int64"
 NARROW = [np.dtype("float16"), np.dtype(ml_dtypes.bfloat16)]
 ROWS = 100
 TERMS = (ROWS, 1.0, False, False)
-"""The trailing arguments for a block: the table's row count, the weight, `lend` and `check_finite`."""
+"""The trailing arguments for a block: the table's row count, the weight, `zero_copy` and `check_finite`."""
 
 
 def reducer(dtype):
@@ -107,7 +107,7 @@ def test_borrowed_block_keeps_the_memory_alive():
     watch = weakref.ref(memory, died.append)
     block = reducer(VALUES.dtype).packed_block(memory, 5, (2, 3), ROWS, 1.0, True, False)
     del memory
-    assert block.lent and not died and watch() is not None
+    assert block.is_zero_copy and not died and watch() is not None
     del block
     assert died
 

@@ -7,7 +7,7 @@ import pytest
 import gradquorum as gq
 from gradquorum.api.report import timeline
 from gradquorum.core.rounds import activity
-from gradquorum.core.rounds import round as round_module
+from gradquorum.core.rounds import state as state_module
 from gradquorum.core.rounds.waiters import Ticket
 from tests.support import apply, round_of
 
@@ -15,7 +15,7 @@ from tests.support import apply, round_of
 @pytest.fixture
 def clock(monkeypatch):
     clock = types.SimpleNamespace(now=100.0)
-    for module in (activity, round_module):
+    for module in (activity, state_module):
         monkeypatch.setattr(module, "monotonic", lambda: clock.now)
     return clock
 

@@ -172,13 +172,13 @@ def dropped(fuzz, rng):
         weight = made.weight(rng)
         twins.append(made.reference.block(indices.copy(), values.copy(), weight=weight))
         block, error = fuzz.inside(made.native.block, indices, made.crossing(values), weight, True, False)
-        check(error is None and block.lent, "lent block", error)
+        check(error is None and block.is_zero_copy, "zero-copy block", error)
         try:
             values.resize((len(values) + 1, width))  # NumPy must see that the block still references the array.
         except ValueError:
             pass
         else:
-            raise Wrong("a lent array could be resized")
+            raise Wrong("a borrowed array could be resized")
         indices.fill(-1)
         blocks.append(block)
         del values, indices, block

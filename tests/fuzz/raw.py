@@ -93,19 +93,19 @@ def _sparse_block(fuzz, rng, made, row):
     values = numbers(rng, made.dtype, (len(right), *row))
     given = made.crossing(values_given(rng, values)) if one_in(rng, 3) else made.crossing(values)
     named = ids_given(rng, right) if one_in(rng, 3) else right
-    weight, lend, finite = made.weight(rng), one_in(rng, 2), one_in(rng, 2)
+    weight, zero_copy, finite = made.weight(rng), one_in(rng, 2), one_in(rng, 2)
     right_ids = type(named) is np.ndarray and named.dtype == np.int64 and named.dtype.isnative
     right_ids = right_ids and named.ndim == 1 and named.flags.c_contiguous and named.flags.aligned
     fits = right_ids and made.fits(given) and given.ndim > 0 and len(given) == len(named)
     if one_in(rng, 3):
         limit = pick(rng, [1, 40, 2**63 - 1])
-        block, error = fuzz.inside(made.native.plain_block, named, given, row, limit, weight, lend, finite)
+        block, error = fuzz.inside(made.native.plain_block, named, given, row, limit, weight, zero_copy, finite)
         plain = fits and len(named) > 0 and named.min() >= 0 and named.max() < limit and given.shape[1:] == row
         check(error is not None or (block is not None) == plain, "plain: what was taken, what is right", block, plain)
         if block is None:
             return
     else:
-        block, error = fuzz.inside(made.native.block, named, given, weight, lend, finite)
+        block, error = fuzz.inside(made.native.block, named, given, weight, zero_copy, finite)
     if error is not None:
         check(not fits, "a right block was refused", named, given, error)
         return
@@ -115,7 +115,7 @@ def _sparse_block(fuzz, rng, made, row):
     twin = made.reference.block(got_ids.copy(), made.back(got.copy()), weight=weight, check_finite=finite)
     check(block.finite == twin.finite, "finite")
     check(len(block) == len(twin.indices) and block.num_bytes >= 8 * len(block), "len")
-    check(not block.lent or lend, "lent")
+    check(not block.is_zero_copy or zero_copy, "is_zero_copy")
     made.blocks.append((block, twin, got.shape[1:]))
 
 
@@ -215,8 +215,8 @@ def dense(fuzz, rng):
             case 0 | 1:
                 right = None if one_in(rng, 8) else numbers(rng, made.dtype, shape)
                 given = made.crossing(values_given(rng, right) if right is not None and one_in(rng, 3) else right)
-                weight, lend = made.weight(rng), one_in(rng, 2)
-                block, error = fuzz.inside(made.native.block, given, weight, lend, one_in(rng, 2))
+                weight, zero_copy = made.weight(rng), one_in(rng, 2)
+                block, error = fuzz.inside(made.native.block, given, weight, zero_copy, one_in(rng, 2))
                 if error is not None:
                     check(given is not None and not made.fits(given), "dense block", error)
                     continue
@@ -307,15 +307,15 @@ def dense_adam(fuzz, rng):
         step = AdamStep(rng.random(), pick(rng, [1e-8, 1.1e-8, 0.0]), rng.random(), pick(rng, [0.999, 0.5]), 0.99)
         ids = np.flatnonzero(rng.random(shape[0]) < 0.3)
         values = numbers(rng, dtype, (len(ids), shape[1]))
-        done, error = fuzz.inside(_native.defer_adams, ((step, got, ours, ids, values),), 2)
+        done, error = fuzz.inside(_native.defer_adam_many, ((step, got, ours, ids, values),), 2)
         check(error is None and done == [REFERENCE.defer_adam(step, want, theirs, ids, values, 1)], "defer_adam", error)
-    fuzz.inside(_native.catch_up, got, *ours, 2)
-    REFERENCE.catch_up(want, theirs, 1)
-    check(all(map(same_bits, got, want)), "catch_up: got, want", got, want)
+    fuzz.inside(_native.flush_deferred, got, *ours, 2)
+    REFERENCE.flush_deferred(want, theirs, 1)
+    check(all(map(same_bits, got, want)), "flush_deferred: got, want", got, want)
 
     ours.last[:] = rng.integers(-2, 6, len(ours.last))
-    fuzz.inside(on_table, _native.catch_up_some, got, *ours, *spoil(rng, [ids]))
+    fuzz.inside(on_table, _native.flush_deferred_rows, got, *ours, *spoil(rng, [ids]))
     fuzz.inside(on_table, _native.current_rows, *spoil(rng, [got, *ours, ids, 2]))
-    fuzz.inside(on_table, _native.defer_adams, (tuple(spoil(rng, [step, got, ours, ids, values])),), 2)
+    fuzz.inside(on_table, _native.defer_adam_many, (tuple(spoil(rng, [step, got, ours, ids, values])),), 2)
     fuzz.inside(on_table, _native.step_adam, *spoil(rng, [step, got, ids, values, 2]))
-    fuzz.inside(_native.catch_up, got, *ours, 2)
+    fuzz.inside(_native.flush_deferred, got, *ours, 2)

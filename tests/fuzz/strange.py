@@ -84,7 +84,7 @@ def arguments(fuzz, rng):
         for strange in (_bare(type(block)), _bare(kind), _copied(fuzz, block), _copied(fuzz, made.native)):
             fuzz.inside(made.native.merge, [strange, block], (2,), 1)
             fuzz.inside(made.native.compact, [strange])
-            fuzz.inside(lambda who=strange: (getattr(who, "num_bytes", 0), getattr(who, "lent", 0)))
+            fuzz.inside(lambda who=strange: (getattr(who, "num_bytes", 0), getattr(who, "is_zero_copy", 0)))
             fuzz.inside(lambda who=strange: who.merge([block], (2,), 1) if hasattr(who, "merge") else None)
         memory = _bare(_native.TensorMemory)
         fuzz.inside(made.native.plain_block, memory, memory, (2,), 3, 1.0, False, False)

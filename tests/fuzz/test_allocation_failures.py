@@ -96,7 +96,7 @@ def group(**options):
 
 CASES = {
     "sorted": (sparse, sparse_apply(SORTED)),
-    "lent": (sparse, sparse_apply(SORTED, copy=False)),
+    "zero-copy": (sparse, sparse_apply(SORTED, copy=False)),
     "raw": (sparse, sparse_apply(RAW)),
     "raw thin": (sparse, sparse_apply(RAW, 1)),
     "hashed": (sparse, sparse_apply(HASHED)),

@@ -32,13 +32,13 @@ from gradquorum import _native
 left = ctypes.c_long.in_dll(ctypes.CDLL(None), "left")
 ids, values = np.arange(3), np.ones((3, 2), np.float32)
 sparse, dense = (kind("float32", "float32", "MEAN", 1) for kind in (_native.SparseReducer, _native.DenseReducer))
-for lend in (lambda: sparse.block(ids, values, 1.0, True, False), lambda: dense.block(values, 1.0, True, False)):
-    lend()
+for make_block in (lambda: sparse.block(ids, values, 1.0, True, False), lambda: dense.block(values, 1.0, True, False)):
+    make_block()
     references = sys.getrefcount(values)
     for count in itertools.count():
         left.value = count
         try:
-            lend()
+            make_block()
             break
         except MemoryError:
             assert sys.getrefcount(values) == references

@@ -87,7 +87,7 @@ def test_deleted_or_donated_arrays_are_rejected(make, gone):
             call()
 
 
-@only_local("arrays are lent within a process")
+@only_local("zero-copy works only within a process")
 def test_borrowed_array_stays_valid_after_it_is_donated_and_deleted(make):
     for _ in range(2):
         acc, rows = make.sparse("float32", (10, 2)), jnp.asarray(ROWS) + 0
@@ -119,7 +119,7 @@ def test_array_sharded_over_devices_is_accepted(make):
     subprocess.run([sys.executable, "-c", SHARDED], env={**os.environ, **flags}, check=True, timeout=120)
 
 
-@only_local("arrays are lent within a process")
+@only_local("zero-copy works only within a process")
 def test_jax_array_is_applied_zero_copy(make):
     acc, rows = make.sparse("float32", (10, 2)), jnp.asarray(ROWS)
     assert np.asarray(rows).ctypes.data == rows.unsafe_buffer_pointer()

@@ -142,7 +142,9 @@ def test_state_restored_mid_accumulation_logs_its_lost_gradients(jit, caplog):
     _, state = update({"table": rows(1)}, tx.init(params))
     _, state = update({"table": rows(2)}, pickle.loads(pickle.dumps(state)))
     assert int(state.mini_step) == 1
-    assert caplog.text.count("the state counts 1 held gradients, but 0 are held") == 1
+    assert (
+        caplog.text.count("the state expects 1 accumulated gradients, but the next step will use the 0 that exist") == 1
+    )
 
 
 @modes

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from gradquorum.pool.installed import is_users
+from gradquorum.pool.installed import is_user_source
 from tests.support import TIMEOUT
 
 PROGRAM = """
@@ -46,7 +46,7 @@ def test_file_is_user_code_unless_it_was_installed(tmp_path, file, expected):
     }.items():
         (tmp_path / name).parent.mkdir()
         (tmp_path / name).write_bytes(content)
-    assert is_users(str(tmp_path / file)) == expected
+    assert is_user_source(str(tmp_path / file)) == expected
 
 
 @pytest.mark.slow

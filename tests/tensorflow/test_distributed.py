@@ -88,7 +88,7 @@ def test_session_close_or_timeout_cancels_a_take_from_a_server(
                 session.run(take, options=tf.compat.v1.RunOptions(timeout_in_ms=300))
         else:
             taking = run_thread(session.run, take)
-            rounds = server._service.rounds._rounds[name].round
+            rounds = server._service.registry._accumulators[name].state
             wait_until(lambda: len(rounds._queue) == 1)
             session.close()
             assert isinstance(taking.error(), tf.errors.CancelledError)
@@ -101,7 +101,7 @@ def test_ctrl_c_reaches_the_caller_of_a_take_that_times_out(tf, gqtf, server, sh
     with in_graph.build():
         acc = gqtf.SparseConditionalAccumulator("float32", [5, 1], shared_name=name, target=server.address)
         take, count, apply = acc.take_grad(1).values, acc.num_accumulated(), acc.apply_grad([1], [[5.0]])
-    line = server._service.rounds._rounds[name].round._queue
+    line = server._service.registry._accumulators[name].state._queue
 
     def interrupt():
         wait_until(lambda: len(line) == 1)
@@ -165,7 +165,7 @@ def test_delivery_is_confirmed_if_the_program_exits_right_after_a_take(server, s
         [sys.executable, "-c", script, name, server.address], capture_output=True, text=True, timeout=100, check=False
     )
     assert done.stdout == "[[5.0]]\n", done.stderr
-    wait_until(lambda: not server._service.rounds._rounds[name].round.num_in_flight)
+    wait_until(lambda: not server._service.registry._accumulators[name].state.num_in_flight)
     assert shared.num_undelivered == 0
 
 
@@ -242,7 +242,7 @@ def test_waiting_takes_do_not_starve_applies_of_session_threads(
     config = v1.ConfigProto(inter_op_parallelism_threads=threads, use_per_session_threads=True)
     with v1.Session(graph=in_graph.graph, config=config) as session:
         taking = run_thread(session.run, takes)
-        wait_until(lambda: any(server._service.rounds._rounds[f"{name}/{i}"].round._queue for i in range(2)))
+        wait_until(lambda: any(server._service.registry._accumulators[f"{name}/{i}"].state._queue for i in range(2)))
         session.run(apply, options=v1.RunOptions(timeout_in_ms=int(1000 * TIMEOUT)))
         assert [values.tolist() for values in taking.result()] == [[[2.0]], [[2.0]]]
     for acc in accs:
@@ -255,7 +255,7 @@ def test_takes_from_several_sessions_are_served_in_fifo_order(tf, gqtf, server, 
         acc = gqtf.SparseConditionalAccumulator("float32", [5, 1], shared_name=name, target=server.address)
         number = v1.placeholder(tf.int32)
         take = acc.take_grad(number).values
-    line = server._service.rounds._rounds[name].round._queue
+    line = server._service.registry._accumulators[name].state._queue
     needs = (3, 1, 2, 1)
     with in_graph.session() as one, v1.Session(graph=in_graph.graph) as two:
         takes = []
@@ -279,7 +279,7 @@ def test_gradient_applied_while_a_session_closes_is_not_lost(
         take, begun = acc.take_grad(1).values, threading.Event()
         with tf.control_dependencies([tf.numpy_function(lambda: begun.set() or True, [], tf.bool)]):
             never = tf.compat.v1.FIFOQueue(1, tf.bool, [[]]).dequeue()
-    rounds = server._service.rounds._rounds[name].round
+    rounds = server._service.registry._accumulators[name].state
 
     def run(session, tensor):
         with contextlib.suppress(tf.errors.CancelledError):
@@ -342,7 +342,7 @@ def test_closing_the_accumulator_or_server_cancels_a_waiting_take(tf, gqtf, in_g
         take = acc.take_grad(1)
         with in_graph.session() as session:
             taking = run_thread(session.run, take)
-            wait_until(lambda: len(server._service.rounds._rounds["Q"].round._queue) == 1)
+            wait_until(lambda: len(server._service.registry._accumulators["Q"].state._queue) == 1)
             (acc.accumulator_ref if closed == "accumulator" else server).close()
             error = taking.error()
     assert isinstance(error, tf.errors.CancelledError)
@@ -369,7 +369,7 @@ def test_delivery_is_confirmed_to_the_server_before_the_run_ends(
         shared.apply_grad([1], np.float32([[5.0]]))
         running = run_thread(session.run, fetch) if mode == "graph" else run_thread(lambda: used().numpy())
         assert using.wait(TIMEOUT)
-        wait_until(lambda: not server._service.rounds._rounds[name].round.num_in_flight)
+        wait_until(lambda: not server._service.registry._accumulators[name].state.num_in_flight)
         go_on.set()
         assert running.result().tolist() == [[5.0]]
     assert shared.num_undelivered == 0

@@ -226,4 +226,4 @@ def test_unconfirmed_delivery_is_logged(watched, run_thread, caplog, monkeypatch
     assert offers.read(number) == "a round"
     mark(token)
     broken.taking.result()
-    assert "a result was delivered, but its receipt could not be confirmed" in caplog.text
+    assert "a result was delivered, but its delivery could not be confirmed" in caplog.text

@@ -174,7 +174,7 @@ class Elsewhere(torch.Tensor):
         return self.as_subclass(torch.Tensor).clone()
 
 
-@only_local("whether an array is lent shows only there")
+@only_local("whether an array is borrowed shows only there")
 def test_tensor_on_another_device_is_copied_once(make):
     acc = make.sparse("float32", (10, 2))
     Elsewhere.copies = 0

@@ -1,11 +1,12 @@
 /// Adam as in torch.optim.Adam, which updates even the rows that have no gradient.
 ///
-/// step_adam updates all rows now. defer_adam updates only the rows that have a gradient, and the other rows catch up
-/// later. A power series approximates the sum of the steps that a row has missed. A *plan* holds the coefficients of
-/// that series. A table's *backlog* holds one plan for each possible number of missed steps.
+/// step_adam updates all rows now. defer_adam updates only the rows that have a gradient, and defers the updates of the
+/// other rows. Such a row later gets all of its missed updates at once, with their sum approximated by a power series.
+/// A *plan* holds the coefficients of that series. A table's *backlog* holds one plan for each possible number of
+/// missed steps.
 ///
-/// tasks.hpp documents the fields of Plan and Backlog. `dense_adam.py` defines the arithmetic, and docs/internals.md
-/// derives it. T is always the table's element type.
+/// tasks.hpp documents the fields of Plan and Backlog. `dense_adam.py` has the same arithmetic in NumPy, and
+/// docs/internals.md derives the series. T is always the table's element type.
 #pragma once
 
 #include <algorithm>
@@ -24,9 +25,11 @@ inline void check_merged(const OwnIds& ids, const Table& table) {
   if (!ids.ascend()) throw std::invalid_argument("indices: expected strictly ascending ids");
 }
 
-/// Calls task(begin, end) on slices of the rows, possibly in parallel. The task keeps the caller's floating-point
-/// modes, as PyTorch's Adam does; our other kernels do not. Weight decay shrinks unused rows to subnormal numbers,
-/// which are slow, so a program may have enabled flush-to-zero.
+/// Calls task(begin, end) on slices of the rows, possibly in parallel.
+///
+/// Weight decay shrinks unused rows to subnormal numbers, which are slow, so a program may have enabled flush-to-zero.
+/// To respect that setting, as PyTorch's Adam does, the task runs with the caller's floating-point modes. Our other
+/// kernels always keep subnormal numbers.
 template <class Task>
 void write_pieces(std::size_t num_threads, std::size_t num_rows, std::size_t row_bytes, Task&& task) {
   const std::uint64_t callers = FloatModes::current();
@@ -79,7 +82,9 @@ bool extend(Plan<T>& plan, const AdamStep& step) {
     const double root = std::sqrt(plan.decay2);
     const double rate = step.lr * plan.decay1 / root, ratio = step.eps / root / plan.center;
     double rest = rate;
-    if (ratio < 2) {  // If ratio >= 2, the series diverges, and the whole step counts as error.
+    // The series is in powers of 1 - ratio, so it diverges if ratio >= 2. The step is then left out of the series, and
+    // its whole update is added to the error bound.
+    if (ratio < 2) {
       for (double& term : plan.terms) {
         term += rest;
         rest *= 1 - ratio;
@@ -111,7 +116,7 @@ bool defer_adam(const AdamStep& step, const Table& table, Backlog& backlog, cons
   for (std::size_t i = 0; i <= now; ++i)
     if (!extend(extended[i], step)) return false;
   write_pieces(num_threads, count, 3 * table.width * sizeof(T), [&](std::size_t begin, std::size_t end) {
-    GRADQUORUM_DISPATCH(catch_up_rows<T>(UpdateTask{table, own.data(), values, begin, end}, backlog, &step));
+    GRADQUORUM_DISPATCH(flush_deferred_range<T>(UpdateTask{table, own.data(), values, begin, end}, backlog, &step));
   });
   std::copy_n(extended, now + 1, plans);
   backlog.num_steps = now + 1;
@@ -147,26 +152,26 @@ inline void defer_adam(DeferTask* tasks, std::size_t num_tasks, std::size_t num_
 
 /// Brings all rows up to date, which empties the backlog.
 template <class T>
-void catch_up(const Table& table, Backlog& backlog, std::size_t num_threads) {
+void flush_deferred(const Table& table, Backlog& backlog, std::size_t num_threads) {
   if (backlog.num_steps == 0) return;
   write_pieces(num_threads, table.num_rows, table.width * sizeof(T), [&](std::size_t begin, std::size_t end) {
-    GRADQUORUM_DISPATCH(catch_up_rows<T>(UpdateTask{table, nullptr, nullptr, begin, end}, backlog, nullptr));
+    GRADQUORUM_DISPATCH(flush_deferred_range<T>(UpdateTask{table, nullptr, nullptr, begin, end}, backlog, nullptr));
   });
   backlog.num_steps = 0;
 }
 
 /// Brings only the rows of `ids` up to date. If this throws, the table is unchanged.
 template <class T>
-void catch_up_some(const Table& table, const Backlog& backlog, const std::int64_t* ids, std::size_t count) {
+void flush_deferred_rows(const Table& table, const Backlog& backlog, const std::int64_t* ids, std::size_t count) {
   const OwnIds own(ids, count);
   own.check_in_table(table.num_rows);
   // This uses a single thread, because ids may repeat.
   write_pieces(1, count, 3 * table.width * sizeof(T), [&](std::size_t begin, std::size_t end) {
-    GRADQUORUM_DISPATCH(catch_up_rows<T>(UpdateTask{table, own.data(), nullptr, begin, end}, backlog, nullptr));
+    GRADQUORUM_DISPATCH(flush_deferred_range<T>(UpdateTask{table, own.data(), nullptr, begin, end}, backlog, nullptr));
   });
 }
 
-/// Returns the rows of `ids` as they would be after catch_up. Throws std::out_of_range or std::bad_alloc.
+/// Returns the rows of `ids` as they would be after flush_deferred. Throws std::out_of_range or std::bad_alloc.
 template <class T>
 Buffer current_rows(const Table& table, const Backlog& backlog, const std::int64_t* ids, std::size_t count,
                     std::size_t num_threads) {

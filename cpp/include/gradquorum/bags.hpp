@@ -25,7 +25,8 @@ struct IdGroups {
 /// Groups arbitrary int64 ids. Throws std::bad_alloc or std::length_error.
 inline IdGroups group_ids(const std::int64_t* ids, std::size_t count) {
   const OwnIds own(ids, count);  // Copy the ids, because another thread could modify them.
-  // GroupedRows sorts row addresses by id. With first address 0 and stride 1, each address is an index into `ids`.
+  // GroupedRows sorts the addresses of rows by id. There are no rows here, so pretend that they start at address 0
+  // and are 1 byte apart. Each address is then an index into `ids`.
   const GroupedRows grouped(own.data(), count, 0, 1);
   const std::size_t bytes = count * sizeof(std::int64_t), size = grouped.size();
   IdGroups out{size, Buffer(size * sizeof(std::int64_t)), Buffer(bytes), Buffer(bytes), Buffer((size + 1) * sizeof(std::int64_t))};
@@ -60,7 +61,7 @@ void sum_some_bags(const BagsTask& task, std::size_t begin, std::size_t end, T* 
   return GRADQUORUM_DISPATCH(sum_bags<T, false>(task, begin, end, out));
 }
 
-/// Returns the sum of each bag, [num_bags, width].
+/// Returns the sum of each bag, [num_bags, width]. Bag k has the ids task.ids[task.bounds[k] : task.bounds[k + 1]].
 ///
 /// Throws std::out_of_range for an invalid id, std::invalid_argument for invalid task.bounds, or std::bad_alloc.
 /// The bounds must ascend from 0 to the number of ids. All exceptions are thrown before any row is read.

@@ -29,21 +29,21 @@ struct Block {
   std::size_t num_rows = 0;             ///< Number of ids.
   std::size_t width = 0;                ///< Elements per row.
   DType dtype = DType::f32;             ///< Type of the values: the storage type or the accumulate type.
-  bool compacted = false;               ///< Whether the rows are compacted sums, with the weights already applied.
+  bool compacted = false;               ///< Whether the rows are compacted sums. If so, they are already weighted.
   bool finite = true;                   ///< False if check_finite was set and found an infinity or NaN.
   double weight = 1.0;                  ///< The weight in a weighted mean. A compacted block has the total weight.
   std::uint64_t num_gradients = 1;      ///< Number of gradients in the block.
-  std::size_t core = 0;                 ///< The CPU core that ran the compaction, and may still cache the values.
+  std::size_t core = 0;                 ///< The CPU core that compacted the block. A cache hint for compact_log().
   Buffer ids;                           ///< int64 [num_rows], ascending, unique.
   Buffer owned;                         ///< The values, unless they are borrowed.
   IdSketch sketch;                      ///< For estimating the number of distinct ids in a log. Empty in small blocks.
   Buffer counts32;                      ///< uint32 [num_rows]: gradients per row, if compacted.
-  Buffer counts64;                      ///< int64 [num_rows]: replaces counts32 if that could overflow.
+  Buffer counts64;                      ///< int64 [num_rows]: replaces counts32 if a count could overflow uint32.
   const unsigned char* values = nullptr; ///< dtype [num_rows, width].
-  std::shared_ptr<const void> lender;   ///< Keeps borrowed values alive. It is null for owned values.
+  std::shared_ptr<const void> keep_alive;   ///< Keeps borrowed values alive. It is null for owned values.
 
   /// Returns whether the values are borrowed from the caller.
-  bool lent() const { return lender != nullptr; }
+  bool is_zero_copy() const { return keep_alive != nullptr; }
 
   /// Returns the number of bytes that the block keeps alive, including borrowed values.
   std::size_t num_bytes() const {
@@ -59,7 +59,7 @@ struct Gradient {
   std::size_t width = 0;                  ///< Elements per row.
   double weight = 1.0;                    ///< Must be exactly representable in the accumulate type.
   bool check_finite = false;              ///< Whether to look for infinities and NaN.
-  std::shared_ptr<const void> lender;     ///< The owner of `values`, or null to forbid borrowing them.
+  std::shared_ptr<const void> keep_alive;     ///< The owner of `values`, or null to forbid borrowing them.
 };
 
 /// Sums the rows of each distinct id into `out`, in parallel. Returns false if `check` is set and a sum is infinite or
@@ -105,10 +105,11 @@ inline void order_block(const Spec& spec, const Gradient& gradient, Buffer ids, 
   block.finite = sum_groups(spec, *grouped, gradient.width, block.dtype, block.owned.bytes(), gradient.check_finite);
 }
 
-/// Coalesces a gradient into a block. Throws std::bad_alloc without side effects.
-/// The block borrows the values if `gradient.lender` is set and the ids are already sorted and unique.
-/// Calls `before_values` once before it reads any values, so that the bindings can release the GIL. The callback is
-/// skipped if no values are read, which happens if they are borrowed and `check_finite` is off.
+/// Coalesces a gradient into a block. If memory runs out, throws std::bad_alloc without side effects.
+/// The block borrows the values if `gradient.keep_alive` is set and the ids are already sorted and unique.
+///
+/// `before_values` lets the bindings release the GIL. It is called once, just before the values are read, and only if
+/// they are read. Borrowed values are read only for `check_finite`.
 template <class BeforeValues>
 Block make_block(const Spec& spec, const Gradient& gradient, BeforeValues&& before_values) {
   const FloatModes modes;
@@ -119,7 +120,7 @@ Block make_block(const Spec& spec, const Gradient& gradient, BeforeValues&& befo
   const std::size_t bytes = checked_mul(checked_mul(gradient.num_rows, gradient.width), item_bytes(spec.storage));
   Buffer ids(checked_mul(gradient.num_rows, sizeof(std::int64_t)));
   const bool ascending = GRADQUORUM_DISPATCH(copy_ids(gradient.ids, gradient.num_rows, ids.as<std::int64_t>()));
-  if (!ascending || gradient.lender == nullptr || gradient.check_finite) before_values();
+  if (!ascending || gradient.keep_alive == nullptr || gradient.check_finite) before_values();
   if (!ascending) {
     order_block(spec, gradient, std::move(ids), block);
     return block;
@@ -127,9 +128,9 @@ Block make_block(const Spec& spec, const Gradient& gradient, BeforeValues&& befo
   block.num_rows = gradient.num_rows;
   block.ids = std::move(ids);
   const auto sketch = [&block] { block.sketch = IdSketch::for_block(block.ids.as<std::int64_t>(), block.num_rows); };
-  if (gradient.lender != nullptr) {
+  if (gradient.keep_alive != nullptr) {
     sketch();
-    block.lender = gradient.lender;
+    block.keep_alive = gradient.keep_alive;
     block.values = gradient.values;
     const std::size_t elements = bytes / item_bytes(spec.storage);
     block.finite = !gradient.check_finite || all_finite(spec.storage, gradient.values, elements);

@@ -19,24 +19,25 @@ namespace gradquorum {
 
 /// The size of a *piece*, the number of bytes that one thread processes at a time.
 inline constexpr std::size_t piece_bytes = threshold(1 << 18);
-/// A smaller piece size, for short jobs such as `apply_grad`. A thread that waits for the others spins briefly, and
-/// then sleeps. Small pieces end the wait before the thread sleeps, which saves a slow wake-up.
+/// A smaller piece size, for short jobs such as `apply_grad`. A thread that finishes first spins briefly while it waits
+/// for the others, and then sleeps. With small pieces, the others finish before it sleeps, which saves a slow wake-up.
 inline constexpr std::size_t short_piece_bytes = piece_bytes / 4;
-/// A sum prefetches its input rows if they total at least this many bytes.
+/// When gradients are summed, their rows are prefetched if they total at least this many bytes.
 inline constexpr std::size_t fetch_bytes = threshold(1 << 19);
-/// The minimum size at which results are streamed.
+/// The usual minimum size at which a sum or a copy is written with streaming. Some cases stream at smaller sizes.
 inline constexpr std::size_t stream_bytes = threshold(1 << 22);
 /// The approximate total size of gradients that still fits in the CPU caches.
 inline constexpr std::size_t cache_bytes = threshold(1 << 24);
-/// The minimum size at which a result is computed by several threads.
+/// The minimum size at which a sum or mean of sparse gradients is computed by several threads.
+/// Dense gradients use a quarter of this size.
 inline constexpr std::size_t spread_bytes = threshold(1 << 20);
 /// The minimum size at which a copy also uses idle threads that are still spinning.
 inline constexpr std::size_t spread_copy_bytes = threshold(1 << 19);
 /// The minimum size at which a copy also wakes sleeping threads.
 inline constexpr std::size_t wake_copy_bytes = threshold(1 << 21);
 
-/// Returns whether a copied gradient would be evicted from the caches before it is summed. That happens if the gradient
-/// is large, or if our other buffers already fill the caches.
+/// Returns whether to stream a gradient's copy. Streaming pays if the copy would be evicted from the caches before it
+/// is summed. That happens if the gradient is large, or if the library's other buffers already fill the caches.
 inline bool streaming_pays(std::size_t bytes) {
   return bytes >= stream_bytes || (bytes >= short_piece_bytes && MemoryPool::instance().stats().live_bytes >= cache_bytes);
 }

@@ -1,9 +1,10 @@
 /// Summation of the dense gradients of one parameter.
 ///
-/// A *block* holds one gradient. It is empty if the worker submitted no value for this parameter. A *log* is a list of
-/// blocks in the order of summation. To save memory, the first blocks of a log can be replaced by their sum.
+/// A *block* holds one gradient, or the sum of several. A worker's gradient for a whole model may have no value for
+/// this parameter, which gives an empty block. Blocks are summed in the order in which they are listed. To save memory,
+/// the first blocks of a list can be replaced by their sum. A gradient's *weight* is its factor in a weighted mean.
 ///
-/// Gradients have the *storage type* S. Sums have the *accumulate type* A, which may be wider.
+/// Gradients have the *storage type* S. Sums are computed in the *accumulate type* A, which may be wider.
 #pragma once
 
 #include <algorithm>
@@ -32,31 +33,31 @@ struct DenseBlock {
   bool finite = true;                    ///< False if check_finite was set and found an infinity or NaN.
   double weight = 1.0;                   ///< The gradient's weight, or the total weight of the summed gradients.
   std::int64_t count = 0;                ///< Number of gradients that had a value for this parameter.
-  Buffer owned;                          ///< The values, unless they are borrowed.
+  Buffer owned;                          ///< The values, unless they are borrowed from the caller.
   const unsigned char* values = nullptr; ///< The owned or borrowed values: `num_elements` items of `dtype`.
-  std::shared_ptr<const void> lender;    ///< Keeps borrowed values alive. It is null for owned values.
+  std::shared_ptr<const void> keep_alive;    ///< Keeps borrowed values alive. It is null for owned values.
 
   /// Returns whether no gradient in the block had a value for this parameter.
   bool empty() const { return count == 0; }
 
   /// Returns whether the values are borrowed from the caller.
-  bool lent() const { return lender != nullptr; }
+  bool is_zero_copy() const { return keep_alive != nullptr; }
 
   /// Returns the number of bytes that the block keeps alive, including borrowed values.
   std::size_t num_bytes() const { return num_elements * item_bytes(dtype); }
 };
 
-/// Builds a block from a dense gradient. The values are borrowed if `lender` is set, and copied otherwise.
+/// Builds a block from a dense gradient. The values are borrowed if `keep_alive` is set, and copied otherwise.
 inline DenseBlock make_dense(const Spec& spec, const unsigned char* values, std::size_t num_elements, double weight,
-                             bool check_finite, std::shared_ptr<const void> lender) {
+                             bool check_finite, std::shared_ptr<const void> keep_alive) {
   DenseBlock block;
   const std::size_t bytes = checked_mul(num_elements, item_bytes(spec.storage));
   block.num_elements = num_elements;
   block.dtype = spec.storage;
   block.weight = weight;
   block.count = 1;
-  if (lender != nullptr) {
-    block.lender = std::move(lender);
+  if (keep_alive != nullptr) {
+    block.keep_alive = std::move(keep_alive);
     block.values = values;
     block.finite = !check_finite || all_finite(spec.storage, values, num_elements);
     return block;
@@ -79,7 +80,7 @@ void add_values(const unsigned char* from, std::size_t size, bool weighted, doub
   GRADQUORUM_DISPATCH(add_run<S, A, false>(from, size, A{}, first, sums));
 }
 
-/// Sums the elements [begin, begin + size) of the blocks into `sums`, in log order.
+/// Sums the elements [begin, begin + size) of the blocks into `sums`, in the order of `blocks`.
 template <class S, class A>
 void add_dense(const DenseBlock* const* blocks, std::size_t num_blocks, bool weighted, DType storage, std::size_t begin,
                std::size_t size, A* sums) {
@@ -107,7 +108,7 @@ inline Buffer sum_dense(const Spec& spec, const DenseBlock* const* blocks, std::
   const bool weighted = spec.reduction == Reduction::mean_by_weight;
   const std::size_t item = item_bytes(result);
   Buffer out(checked_mul(num_elements, item));
-  const std::size_t run = threshold(dense_run * 8);  // Elements per task. `threshold` only matters in fuzzing builds.
+  const std::size_t run = threshold(dense_run * 8);  // Elements per task. Fuzzing builds scale it down.
   const bool spread = out.size() >= spread_bytes / 4;
   ThreadPool::run(spread ? spec.num_threads : 1, (num_elements + run - 1) / run, [&](std::size_t i) {
     with_types(spec.storage, spec.accumulate, [&](auto types) {
@@ -127,14 +128,14 @@ inline Buffer sum_dense(const Spec& spec, const DenseBlock* const* blocks, std::
   return out;
 }
 
-/// Returns the number of gradients in a log that had a value for this parameter.
+/// Returns the number of gradients in the blocks that had a value for this parameter.
 inline std::int64_t dense_count(const DenseBlock* const* blocks, std::size_t num_blocks) {
   std::int64_t count = 0;
   for (std::size_t b = 0; b < num_blocks; ++b) count += blocks[b]->count;
   return count;
 }
 
-/// Returns the mean or sum of a log, as `spec.reduction` specifies. Returns zeros if all blocks are empty.
+/// Returns the mean or sum of the blocks, as `spec.reduction` specifies. Returns zeros if all blocks are empty.
 inline Buffer merge_dense(const Spec& spec, const DenseBlock* const* blocks, std::size_t num_blocks,
                           std::size_t num_elements, std::int64_t num_gradients) {
   const FloatModes modes;
@@ -149,7 +150,7 @@ inline Buffer merge_dense(const Spec& spec, const DenseBlock* const* blocks, std
   return sum_dense(spec, blocks, num_blocks, num_elements, spec.storage, divisor);
 }
 
-/// Sums the first blocks of a log, without dividing, into one block that can replace them.
+/// Sums the blocks, without dividing, into one block that can replace them.
 inline DenseBlock compact_dense(const Spec& spec, const DenseBlock* const* blocks, std::size_t num_blocks) {
   const FloatModes modes;
   DenseBlock out;

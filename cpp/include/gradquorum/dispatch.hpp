@@ -1,4 +1,4 @@
-/// Compiles the kernels once per instruction set, and dispatches each call to the best supported one.
+/// Compiles the kernels once per instruction set, and dispatches each call to the best version that the CPU supports.
 ///
 /// GRADQUORUM_DISPATCH(f(x)) calls `v3::f(x)` on CPUs with AVX2 (x86-64-v3), and `base::f(x)` otherwise.
 #pragma once
@@ -31,7 +31,7 @@
 #include "gradquorum/kernels_rows.hpp"
 #include "gradquorum/kernels_thin.hpp"
 #include "gradquorum/kernels_update.hpp"
-#include "gradquorum/kernels_adam.hpp"  // The last two headers depend on the ones above.
+#include "gradquorum/kernels_adam.hpp"  // This header and the next depend on the ones above.
 #include "gradquorum/kernels_bags.hpp"
 #undef GRADQUORUM_ISA
 #undef GRADQUORUM_TARGET
@@ -46,7 +46,7 @@
 #include "gradquorum/kernels_rows.hpp"
 #include "gradquorum/kernels_thin.hpp"
 #include "gradquorum/kernels_update.hpp"
-#include "gradquorum/kernels_adam.hpp"  // The last two headers depend on the ones above.
+#include "gradquorum/kernels_adam.hpp"  // This header and the next depend on the ones above.
 #include "gradquorum/kernels_bags.hpp"
 #undef GRADQUORUM_ISA
 #undef GRADQUORUM_TARGET

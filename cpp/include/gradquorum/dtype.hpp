@@ -23,7 +23,7 @@ struct BF16 {
   std::uint16_t bits;  ///< The upper half of a binary32 pattern.
 };
 
-/// The element type of an array. A complex array is passed as a real array of twice the width.
+/// The element type of an array. A complex array is passed as a real array with twice as many columns.
 enum class DType : std::uint8_t { f16, bf16, f32, f64, i32, i64 };
 
 /// How a row is normalized after the gradients of one training step have been summed.
@@ -31,7 +31,7 @@ enum class Reduction : std::uint8_t {
   sum,            ///< Not divided.
   mean,           ///< Divided by the number of gradients that touched the row.
   mean_by_count,  ///< Divided by the number of gradients in the step.
-  mean_by_weight  ///< Each gradient is scaled by its weight, and the sum is divided by the total weight.
+  mean_by_weight  ///< A weighted mean. The user gives each gradient a scalar weight.
 };
 
 /// Returns the size of one element in bytes.
@@ -88,8 +88,9 @@ struct Spec {
   }
 };
 
-/// Returns the bytes per element for estimating the size of a sum of gradients. The accumulator uses this estimate to
-/// decide when it should replace its stored gradients with their sum to save memory.
+/// Estimates the bytes per element of a sum of gradients, as max(storage type's size, accumulate type's size / 2).
+///
+/// The accumulator uses the estimate to decide when to save memory by replacing the stored gradients with their sum.
 inline std::size_t kept_bytes(const Spec& spec) {
   const std::size_t half_sum = item_bytes(spec.accumulate) / 2;
   return item_bytes(spec.storage) > half_sum ? item_bytes(spec.storage) : half_sum;

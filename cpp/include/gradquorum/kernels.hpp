@@ -7,8 +7,10 @@
 // There is deliberately no include guard. All instruction sets give bitwise identical results, because the kernels only
 // add, multiply, divide and convert.
 //
-// S is the *storage type*, the element type of the gradients. A is the *accumulate type*, in which sums are computed.
-// A may be wider than S. D is the type of the destination.
+// The template parameters are element types:
+//   S   the storage type of the gradients
+//   A   the accumulate type, in which sums are computed; it may be wider than S
+//   D   the type of the destination
 
 namespace gradquorum {
 namespace GRADQUORUM_ISA {
@@ -21,7 +23,7 @@ struct VectorOf {
 /// The number of elements of A in a full vector.
 template <class A>
 inline constexpr int lanes = GRADQUORUM_VECTOR / static_cast<int>(sizeof(A));
-/// An alias for the vector type above.
+/// A shorthand for the type that `VectorOf` defines.
 template <class T, int N>
 using Vector = typename VectorOf<T, N>::type;
 /// A vector that fills one SIMD register.

@@ -2,8 +2,8 @@
 // element is computed independently, so the vector width does not affect the results.
 //
 // Dense Adam, like `torch.optim.Adam`, also changes the rows that have no gradient. We defer those steps until the row
-// is needed. A row with deferred steps is *waiting*. The *backlog* records which steps each row still needs. A *plan*
-// holds the coefficients that apply a row's deferred steps at once.
+// is needed. The *backlog* records which steps each row still needs. A *plan* holds the coefficients that
+// apply a row's deferred steps at once.
 //
 // `w` is the weight, `g` is the gradient, and `m` and `v` are Adam's moments: the mean and the mean square. `keep` is
 // the factor by which decoupled weight decay scales a row. `penalty` is the coefficient of L2 regularization.
@@ -11,8 +11,8 @@
 namespace gradquorum {
 namespace GRADQUORUM_ISA {
 
-/// Returns the magnitude below which a moment is flushed to zero. Subnormal numbers are slow, and negligible next to a
-/// typical eps.
+/// Returns the magnitude below which a moment is flushed to zero. Subnormal moments are slow, and are negligible next
+/// to a typical eps. They can matter if eps is tiny, so nothing is flushed in that case.
 template <class T>
 GRADQUORUM_FN T smallest_moment(double eps) {
   return eps > 1e-13 ? std::numeric_limits<T>::min() : T{0};
@@ -30,8 +30,8 @@ GRADQUORUM_FN void step_elements(const AdamStep& step, const T* __restrict g, st
   const T lr = static_cast<T>(step.lr), eps = static_cast<T>(step.eps), keep = static_cast<T>(step.keep);
   const T beta2 = static_cast<T>(step.beta2), rate2 = static_cast<T>(1 - step.beta2);
   const T penalty = static_cast<T>(step.penalty), smallest = smallest_moment<T>(step.eps);
-  // The new mean interpolates between the old mean and the gradient. Start from the one with the larger weight, so that
-  // a beta1 of 0 gives exactly the gradient.
+  // The new mean interpolates between the old mean and the gradient. Start from the nearer endpoint, as `torch.lerp`
+  // does, so that a beta1 of 0 gives exactly the gradient.
   const bool from_mean = step.beta1 > 0.5;
   const T rate1 = static_cast<T>(from_mean ? 1 - step.beta1 : -step.beta1);
   for (std::size_t j = 0; j < count; ++j) {
@@ -60,8 +60,10 @@ GRADQUORUM_TARGET void step_adam_rows(const AdamStep& step, const Table& table, 
 }
 
 /// Applies a plan's deferred steps to the row `w`. `m` and `v` are the row's moments from before those steps.
-/// Each step has a slightly different eps after bias correction, and `center` is close to all these values. A series
-/// expansion around `center` approximates the sum of the steps as a polynomial in `u` (see docs/internals.md).
+///
+/// Each step subtracts a multiple of `m / (sqrt(v) + e)`, where `e` is eps rescaled for bias correction and for the
+/// decay of `v`. `e` changes slowly, so it stays near a constant, `center`. A Taylor expansion around `e = center`
+/// approximates the sum of the steps by a polynomial in `u = center / (sqrt(v) + center)` (see docs/internals.md).
 template <class T>
 GRADQUORUM_FN void move_row(const Plan<T>& plan, std::size_t width, T* __restrict w, const T* __restrict m,
                             const T* __restrict v) {
@@ -117,12 +119,12 @@ GRADQUORUM_TARGET void read_waiting_rows(const Table table, const Backlog backlo
 
 /// Brings the rows that `task` selects up to date, and then applies `step` to them unless `step` is null.
 ///
-/// `backlog.last` counts the steps that each row has had since the backlog was last emptied. If `task.ids` is null,
-/// the caller is updating all rows and will then empty the backlog, so the counts are reset to 0.
+/// `backlog.last[row]` counts the steps applied to the row since the backlog was last emptied. If `task.ids` is null,
+/// this function resets the counts to 0, because the caller is updating all rows and will then empty the backlog.
 template <class T>
-GRADQUORUM_TARGET void catch_up_rows(const UpdateTask task, const Backlog backlog, const AdamStep* step) {
+GRADQUORUM_TARGET void flush_deferred_range(const UpdateTask task, const Backlog backlog, const AdamStep* step) {
   const std::size_t width = task.table.width, ahead = rows_ahead(3 * width * sizeof(T));
-  const std::size_t num_made = task.ids == nullptr ? 0 : backlog.num_steps + (step != nullptr);
+  const std::size_t last_step = task.ids == nullptr ? 0 : backlog.num_steps + (step != nullptr);
   for (std::size_t i = task.begin; i < task.end; ++i) {
     if (task.ids != nullptr && i + ahead < task.end) fetch_waiting_row<T>(task.table, backlog, task.ids[i + ahead]);
     const std::size_t row = task.ids == nullptr ? i : static_cast<std::size_t>(task.ids[i]);
@@ -134,7 +136,7 @@ GRADQUORUM_TARGET void catch_up_rows(const UpdateTask task, const Backlog backlo
       decay_moments(*plan, width, m, v);
     }
     if (step != nullptr) step_elements<T, true, false>(*step, static_cast<const T*>(task.values) + i * width, width, w, m, v);
-    backlog.last[row] = static_cast<std::int32_t>(num_made);
+    backlog.last[row] = static_cast<std::int32_t>(last_step);
   }
 }
 

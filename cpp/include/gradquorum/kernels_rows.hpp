@@ -2,11 +2,11 @@
 // Only dispatch.hpp includes this file, once per instruction set (see kernels.hpp).
 //
 // A *group* is the gradient rows that have the same id, and its sum is one row of the result. A *task* (RowsTask in
-// tasks.hpp) lists the groups that one call sums.
+// tasks.hpp) lists the groups that one call sums. A gradient may have a *weight*, a factor that scales its rows.
 //
-// S is the element type of the gradients. A is the *accumulate type*, in which sums are computed. D is the element type
-// of the result. Wide<A> is a SIMD vector with lanes<A> elements. An input row has the type S, or the type A if it is
-// an earlier sum. If the types differ, an earlier sum is marked by the lowest bit of its address (`accumulated_tag`).
+// The element types are S for the gradients, A for the sums (the *accumulate type*), and D for the result. Wide<A> is a
+// SIMD vector with lanes<A> elements. An input row may be a partial sum of several gradients, and then has the type A.
+// If A differs from S, the lowest bit of such a row's address is set (`accumulated_tag`).
 
 namespace gradquorum {
 namespace GRADQUORUM_ISA {
@@ -111,7 +111,8 @@ GRADQUORUM_FN void fetch_lines(RowAddress from, std::size_t bytes) {
 }
 
 /// Prefetches the first `bytes` bytes of a row. The row does not have to be aligned to a cache line.
-/// With Fetch::bursts, if the row reaches into a new aligned block of `burst_bytes`, also prefetches that whole block.
+/// A *burst* is an aligned range of `burst_bytes` bytes. With Fetch::bursts, if the row reaches into a new burst, that
+/// whole burst is prefetched too. This is much faster than prefetching the burst's rows one by one.
 GRADQUORUM_FN void fetch_row(RowAddress row, std::size_t bytes, Fetch fetch) {
   if (fetch == Fetch::bursts) {
     const RowAddress last = row + bytes - 1;
@@ -130,7 +131,7 @@ GRADQUORUM_FN A divisor_of(const RowsTask& task, std::size_t group, std::size_t 
   return static_cast<A>(task.touched != nullptr ? task.touched[group] : static_cast<std::int64_t>(count));
 }
 
-/// Sums a task's groups. Each row must be K vectors wide, so the sums stay in registers, with no loop over the columns.
+/// Sums a task's groups if the rows are exactly K vectors wide. The sums stay in registers, with no loop over columns.
 template <class A, int K, Fetch F>
 GRADQUORUM_FN void sum_short_rows_fetching(const RowsTask& task) {
   constexpr std::size_t bytes = K * sizeof(Wide<A>);
@@ -138,7 +139,8 @@ GRADQUORUM_FN void sum_short_rows_fetching(const RowsTask& task) {
   const std::size_t fetch_until = F != Fetch::nothing && task.num_rows > ahead ? task.num_rows - ahead : 0;
   std::size_t i = 0;
   for (std::size_t group = 0; group < task.num_groups; ++group) {
-    const std::size_t end = task.ends[group] - task.skipped;  // `ends` also counts the rows of earlier tasks.
+    // `ends` counts rows from the start of the first task. `skipped` is the number of rows in earlier tasks.
+    const std::size_t end = task.ends[group] - task.skipped;
     const std::size_t count = end - i;
     Pack<A, K> sums;
     if (i < fetch_until) fetch_row(task.rows[i + ahead], bytes, F);
@@ -153,7 +155,7 @@ GRADQUORUM_FN void sum_short_rows_fetching(const RowsTask& task) {
   }
 }
 
-/// Dispatches on the task's prefetch mode once, because a check per row would be measurable in such a short loop.
+/// Dispatches on the task's prefetch mode once, because a check per row would slow down such a short loop.
 template <class A, int K>
 GRADQUORUM_FN void sum_short_rows(const RowsTask& task) {
   switch (task.fetch) {

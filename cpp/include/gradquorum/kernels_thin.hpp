@@ -10,8 +10,11 @@
 namespace gradquorum {
 namespace GRADQUORUM_ISA {
 
-/// Adds row i of `from` to row `rank[i]` of `sums`, for each i. Integer sums must start at 0. Float sums must start at
-/// -0.0, because starting at 0.0 would turn a value of -0.0 into 0.0. If `Width` is 0, `width` is used instead.
+/// Adds row i of `from` to row `rank[i]` of `sums`, for each i. `Width` is the number of elements in a row, or 0 to use
+/// the runtime argument `width`.
+///
+/// Integer sums must start at 0. Float sums must start at -0.0, because starting at 0.0 would turn a value of -0.0 into
+/// 0.0.
 template <class S, class A, bool Weighted, int Width>
 GRADQUORUM_FN void scatter_fixed(const unsigned char* from, const std::uint32_t* rank, std::size_t rows,
                                  std::size_t width, A weight, A* sums) {

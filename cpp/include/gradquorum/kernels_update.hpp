@@ -12,7 +12,7 @@ struct Factors {
   T lr, eps, keep, rate1, rate2;
 };
 
-/// Returns the sum of the squares of a row. The code fixes eight partial sums and the order in which they are added,
+/// Returns the sum of the squares of a row. It always uses eight partial sums and adds them in a fixed order,
 /// so that the result is bitwise identical for every instruction set.
 template <class T>
 GRADQUORUM_FN T sum_of_squares(const T* __restrict g, std::size_t width) {
@@ -87,7 +87,7 @@ GRADQUORUM_TARGET void update_rows(const Update& update, const UpdateTask task) 
   }
 }
 
-/// Copies the rows of `ids` to `out`. The ids must be valid.
+/// Copies the table rows that `ids` selects to `out`. The ids must be valid.
 GRADQUORUM_TARGET inline void gather_rows(const unsigned char* table, std::size_t row_bytes, const std::int64_t* ids,
                                           std::size_t count, unsigned char* out) {
   const std::size_t ahead = rows_ahead(row_bytes);

@@ -19,12 +19,12 @@
 
 namespace gradquorum {
 
-/// A keyed table's record for one id. A table can require an id to appear in several updates before it gets a row.
-/// The writer stores `place` before `last`, so a reader that sees a recent `last` also sees the matching `place`.
+/// A keyed table's record for one id. The table may give an id a row only after several updates have contained the id.
 struct KeyEntry {
   std::int64_t id;     ///< Written before the cell that points to this entry.
   std::int64_t last;   ///< The table's update count when this id was last updated.
-  std::int64_t place;  ///< If positive, the id's slot. A value of -n means n updates so far, and no row yet.
+  std::int64_t place;  ///< If positive, the id's slot (slot 0 is reserved). If -n, the id has n updates but no row.
+                       ///< Written before `last`, so a reader that sees a new `last` also sees the matching `place`.
 };
 
 /// The size and the hash function of an index.

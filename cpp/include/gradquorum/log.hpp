@@ -22,22 +22,23 @@ namespace gradquorum {
 
 /// Merges a log. Returns the ids, the rows in the gradients' dtype, and the number of gradients that touched each row.
 /// With `consume`, the merge frees the blocks' values as it goes, so the caller must own the blocks exclusively.
-/// `consume` is ignored if any block borrows its values from a user's array.
+/// `consume` is ignored if any block is a zero-copy view of a user's array.
 inline Merged merge_log(const Spec& spec, const Block* const* blocks, std::size_t num_blocks, std::size_t width,
                         std::int64_t num_gradients, bool consume = false) {
   const FloatModes modes;
   MergeOptions options;
   options.width = width;
-  options.consume = consume && std::none_of(blocks, blocks + num_blocks, [](const Block* b) { return b->lent(); });
+  options.consume =
+      consume && std::none_of(blocks, blocks + num_blocks, [](const Block* b) { return b->is_zero_copy(); });
   options.result = spec.storage;
   options.weighted = spec.reduction == Reduction::mean_by_weight;
   options.denominator = denominator_of(spec.reduction, num_gradients, total_weight(blocks, num_blocks));
   return merge_blocks(spec, blocks, num_blocks, options);
 }
 
-/// If the previous compaction ran on another CPU core, a result of at least this size uses non-temporal stores.
-/// The result reuses memory that the other core still caches, so normal stores would first have to fetch each cache
-/// line from that core. `threshold` returns its argument, except in fuzzing builds.
+/// The minimum output size for non-temporal stores when a compaction runs on a different CPU core than the previous
+/// compaction. The output reuses memory that the previous core still caches, so normal stores would first have to fetch
+/// each cache line from that core. `threshold` returns its argument, except in fuzzing builds.
 inline constexpr std::size_t moving_stream_bytes = threshold(1 << 19);
 
 /// Sums a prefix of a log into one block that can replace the prefix.

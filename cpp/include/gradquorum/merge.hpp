@@ -4,10 +4,11 @@
 /// The input is a list of blocks. A *block* holds the sorted ids and the rows of one gradient, or of the sum of
 /// several. The ids of all blocks are partitioned into *ranges*. A *span* is the rows of one block within one range.
 ///
-/// Phase one sorts the ids of each range, with one thread per range. It reads no rows. Phase two *gathers*: for each
-/// id, it reads the input rows in block order, and writes their sum once. There are two special cases:
+/// Phase one sorts the ids of each range, with one thread per range. It records the address of each row, but reads no
+/// rows. Phase two *gathers*: for each id, it reads the input rows in block order, and writes their sum once. There are
+/// two special cases:
 ///
-/// - *Thin* rows, which are hardly larger than a pointer, can be summed directly in phase one.
+/// - *Thin* rows are hardly larger than a pointer, so phase one may sum them instead of recording their addresses.
 /// - The sort results of all ranges may not fit in the caches. Phase one then only counts the distinct ids, and phase
 ///   two sorts each range right before gathering it.
 #pragma once
@@ -29,8 +30,8 @@ namespace gradquorum {
 struct MergeOptions {
   std::size_t width = 0;           ///< Elements per row.
   Denominator denominator;         ///< The divisor of the sums.
-  DType result = DType::f32;       ///< The gradients' dtype (Spec::storage) or the sums' (Spec::accumulate).
-  bool weighted = false;           ///< Rows are multiplied by the weights of their blocks.
+  DType result = DType::f32;       ///< The result's dtype: that of the gradients, or that of the sums.
+  bool weighted = false;           ///< Multiplies each row by Block::weight, for a weighted mean.
   bool consume = false;            ///< Frees the blocks' values during the merge. The blocks must own their values.
   std::size_t stream_from_bytes = stream_bytes;  ///< The minimum result size for non-temporal stores.
 };
@@ -46,12 +47,13 @@ struct Merged {
 /// The maximum size in bytes of a thin row, after conversion to the type of the sums.
 inline constexpr std::size_t thin_bytes = 16;
 
-/// Scratch memory for sorting rows. Each range uses the slice that corresponds to its rows.
+/// Scratch memory for sorting ids and row addresses. Each range uses the slice that corresponds to its rows.
 class Scratch {
  public:
   /// Allocates the arrays of a sort. Throws std::bad_alloc.
   /// `place_bytes`, a multiple of 8, is the room for each row's address, or for a sum if the rows are thin.
-  /// `counted` adds room for each id's gradient count. `weighted` adds room for the index of each row's weight.
+  /// `counted` adds room for the number of gradients that touched each id. `weighted` adds room for the index of each
+  /// row's block, which is used to look up the block's weight.
   Scratch(std::size_t num_rows, std::size_t place_bytes, bool counted, bool weighted)
       : place_size_(place_bytes / sizeof(RowAddress)),
         memory_(Buffer::scratch(checked_mul(num_rows, place_bytes + sizeof(std::int64_t) * (counted ? 2 : 1) +
@@ -129,8 +131,11 @@ class Merger {
       if (range.state == State::counted) return order_and_gather(r, out);
       const std::size_t begin = (i - range.first_piece) * groups;
       gather(range, part(r), begin, std::min(groups, range.distinct - begin), out);
-      // Give the pages of finished ranges back to the OS. Each page costs the next step a page fault, so stop at about
-      // the result's size. If some blocks hold sums (`counted()`), free the pages of only those blocks, with no limit.
+      // Give the input pages of finished ranges back to the OS, to make up for the result's memory. Reusing these pages
+      // later costs page faults. There are two cases:
+      // - Each block holds one gradient. Give back only about as much memory as the result needs.
+      // - Some blocks hold sums of gradients (`partition_.counted()`). Give back the pages of those blocks only, but in
+      //   every range. Such blocks tend to use huge pages, which need few faults.
       const bool may_discard = options_.consume && (partition_.counted() || partition_.rows_before(r) < out.num_rows);
       if (may_discard && left_.as<std::atomic<std::size_t>>()[r].fetch_sub(1) == 1) partition_.discard(r);
     });
@@ -163,14 +168,15 @@ class Merger {
   Fetch what_to_fetch() const {
     const std::size_t bytes = partition_.num_rows() * row_bytes_;
     if (bytes < fetch_bytes) return Fetch::nothing;
-    const bool short_rows = row_bytes_ >= 128 && row_bytes_ < burst_bytes;  // Shorter rows are not memory-bound.
+    const bool short_rows = row_bytes_ >= 128 && row_bytes_ < burst_bytes;  // Tiny rows are not memory-bound.
     return short_rows && bytes >= cache_bytes && partition_.num_spans() >= threshold(32) ? Fetch::bursts : Fetch::rows;
   }
 
   /// Returns whether to postpone sorting to phase two. That pays off if there are many ranges per thread, and the spans
   /// are long enough that visiting them twice is cheap.
   bool orders_late() const {
-    if (options_.consume) return false;  // Sorting may throw bad_alloc, which is unsafe once values are freed.
+    // Sorting may throw bad_alloc. With `consume`, phase two frees the input, so a failure there would lose gradients.
+    if (options_.consume) return false;
     return partition_.num_spans() <= 256 &&
            partition_.num_ranges() / threshold(8) >= std::max<std::size_t>(4, spec_.num_threads);
   }

@@ -1,8 +1,8 @@
 /// Access to the threads of an OpenMP runtime that is already loaded, such as PyTorch's. We do not link to OpenMP.
 ///
 /// OpenMP's threads spin (busy-wait) for milliseconds after each operation, and would compete with our own thread pool
-/// for cores. So while OpenMP's threads spin, our jobs run on them. Once they sleep, we do not wake them, because they
-/// would then spin on cores that the training workers need.
+/// for cores. So while OpenMP's threads spin, our parallel jobs run on them. Once they sleep, we do not wake them,
+/// because they would then spin on cores that the training workers need.
 #pragma once
 
 #include <atomic>
@@ -33,9 +33,11 @@ class OpenMpTeam {
     main_thread_.store(os::main_thread_id(), std::memory_order_release);
   }
 
-  /// Returns the team's size if the caller's job should run on the team, and 0 otherwise. We detect spinning by
-  /// checking whether the CPU clock of one team thread advances. run() obtains that clock. If the clock is not
-  /// available, as before the first run(), the team is used only if `may_start` is set.
+  /// Returns the team's size if the caller's job should run on the team, and 0 otherwise.
+  ///
+  /// The job should run on the team if the team is spinning. To detect spinning, we check whether the CPU clock of team
+  /// thread 1 advances (thread 0 is the caller). That clock is sometimes unknown, for example before the first run().
+  /// The job then runs on the team only if `may_start` is true, because using the team may start or wake its threads.
   static std::size_t available(bool may_start) {
     if (!is_main_thread() || at_work_) return 0;
     const int size = runtime_.max_threads();
@@ -60,7 +62,7 @@ class OpenMpTeam {
     at_work_ = false;
   }
 
-  /// Shuts down a team that we may have started. Call this before a fork, or OpenMP would hang in the child.
+  /// Shuts down the team if run() has used it. Call this before a fork, or OpenMP would hang in the child.
   static void end() {
     if (!is_main_thread() || !known_) return;
     known_ = false;

@@ -34,8 +34,8 @@ static_assert(samples_per_range <= range_rows, "a sample has no row twice");
 /// A list of blocks, partitioned into ranges of ids. Empty blocks are left out.
 class Partition {
  public:
-  /// Partitions blocks, which will be summed in this order. `spec` gives the types of gradients and of sums.
-  /// Throws std::invalid_argument if a block has another type or width.
+  /// Partitions blocks, which will be summed in this order. `spec` gives the dtypes of gradients and of sums.
+  /// Throws std::invalid_argument if a block has neither dtype, or if its rows do not have `width` elements.
   Partition(const Spec& spec, const Block* const* blocks, std::size_t num_blocks, std::size_t width) {
     spans_ = Buffer(checked_mul(num_blocks, sizeof(Span)));
     for (std::size_t b = 0; b < num_blocks; ++b) {
@@ -93,8 +93,8 @@ class Partition {
 
   /// Gives the pages of a range's values back to the OS. Call this once the values have been summed.
   ///
-  /// If no block is compacted, all blocks give up their pages. Otherwise only the compacted blocks do, because
-  /// they tend to be large enough for huge pages, which are cheap to fault in again.
+  /// If no block is compacted, this applies to all blocks. Otherwise it applies only to the compacted blocks. Their
+  /// memory is the cheapest to fault in again, because they tend to be large enough for huge pages.
   void discard(std::size_t range) const noexcept {
     for (std::size_t b = 0; b < num_spans_; ++b) {
       const Span span = part(range, b);

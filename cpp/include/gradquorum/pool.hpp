@@ -1,4 +1,4 @@
-/// A caching allocator for 64-byte-aligned memory, with a size limit and trim().
+/// A caching allocator for 64-byte-aligned memory. The cache has a size limit, and can be emptied on demand.
 ///
 /// New memory causes page faults, which cost more than our arithmetic on that memory. So freed buffers are reused.
 #pragma once
@@ -57,8 +57,8 @@ class MemoryPool {
   /// The shelf that all cores share, for all sizes. A shelf is identified by the index of its first list in free_.
   static constexpr std::size_t common_shelf = 0;
 
-  /// Returns the shelf for scratch memory: the calling core's own shelf for medium sizes, and the common shelf for all
-  /// other sizes. A medium-sized piece fits in the core's caches.
+  /// Returns the shelf for scratch memory. Medium-sized pieces use the calling core's own shelf, because they may
+  /// still be in that core's caches when they are reused. All other sizes use the common shelf.
   static std::size_t scratch_shelf(std::size_t bytes) noexcept {
     if (bytes < own_from_bytes || bytes >= exact_bytes) return common_shelf;
     return num_classes + os::current_core() % num_own_shelves * num_own_classes;
@@ -94,7 +94,7 @@ class MemoryPool {
     return piece;
   }
 
-  /// Returns a piece to the shelf that it was allocated from. Never fails.
+  /// Puts a piece back on the shelf that it was allocated from. Never fails.
   void release(void* piece, std::size_t capacity, std::size_t shelf = common_shelf) noexcept {
 #if defined(GRADQUORUM_ASAN)
     ASAN_UNPOISON_MEMORY_REGION(piece, sizeof(Free));
@@ -117,15 +117,15 @@ class MemoryPool {
     to_system(dropped);
   }
 
-  /// Frees all cached pieces of at least `from_bytes`. Returns the number of bytes freed.
-  std::size_t trim(std::size_t from_bytes = 0) noexcept {
+  /// Frees all cached pieces of at least `min_bytes`. Returns the number of bytes freed.
+  std::size_t trim(std::size_t min_bytes = 0) noexcept {
     Free* dropped = nullptr;
     std::size_t bytes = 0;
     {
       const std::lock_guard<std::mutex> lock(mutex_);
       bytes = kept_bytes_;
       for (Free*& pieces : free_)  // All pieces of a class have the same size.
-        while (pieces != nullptr && pieces->capacity >= from_bytes) unlink(pieces, dropped);
+        while (pieces != nullptr && pieces->capacity >= min_bytes) unlink(pieces, dropped);
       bytes -= kept_bytes_;
     }
     to_system(dropped);
@@ -166,14 +166,18 @@ class MemoryPool {
   };
 
   static constexpr std::size_t num_classes = 256;   ///< Enough for 2^56 bytes.
-  /// The number of classes that allocate() tries, smallest first. A reused piece may be 1.7 times the size needed.
+  /// The number of classes that allocate() searches for a free piece, starting with the smallest that fits.
+  /// A reused piece may therefore be about 1.7 times the size needed.
   static constexpr std::size_t search_classes = 3;
-  static constexpr std::size_t exact_bytes = std::size_t{1} << 20; ///< From this size on, allocate() tries one class.
+  /// From this size on, allocate() searches only the smallest class that fits.
+  static constexpr std::size_t exact_bytes = std::size_t{1} << 20;
   static constexpr std::size_t huge_bytes = std::size_t{1} << 22;  ///< From this size on, huge pages are requested.
   /// The minimum size for a core's own shelf. Smaller pieces are cheap to fetch from another core's cache.
   static constexpr std::size_t own_from_bytes = std::size_t{1} << 14;
-  static constexpr std::size_t num_own_shelves = 32;  ///< The number of per-core shelves. Further cores share them.
-  static constexpr std::size_t num_own_classes = 56;  ///< The number of classes below exact_bytes, plus search_classes.
+  /// The number of per-core shelves. On a machine with more cores, several cores share a shelf.
+  static constexpr std::size_t num_own_shelves = 32;
+  /// The number of free lists in a core's own shelf. It is enough for any request smaller than exact_bytes.
+  static constexpr std::size_t num_own_classes = 56;
   static constexpr std::size_t num_lists = num_classes + num_own_shelves * num_own_classes;
 
   /// Creates the pool. Fork handlers keep it usable in a child, whatever other threads were doing during the fork.
@@ -211,7 +215,8 @@ class MemoryPool {
     }
   }
 
-  /// Unlinks pieces, least recently used classes first, until at most `keep` bytes remain. Requires mutex_.
+  /// Shrinks the cache to at most `keep` bytes, starting with the least recently used free list. Returns the removed
+  /// pieces, which the caller must free. Requires mutex_.
   Free* evict(std::size_t keep) noexcept {
     Free* dropped = nullptr;
     while (kept_bytes_ > keep) {
@@ -270,7 +275,7 @@ class Buffer {
   }
   Buffer(const Buffer&) = delete;
   Buffer& operator=(const Buffer&) = delete;
-  /// Returns the memory to the pool.
+  /// Releases the memory to the pool.
   ~Buffer() {
     if (data_ != nullptr) MemoryPool::instance().release(data_, capacity_, shelf_);
   }

@@ -9,7 +9,8 @@
 
 namespace gradquorum {
 
-/// Returns the total weight of stored gradients (`blocks`). The weights are added in order, so rounding is repeatable.
+/// Returns the divisor of a weighted mean: the sum of the gradients' weights. A block holds one gradient, or the sum
+/// of several. The weights are added in order, so rounding is repeatable.
 template <class B>
 double total_weight(const B* const* blocks, std::size_t num_blocks) {
   double total = 0.0;

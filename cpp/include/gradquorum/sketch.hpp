@@ -1,4 +1,4 @@
-/// Counts the distinct ids in several gradients. The count predicts the size of the gradients' sum.
+/// Counts the distinct ids in several gradients. The count predicts how many rows the gradients' sum will have.
 ///
 /// Small counts are exact. Large counts are estimated from a HyperLogLog *sketch*, a fixed-size summary of a set of
 /// ids. A *block* holds one gradient's sorted ids and rows. Each large block also stores a sketch of its ids.
@@ -35,7 +35,7 @@ class IdSet {
   static constexpr std::size_t capacity = threshold(2048) - 1;
 
   /// Throws std::bad_alloc.
-  IdSet() : table_(num_places * sizeof(std::uint64_t)) { std::memset(table_.bytes(), 0, table_.size()); }
+  IdSet() : table_(num_slots * sizeof(std::uint64_t)) { std::memset(table_.bytes(), 0, table_.size()); }
 
   /// Adds ids. Returns false if the capacity is exceeded, after which the set must not be used.
   bool add(const std::int64_t* ids, std::size_t count) {
@@ -48,9 +48,9 @@ class IdSet {
         size += !std::exchange(has_minus_one_, true);
         continue;
       }
-      std::size_t at = hash_id(ids[i], salt) % num_places;
+      std::size_t at = hash_id(ids[i], salt) % num_slots;
       // One comparison checks both stop conditions: an empty slot, or the same id.
-      while (std::min(table[at], table[at] ^ key) != 0) at = (at + 1) % num_places;
+      while (std::min(table[at], table[at] ^ key) != 0) at = (at + 1) % num_slots;
       size += table[at] == 0;
       table[at] = key;
     }
@@ -62,9 +62,9 @@ class IdSet {
   std::size_t size() const { return size_; }
 
  private:
-  static constexpr std::size_t num_places = 2 * (capacity + 1);
+  static constexpr std::size_t num_slots = 2 * (capacity + 1);
 
-  Buffer table_;  ///< uint64 [num_places], with open addressing. A slot holds ~id, or 0 if it is empty.
+  Buffer table_;  ///< uint64 [num_slots], with open addressing. A slot holds ~id, or 0 if it is empty.
   std::size_t size_ = 0;
   bool has_minus_one_ = false;  ///< Whether the set contains -1. No slot can hold that id, because ~(-1) is 0.
 };
@@ -75,9 +75,9 @@ class IdSet {
 /// Gandouet, Meunier 2007; the estimator is that of Ertl 2017, arXiv:1702.01284.
 class IdSketch {
  public:
-  /// The minimum number of rows for a sketch. A smaller block has none, to save memory. Its few ids are hashed again
-  /// for each estimate.
-  static constexpr std::size_t from_rows = IdSet::capacity + 1;
+  /// The minimum number of rows for a block to get a sketch. Smaller blocks have none, to save memory. Their few ids
+  /// are hashed again for each estimate.
+  static constexpr std::size_t min_rows = IdSet::capacity + 1;
 
   /// Returns an empty sketch that ids can be added to. Throws std::bad_alloc.
   static IdSketch blank() {
@@ -89,7 +89,7 @@ class IdSketch {
 
   /// Returns the sketch for a block with these ids. It has no registers if the block is small. Throws std::bad_alloc.
   static IdSketch for_block(const std::int64_t* ids, std::size_t count) {
-    if (count < from_rows) return {};
+    if (count < min_rows) return {};
     IdSketch out = blank();
     out.add(ids, count);
     return out;
@@ -133,7 +133,8 @@ class IdSketch {
   static constexpr unsigned low_bits = 52;  ///< The number of hash bits below the register index.
   static constexpr std::size_t num_registers = std::size_t{1} << (64 - low_bits);
 
-  /// Returns the correction term for the fraction x < 1 of registers that are 0: x + x^2 + 2 x^4 + 4 x^8 + ...
+  /// Returns the estimator's correction term, x + x^2 + 2 x^4 + 4 x^8 + ...
+  /// x is the fraction of registers that are 0, and must be below 1.
   static double sigma(double x) {
     double sum = x;
     for (double factor = 1.0; x > 1e-9; factor *= 2.0) {

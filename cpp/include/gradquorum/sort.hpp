@@ -40,7 +40,7 @@ struct Span {
 
 /// The spans of one range of ids.
 struct SpanList {
-  const Span* spans = nullptr;     ///< In the order of summation. None is empty.
+  const Span* spans = nullptr;     ///< In the order of summation. Each has at least one row.
   std::size_t size = 0;            ///< Number of spans.
   std::size_t num_rows = 0;        ///< Rows of all spans.
   bool ascending = true;           ///< Whether the ids of each span are sorted and unique.
@@ -48,12 +48,14 @@ struct SpanList {
   std::int64_t high = 0;           ///< An upper bound on the ids.
 };
 
-/// The output arrays of a sort. Each array has room for all rows of the range. merge.hpp reuses the arrays when it
-/// sums very short rows without sorting them: `rows` then holds the sums, and `ends` holds each id's number of rows.
+/// The output arrays of a sort. Each array has room for all rows of the range.
+///
+/// merge.hpp also uses these arrays when it sums very narrow rows without sorting them. In that case, `rows` holds the
+/// sums, and `ends` holds each id's number of rows.
 struct Ordered {
   std::int64_t* ids = nullptr;        ///< Distinct ids, ascending.
   std::uint32_t* ends = nullptr;      ///< The end of each id's rows in `rows`.
-  RowAddress* rows = nullptr;         ///< Rows, by id, then in the order of the spans.
+  RowAddress* rows = nullptr;         ///< Row addresses, sorted by id. Equal ids keep the order of the spans.
   std::uint32_t* weight_of = nullptr; ///< Each row's Span::number, to look up its weight. Null if not needed.
   std::int64_t* touched = nullptr;    ///< The number of gradients that touched each id. Null if not needed.
 };
@@ -92,8 +94,8 @@ class RangeBitmap {
   /// Number of distinct ids.
   std::size_t size() const { return size_; }
 
-  /// Writes each id's position r among the sorted distinct ids to `ranks`. Also stores the id in `out.ids[r]`, and
-  /// increments `out.ends[r]`.
+  /// Finds the rank r of each id in the span, which is its index among the range's sorted distinct ids. Writes r to
+  /// `ranks`, stores the id in `out.ids[r]`, and counts the row in `out.ends[r]`.
   void rank(const Span& span, std::uint32_t* ranks, const Ordered& out) const {
     GRADQUORUM_DISPATCH(rank_ids(map_, span.ids, span.count, ranks, out.ids, out.ends));
   }
@@ -200,7 +202,7 @@ inline Entry* radix_sort(Entry* from, Entry* to, std::size_t count, std::uint64_
   return from;
 }
 
-/// Returns whether merging runs needs no more passes than radix sort.
+/// Returns whether the spans are sorted, and merge_runs would need no more passes than radix_sort.
 inline bool prefer_merge(const SpanList& list) {
   if (!list.ascending) return false;
   std::size_t levels = 0;
@@ -222,9 +224,11 @@ inline Entry* bucket_sort(const Entry* from, Entry* to, std::size_t count, std::
   std::memset(places, 0, num_buckets * sizeof(std::uint32_t));
   std::uint64_t pairs = 0;  // An upper bound on the steps of the insertion sort.
   for (std::size_t i = 0; i < count; ++i) pairs += places[from[i].key >> shift]++;
-  // `pairs` overestimates the work if keys repeat, because equal keys need no moves. Keys that use all 8 bytes are
-  // probably hashes: their buckets are usually crowded only by repeats, and radix sort would need 8 passes. So for such
-  // keys, try the insertion sort anyway, and give up if it takes too many steps.
+  // Crowded buckets usually make the insertion sort slow, so give up early.
+  //
+  // Keys that use all 8 bytes are the exception, because radix sort would need 8 passes for them. They are probably
+  // hashes, so the keys in a crowded bucket are probably equal and need no moves. For such keys, try the insertion
+  // sort, and stop if it takes too many steps.
   const bool is_crowded = pairs > 8 * static_cast<std::uint64_t>(count);
   if (is_crowded && max_key >> 56 == 0) return nullptr;
   std::uint32_t place = 0;

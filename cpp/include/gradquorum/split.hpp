@@ -28,8 +28,8 @@ class PartOf {
   /// Returns the part of an id. The result is below num_parts() for any id.
   std::size_t operator()(std::int64_t id) const {
     if (bounds_ != nullptr) return static_cast<std::size_t>(std::upper_bound(bounds_, bounds_ + num_bounds_, id) - bounds_);
-    // Ids are grouped into runs of num_parts_ consecutive ids. A run is assigned round-robin, starting at a part chosen
-    // by the run's hash. The hash keeps the parts balanced for strided ids. See `parts_of` in partition.py.
+    // Each run of num_parts_ consecutive ids goes to the parts round-robin. The starting part depends on a hash of the
+    // run's number, so that even strided ids are spread evenly. See `parts_of` in partition.py.
     const std::uint64_t run = static_cast<std::uint64_t>(id) / num_parts_;
     const std::uint64_t place = static_cast<std::uint64_t>(id) % num_parts_;
     return static_cast<std::size_t>((place + ((run * 0x9E3779B97F4A7C15u) >> 32)) % num_parts_);
@@ -48,7 +48,7 @@ struct Part {
 };
 
 /// Splits rows into parts, and preserves their order. Throws std::bad_alloc.
-/// Each id is read only once, so the row counts stay correct and no buffer overflows if another thread modifies `ids`.
+/// Each id is read only once, so another thread that modifies `ids` cannot cause wrong row counts or a buffer overflow.
 inline std::vector<Part> split(const PartOf& part_of, const std::int64_t* ids, const unsigned char* values,
                                std::size_t num_rows, std::size_t row_bytes) {
   struct Row {

@@ -26,7 +26,7 @@
 
 namespace gradquorum::os {
 
-// --- memory -----------------------------------------------------------------------------------------------------------
+// --- memory ----------------------------------------------------------------------------------------------------------
 
 /// Allocates memory that is aligned to 64 bytes, or returns null. With `huge`, it requests huge pages.
 inline void* allocate(std::size_t bytes, [[maybe_unused]] bool huge) noexcept {
@@ -63,9 +63,9 @@ inline void discard([[maybe_unused]] const unsigned char* begin, [[maybe_unused]
 #endif
 }
 
-// --- the process ------------------------------------------------------------------------------------------------------
+// --- the process -----------------------------------------------------------------------------------------------------
 
-/// A function that the system calls, or null.
+/// A callback for fork or exit, or null.
 using Hook = void (*)();
 
 /// Registers hooks that run around each fork. Returns false on failure, and on Windows, which has no fork.
@@ -100,7 +100,7 @@ inline void* find_function([[maybe_unused]] const char* name, [[maybe_unused]] c
 #endif
 }
 
-// --- threads ----------------------------------------------------------------------------------------------------------
+// --- threads ---------------------------------------------------------------------------------------------------------
 
 /// Blocks signals in this thread while the object exists. Threads that we start during that time inherit the signal
 /// mask, so signals are delivered to the user's threads and not to ours.

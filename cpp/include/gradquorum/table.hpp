@@ -12,8 +12,8 @@
 namespace gradquorum {
 
 /// An update or a lookup uses several threads if its rows total at least this many bytes. Threads pay off at such a
-/// small size because scattered rows take several times as long to access as contiguous memory. `threshold` lowers the
-/// value when fuzzing, and otherwise does nothing.
+/// small size because scattered rows take several times as long to access as contiguous memory. threshold() returns
+/// its argument, or a smaller value in builds for fuzzing.
 inline constexpr std::size_t spread_table_bytes = threshold(1 << 18);
 
 /// Splits `num_rows` rows into pieces, and calls task(begin, end) for each. Large inputs use several threads.

@@ -38,16 +38,17 @@ struct Denominator {
   double number = 1.0;      ///< The divisor for all rows, unless by_touched is set.
 };
 
-/// Gradient rows to sum. A *group* is the rows that have the same id, and yields one result row.
+/// Gradient rows to sum. The rows that have the same id form a *group*, and each group yields one result row.
+/// A large sum is split into several tasks. Each gradient may have a *weight*, a factor that scales its rows.
 struct RowsTask {
   const RowAddress* rows = nullptr;            ///< The rows, group by group, in the order of summation.
   std::size_t num_rows = 0;                    ///< Number of rows.
   const std::uint32_t* ends = nullptr;         ///< Group g ends at index `ends[g] - skipped` of `rows`.
-  std::uint32_t skipped = 0;                   ///< The number of earlier rows, which belong to other tasks.
+  std::uint32_t skipped = 0;                   ///< Number of rows in earlier tasks. `ends` includes them.
   std::size_t num_groups = 0;                  ///< Number of groups.
   const std::uint32_t* weight_of = nullptr;    ///< For each row, an index into `weights`. Null if unweighted.
   const double* weights = nullptr;             ///< The gradients' weights, already rounded to the accumulate type.
-  const std::int64_t* touched = nullptr;       ///< How many gradients touched each group. If null, one per row.
+  const std::int64_t* touched = nullptr;       ///< Gradients per group. If null, each row counts as one.
   Denominator denominator;                     ///< The divisor of the sums.
   std::size_t width = 0;                       ///< Elements per row.
   unsigned char* out = nullptr;                ///< The result rows, contiguous.
@@ -106,20 +107,27 @@ struct AdamStep {
 };
 
 /// The coefficients that apply several deferred Adam steps to a row at once. A row's steps are deferred while the row
-/// has no gradient. T is the row's element type, m is its mean (exp_avg), and v is its mean square (exp_avg_sq). The
-/// sum of the steps is approximated by a truncated series in Adam's eps, which docs/internals.md derives.
+/// has no gradient. T is the row's element type. m and v are Adam's moments, exp_avg and exp_avg_sq.
+///
+/// With the bias correction and the decay of v folded into eps, each step has a slightly different eps. `center` is
+/// close to all of these values. The steps' total update is subtracted from the row. A truncated series around `center`
+/// approximates that update (docs/internals.md derives the series):
+///
+///     unit = m / (sqrt(v) + center)
+///     u = center / (sqrt(v) + center)
+///     update = unit * (terms[0] + terms[1] * u + terms[2] * u^2 + ...)
 template <class T>
 struct Plan {
   static constexpr int num_terms = sizeof(T) == 4 ? 8 : 16;               ///< Length of the series.
   static constexpr double tolerance = sizeof(T) == 4 ? 0x1p-24 : 1e-14;  ///< The largest allowed `error / size`.
 
   double keep;              ///< The factor by which weight decay scales the row.
-  double decay1;            ///< The factor that scales the mean.
-  double decay2;            ///< The factor that scales the mean square.
+  double decay1;            ///< The factor that scales m.
+  double decay2;            ///< The factor that scales v.
   double center;            ///< The eps around which the series is expanded.
-  double size;              ///< A lower bound on the row's update, in units of m / (sqrt(v) + center).
-  double error;             ///< An upper bound on the truncation error, in the same units.
-  double terms[num_terms];  ///< The update in those units, as a polynomial in center / (sqrt(v) + center).
+  double size;              ///< A lower bound on the update, as a multiple of `unit`.
+  double error;             ///< An upper bound on the truncation error, as a multiple of `unit`.
+  double terms[num_terms];  ///< The coefficients of the series.
 };
 
 /// The Adam steps that a table has taken since all of its rows were last up to date.

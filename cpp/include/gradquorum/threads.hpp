@@ -2,7 +2,8 @@
 /// threads at exit.
 ///
 /// A *job* is one call of ThreadPool::run(), and a *piece* is one iteration of its loop. The *helpers* are the pool's
-/// own threads. The *team* is the threads of PyTorch's OpenMP runtime, which can run a job instead (see openmp.hpp).
+/// own threads. The *team* is the set of PyTorch's OpenMP threads (see openmp.hpp). A job can run on the team instead
+/// of on the helpers.
 #pragma once
 
 #include <algorithm>
@@ -73,7 +74,8 @@ class [[maybe_unused]] FloatModes {
   const std::uint64_t before_;  ///< The thread's previous modes.
 };
 
-/// How long a thread spins (busy-waits) before it sleeps. Waking a thread takes about this long on a busy VM host.
+/// How long a thread spins (busy-waits) before it sleeps. Spinning can avoid a wake-up, which takes about this long on
+/// a busy VM host.
 inline constexpr std::chrono::microseconds spin_time{200};
 /// A job that starts this soon after the previous one always wakes the helpers, because more jobs are likely.
 inline constexpr std::chrono::microseconds series_gap{50};
@@ -94,8 +96,8 @@ void spin_until(Done&& done) {
   }
 }
 
-/// A special value of `num_threads`: wake no thread. The job runs on the calling thread, and also on the team if the
-/// team is spinning with nothing to do. OpenMP's threads spin for milliseconds after each PyTorch operation.
+/// Pass this as `num_threads` to ThreadPool::run() to wake no thread. The job runs on the calling thread, and also on
+/// the team if the team is spinning. OpenMP's threads spin for milliseconds after each PyTorch operation.
 inline constexpr std::size_t idle_threads = 0;
 
 /// Runs the pieces of a job on the calling thread, and on lazily started helper threads or OpenMP's spinning threads.
@@ -103,8 +105,9 @@ class ThreadPool {
  public:
   /// Calls task(i) once for each i < count, on at most `num_threads` threads, including the caller's. Returns when all
   /// calls have finished. If a call throws, the remaining ones are skipped, and the first exception is rethrown here.
-  /// If `wake` is false, sleeping helpers are not woken, because waking one can take as long as copying half a
-  /// megabyte. They are still woken if the job starts within series_gap after the previous one.
+  ///
+  /// Pass `wake = false` if the job is too short to be worth waking a helper. Sleeping helpers are then woken only if
+  /// the job starts within series_gap after the previous job ended.
   template <class Task>
   static void run(std::size_t num_threads, std::size_t count, Task&& task, bool wake = true) {
     const FloatModes modes;

@@ -49,7 +49,7 @@ class ConditionalAccumulatorBase(AbstractAccumulator[R], Generic[R]):
         """Open the accumulator. `arguments` holds the keyword-only arguments of the subclass's constructor."""
         self._member = member
         options = Options(**{option: arguments[option] for option in Options._fields})
-        # A spec can describe several named tensors, its members. This accumulator has one, with an empty name.
+        # A `RoundSpec` describes one or more tensors by name. This accumulator has one tensor, named "".
         super().__init__(RoundSpec(type(self).__name__, {"": member}, options), shared_name, name, arguments["target"])
 
     @classmethod
@@ -75,7 +75,7 @@ class ConditionalAccumulatorBase(AbstractAccumulator[R], Generic[R]):
 
     @abstractmethod
     def worker(self, name: int | str) -> AbstractWorker:
-        """Register a worker and return its handle, which tracks the worker's name, sequence number and step.
+        """Register a worker, and return an object that tracks its name, sequence number and step.
 
         Raises:
             InvalidDTypeError: `name` is neither an int nor a str.
@@ -125,8 +125,8 @@ class ConditionalAccumulatorBase(AbstractAccumulator[R], Generic[R]):
 
         Source:
             The TensorFlow equivalents are `SparseAccumulatorTakeGradient` and `AccumulatorTakeGradient`. Unlike in
-            TensorFlow, the ids are always sorted and unique. The round also closes as soon as it reaches its quorum, so
-            a gradient that arrives before the waiting take wakes up is not included in the result.
+            TensorFlow, the ids are always sorted and unique. Also, if a take is waiting, the round closes the moment
+            it reaches its quorum. No later gradient joins the round, even if the waiting thread is slow to wake up.
         """
         return self._take(num_required, timeout, exact)
 
@@ -165,8 +165,10 @@ class ConditionalAccumulatorBase(AbstractAccumulator[R], Generic[R]):
 
         The loop ends after `num_rounds` rounds, or when this handle is closed. If you leave it early, as with `break`,
         an exception or `islice`, the last iteration publishes nothing, and the workers keep waiting. To release them,
-        a new `rounds` loop in any process starts by publishing the current step. It skips this if a later step is
-        already published, or if an interrupted take has left a round behind (see `num_undelivered`).
+        start a new `rounds` loop in any process. The new loop first advances `published_step` to `global_step`.
+
+        An interrupted take can finish a round without returning it (see `num_undelivered`). The parameters then lack
+        that round's update, so a new loop yields the round before it publishes anything.
 
         Run only one loop at a time on an accumulator. A second loop that starts while the first is updating the
         parameters would publish a step whose parameters are not ready.
@@ -201,7 +203,7 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase[SparseGradient]):
 
     * ``"MEAN"`` divides by the number of gradients that contain the id.
     * ``"MEAN_BY_COUNT"`` divides by the number of gradients in the round.
-    * ``"MEAN_BY_WEIGHT"`` divides by the total weight of the gradients in the round.
+    * ``"MEAN_BY_WEIGHT"`` scales each gradient by the `weight` passed to `apply_grad`, and divides by the weights' sum.
     * ``"SUM"`` does not divide.
 
     This object is a *handle*: several handles, in one process or in many, can share the state of one accumulator.
@@ -215,9 +217,9 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase[SparseGradient]):
             and options must match.
         name: a label. The part after its last ``/`` becomes the `name` property.
         reduction_type: the reduction, as described above.
-        target: the location of the accumulator's state. Use ``"local"`` for this process, a `Server` or its address (a
-            path that contains a ``/``), or ``"ray"`` or a `gradquorum.ray.Target`. None means this process, unless you
-            have set a default server with `gradquorum.connect`.
+        target: the location of the accumulator's state. For this process, pass ``"local"``. For a server process, pass
+            a `Server` or its address (a path that contains a ``/``). For Ray, pass ``"ray"`` or a
+            `gradquorum.ray.Target`. None means this process, unless `gradquorum.connect` has set a default server.
         order: the order of summation. ``"arrival"`` sums gradients in the order in which they are accepted.
             ``"worker"`` sorts them by the `worker` and `sequence` arguments of `apply_grad`, so the result is bitwise
             identical for any order of arrival. ``"worker"`` keeps every gradient in memory until the take, and requires
@@ -330,8 +332,8 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase[SparseGradient]):
             name: ignored; for TensorFlow compatibility.
             worker: the worker's name, an int or a str.
             sequence: the worker's sequence number for this gradient, at least 0. Each (worker, sequence) pair is
-                processed only once, so retries are safe. `sequence` may be at most 64 below the highest number that
-                this worker has used.
+                processed only once, so retries are safe. A number more than 64 below this worker's highest is an error,
+                because the accumulator no longer knows whether it has seen that number.
             weight: the weight for ``"MEAN_BY_WEIGHT"``: a finite, non-negative number, or a 0-d array or tensor.
             copy: if False, and the ids are sorted and unique, the accumulator borrows the values (zero-copy). Do not
                 modify them until the receipt's `released` is True.
@@ -425,7 +427,7 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase[SparseGradient]):
         return self._target.take(number, check_timeout(timeout), exact, self._build_slices)
 
     def worker(self, name: int | str) -> SparseWorker:
-        """Register a worker and return its handle, which tracks the worker's name, sequence number and step.
+        """Register a worker, and return an object that tracks its name, sequence number and step.
 
         Raises:
             InvalidDTypeError: `name` is neither an int nor a str.
@@ -458,8 +460,10 @@ class ConditionalAccumulator(ConditionalAccumulatorBase[NDArray[Any]]):
     The arguments, options and errors are those of `SparseConditionalAccumulator`, except that `shape` is the shape of
     the whole gradient, and ``"MEAN"`` divides by the number of gradients.
 
-    The accumulator keeps only a running sum, unless you set ``order="worker"`` or ``compact=False``. If all weights in
-    a round are 0, the result is an array of zeros, or a scalar 0 if no `shape` was declared.
+    The accumulator keeps only a running sum, unless you set ``order="worker"`` or ``compact=False``.
+
+    With ``"MEAN_BY_WEIGHT"``, a round whose gradients all have ``weight=0`` gives an array of zeros, or a scalar 0 if
+    no `shape` was declared.
 
     Example:
         >>> import gradquorum as gq
@@ -549,7 +553,7 @@ class ConditionalAccumulator(ConditionalAccumulatorBase[NDArray[Any]]):
         return self._apply((gradient,), step, worker, sequence, weight, copy, timeout)
 
     def worker(self, name: int | str) -> DenseWorker:
-        """Register a worker and return its handle, which tracks the worker's name, sequence number and step.
+        """Register a worker, and return an object that tracks its name, sequence number and step.
 
         Raises:
             InvalidDTypeError: `name` is neither an int nor a str.

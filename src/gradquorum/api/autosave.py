@@ -45,7 +45,8 @@ class Autosave:
         """The value of `_content` when the tables last had no unsaved changes, or None."""
         self._finalizer = weakref.finalize(owner, self._finish_in_thread)
         self._finalizer.atexit = False
-        atexit.register(self._finish_unclosed)  # It runs before the store's exit handler, which was registered earlier.
+        # Exit handlers run in reverse order, so this handler saves the tables before the store's handler closes them.
+        atexit.register(self._finish_unclosed)
 
     def _content(self) -> tuple[int, int]:
         """Return a value that changes whenever the tables may have changed."""
@@ -77,7 +78,7 @@ class Autosave:
             self.save(is_automatic=True)
 
     def finish(self) -> None:
-        """Save any unsaved changes. If `every` is set, only warn that those changes are lost.
+        """Save any unsaved changes if `every` is None. Otherwise, warn that those changes are lost.
 
         After a `CheckpointError`, the changes count as saved, so that a second `Parameters.close` can succeed.
         """
@@ -113,7 +114,8 @@ class Autosave:
     def _finish_unclosed(self) -> None:
         """Call `finish` for parameters that were never closed. Log any error, because no caller could catch it."""
         self.stop()
-        # A forked child must not save its parent's tables. A missing folder was probably temporary: do not recreate it.
+        # A forked child must not save its parent's tables.
+        # If the folder is gone, it was probably a temporary directory, so do not recreate it.
         if os.getpid() != self._process or not os.path.exists(self.folder):
             return
         try:

@@ -44,9 +44,9 @@ from gradquorum.core.inputs.arguments import (
     check_worker,
 )
 from gradquorum.core.inputs.arrays import MAX_INT64, as_integer, in_native_order
-from gradquorum.core.inputs.lending import can_lend, can_lend_all
 from gradquorum.core.inputs.specs import REDUCTIONS, EngineName, RoundSpec
 from gradquorum.core.inputs.validation import CheckedGradient, without_weighted
+from gradquorum.core.inputs.zero_copy import all_allow_zero_copy, allows_zero_copy
 from gradquorum.core.rounds.activity import Recording
 from gradquorum.core.rounds.arrivals import ArrivalReport
 from gradquorum.core.rounds.records import ApplyOptions, Merged
@@ -72,14 +72,14 @@ class _WorkerHandle(Protocol):
 
 
 class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
-    """A handle to an accumulator or a group whose takes return an `R`.
+    """A handle to an accumulator or a group. `R` is the type that a take returns.
 
     Threads: all methods are thread-safe. A handle to an accumulator on a server reconnects after unpickling and in a
     forked child. A local accumulator cannot be pickled, and raises `ClosedError` in a forked child.
     """
 
     _last_recording: Recording | None = None
-    """The final statistics, which keep `stats` working after the training loop `SyncReplicas` has closed its group."""
+    """The final statistics. Our training loop, `SyncReplicas`, saves them here so that `stats` works after closing."""
 
     def __init__(
         self, spec: RoundSpec, shared_name: str | None, name: str, target: TargetLike | AbstractTarget | None
@@ -88,7 +88,7 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
             raise InvalidArgumentError(f"name: expected a string, got {name!r}")
         if shared_name is not None and not isinstance(shared_name, str):
             raise InvalidArgumentError(f"shared_name: expected a string, got {shared_name!r}")
-        if shared_name in REDUCTIONS:  # A likely mistake: the third argument of `SparseSpec` is the reduction type.
+        if shared_name in REDUCTIONS:  # An easy mistake, since `SparseSpec` takes the reduction type in this position.
             raise InvalidArgumentError(
                 f"shared_name: expected a name, got the reduction type {shared_name!r}; pass it as reduction_type= "
                 "(for a group, in each member's spec)"
@@ -99,13 +99,13 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
         reattach_after_fork(self)
         self._warned_stale = False
         self._newest_workers: weakref.WeakValueDictionary[int | str, _WorkerHandle] = weakref.WeakValueDictionary()
-        """The object that `worker(name)` last returned, for each name."""
+        """For each worker name, the object that the subclass's `worker(name)` method last returned."""
         self._needs_worker = spec.options.needs_worker
         self._weight_dtypes = [dtype for dtype in spec.weight_dtypes() if dtype is not None]
 
     @classmethod
     def _attached(cls, spec: RoundSpec, shared_name: str | None, name: str, target: AbstractTarget) -> Self:
-        """Return a handle for validated dtypes, shapes and options (`spec`), bypassing the subclass's constructor."""
+        """Create a handle without the subclass's constructor. `spec` holds validated dtypes, shapes and options."""
         self = cls.__new__(cls)
         AbstractAccumulator.__init__(self, spec, shared_name, name, target)
         return self
@@ -140,7 +140,10 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
 
     @property
     def num_undelivered(self) -> int:
-        """The number of rounds that interrupted `take_grad` calls left behind. Each later call returns one of them."""
+        """The number of finished rounds that were not returned because their `take_grad` call was interrupted.
+
+        Each later `take_grad` call returns one of these rounds.
+        """
         return self._target.control(control.NumUndelivered())
 
     @property
@@ -221,7 +224,7 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
 
     @property
     def num_workers(self) -> int:
-        """The number of named workers that have joined and have not left."""
+        """The number of workers that have joined and have not left. Only workers that give their name are counted."""
         return self._target.control(control.NumWorkers())
 
     def wait_for_workers(self, num_workers: int, *, timeout: float | None = None) -> int:
@@ -302,11 +305,12 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
         return self._target.state()
 
     def load_state_dict(self, state: Mapping[str, object]) -> None:
-        """Restore a snapshot from `state_dict`. Takes then return bitwise the same results as on the saved object.
+        """Restore a snapshot from `state_dict`. Later results are bitwise identical to the saved accumulator's.
 
-        The snapshot may come from the C++ or the NumPy engine. Loading replaces the steps and sequence numbers. It
-        never overwrites gradients, so the accumulator must be empty. Workers that have already joined stay. Blocked
-        takes are served from the restored gradients, and blocked `wait_published` calls check the restored step.
+        The snapshot may come from the C++ or the NumPy engine. Loading replaces the global step, the published step and
+        the sequence numbers. It never overwrites gradients, so the accumulator must be empty. It does not remove
+        workers that have already joined. Blocked `take_grad` calls see the restored gradients, and blocked
+        `wait_published` calls see the restored step.
 
         Args:
             state: the result of `state_dict` on an accumulator or group with the same dtypes, shapes and options.
@@ -351,11 +355,12 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
     # Monitoring
 
     def stats(self) -> Stats:
-        """Return statistics for the accumulator and each named worker. They print as a table, slowest worker first.
+        """Return statistics for the accumulator and each named worker. The result prints as a table.
 
-        Statistics are always collected, starting when the accumulator is created, and are not saved in checkpoints.
-        `gradquorum.typing.Stats` describes the fields. After `SyncReplicas` has closed its group, this method returns
-        the final statistics.
+        The table lists the slowest worker first. `gradquorum.typing.Stats` describes the fields.
+
+        Statistics are always collected, starting when the accumulator is created, and are not saved in checkpoints. If
+        our training loop, `SyncReplicas`, has closed this handle, this method returns the final statistics.
 
         Raises:
             ClosedError: this handle was closed, other than by `SyncReplicas`.
@@ -391,7 +396,7 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
         Raises:
             InvalidArgumentError: `path` is not a path, or `title` is not a string.
             OSError: the file could not be written.
-            ClosedError: this handle is closed, as for `stats`. No file has changed.
+            ClosedError: this handle was closed, other than by `SyncReplicas` (see `stats`). No file has changed.
         """
         from gradquorum.api.report.page import render
         from gradquorum.core.checkpoint.files import as_file_path
@@ -408,9 +413,11 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
     def observe_arrivals(self, num_rounds: int | None = 256) -> None:
         """Start a new recording of gradient arrival times that covers the last `num_rounds` rounds. None stops it.
 
-        While recording, make each `take_grad` wait for all workers. If it waits for fewer, `arrivals` overestimates the
-        wait for larger quorums. Recording costs well under a microsecond per gradient. It starts with the current round
-        if that round is empty, and otherwise with the next one.
+        While recording, make each `take_grad` wait for all workers. Otherwise a slow worker starts each step late,
+        because it is still computing its previous gradient. `arrivals` then overestimates the wait for large quorums.
+
+        Recording costs well under a microsecond per gradient. It starts with the current round if that round is empty,
+        and otherwise with the next one.
 
         Raises:
             InvalidArgumentError: `num_rounds` is neither None nor an integer of 1 or more.
@@ -433,8 +440,8 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
     def suggest_num_required(self, *, gain: float = 1.0) -> int:
         """Return the quorum N that would have given the most progress per second: ``N ** gain / mean_wait(N)``.
 
-        The result is based on the times that `observe_arrivals` records. While recording, make each `take_grad` wait
-        for all workers. If it waits for fewer, the result tends to be the quorum already in use.
+        ``mean_wait(N)`` is the mean time until N gradients had arrived, as recorded by `observe_arrivals`. While
+        recording, make each `take_grad` wait for all workers. Otherwise the result tends to be the quorum in use.
 
         Args:
             gain: how much a step benefits from more gradients; see `ArrivalReport.suggest_num_required`.
@@ -480,7 +487,7 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
             state = "its server is gone"
         return f"<{self._name} {self._spec.summary()}: {state}>"
 
-    # Applying gradients. The public methods are in the subclasses and in the worker objects.
+    # Applying gradients. The public methods are in the subclasses, and in the objects that `worker(name)` returns.
 
     def _apply(
         self,
@@ -497,9 +504,9 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
         options = self._check_options(local_step, worker, sequence, weight, copy, timeout)
         if options.weight == 0:
             gradients = without_weighted(self._spec.members.values(), gradients)
-        # `lend` means copy=False. Copy anyway if the arrays' memory could be moved or freed.
-        if options.lend and not can_lend_all(gradients):
-            options = replace(options, lend=False)
+        # `zero_copy` means copy=False. Copy anyway if the arrays' memory could be moved or freed.
+        if options.zero_copy and not all_allow_zero_copy(gradients):
+            options = replace(options, zero_copy=False)
         receipt = self._target.apply(gradients, options)
         if receipt.status is ApplyStatus.STALE and local_step == 0 and warn_stale:
             self._warn_stale(receipt)
@@ -524,11 +531,11 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
             options = self._check_options(local_step, worker, sequence, weight, copy, timeout)
             if not options.weight:
                 return None
-            if copy is not True and not can_lend(values):
-                options = replace(options, lend=False)
+            if copy is not True and not allows_zero_copy(values):
+                options = replace(options, zero_copy=False)
             receipt = self._target.apply_plain(indices, values, options)
         except InvalidArgumentError:
-            return None  # Let the slow path raise, because it checks the gradient before the options.
+            return None  # Let the slow path raise, so that a bad gradient is reported before a bad option.
         if local_step == 0 and warn_stale and receipt is not None and receipt.status is ApplyStatus.STALE:
             self._warn_stale(receipt)
         return receipt
@@ -622,18 +629,19 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
         return self._iterate(number, rounds, check_timeout(timeout))
 
     def _iterate(self, num_required: int, rounds: Iterable[int], timeout: float | None) -> Generator[R, None, None]:
-        """Run the loop of `rounds`. It is a separate generator so that invalid arguments raise before iteration."""
+        """Yield each round's result. This is separate from `_rounds` so that bad arguments raise before iteration."""
         try:
-            # An earlier loop may have stopped, or saved a checkpoint, between a take and the following publish. Publish
-            # that step now, or the workers would wait for it forever. `only_raise` never lowers the published step.
+            # The current step may be unpublished: an earlier loop may have stopped right after a take, or the state may
+            # come from a checkpoint that was saved at that point. Publish the step now, or the workers would wait for
+            # it forever. `only_increase` never lowers the published step.
             step = self.global_step
             if self.published_step < step and not self.num_undelivered:
-                self._target.control(control.Publish(step, only_raise=True))
+                self._target.control(control.Publish(step, only_increase=True))
             for _ in rounds:
                 result, step = self._take_with_step(num_required, timeout)
                 yield result
                 del result  # Free the result while waiting for the next round.
-                self._target.control(control.Publish(step + 1, only_raise=True))
+                self._target.control(control.Publish(step + 1, only_increase=True))
         except CancelledError:
             return
         except ClosedError:

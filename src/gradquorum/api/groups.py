@@ -21,7 +21,7 @@ from gradquorum.core.values.receipts import ApplyReceipt
 
 
 class AccumulatorGroup(AbstractAccumulator[GroupGradient]):
-    """An accumulator for several tables, called its *members*. Each gradient counts for all members or for none.
+    """An accumulator for several tables, called its *members*. A gradient is accepted or dropped as a whole.
 
     Separate accumulators can drift apart, because a worker's gradient can be on time for one and stale for another.
     A group prevents this: its members share one gradient count and one step counter, and `take` returns all their
@@ -34,8 +34,8 @@ class AccumulatorGroup(AbstractAccumulator[GroupGradient]):
         name: a label. The part after its last ``/`` becomes the `name` property.
         target: where the state is stored: in this process, on a server or on Ray. See `SparseConditionalAccumulator`
             for details of this option and the following ones.
-        order: the order of summation.
-        compact: whether accumulated gradients may be summed early to save memory.
+        order: the order in which gradients are summed: by ``"arrival"``, or by ``"worker"`` for deterministic results.
+        compact: whether gradients may be summed before `take` is called, to save memory.
         accumulate_dtype: the dtype in which to sum, for all members.
         on_nonfinite: the handling of a gradient that contains NaN or infinity in any member.
         expected_workers: the number of workers that will join.
@@ -120,14 +120,15 @@ class AccumulatorGroup(AbstractAccumulator[GroupGradient]):
         Args:
             gradients: a mapping from member names to gradients. A sparse member accepts the same forms as
                 `SparseConditionalAccumulator.apply_indexed_slices_grad`, and a dense member accepts an array. You can
-                omit members. The ``"MEAN"`` of a dense member covers only the gradients that included that member.
-                You can also pass the result of another group's `take`. A member that received no gradient in
-                that round counts as omitted.
+                omit members. With ``reduction_type="MEAN"``, a dense member is averaged over only the gradients that
+                included it. You can also pass the result of another group's `take`. A member that was omitted from all
+                of that round's gradients stays omitted.
             local_step: the step of the parameters from which the gradient was computed. See
                 `SparseConditionalAccumulator.apply_grad` for details of this argument and the following ones.
             worker: the worker's name.
             sequence: the worker's number for this gradient. A gradient that repeats a number does not count again.
-            weight: the weight in the ``"MEAN_BY_WEIGHT"`` reduction: a finite, non-negative number or 0-d tensor.
+            weight: this gradient's weight in a weighted mean (``"MEAN_BY_WEIGHT"``). It must be a finite, non-negative
+                number or 0-d tensor.
             copy: if False, keep references to the arrays instead of copying them.
             timeout: the maximum wait for memory under ``on_full="block"``, in seconds.
 
@@ -171,7 +172,7 @@ class AccumulatorGroup(AbstractAccumulator[GroupGradient]):
     ) -> Generator[GroupGradient, None, None]:
         """Yield the result of each round, and publish the next step after each iteration of the caller's loop.
 
-        Publishing a step tells the workers that its parameters are ready. See `SparseConditionalAccumulator.rounds`.
+        Publishing tells the workers that the updated parameters are ready. See `SparseConditionalAccumulator.rounds`.
         """
         return self._rounds(num_required, num_rounds, timeout)
 

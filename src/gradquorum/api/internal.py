@@ -50,7 +50,7 @@ def members_of(accumulator: object) -> Mapping[str, SparseSpec | DenseSpec]:
 
 
 def tables_of(parameters: Parameters) -> dict[str, TableSpec]:
-    """Return the shape and dtype of each table in a `Parameters`, our parameter server, even if it is read-only."""
+    """Return the shape and dtype of each table in `parameters`. This also works on a worker's read-only copy."""
     return dict(parameters._tables)
 
 
@@ -88,7 +88,10 @@ def offer(accumulator: object, gradient: object, options: Mapping[str, object]) 
 def apply_quietly(
     group: AbstractAccumulator[Any], gradients: Mapping[str, object], local_step: int, worker: int, weight: float
 ) -> ApplyReceipt:
-    """Apply a gradient to a group, without the usual warning about a stale gradient from step 0."""
+    """Apply a gradient that was computed for step `local_step` to a group. Do not warn if it is stale.
+
+    `group.apply` warns about a stale gradient for step 0, because its caller may have forgotten to pass the step.
+    """
     checked = check_group(group._spec.members, gradients)
     return group._apply(checked, local_step, worker, None, weight, True, None, warn_stale=False)
 
@@ -99,7 +102,7 @@ def begin_at(worker: AbstractWorker, step: int) -> int:
 
 
 def close_training(accumulator: AbstractAccumulator[Any]) -> int:
-    """Close all handles and return the number of discarded gradients. `stats` keeps working on this handle."""
+    """Close all handles and return the number of discarded gradients. `accumulator.stats()` keeps working."""
     recording = None
     try:
         with contextlib.suppress(GradQuorumError):

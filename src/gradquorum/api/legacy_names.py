@@ -82,9 +82,11 @@ def install_aliases() -> None:
 def set_public_module(package: str, things: Iterable[object]) -> None:
     """Set each function's `__module__` to the package that exports the function.
 
-    A pickle refers to a function by its `__module__`, so pickles then still load after the function has moved.
+    A pickle refers to a function by its `__module__`. If that is the package, the pickle still loads after the function
+    moves to another file. `package` must be a parent of the defining module. It is then always imported before the
+    function, which pickling requires.
+
     Classes are left alone, because `inspect.getsource` (which IPython and TorchScript use) finds a class by its module.
-    `package` must be a parent of the defining module, so that `package` is already imported at pickling time.
     """
     for thing in things:
         if callable(thing) and not isinstance(thing, type):

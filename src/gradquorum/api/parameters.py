@@ -43,19 +43,21 @@ class Parameters:
     Workers call `lookup` and submit their gradients to the group. The *chief* is the process that creates this object.
     It calls `update`, or passes the object as ``update=`` to `SyncReplicas`, which runs the training loop.
 
-    If processes share the group through a server, the tables are in shared memory. If the group is on Ray, the tables
-    are split across actors called *shards*. In both cases, pickling this object gives a read-only *handle*, which is a
-    `Parameters` object that reads the same tables.
+    If the group is in a server process (`gradquorum.Server`), the tables are in shared memory. If the group is on Ray,
+    the tables are split across actors called *shards*. In both cases, several `Parameters` objects, or *handles*, can
+    refer to the same tables. Pickling this object gives a read-only handle.
 
-    `load` can set the group's step back. A gradient computed before the load may then be ahead of that step, so a group
-    with `Parameters` drops such gradients as stale too.
+    `load` can roll the group back to an earlier step. A gradient computed before the load then appears to come from a
+    future step. So a group with `Parameters` also drops gradients for future steps as stale.
 
-    On Ray, the group may already have parameters, for example after its chief has died. The constructor then uses the
-    existing tables instead of initializing new ones. If several chiefs share the tables, the last `close` frees them.
+    On Ray, the group may already have parameters from another chief, which may have died. The constructor then uses the
+    existing tables instead of initializing new ones. So several chiefs can share the tables. The tables are freed when
+    the last chief calls `close`.
 
     If a Ray shard dies, all shards roll back to the last checkpoint. The next `update` then raises `UnavailableError`,
-    with `step` set to the restored step. `assign`, `export` and `save` raise the same error until you call `update`. If
-    `checkpoint` is not set, a shard's death loses the parameters, and every call raises until you call `load`.
+    whose `step` is the restored step. If you call `assign`, `export` or `save` before that `update`, the first such
+    call also raises the error. If `checkpoint` is not set, a shard's death loses the parameters, and every call raises
+    until you call `load`.
 
     Args:
         group: an `AccumulatorGroup` whose members are float32 or float64, and either have a fully known shape or are
@@ -69,8 +71,8 @@ class Parameters:
             ignored. On Ray, all nodes must be able to access the folder, and the first `update` writes a checkpoint if
             there is none.
         checkpoint_every: save to `checkpoint` whenever the step is a multiple of this number. If None, changes are
-            saved on `close`, on garbage collection or at exit. An automatic save raises `CheckpointError` rather than
-            overwrite another run's checkpoint, or overwrite finite values with NaN or infinity.
+            saved on `close`, on garbage collection or at exit. An automatic save raises `CheckpointError` if it would
+            overwrite another run's checkpoint, or would replace finite values with NaN or infinity.
         admit_after: the number of updates in which an id must appear before a keyed member allocates its row. Earlier
             gradients for the id are dropped. Pass one number for all keyed members, or a mapping by member.
         evict_after: a keyed member evicts an id that has been absent from this many consecutive updates. The id loses
@@ -84,8 +86,8 @@ class Parameters:
 
     Threads:
         Any thread may call any method, but only one `update` may run at a time. Lookups are lock-free, so a lookup that
-        overlaps an update may mix rows from two steps. If the group has ``staleness="strict"``, it always drops a
-        gradient computed from such rows. With another `staleness`, it treats that gradient like any stale one.
+        overlaps an update may mix rows from two steps. Such a lookup reports the older step, so a gradient computed
+        from its rows is stale. The group drops that gradient, unless its `staleness` option says otherwise.
 
         In the main thread, Ctrl-C and other common signals are delayed while this process writes an update's rows, and
         during `save` and `load`. So a signal handler may call `save`, and never saves a partial update. Ctrl-C still
@@ -158,7 +160,9 @@ class Parameters:
     def lookup(
         self, ids: Mapping[str, object], *, timeout: float | None = None, missing: Literal["init", "zeros"] = "init"
     ) -> Rows:
-        """Return copies of rows. They are at least as recent as the last published step that this process has seen.
+        """Return copies of rows.
+
+        Once this process knows that a step is published, its lookups return rows from that step or a later one.
 
         Args:
             ids: a mapping from member names to integer ids of any shape, or to None for the whole table. Ids may be
@@ -169,7 +173,8 @@ class Parameters:
                 inserts an id.
 
         Returns:
-            A mapping of writable arrays `[*ids.shape, *row_shape]`. Its `step` attribute is the step of the oldest row.
+            A mapping of writable arrays `[*ids.shape, *row_shape]`. Its `step` attribute is the training step of the
+            rows. Some rows may be newer, if an update ran during the lookup.
 
         Raises:
             InvalidArgumentError: a member is unknown, or an id is out of range.
@@ -205,9 +210,9 @@ class Parameters:
 
         Args:
             name: the member's name.
-            since: for an incremental export, the `clock` attribute of the previous result, which counts the table's
-                updates. Only rows last updated at or after that count are returned. None exports all rows, which is
-                necessary after a `load`.
+            since: to export only the rows that changed since an earlier export, pass that result's `clock`, which is
+                the table's update count. The two exports overlap by one update, so some unchanged rows may be returned
+                again. None exports all rows, which is necessary after a `load`.
 
         Raises:
             InvalidArgumentError: the member is not keyed. See `lookup` for other errors.
@@ -251,8 +256,8 @@ class Parameters:
     def update(self, num_required: int, *, timeout: float | None = None) -> Update:
         """Wait for a round of gradients, update the members that have a gradient in it, and publish the next step.
 
-        Every later lookup sees the update. If `AccumulatorGroup.take` or a learning rate function raises, the group
-        keeps the round's gradients.
+        Every later lookup sees the update. If waiting for the round or merging its gradients fails, the group keeps the
+        gradients. It also keeps them if a learning rate function raises.
 
         Args:
             num_required: the number of gradients to wait for, at least 1.
@@ -263,9 +268,9 @@ class Parameters:
 
         Raises:
             InvalidArgumentError: an argument is invalid, or this handle is read-only. Nothing has changed.
-            OSError: the update was applied and published, but its checkpoint could not be written, or was rejected with
-                `CheckpointError`. The old checkpoint is unchanged. The first update checks that the folder is writable
-                before it takes a round.
+            OSError: an automatic save failed, possibly with the subclass `CheckpointError`. The old checkpoint is
+                unchanged, but the update was applied and published. The first update also checks in advance that the
+                folder is writable. If that check fails, nothing is applied.
             ResourceExhaustedError: a keyed member cannot grow. Nothing has changed, and the round is kept.
             UnavailableError: a Ray shard has died. If the error's `step` is set, call `update` again to resume from the
                 checkpoint of that step.
@@ -330,7 +335,7 @@ class Parameters:
 
     @contextlib.contextmanager
     def _editing(self) -> Iterator[None]:
-        """Count an `assign` or `remove`. They change rows but not the step, so other code watches the count."""
+        """Count an `assign` or `remove`, so that code that caches rows can detect a change within one step."""
         self._num_assigns += 1
         try:
             yield

@@ -1,8 +1,8 @@
 """Moves accumulator handles to other processes, by pickling or by fork.
 
 A *handle* is the user's accumulator or `AccumulatorGroup` object. Its *target* is where the accumulator's state is
-stored: in this process, on a server or on Ray. Neither pickling nor fork copies the state from a server or from Ray.
-The other process attaches to the state with a connection of its own.
+stored: in this process, on a server or on Ray. State on a server or on Ray is never copied to the other process.
+Instead, that process opens its own connection, and finds the accumulator by its `shared_name`.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ def reattach_arguments(handle: Handle) -> tuple[object, ...]:
     """Return the arguments with which `reattach` recreates the handle.
 
     Raises:
-        TypeError: the accumulator is local, so no other process can reach it.
+        TypeError: the accumulator's state is stored in this process, so no other process can reach it.
     """
     address = handle._target.address
     if address is None:
@@ -71,17 +71,17 @@ def reattach_arguments(handle: Handle) -> tuple[object, ...]:
 def reattach(
     kind: type[Handle], spec: RoundSpec, shared_name: str, name: str, address: object, authkey: bytes | None
 ) -> Handle:
-    """Unpickle a handle by attaching to its accumulator. Stored pickles depend on the order of the arguments.
+    """Unpickle a handle by attaching to its accumulator. Do not reorder the arguments: stored pickles would break.
 
     Raises:
         ClosedError: the accumulator has been closed, or is no longer on this server.
-        InvalidArgumentError: the shared name now belongs to an accumulator with a different spec.
+        InvalidArgumentError: `shared_name` now belongs to an accumulator with a different configuration (`spec`).
         UnavailableError: no server is running at the address.
     """
     if authkey is not None:
-        from gradquorum.targets.process.protocol.address import know_key
+        from gradquorum.targets.process.protocol.address import remember_key
 
-        know_key(str(address), authkey)
+        remember_key(str(address), authkey)
     target = open_shared(address, shared_name, spec, create=False)
     return kind._attached(spec, shared_name, name, target)
 

@@ -56,7 +56,7 @@ def _load(folder: str) -> Parameters:
             name: TableLayout(TableSpec(saved.shape, np.dtype(saved.dtype)), keying=saved.keying)
             for name, saved in manifest.tables.items()
         }
-        # `save_checkpoint` can also store a model's own tables, as plain arrays that are split across files.
+        # `save_checkpoint` stores some embedding tables outside `manifest.tables`, as plain arrays split across files.
         split = {
             name.removeprefix(checkpoint.TABLE_PREFIX): array
             for name, array in manifest.split.items()

@@ -1,7 +1,8 @@
 """The server that shares accumulators between the processes of one machine.
 
-A *handle* is an accumulator object in some process. An *apply* is an `apply_grad` call, and a *take* is a `take_grad`
-call. A *round* is the gradients that one take averages. A *group* is an accumulator for several tensors at once.
+A *handle* is an object, such as a `SparseConditionalAccumulator`, through which a process uses an accumulator on the
+server. An *apply* is an `apply_grad` call, and a *take* is a `take_grad` call. A *round* is the gradients that one take
+averages. A *group* is an accumulator for several tensors at once.
 """
 
 from __future__ import annotations
@@ -56,10 +57,11 @@ class Server(AbstractServer):
     `close()` is called, the ``with`` block ends or the process exits. The accumulators' state lives in this process, so
     a client that dies loses only a gradient that it was still sending.
 
-    An accumulator closes when its last handle is closed. If the process with the last handle dies, an accumulator with
-    a `shared_name` stays open. That accumulator keeps its step, and still recognizes retried gradients. It closes when
-    a process opens a new handle and closes that handle, or when the server closes. An accumulator that the server
-    checkpoints stays open even without handles.
+    An accumulator closes when its last handle is closed, unless the server checkpoints the accumulator.
+
+    An accumulator with a `shared_name` survives the death of the process that holds its last handle. The accumulator
+    keeps its step, and still recognizes retried gradients. It stays open until a new handle is opened and closed, or
+    until the server closes.
 
     An accumulator without a `shared_name` can be reached only through the handle that created it and pickled copies of
     that handle. The names of accumulators and workers are limited to 256 KiB, and a group is limited to 4096 tensors.
@@ -68,8 +70,8 @@ class Server(AbstractServer):
         address: the path of the Unix socket. Its folder is created with mode 0700 if necessary, and files left by a
             dead server are replaced. None creates a socket in a new folder.
         authkey: the authentication key that clients must know, as bytes. None generates a key and stores it next to the
-            socket in a file with mode 0600, where all processes of this user can find it. Both sides must authenticate
-            within 2 s; a client that was too slow retries for 30 s.
+            socket in a file with mode 0600, where all processes of this user can find it. The authentication handshake
+            must finish within 2 s. A client that was too slow retries for 30 s.
         max_bytes: the total memory budget for shared memory and all accumulators, or None for no limit. An apply that
             would exceed it raises `ResourceExhaustedError`, or waits if the accumulator has ``on_full="block"``.
             Gradients applied through this server's own `accumulator` and `group` handles count toward the budget, but
@@ -88,8 +90,8 @@ class Server(AbstractServer):
 
     Threads:
         All methods are thread-safe. Each connection has one thread, which uses no CPU while idle. In the server's own
-        process, a finalizer or signal handler can interrupt the server's code. Such a handler may call `close`, or
-        `leave` to unregister a worker. Both then run in the background. Any other call over the socket would deadlock,
+        process, a finalizer or signal handler can interrupt the server's code. Such a handler may call `close` or
+        a handle's `leave`. These two calls then run in the background. Any other call over the socket would deadlock,
         so it raises an error instead.
 
     Example:
@@ -101,18 +103,21 @@ class Server(AbstractServer):
         [3]
 
     Children:
-        With ``spawn`` or ``forkserver``, only handles that are passed to a starting child carry a custom `authkey`.
-        The workers of a `multiprocessing.Pool` therefore need ``initializer=connect, initargs=(address, authkey)``.
+        With ``spawn`` or ``forkserver``, a pickled handle includes a custom `authkey` only if the handle is an argument
+        of a new child process. Handles in the tasks of a `multiprocessing.Pool` lack the key, so create the pool with
+        ``initializer=gq.connect, initargs=(address, authkey)``.
 
-        A forked child inherits the authentication keys, and any default target set by `gq.connect`. The child uses
-        an inherited `Server` through the socket. When the child calls `close` or exits, only its own handles close. If
-        the child inherits a `SyncReplicas` training loop, it can call the loop's `worker` method, but not `run`.
+        A forked child inherits the authentication keys, and any default target set by `gq.connect`. In the child,
+        an inherited `Server` object acts as a client of the parent's server. If the child closes its handles or exits,
+        the parent's handles stay open. If the child inherits a `gq.SyncReplicas` training loop, it can call the loop's
+        `worker` method to submit gradients, but it cannot call `run`.
 
     Memory:
         * Concurrent applies can exceed `max_bytes` by one gradient per connection. To limit applies through the
           server's own handles, create those handles with their own `max_bytes`.
-        * A small gradient counts twice: once in shared memory and once as the server's copy. For a large gradient, only
-          the ids are copied. A worker keeps one or two shared buffers for reuse, until their memory is needed.
+        * Workers send gradients over 4 KiB through shared memory. The server copies a small one, which therefore counts
+          twice toward `max_bytes`. For a large gradient, only the ids are copied. A worker keeps one or two shared
+          buffers for reuse. The server frees these buffers when it needs room for other gradients.
         * A request for 16 MiB or more of shared memory, for a gradient or a result, is rejected if it exceeds the free
           memory of the machine, the process's cgroup or a parent cgroup (v1 and v2). The page cache counts as free, but
           swap does not. A shared array from `gq.shared_table` uses memory only for pages that are written, so it is
@@ -123,20 +128,27 @@ class Server(AbstractServer):
 
     Delivery:
         The server keeps a round until the client has acknowledged the result of its take. If the client dies before
-        that, the next take returns the round. A blocking take waits for the server to confirm the acknowledgment, but
-        an async take does not. If the client hangs after acknowledging, the round counts as delivered after 30 s.
+        that, the next take returns the round.
 
-        For 0.1 s, the client can still retract its acknowledgment. It does so if Ctrl-C interrupts the take, and the
-        next take then returns the round. If a signal handler runs for longer before it raises, the round is lost.
+        For a blocking (not async) take, the server also confirms the acknowledgment. If the client dies without reading
+        the confirmation, the next take returns the round. If the client hangs without reading it, the round counts as
+        delivered after 30 s.
+
+        If Ctrl-C or another signal handler raises during a take, the client retracts its acknowledgment, and the next
+        take returns the round. This works for only 0.1 s after the acknowledgment. If a slow handler raises later than
+        that, the round is lost.
 
     Saves:
-        A take saves the checkpoint two or three times, and only the first save contains the taken gradients. With
-        ``checkpoint_every=0``, a journal records gradients and changes to steps and workers, so the bytes written are
-        proportional to the bytes applied. Concurrent gradients share one record. A full snapshot is then written only:
+        A take saves the checkpoint two or three times. The first save contains the round, so that a restarted server
+        can deliver it again. The later saves omit the round.
+
+        With ``checkpoint_every=0``, the server keeps an append-only journal, so the bytes written are proportional to
+        the bytes applied. The journal records each gradient, and each change of the step or the workers. Gradients that
+        arrive together are written as one record. In this mode, a full snapshot is written only:
 
         * for a take, `discard` or `load_state_dict`;
         * after a restart or a failed save;
-        * when a shortage of memory forced the server to sum gradients that were not in the journal yet;
+        * when the server ran short of memory and replaced gradients with their sum before it could journal them;
         * when the journal exceeds ``2 * (snapshot size + size of the accumulated gradients) + 32 MiB``.
     """
 
@@ -261,5 +273,5 @@ class Server(AbstractServer):
     def __repr__(self) -> str:
         if self._service.is_foreign:
             return f"<Server at {self.address}: owned by the parent process>"
-        state = "closed" if self._service.closing else f"{len(self._service.rounds.all())} accumulators"
+        state = "closed" if self._service.closing else f"{len(self._service.registry.all())} accumulators"
         return f"<Server at {self.address}: {state}>"

@@ -1,8 +1,8 @@
 """Worker handles, which `accumulator.worker(name)` returns.
 
 To *apply* a gradient is to submit it to the accumulator. A handle labels each gradient with the worker's name, a
-sequence number, and a `local_step`: the step of the parameters from which the gradient was computed. The process that
-updates the parameters *publishes* a step to tell the workers that the parameters of that step are ready.
+sequence number, and a `local_step`: the step of the parameters from which the gradient was computed. The chief
+*publishes* a step to tell the workers that the parameters of that step are ready.
 """
 
 from __future__ import annotations
@@ -42,7 +42,10 @@ class AbstractWorker(AbstractReceiver):
         self._accumulator, self._spec, self._member = accumulator, accumulator._spec, accumulator._member
         self._name = name = check_worker(name)
         self._target = accumulator._target
-        """The connection to the accumulator's state. In a forked child, it differs from `accumulator._target`."""
+        """The connection to the accumulator's state.
+
+        `_check_live` uses it to detect a forked child, in which `accumulator._target` has been replaced.
+        """
         if self._target.join(name):
             _logger.warning(
                 "worker %r is already active on another connection, possibly from another process. Unless that process "
@@ -74,7 +77,8 @@ class AbstractWorker(AbstractReceiver):
         """Return the latest published step, and use it as the `local_step` of the following gradients.
 
         Raises:
-            ClosedError: this worker has left. If the accumulator is closed, the next apply raises instead.
+            ClosedError: this worker has left. If the accumulator is closed, `begin` may still succeed. The next apply
+                then raises.
         """
         self._check_live()
         return self._begin_at(self._accumulator.published_step)
@@ -87,17 +91,17 @@ class AbstractWorker(AbstractReceiver):
     def leave(self) -> None:
         """Unregister the worker.
 
-        If `expected_workers` and `max_per_worker` are set, `take_grad` raises when too few workers remain to reach the
-        quorum.
+        If too few workers remain to reach the quorum, `take_grad` raises. This check requires the accumulator's options
+        `expected_workers` and `max_per_worker` (the most gradients that one worker may add to a round).
 
-        Leaving again is a no-op. The worker stays registered if the same accumulator object has since returned a newer
-        handle with this name, and that handle still exists and has not left.
+        Leaving again is a no-op. If you call `worker(name)` twice on one accumulator object, the newer handle takes
+        over. While the newer handle exists and has not left, the older handle cannot unregister the worker.
         """
         if self._live:
             newest = self._accumulator._newest_workers.get(self._name, self)
             if newest is self or not newest._live:
                 self._target.leave(self._name)
-            self._live = False  # Set this last, so that a second call can finish a call that Ctrl-C interrupted.
+            self._live = False  # Set this last, so that `leave` can be retried if Ctrl-C interrupts it.
 
     def _check_live(self) -> None:
         if not self._live:
@@ -117,7 +121,8 @@ class AbstractWorker(AbstractReceiver):
         try:
             return self._accumulator._apply(gradients, self._step, *options, warn_stale=False)
         except InvalidArgumentError:
-            # Retry only if our sequence number was too old: more than `WINDOW` below the worker's highest number.
+            # The accumulator rejects a sequence number that is more than `WINDOW` below the highest one that it has
+            # seen from this worker. Retry only in that case.
             if self._accumulator.last_sequence(self._name) <= self._sequence + WINDOW:
                 raise
         self._skip_used_sequences()
@@ -200,7 +205,11 @@ class SparseWorker(AbstractWorker):
     def apply_indexed_slices_grad(
         self, grad: SparseGradientLike, *, weight: SupportsFloat = 1.0, copy: bool = True, timeout: float | None = None
     ) -> ApplyReceipt:
-        """Apply a gradient, given as one object or a list of parts, with `self.step` as its `local_step`."""
+        """Apply a gradient, with `self.step` as its `local_step`.
+
+        `grad` is an object such as `IndexedSlices` or a sparse COO tensor. A list of such objects is summed, and counts
+        as one gradient.
+        """
         gradient, _ = check_slices(self._member, "", grad, 0)
         return self._record(self._apply_next((gradient,), weight, copy, timeout))
 

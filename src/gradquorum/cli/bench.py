@@ -17,7 +17,7 @@ import gradquorum as gq
 from gradquorum.cli.launch import count_workers, describe_workers, launch_workers, open_place, worker_options
 from gradquorum.core.engine import engine_name
 
-_MAX_BYTES = 2**32  # The limit for the number of workers times the size of a gradient.
+_MAX_BYTES = 2**32  # The limit for the total size of one round's gradients.
 _BYTES_PER_WORKER = 2**26  # Each worker cycles through this much data, so that it does not all fit in the CPU cache.
 _MAX_GRADIENTS_PER_WORKER = 16
 
@@ -54,8 +54,8 @@ def bench(
 ) -> None:
     """Measure the cost of averaging gradients, with workers that only send random gradients in a loop.
 
-    A round collects one gradient from every worker, and averages them. If your workers take much longer than a round to
-    compute a gradient, the accumulator will not slow down your training.
+    A round collects one gradient from every worker, and averages them. If a round is much shorter than the time that
+    your workers need to compute a gradient, the accumulator will not slow down your training.
     """
     number = count_workers(workers, processes, on_ray)
     num_bytes = ids * dim * np.dtype(dtype).itemsize
@@ -63,7 +63,8 @@ def bench(
         words = f"{number} gradients of {ids:,} x {dim:,} take {number * num_bytes / 2**30:,.1f} GiB; the limit is 4"
         raise click.BadParameter(words, param_hint="'--ids'")
     size = f"{ids:,} x {dim:,} {dtype} ({num_bytes / 1e6:,.2f} MB)"
-    with open_place(processes, on_ray) as place:  # `place` is a `gq.Server`, "ray", or None for threads.
+    # `place` is None for threads, a `gq.Server` for processes, and "ray" for Ray actors.
+    with open_place(processes, on_ray) as place:
         click.echo(f"{describe_workers(number, place)}; gradients of {size}; {engine_name} engine")
         acc = gq.SparseConditionalAccumulator(dtype, (table, dim), target=place or "local")
         senders = [_Sender(name, acc, (ids, dim), table) for name in range(number)]

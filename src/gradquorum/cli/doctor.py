@@ -70,10 +70,11 @@ def doctor() -> None:
 
 
 def _merge(engine: Any, target: str = "local") -> bytes:
-    """Return the mean of two gradients, as bytes. The gradients are large enough to test a server's shared memory."""
+    """Return the mean of two gradients, as bytes."""
     rng = np.random.default_rng(0)
     with gq.SparseConditionalAccumulator("float32", (None, 64), engine=engine, target=target) as acc:
         for _ in range(2):
+            # Only large gradients reach a server through shared memory, and we want to test that path.
             acc.apply_grad(rng.integers(1000, size=4096), rng.standard_normal((4096, 64), np.float32))
         return acc.take_grad(2, timeout=30).values.tobytes()
 

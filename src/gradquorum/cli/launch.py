@@ -23,7 +23,10 @@ from gradquorum.pool.processes import ProcessBackend
 from gradquorum.targets.ray.local_cluster import local_cluster
 
 Place = gq.Server | Literal["ray"] | None
-"""Where the accumulator lives: in a server (for worker processes), on Ray (for actors), or here (None, for threads)."""
+"""Where the accumulator lives: on a server, on Ray, or in this process (None).
+
+The workers are then processes, Ray actors or threads, respectively.
+"""
 
 _OPTIONS = [
     click.option("--workers", type=click.IntRange(1, 64), show_default="4", help="Number of worker threads."),
@@ -70,7 +73,7 @@ def open_place(processes: int | None, on_ray: bool) -> Iterator[Place]:
         try:
             yield "ray" if on_ray else server
         except gq.UnavailableError as error:
-            # The server could not start a thread for a worker, or Ray killed an actor.
+            # The server could not start a thread for a worker, or Ray killed an actor. Low memory can cause either.
             line = explain_out_of_memory(error) or f"{error}; perhaps it is out of memory: {REMEDY}"
             raise click.ClickException(line) from None
 
@@ -119,7 +122,8 @@ def launch_workers(
                 timer.start()
             yield results
         except gq.GradQuorumError as error:
-            # `error.left` names the workers that are gone. Prefer to raise a worker's own error, which gives the cause.
+            # `error.left` names the workers that are gone. They may have raised errors of their own, which give the
+            # cause. So save this error, and raise it below only if no worker has raised.
             if isinstance(error, gq.UnavailableError) and error.left:
                 departures.append(error)
             elif not failures:  # After a worker's failure, this error is only a consequence, so it is dropped.

@@ -21,14 +21,14 @@ _SYMPTOMS = (
 
 
 def explain_out_of_memory(error: BaseException | None) -> str | None:
-    """Return a one-line cause and remedy if an error or one of its causes means that memory ran out, or else None."""
+    """Return a one-line message with a remedy if the exception chain shows that memory ran out, or else None."""
     seen = set()
     while error is not None and id(error) not in seen:
         seen.add(id(error))
         original = getattr(error, "cause", None) or error  # Unwrap Ray's error, whose message contains a traceback.
         detail = str(original).strip().partition("\n")[0]
         if isinstance(error, MemoryError) and "ulimit -n" in detail:
-            return detail  # Our own error for running out of file descriptors already names the remedy.
+            return detail  # We also raise `MemoryError` if file descriptors run out. That message names the remedy.
         if (
             isinstance(error, MemoryError)
             or (isinstance(error, OSError) and error.errno == errno.ENOMEM)

@@ -1,8 +1,10 @@
 """`gradquorum top`: a live view of the accumulators and workers of a server or a Ray cluster.
 
-The field `rounds`, in `Status` and in the JSON output, has one entry per accumulator. The *published* step is the step
-whose parameters the workers can read now. A worker is *missing* if it has no gradient in the current step. A mean is
-*undelivered* if an interrupted `take_grad` call has left it behind for the next call.
+A server shares accumulators between the processes of one machine. In the JSON output, the field `rounds` has one entry
+per accumulator.
+
+The *published* step is the step whose parameters the workers can read now. A worker is *missing* if it has no gradient
+in the current step. If a `take_grad` call is interrupted, its mean stays *undelivered* until the next call returns it.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ from gradquorum.core.rounds.stats import short_label, summarize, table_lines
 from gradquorum.core.system.support import require_ray
 from gradquorum.core.values.text import in_digits, printable
 from gradquorum.targets.interface import PRIVATE
-from gradquorum.targets.status import RoundStatus, Status
+from gradquorum.targets.status import AccumulatorStatus, Status
 
 _REFRESH_SECONDS = 1.0
 _MAX_NAMES = 8
@@ -99,18 +101,18 @@ def _watching(address: str, authkey_file: Path | None) -> Iterator[Callable[[], 
 
 
 def _screen(status: Status, height: int | None) -> RenderableType:
-    """Render the failures, a table of accumulators, and their workers. `height` limits the number of workers shown."""
-    rounds = dict(sorted(status.rounds.items()))
+    """Render any errors, a table of accumulators, and their workers. `height` limits the number of workers shown."""
+    accumulators = dict(sorted(status.accumulators.items()))
     failures = {name: f"not running: {why}" for name, why in sorted(status.unavailable.items())}
-    for name, seen in rounds.items():
+    for name, seen in accumulators.items():
         if seen.save_error is not None:
             failures[name] = f"SAVES FAIL ({seen.num_failed_saves} so far): {seen.save_error}"
     parts: list[RenderableType] = [
         Text(f"{_accumulator_label(name)}: {printable(words)}", "bold red") for name, words in failures.items()
     ]
-    parts.append(_table(rounds))
-    max_workers = None if height is None else max((height - 2) // max(len(rounds), 1) - _LINES_PER_ACCUMULATOR, 3)
-    for name, seen in rounds.items():
+    parts.append(_table(accumulators))
+    max_workers = None if height is None else max((height - 2) // max(len(accumulators), 1) - _LINES_PER_ACCUMULATOR, 3)
+    for name, seen in accumulators.items():
         first, *others = table_lines(summarize(seen.recording), max_workers)
         if seen.num_failed_saves and seen.save_error is None:
             first += f"; {seen.num_failed_saves} earlier saves failed"
@@ -119,11 +121,11 @@ def _screen(status: Status, height: int | None) -> RenderableType:
     return Group(*parts)
 
 
-def _table(rounds: dict[str, RoundStatus]) -> Table:
+def _table(accumulators: dict[str, AccumulatorStatus]) -> Table:
     table = Table(box=None, pad_edge=False, header_style="bold")
     for heading in ("name", "step", "gradients", "workers", "missing", "stale", "undelivered", "memory"):
         table.add_column(heading, justify="left" if heading in ("name", "missing") else "right")
-    for name, status in rounds.items():
+    for name, status in accumulators.items():
         seen = status.overview
         out = "" if seen.published_step == seen.step else f" ({seen.published_step} is published)"
         table.add_row(
@@ -150,11 +152,11 @@ def _names(workers: Collection[Worker]) -> str:
 
 
 def _as_json(status: Status) -> dict[str, Any]:
-    rounds = {name: _accumulator_as_json(seen) for name, seen in sorted(status.rounds.items())}
-    return {"rounds": rounds, "unavailable": status.unavailable}
+    accumulators = {name: _accumulator_as_json(seen) for name, seen in sorted(status.accumulators.items())}
+    return {"rounds": accumulators, "unavailable": status.unavailable}
 
 
-def _accumulator_as_json(status: RoundStatus) -> dict[str, Any]:
+def _accumulator_as_json(status: AccumulatorStatus) -> dict[str, Any]:
     seen, stats = status.overview, summarize(status.recording)
     figures = dataclasses.asdict(stats)
     workers = [{**worker, "name": _json_name(worker["name"])} for worker in figures.pop("ranking")]

@@ -42,7 +42,7 @@ _HAS_NATIVE = importlib.util.find_spec("gradquorum._native") is not None
 
 
 def ignores_float_errors(function: Callable[P, R]) -> Callable[P, R]:
-    """Run the function without NumPy's floating-point warnings and errors, in any number of threads at once."""
+    """Decorate a function to suppress NumPy's floating-point warnings and errors. The wrapper is thread-safe."""
     if _NUMPY_VERSION >= (2, 0):
         return np.errstate(all="ignore")(function)
 
@@ -143,7 +143,8 @@ def convert(array: NDArray[Any], dtype: np.dtype[Any]) -> NDArray[Any]:
     if is_bfloat16(dtype) and array.dtype.kind in "fiu" and array.dtype.itemsize > 4:
         if array.dtype.kind != "f":
             # float64 holds only 53 bits. For larger integers, clear the lowest 11 bits, so that the cast is exact. If
-            # any of them was set, set the next higher bit, so that the final rounding does not see a false tie.
+            # any of them was set, set bit 11 as a sticky bit. Without that bit, a value just above the midpoint of two
+            # bfloat16 numbers could land exactly on the midpoint, and be rounded the wrong way.
             bits = array.reshape(-1)  # NumPy 1 cannot shift a 0-d uint64 array by a Python int.
             bits = np.where(bits >> 53 == bits >> 63, bits, ((bits >> 11) | ((bits & 2047) != 0)) << 11)
             array = bits.reshape(array.shape)

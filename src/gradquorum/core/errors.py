@@ -1,7 +1,7 @@
 """The library's exceptions. Each derives from `GradQuorumError` and from the matching built-in exception.
 
-Values that a program may want to act on are attributes. They survive pickling, because exceptions are sent between
-processes.
+An exception stores its details, such as counts and worker names, as attributes. The attributes survive pickling, so
+exceptions can be sent between processes.
 
 `Parameters` is our class that stores and updates tables, like a parameter server. On Ray, its tables are split across
 actors called *shards*. `SyncReplicas` is our training loop for many workers.
@@ -55,9 +55,10 @@ class DeadlineExceededError(GradQuorumError, TimeoutError):
     """A blocking call timed out. Nothing has changed.
 
     Attributes:
-        have: how far the wait got. For `take_grad`, it is the number of gradients accumulated. For `wait_published`, it
-            is the step whose parameters were last announced as ready. For `wait_for_workers`, it is the number of
-            workers present. For `apply_grad`, it is the number of bytes that the accumulator holds.
+        have: how far the wait got. For `take_grad`, it is the number of gradients accumulated. For `wait_published`,
+            which waits until a step's parameters are ready, it is the latest ready step. For `wait_for_workers`, it is
+            the number of workers present. For `apply_grad`, which waits for free memory, it is the number of bytes that
+            the accumulator holds.
         need: the value that the call waited for, in the same unit as `have`. For `apply_grad`, it is the size of the
             gradient in bytes.
         step: the accumulator's global step; None unless a `take_grad` timed out.
@@ -190,11 +191,11 @@ class UnavailableError(GradQuorumError, ConnectionError):
 
 
 class GradientsLostError(UnavailableError):
-    """An accumulator that updates `Parameters` lost a worker's gradients. A `SyncReplicas` worker recomputes them."""
+    """A worker's gradients for `Parameters` were accepted and then lost. A `SyncReplicas` worker recomputes them."""
 
 
 class ParametersLostError(UnavailableError):
-    """Some rows of the `Parameters` are lost. The process that created them reloads its checkpoint, if it has one."""
+    """Some table rows are lost. The process that created the `Parameters` reloads its checkpoint, if it has one."""
 
 
 def parameters_lost() -> ParametersLostError:
@@ -207,10 +208,11 @@ def parameters_lost() -> ParametersLostError:
 
 
 class StaleGradientWarning(UserWarning):
-    """A gradient was dropped as stale, and its `local_step` was 0 or its worker never called `begin`.
+    """A gradient was dropped as stale, probably because its step was never set.
 
-    Pass the step of the parameters as `local_step`, which defaults to 0. With ``worker = acc.worker(name)``, call
-    `worker.begin()` before you read the parameters. Each accumulator warns once.
+    Pass `local_step`, the step of the parameters that the gradient was computed on. It defaults to 0. If you use
+    ``worker = acc.worker(name)``, call `worker.begin()` before you read the parameters. That call sets the step for
+    you. Each accumulator warns once.
     """
 
 

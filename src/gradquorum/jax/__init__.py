@@ -2,7 +2,7 @@
 
 `import gradquorum.jax as gqj` imports JAX; `import gradquorum` does not.
 
-The accumulators themselves already accept JAX arrays, and sparse matrices in JAX's BCOO format. Unlike their methods,
+An accumulator's own methods already accept JAX arrays, and sparse matrices in JAX's BCOO format. Unlike those methods,
 the functions in this module also work while JAX traces a function, and they return JAX arrays.
 """
 

@@ -62,10 +62,11 @@ def apply_grad(accumulator: Any, grad: Any, **options: Any) -> Any:
 
     Args:
         accumulator: a `SparseConditionalAccumulator`, a `ConditionalAccumulator` or an `AccumulatorGroup`. To
-            submit as a particular worker, pass `accumulator.worker(name)`, or the result of `SyncReplicas.worker`.
+            submit as a particular worker, pass `accumulator.worker(name)`. If you use `gq.SyncReplicas`, our
+            synchronous training loop, pass the object that `SyncReplicas.worker` returns.
         grad: `(ids, rows)` with shapes `[n]` and `[n, *row]`, or a BCOO matrix with one sparse dimension. In a BCOO
-            matrix, an id equal to the number of rows marks padding. A dense accumulator takes an array, and a group
-            takes a mapping from member names to gradients.
+            matrix, an id equal to the table's number of rows marks padding. A dense accumulator takes an array, and a
+            group takes a mapping from member names to gradients.
         **options: the options of the accumulator's own method: `local_step`, `worker`, `sequence`, `weight`, `copy` and
             `timeout`. Numeric options may be traced values.
 
@@ -118,12 +119,13 @@ def take_grad(
     Args:
         accumulator: a `SparseConditionalAccumulator`, `ConditionalAccumulator` or `AccumulatorGroup`.
         num_required: the number of gradients to wait for, at least 1.
-        size: pad the result to this number of rows, which must be at least the number of rows in the round. It is
-            required under tracing, where shapes must be static. None adds no padding. For a group, pass one number for
-            all sparse members, or a mapping from their names to numbers.
+        size: pad the result to this number of rows, which must be at least the number of distinct ids in the round.
+            `size` is required under tracing, where shapes must be static. None adds no padding. For a group, pass one
+            number for all sparse members, or a mapping from their names to numbers.
         timeout: the maximum wait in seconds. 0 does not block, and None waits indefinitely.
         exact: if True, take only the first `num_required` accepted gradients and leave the rest for the next round.
-            The accumulator must have been created with ``compact=False``, so that it does not sum gradients early.
+            The accumulator must have been created with ``compact=False``, which keeps the gradients separate until
+            they are taken.
 
     Returns:
         Sorted ids `[r]` and rows `[r, *row]` in the accumulator's dtype, where `r` is `size` if that is set. Padding
@@ -134,8 +136,8 @@ def take_grad(
         InvalidArgumentError: an argument is invalid, the round has more rows than `size`, or an id is too large for
             JAX's integer dtype. The gradients are kept for the next call.
         InvalidDTypeError: the accumulator's dtype requires `jax_enable_x64`. Nothing has changed.
-        DeadlineExceededError: the wait timed out. Any other error of the accumulator's own `take_grad` also
-            propagates. In a traced function, JAX raises `jax.errors.JaxRuntimeError` with the same message.
+        DeadlineExceededError: the wait timed out. Other errors from the accumulator's own `take_grad` also propagate.
+            When a traced function runs, JAX turns any error into a `jax.errors.JaxRuntimeError` with the same message.
 
     Threads:
         This call blocks. In a traced function, it waits inside an ordered `io_callback`. JAX dispatches asynchronously,

@@ -32,7 +32,7 @@ class MultiStepsState(NamedTuple):
     """The state of `MultiSteps`.
 
     You can save the state with pickle, `flax.serialization`, Orbax or `eqx.tree_serialise_leaves`, but the accumulated
-    gradients are not saved. If you restore a state that was saved between two optimizer steps, the next update logs a
+    gradients are not saved. If you restore a state that was saved while `mini_step` was not 0, the next update logs a
     warning.
 
     Attributes:
@@ -40,7 +40,7 @@ class MultiStepsState(NamedTuple):
         gradient_step: an int32 scalar, the number of optimizer steps so far.
         num_skipped: an int32 scalar, the number of gradients dropped because they contained NaN or infinity.
         inner_state: the state of the inner transformation.
-        window: the mutable buffer of accumulated gradients. It is shared with the next state, so use each state once.
+        window: the mutable buffer of accumulated gradients. Later states share it, so never reuse an old state.
 
     Example:
         >>> import jax.numpy as jnp, optax, gradquorum.jax as gqj
@@ -63,16 +63,16 @@ class MultiSteps:
     `torch.optim.SparseAdam`, only the touched rows change, both in the embedding and in its optimizer state. Those rows
     get the same values as with a dense gradient.
 
-    A row-wise transformation receives only the touched rows, so no dense gradient is ever allocated. Examples are SGD,
-    Adam, AdamW, Adagrad, RMSProp, Lion, and clipping by value or by global norm.
+    If `inner` does not depend on the untouched rows, it receives only the touched ones, and no dense gradient is ever
+    allocated. Examples are SGD, Adam, AdamW, Adagrad, RMSProp, Lion, and clipping by value or by global norm.
 
     LAMB, LARS, SM3 and `clip_by_block_rms` depend on all rows of a table. They receive whole tables, and a warning is
-    logged once. `optax.masked` and `optax.multi_transform` also receive whole tables if a function computes their mask
-    or labels from array sizes. To avoid that, pass the mask or labels as a pytree. Factored Adafactor raises an error,
+    logged once. `optax.masked` and `optax.multi_transform` also receive whole tables if you pass the mask or labels as
+    a function that looks at array sizes. To avoid that, pass a pytree instead. Factored Adafactor raises an error,
     because its state is not per row.
 
-    A jitted update is recompiled after each call of `init`, and JAX's cache keeps the old state's gradients alive. If
-    one process does several training runs, call `jax.clear_caches()` between them.
+    Each call of `init` creates a new gradient buffer, so a jitted update is recompiled. JAX's compilation cache keeps
+    the old buffer alive. To free it, call `jax.clear_caches()` between training runs.
 
     Args:
         inner: the transformation that receives the merged gradients: an `optax.GradientTransformation`, or any object
@@ -146,21 +146,23 @@ class MultiSteps:
     ) -> tuple[Any, MultiStepsState]:
         """Accumulate a gradient. After every `steps` gradients, run the inner transformation on the merged gradient.
 
+        If the inner transformation raises outside a traced function, the gradients are kept for the next update or
+        `flush`.
+
         Args:
-            updates: the gradients, as a pytree with the structure of the parameters. Embeddings have BCOO matrices.
+            updates: the gradients, as a pytree like the parameters. An embedding's gradient is a BCOO matrix.
             state: the state that `init` or the last `update` returned.
             params: the parameters. They are required if the inner transformation uses them or keeps per-row state.
             **extra: further arguments for the inner transformation.
 
         Returns:
             The updates and the new state. The updates have a BCOO matrix wherever the gradients did; pass them to
-            `apply_updates`. Between optimizer steps, the updates change nothing: they are zeros or padding.
+            `gradquorum.jax.apply_updates`. Between optimizer steps, the updates are zero.
 
         Raises:
             InvalidArgumentError: the gradients differ from earlier ones in structure, shape or dtype, or sparse
-                gradients are traced and `size` is not set. The state is then unchanged. In a traced function, invalid
-                values (an id out of range, or more rows than `size`) raise `jax.errors.JaxRuntimeError`. If the inner
-                transformation raises outside a traced function, the gradients are kept for the next update or `flush`.
+                gradients are traced and `size` is not set. The state is then unchanged.
+            jax.errors.JaxRuntimeError: in a traced function, an id is out of range or there are more rows than `size`.
         """
         leaves, structure = jax.tree_util.tree_flatten_with_path(updates, is_leaf=is_sparse)
         layout = [leaf_of(path, leaf) for path, leaf in leaves]
@@ -179,9 +181,10 @@ class MultiSteps:
         return self._advance(False, [zero_gradient(leaf, 0) for leaf in layout], form, state, params, extra)
 
     def flush(self, state: MultiStepsState, params: Any = None, **extra: Any) -> tuple[Any, MultiStepsState]:
-        """Run the inner transformation now on the accumulated gradients. A mean uses their number, not `steps`.
+        """Run the inner transformation now on the gradients that have been accumulated so far.
 
-        This waits for the computation that produced `state` to finish. Do not call it in a traced function.
+        ``"MEAN_BY_COUNT"`` divides by the actual number of gradients, not by `steps`. This method waits for the
+        computation that produced `state` to finish. Do not call it in a traced function.
 
         Returns:
             The updates and the new state, as for `update`.
@@ -205,7 +208,7 @@ class MultiSteps:
         return AccumulatorGroup(members, name="multi_steps", target="local", on_nonfinite=self._on_nonfinite)
 
     def _form_of(self, window: Window, layout: list[Leaf], structure: Any) -> Form:
-        """Return the window's form, or else a new one. The window keeps a new form only if the gradient is valid."""
+        """Return the window's `Form`, or a new one if the window has not received a valid gradient yet."""
         if window.form is not None:
             check_layout(window.form.layout, layout)
             return window.form

@@ -53,19 +53,22 @@ class RowStepper:
         self._layout = layout
         self.structure = structure
         self._table_of_state = self._find_per_row_state(self._leaves_of(params))
-        """For each array of `inner`'s state that has one row per table row, the index of that table in `layout`."""
+        """Maps the index of a leaf of `inner`'s state to the index of its table in `layout`.
+
+        This covers only per-row state, such as Adam's moments.
+        """
         self._is_row_wise: dict[Any, bool] = {}
-        """Cached results of `is_row_wise`, by array shapes. `inner` may treat arrays of other sizes differently."""
+        """Cached results of `is_row_wise`, keyed by array shapes, because `inner`'s behavior may depend on them."""
         self._has_warned = False
 
     def step(self, inner: Any, merged: list[Any], inner_state: Any, params: Any, extra: Any) -> tuple[list[Any], Any]:
-        """Return the updates for the averaged (or summed) gradients, and the complete new state.
+        """Return the updates for the averaged (or summed) gradients, and the new state for all rows.
 
         Args:
             inner: the transformation. It may differ between calls, for example to change the learning rate.
-            merged: those gradients: `(ids, rows)` for each sparse one, and an array for each dense one.
-            inner_state: the complete state of the transformation.
-            params: the complete parameters, or None.
+            merged: the averaged or summed gradients. A sparse gradient is `(ids, rows)`, and a dense one is an array.
+            inner_state: the transformation's state for all rows.
+            params: the parameters with all their rows, or None.
             extra: further arguments for the transformation.
         """
         if inner is not self._inner:
@@ -74,7 +77,8 @@ class RowStepper:
         values = [each[1] if leaf.sparse else each for leaf, each in zip(self._layout, merged, strict=True)]
         states, state_structure = jax.tree.flatten(inner_state)
         state_ids = [ids[self._table_of_state[k]] if k in self._table_of_state else None for k in range(len(states))]
-        # `others` holds the inputs that are not gradients. `other_ids` holds the touched ids of each, or None.
+        # `others` holds the state arrays and the parameters. For each of them, `other_ids` holds the ids of the touched
+        # rows, or None if the whole array is used.
         others = states if params is None else states + self._leaves_of(params)
         other_ids = state_ids if params is None else state_ids + ids
 
@@ -149,7 +153,8 @@ class RowStepper:
                 raise InvalidArgumentError(
                     f"{leaf.name}: the gradient's shape {leaf.shape} does not match the parameter, {param}"
                 )
-        shapes = [jax.ShapeDtypeStruct(param.shape, param.dtype) for param in params]  # Flax NNX wraps its arrays.
+        # Use plain shapes and dtypes, because Flax NNX wraps each parameter in an object of its own.
+        shapes = [jax.ShapeDtypeStruct(param.shape, param.dtype) for param in params]
 
         def state_for(shapes: list[Any]) -> tuple[list[Any], Any]:
             leaves, structure = jax.tree.flatten(jax.eval_shape(self._inner.init, self.structure.unflatten(shapes)))
@@ -166,7 +171,8 @@ class RowStepper:
             for rows in sorted({num_rows + 1, max(num_rows - 1, 1), 1} - {num_rows}, reverse=True):
                 resized = jax.ShapeDtypeStruct((rows, *row), shapes[i].dtype)
                 after, other_structure = state_for([*shapes[:i], resized, *shapes[i + 1 :]])
-                if other_structure != structure:  # `inner` selects another optimizer for a table of this size.
+                # `inner` may combine several optimizers, and assign a table of this size to a different one.
+                if other_structure != structure:
                     continue
                 has_compared = True
                 for k, (one, other) in enumerate(zip(before, after, strict=True)):
@@ -213,7 +219,7 @@ def apply_updates(params: Any, updates: Any) -> Any:
     """Return the parameters with the updates added, like `optax.apply_updates` but also for sparse (BCOO) updates.
 
     Rows whose ids are out of range are ignored. This includes negative ids, which do not wrap around. If an update is
-    None, as for the frozen parts and the functions of an Equinox model, the parameter is unchanged.
+    None, the parameter is unchanged. Equinox uses None for a model's frozen parameters and non-array leaves.
 
     Example:
         >>> import jax.numpy as jnp, gradquorum.jax as gqj

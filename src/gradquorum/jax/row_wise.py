@@ -1,11 +1,11 @@
 """Checks whether an optax transformation gives the same result on the touched rows of a table as on the whole table.
 
-The check computes nothing. It traces the transformation twice: with whole tables, and with only the touched rows. The
-transformation is *row-wise* if both traces apply the same operations, and no untouched row affects a value outside that
-row. An unknown operation fails the check.
+The check needs only shapes and dtypes. It traces the transformation twice: with whole tables, and with only the touched
+rows. The transformation is *row-wise* if both traces apply the same operations, and no untouched row affects a touched
+row or a result such as a global norm. An unknown operation fails the check.
 
-The caller is `MultiSteps`, our version of `optax.MultiSteps`. If the check fails, it passes whole tables to the
-transformation, which is slower but gives the same result.
+The caller is `MultiSteps`, our version of `optax.MultiSteps`. If the check fails, `MultiSteps` passes whole tables to
+the transformation, which is slower but gives the same result.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ def is_row_wise(function: Callable[..., Any], roles: list[Role], whole: list[Any
     Args:
         function: the function to check.
         roles: the role of each argument.
-        whole: the arguments' shapes and dtypes for whole tables. An exception from tracing with these propagates.
+        whole: the arguments' shapes and dtypes for whole tables. If tracing with them raises, the error propagates.
         rows: the arguments' shapes and dtypes for the touched rows.
     """
     expressions = _Expressions()
@@ -125,8 +125,8 @@ class _Expressions:
             return [self._elementwise(name, settings, operands)]
         expressions = tuple(operand.expression for operand in operands)
         if not any(operand.has_rows for operand in operands):
-            # Include the shapes. An operand may have been broadcast to a table's size, which differs between the two
-            # traces and can change the result, as in a sum.
+            # An operand that was broadcast to a table's shape has a different size in each trace, and may thus have a
+            # different sum. Include the shapes, so that such results count as different expressions.
             shapes = tuple(atom.aval.shape for atom in equation.invars)
             return [_Value(self.number(name, settings, expressions, shapes, i)) for i in range(len(equation.outvars))]
         if name in _NEUTRAL:

@@ -1,4 +1,4 @@
-"""Helpers to detect JAX tracing, and to forbid all tracing of a function except by `jax.eval_shape`."""
+"""Helpers to detect JAX tracing, and to let a function work under `jax.eval_shape` but raise if it is compiled."""
 
 from __future__ import annotations
 
@@ -41,5 +41,8 @@ mlir.register_lowering(_shape_only, _reject)
 
 
 def shape_only_counter(why: str) -> Any:
-    """Return an int32 scalar for `jax.eval_shape`. Compiling or running it raises `InvalidArgumentError(why)`."""
+    """Return a placeholder int32 scalar that works only under `jax.eval_shape`.
+
+    Compiling or running a function that uses the placeholder raises `InvalidArgumentError(why)`.
+    """
     return _shape_only.bind(why=why)

@@ -1,8 +1,8 @@
 """The gradient buffer of `MultiSteps`, our version of `optax.MultiSteps` for sparse gradients.
 
 A *window* holds the gradients that have accumulated since the last optimizer step. It keeps them outside JAX, in an
-`AccumulatorGroup`, which is an accumulator for several named arrays. Each `MultiSteps` update returns a new optimizer
-state that refers to the same window. The state's `mini_step` field counts the gradients in the window.
+`AccumulatorGroup`, which is an accumulator for several named arrays. `MultiSteps.update` returns a new optimizer
+state, but the old and new states share one window. A state's `mini_step` field counts the gradients in the window.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class Window:
     """
 
     form: Form | None = None
-    """The form of the first valid gradient. All later gradients must have the same layout."""
+    """None until the first valid gradient arrives. All later gradients must have the same layout as that gradient."""
     reported = 0
     """The `mini_step` of the newest state."""
 
@@ -59,8 +59,9 @@ class Window:
         """Log a warning if `mini_step` differs from the newest state's, for example because a state was restored."""
         if int(mini_step) != self.reported:
             _logger.warning(
-                "MultiSteps: the state counts %d held gradients, but %d are held, and the next step uses those. Use "
-                "each state once, save it right after a step or flush(), and restore it into a new tx.init(params)",
+                "MultiSteps: the state expects %d accumulated gradients, but the next step will use the %d that "
+                "exist. Use each state once, save it right after a step or flush(), and restore it into a new "
+                "tx.init(params)",
                 int(mini_step),
                 self.num_held,
             )
@@ -121,7 +122,7 @@ def leaf_of(path: Any, leaf: Any) -> Leaf:
 
 
 def zero_gradient(leaf: Leaf, size: int) -> Any:
-    """Return a zero gradient. A sparse one has `size` zero rows, whose ids are past the end of the table."""
+    """Return an all-zero gradient. If sparse, it has `size` padding rows, whose ids are past the end of the table."""
     if not leaf.sparse:
         return np.zeros(leaf.shape, leaf.dtype)
     empty = np.empty(0, np.int64), np.empty((0, *leaf.shape[1:]), leaf.dtype)
@@ -129,7 +130,7 @@ def zero_gradient(leaf: Leaf, size: int) -> Any:
 
 
 def as_matrix(leaf: Leaf, ids: Any, rows: Any) -> Any:
-    """Return ids and rows as a BCOO matrix of the whole table."""
+    """Return ids and rows as a BCOO matrix with the shape of the whole table."""
     matrix = BCOO((rows, ids[:, None]), shape=leaf.shape, indices_sorted=True, unique_indices=True)
     matrix.__array_priority__ = 100  # Flax restores parameters as NumPy arrays. This makes `array + matrix` work.
     return matrix

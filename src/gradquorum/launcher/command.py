@@ -46,7 +46,7 @@ def run(words: list[str]) -> int:
     if words and words[0] == "--":
         del words[0]
     try:
-        return children.end_like(_launch(program.find(words), options))
+        return children.propagate_exit(_launch(program.find(words), options))
     except program.LaunchError as error:
         print(f"gradquorum run: {error}", file=sys.stderr)
         return error.status
@@ -55,7 +55,8 @@ def run(words: list[str]) -> int:
 def _launch(command: list[str], options: list[str]) -> int:
     """Start the program. If it runs as a child process, wait for it.
 
-    The program normally prints a report of what was sped up. If a child succeeds without one, print why it is missing.
+    The program normally prints a report of what was sped up. If the child process exits successfully but has printed no
+    report, print the likely reason.
     """
     notes_path = _create_notes()
     status = None
@@ -97,7 +98,10 @@ def _environment(options: list[str], notes_path: str) -> dict[str, str]:
 
 
 def _wants_huge_pages() -> bool:
-    """Return whether Linux provides huge pages only on request, and the user has not set PyTorch's option for them."""
+    """Return whether to make PyTorch request huge pages.
+
+    This is needed if Linux provides them only on request. If the user has set PyTorch's variable, that setting is kept.
+    """
     return huge_pages.mode() == "madvise" and _HUGE_PAGES_VARIABLE not in os.environ
 
 

@@ -13,7 +13,7 @@ import os
 import sys
 
 OPTIONS_VARIABLE = "GRADQUORUM_RUN"
-"""An environment variable with the word "on" and the command's options. Enabling huge pages appends `HUGE_PAGES`."""
+"""An environment variable with "on" and the options of `gradquorum run`. Enabling huge pages appends `HUGE_PAGES`."""
 HUGE_PAGES = "huge-pages"
 HUGE_PAGES_SUFFIX = "; huge pages were switched on"
 PATH_VARIABLE = "GRADQUORUM_RUN_NOTES"
@@ -49,18 +49,21 @@ _FINAL_MESSAGES = {
 _NO_PYTHON = _NOTHING + "the command started no Python that reads our PYTHONPATH (-I, -E and -S disable gradquorum)"
 
 
-def is_kept() -> bool:
+def is_writable() -> bool:
     """Return whether this process belongs to a run whose status file is still writable."""
     return os.access(PATH, os.W_OK)
 
 
 def has_huge_pages() -> bool:
-    """Return whether the command has enabled PyTorch's huge pages for this process."""
+    """Return whether `gradquorum run` has enabled PyTorch's huge pages for this process."""
     return HUGE_PAGES in os.environ.get(OPTIONS_VARIABLE, "").split()
 
 
 def add(kind: str, detail: str = "") -> bool:
-    """Append an entry. Return False, without writing, only if the file already has an entry of this kind."""
+    """Append an entry, unless the file already has an entry with the same `kind`.
+
+    Return False if such an entry was found. Otherwise return True, even if the write fails.
+    """
     try:
         if kind in _read(PATH):
             return False
@@ -73,7 +76,7 @@ def add(kind: str, detail: str = "") -> bool:
 
 
 def conclude(path: str, *, quiet: bool, huge_pages: bool) -> None:
-    """Delete the status file. If no process has printed a report, print the most likely reason for that."""
+    """Delete the status file. If no process has printed a report, print the most likely reason why not."""
     try:
         details = _read(path)
         os.remove(path)
@@ -81,7 +84,7 @@ def conclude(path: str, *, quiet: bool, huge_pages: bool) -> None:
         return
     kind = next((kind for kind in _FINAL_MESSAGES if kind in details), None)
     line = _NO_PYTHON if kind is None else _FINAL_MESSAGES[kind].format(details[kind])
-    # PyTorch ran, but no report has mentioned huge pages.
+    # In these cases PyTorch ran, but no process has told the user that huge pages were enabled.
     if huge_pages and kind in (TAKEN_OVER, OTHER_PYTHON, ENABLED):
         line += HUGE_PAGES_SUFFIX
     if line and not quiet:
@@ -94,7 +97,7 @@ def say(text: str) -> None:
     if stream is None:
         return
     try:
-        # Bypass the buffer. If the stream is broken, Python's flush at exit would fail and change the exit status.
+        # Bypass the buffer. On a broken stream, buffered text would fail to flush at exit, and change the exit status.
         # Unlike `os.write`, the raw stream also converts the text for a Windows console.
         getattr(stream.buffer, "raw", stream.buffer).write(f"{text}\n".encode(stream.encoding, "replace"))
     except (OSError, ValueError):

@@ -3,7 +3,8 @@
 If the program runs on the same Python interpreter as `gradquorum run`, this process becomes the program through `exec`.
 The program then keeps the process id and receives signals directly.
 
-Any other program, and every program on Windows, is started as a child process, and this process waits for it.
+Any other program, and every program on Windows, is started as a child process, and this process waits for it. This
+process can then tell the user if gradquorum never took effect in the program.
 """
 
 from __future__ import annotations

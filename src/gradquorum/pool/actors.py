@@ -24,7 +24,10 @@ from gradquorum.targets.ray.shutdown import while_connected
 _SMALL_BYTES = 100_000
 """Ray sends an argument of up to this size with the call itself. Larger arguments go through the object store."""
 _MAX_PIECES = 64
-"""A request is split into at most this many small arguments, because the object store is slower for data used once."""
+"""The maximum number of small arguments into which a request is split. A larger request is sent as one argument.
+
+Splitting avoids the object store, which is slower for data that is used only once.
+"""
 
 _logger = logging.getLogger("gradquorum")
 
@@ -32,7 +35,8 @@ _logger = logging.getLogger("gradquorum")
 def actor_options(num_threads: int, worker_options: Mapping[str, Any] | None) -> dict[str, Any]:
     """Return the Ray options for a pool's actors.
 
-    A worker uses `num_threads` threads even if `num_cpus` is larger, because the thread count affects rounding.
+    A worker uses `num_threads` threads even if Ray's `num_cpus` option is larger. The thread count affects rounding, so
+    using the extra cores would change the results.
     """
     options = {"num_cpus": num_threads, **(worker_options or {})}
     num_cpus = options["num_cpus"]
@@ -57,7 +61,8 @@ class _Actor:
         The first `num_pieces` items of `contents` are pieces of the pickled request. The other items are its parcels,
         with the job last. Ray has already replaced object references with their values.
         """
-        # `task` and `further` are batches. `program` describes the user's Python modules. `keys` names the parcels.
+        # `task` is the first batch, and `further` holds the other batches. `program` has the source code of the user's
+        # modules. `keys` holds the names of the parcels.
         task, further, program, has_job, keys = decode(b"".join(contents[:num_pieces]))
         parcels = [Parcel(content) for content in contents[num_pieces:]]
         job = parcels.pop() if has_job else None

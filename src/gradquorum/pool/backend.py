@@ -72,7 +72,7 @@ class InlineBackend(AbstractBackend):
 
 
 def worker_environment(num_threads: int) -> dict[str, str]:
-    """Return the environment variables for a new worker. They make all workers' results bitwise identical."""
+    """Return the environment variables for a new worker. They keep results bitwise identical across workers."""
     hash_seed = os.environ.get("PYTHONHASHSEED", "")
     threads = dict.fromkeys(("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS"), str(num_threads))
     allocator = {name: os.environ.get(name, value) for name, value in _ALLOCATOR.items()}

@@ -28,9 +28,11 @@ def call_each(backend: AbstractBackend, calls: Sequence[Callable[[], Any]]) -> l
 
     `backend` starts the workers and exchanges messages with them. The caller must close it.
 
+    If this function raises, other calls may still be running.
+
     Raises:
         ChildProcessError: a worker died.
-        BaseException: the first exception that a call raised. After either error, other calls may still be running.
+        BaseException: the first exception that a call raised.
     """
     job, results = Parcel(Packer().add(_Caller(), "job").finish()), dict[int, Any]()
 
@@ -44,7 +46,7 @@ def call_each(backend: AbstractBackend, calls: Sequence[Callable[[], Any]]) -> l
 
     for worker, call in enumerate(calls):
         backend.start(worker)
-        # The task's seed, step and weight are placeholders.
+        # Only the last argument of `Task` matters here. The others are placeholders for training settings.
         backend.send(worker, Request(job, {}, Task((0, 0, worker), 0, 1.0, Packer().add(call, "call").finish())))
         while backend.is_sending:  # A call may hold a whole dataset, so keep only one serialized copy at a time.
             listen()

@@ -50,7 +50,7 @@ class _WorkerState:
         self.dirty: set[Hashable] = set()
         """The keys of the parcels to send again, because a task has modified the worker's copy of that data."""
         self.task: Task | None = None
-        """The first task that the worker has not answered yet."""
+        """The task that the worker has not answered yet, or the first task if several were sent together."""
 
 
 class _StepFailed(Exception):
@@ -64,7 +64,8 @@ class Dispatcher:
         self.backend = backend
         self._clock: Callable[[], float] = monotonic
         if not backend.is_inline:  # The workers are other processes.
-            self._clock = RunningClock(2 * _POLL_SECONDS)  # This clock stops while the chief is suspended.
+            # This clock stops while the chief is suspended, as by Ctrl-Z, so that the pause causes no timeout.
+            self._clock = RunningClock(2 * _POLL_SECONDS)
         self._schedule = Schedule(num_workers, backend.max_tasks)
         self._workers = [_WorkerState() for _ in range(num_workers)]
         self._job: Parcel | None = None
@@ -92,7 +93,7 @@ class Dispatcher:
         """
         self._recover()
         if plan.job is not self._job:
-            self._program.begin(plan.job.dialect)
+            self._program.begin(plan.job.rules)
             self._job = plan.job
             self._schedule.prepare_again()
         try:
@@ -138,7 +139,7 @@ class Dispatcher:
                 _logger.warning("the pool has waited %.0f s for %s", wait.seconds, self._describe_wait(plan))
             for worker, slot in schedule.hand_out(now):
                 self._send(worker, slot, plan)
-            if began > now and schedule.is_under_way:
+            if began > now and schedule.is_in_progress:
                 began, deadline = now, now + timeout
             if meanwhile is not None and schedule.is_handed_out and not self.backend.is_sending:
                 meanwhile()
@@ -167,8 +168,12 @@ class Dispatcher:
         self.backend.send(worker, Request(job, parcels, has.task, outline, further))
 
     def _listen(self, seconds: float, plan: Plan | None, results: dict[int, bytes]) -> None:
-        """Wait up to `seconds` for answers and worker deaths, and handle them. Raise failures only with a `plan`."""
-        # Long messages move only during `receive`, so the time since the last call must not make a worker look hung.
+        """Wait up to `seconds` for answers and worker deaths, and handle them.
+
+        `plan` is the current step, or None between steps. Without a `plan`, failed tasks and deaths raise no error.
+        """
+        # Long messages are transferred only while the chief is in `receive`. Between two such calls, a worker may be
+        # waiting for the chief, so do not count that time when deciding whether the worker hangs.
         self._schedule.excuse(self._clock() - self._listened_at)
         errors, events = [], self.backend.receive(max(seconds, 0.0))
         self._listened_at = self._clock()
@@ -181,7 +186,7 @@ class Dispatcher:
             errors += [] if error is None else [error]
         if errors:
             raise _StepFailed(errors[0])
-        # Check for hangs only if no event arrived, because a slow worker's answer may be the next event.
+        # If events arrived, a slow worker's answer may be queued behind them, so do not check for hangs yet.
         for worker in () if events else self._schedule.hung(self._clock()):
             _logger.warning("worker %d of the pool hangs, and is replaced", worker)
             self._replace(worker)
@@ -201,7 +206,7 @@ class Dispatcher:
         has.dirty.update(answer.dirty)
         answers = dict(zip(self._schedule.slots_of(worker), [*answer.earlier, answer], strict=False))
         last = next(reversed(answers), None)
-        if last is not None:  # A failure belongs to the last batch that ran.
+        if last is not None:  # If a batch failed, it is the last one that the worker ran.
             is_awaited = last in self._schedule.awaited_slots(worker)
         done = self._schedule.answered(worker, self._clock(), num_results=len(answers), has_failed=failure is not None)
         for slot in done:
@@ -222,8 +227,11 @@ class Dispatcher:
     def _continue(self, worker: int, answer: Answer, plan: Plan | None) -> None:
         """Reply to a worker that needs the chief's global variables before it can finish its request.
 
-        `answer.survey` holds the checksums of the worker's variables. The chief sends the values that differ. Without a
-        survey, the chief sends the job and the task again. A request that is no longer needed is dropped.
+        `answer.survey` holds the checksums of the worker's variables. The chief replies with the values that differ.
+        A survey for an old job is handled like `answer.starts_over`.
+
+        `answer.starts_over` means that the task imported one of the user's modules that no survey has covered. The
+        chief sends the job and the task again, unless it no longer needs the result.
         """
         has = self._workers[worker]
         if answer.survey is not None and has.job is self._job:
@@ -258,7 +266,7 @@ class Dispatcher:
 
     def _describe_wait(self, plan: Plan) -> str:
         """Return a description of what the step is waiting for."""
-        if not self._schedule.is_under_way:
+        if not self._schedule.is_in_progress:
             return "a worker to be ready; on Ray, check that the cluster has the resources in worker_options"
         # If a worker received several batches together, any of them may be the slow one.
         slots = self._schedule.open_slots

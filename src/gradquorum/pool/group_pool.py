@@ -19,7 +19,7 @@ from gradquorum.core.values.receipts import ApplyStatus
 from gradquorum.pool.loop import AbstractPool, AbstractWork, Chief, Steps
 from gradquorum.pool.pickling import Call, Packer, reduce_generator, unpack
 from gradquorum.pool.worker import AbstractJob, Answer, Parcel, Task, seeded
-from gradquorum.targets.process.protocol.address import know_key, known_key
+from gradquorum.targets.process.protocol.address import known_key, remember_key
 
 _logger = logging.getLogger("gradquorum")
 
@@ -28,7 +28,7 @@ class PoolStep(NamedTuple):
     """The result of one step of a `WorkerPool`.
 
     Attributes:
-        number: the value of the pool's `step` when this step began.
+        number: the step's number, which was the value of `WorkerPool.step` when the step began.
         outputs: for each batch, in order, the extra value that `gradient_of` returned with the gradient, or None.
         num_batches: the number of accumulated gradients: one per batch, minus any that the group skipped as non-finite.
     """
@@ -46,8 +46,9 @@ class WorkerPool(AbstractPool):
     `gradquorum.torch.WorkerPool`.
 
     Args:
-        group: receives the gradients. It must be created with ``order="worker"`` and ``max_per_worker=1``. The workers
-            are processes if the group is on a `gradquorum.Server`, and actors if it is on Ray.
+        group: receives the gradients. It must be created with ``order="worker"`` and ``max_per_worker=1``, so that the
+            batches are summed in a fixed order and each counts once. The workers are processes if a
+            `gradquorum.Server` hosts the group, and actors if Ray hosts it.
         num_workers: 0 or more. With 0, everything runs in this process, which helps debugging. The group then needs
             no server.
         batches_per_step: the number of batches in a step; by default one per worker. It affects the training result.
@@ -105,13 +106,17 @@ class WorkerPool(AbstractPool):
 
         The loop's body must consume the gradients, with ``params.update(step.num_batches)`` or with the group's `take`
         or `discard`. Here ``params`` is a `Parameters`, which stores and updates the tables like a parameter server.
-        After `Parameters.load`, the pool's `step` continues from the checkpoint's step.
+        After `Parameters.load`, the step numbers continue from the checkpoint's step.
+
+        If a step fails or times out, its gradients are dropped and `group.global_step` advances by one. The pool can
+        then be used again.
 
         Args:
             gradient_of: a function that returns a batch's gradient in the form that `AccumulatorGroup.apply` accepts,
                 or ``(gradient, anything)``. This call sends the workers a copy of the function and of the variables
                 that it captures. To see updates, the function must therefore read the parameters from `Parameters` or
-                from shared memory (`shared_table`). The function may run twice for one batch.
+                from a `gradquorum.shared_table`, an array in shared memory. The function may run twice for one
+                batch.
             batches: any iterable of picklable objects. If it has a `len`, the returned iterator has one too.
             weight: a function that returns a batch's weight, for accumulators that use ``"MEAN_BY_WEIGHT"``.
                 It runs in this process.
@@ -124,9 +129,7 @@ class WorkerPool(AbstractPool):
                 did not consume the gradients.
             DeadlineExceededError: a step timed out.
             UnavailableError: three workers died while computing the same batch.
-            Exception: any exception from `gradient_of`, with the worker's traceback as its cause. After any of these
-                errors, the step's gradients are dropped, the group's step has advanced by one, and the pool can be used
-                again.
+            Exception: any exception from `gradient_of`, with the worker's traceback as its cause.
         """
         if not callable(gradient_of):
             raise InvalidArgumentError(f"gradient_of: expected a function of the batch, got {gradient_of!r}")
@@ -169,7 +172,8 @@ def drop_round(group: AccumulatorGroup) -> int:
 class _Round:
     """Keeps each step's gradients separate from those of other steps, whatever the loop's body does to the group.
 
-    Each gradient is tagged with a `local_step`, the group's `global_step` at the time when the pool began the step.
+    The group counts steps in `global_step`. When the pool begins a step, it reads that counter and tags the step's
+    gradients with the value. This tag is called `local_step`.
     """
 
     def __init__(self, group: AccumulatorGroup, chief: Chief) -> None:
@@ -183,7 +187,7 @@ class _Round:
     def begin(self) -> int:
         """Return the `local_step` for a new step. If that number was used before, discard the old gradients first."""
         step = self.group.global_step
-        # The user has set the group's step, for example by loading a checkpoint.
+        # A jump means that the user has set the group's step, for example by loading a checkpoint.
         if step not in (self._last, self._last + 1):
             self._chief.step = max(step, 0)
         if step <= self._highest:
@@ -193,7 +197,7 @@ class _Round:
         return step
 
     def abort(self) -> None:
-        with contextlib.suppress(GradQuorumError):  # The original error is more informative.
+        with contextlib.suppress(GradQuorumError):  # Do not hide the error that aborted the step.
             self._last = drop_round(self.group) - 1
 
     def check_consumed(self) -> None:
@@ -216,7 +220,8 @@ class _Work(AbstractWork[PoolStep]):
         packer = Packer(is_job=True)
         address = target_of(round_.group).address
         if isinstance(address, str) and (key := known_key(address)):
-            packer.add(Call(know_key, (address, key)), "key")  # A pickled group omits the authentication key.
+            # Workers need the server's authentication key, which a pickled group omits.
+            packer.add(Call(remember_key, (address, key)), "key")
         packer.add(gradient_of, "gradient_of", reduce_generator)
         self.job = Parcel(packer.add(job, "group").finish())
 
@@ -264,9 +269,10 @@ class _Job(AbstractJob):
 
 
 def submit(group: AccumulatorGroup, gradient: Mapping[str, Any], task: Task, weight: float = 1.0) -> ApplyStatus:
-    """Submit the gradient of one batch, under the worker name `task.slot`, the batch's index within the step.
+    """Submit the gradient of one batch, and return the status from its receipt.
 
-    The group accepts one gradient per worker name in each step, so it rejects a second gradient for the same batch.
-    It drops a gradient for a finished step as stale.
+    The group accepts one gradient per worker in each step. This function passes `task.slot`, the batch's index within
+    the step, as the worker's name. So the group rejects a second gradient for the same batch. If the step has already
+    finished, the group drops the gradient as stale.
     """
     return apply_quietly(group, gradient, task.local_step, task.slot, weight).status

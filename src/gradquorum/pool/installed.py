@@ -18,7 +18,7 @@ _LIBRARIES = f"{sysconfig.get_path('stdlib')}/", f"{Path(__file__).parents[1]}/"
 
 
 @functools.cache
-def is_users(file: str | None) -> bool:
+def is_user_source(file: str | None) -> bool:
     """Return whether a file is the user's own Python source: not part of Python, an installed package or gradquorum.
 
     The sources of an editable install are not listed in any RECORD file, so they count as the user's.
@@ -33,7 +33,7 @@ def is_users(file: str | None) -> bool:
 
 @functools.cache
 def _installed_in(folder: Path) -> frozenset[str]:
-    """Return the relative paths of the files that the RECORD files in a folder list as installed."""
+    """Return the relative paths of the files installed in `folder`, according to the RECORD files there."""
     files = set[str]()
     with contextlib.suppress(OSError):
         for metadata in folder.glob("*.dist-info"):

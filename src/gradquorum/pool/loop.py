@@ -27,7 +27,7 @@ from gradquorum.core.system.signals import HeldSignals
 from gradquorum.pool.actors import ActorBackend, actor_options
 from gradquorum.pool.backend import AbstractBackend, InlineBackend, worker_environment
 from gradquorum.pool.dispatcher import Dispatcher, Plan
-from gradquorum.pool.pickling import StaysInChief
+from gradquorum.pool.pickling import ChiefOnly
 from gradquorum.pool.processes import ProcessBackend
 from gradquorum.pool.stats import PoolStats, StepClock
 from gradquorum.pool.worker import Parcel, Task, Worker
@@ -52,7 +52,7 @@ class AbstractWork(ABC, Generic[S]):
         """Deserialize a batch, so that an error message can describe it."""
 
     def weigh(self, weights: list[float]) -> list[float]:
-        """Convert the user's weighting factors for a step's batches to the factors that the workers use."""
+        """Adjust the weights that the user gave a step's batches, for example by normalizing them to sum to 1."""
         return weights
 
     @abstractmethod
@@ -62,7 +62,7 @@ class AbstractWork(ABC, Generic[S]):
     def parcels(self, wanted: set[Hashable]) -> Mapping[Hashable, Parcel]:
         """Return the parcels whose data has changed since the job was pickled.
 
-        Also return the parcel for each key in `wanted`, because a worker has modified that data and needs a fresh copy.
+        Also return a parcel for each key in `wanted`. These keys name data that a worker has modified and must reload.
         """
         return {}
 
@@ -84,12 +84,13 @@ class AbstractWork(ABC, Generic[S]):
         """Run the final checks, after the batches are exhausted or the user has left the loop."""
 
 
-class Steps(StaysInChief, Iterator[S]):
+class Steps(ChiefOnly, Iterator[S]):
     """An iterator over the steps of one loop of a pool. Each step is computed when it is requested."""
 
     def __init__(self, steps: Generator[S, None, None]) -> None:
         self._steps = steps
-        # While `_is_open`, the pool refuses to start another loop. After a `break` or an error, both flags are False.
+        # While `_is_open` is True, starting another loop on the pool raises. Once `_is_closed` is True, `next` raises.
+        # After a `break` or an error, both flags are False.
         self._is_open, self._is_closed = True, False
 
     def __next__(self) -> S:
@@ -101,7 +102,10 @@ class Steps(StaysInChief, Iterator[S]):
         return step
 
     def __iter__(self) -> Iterator[S]:
-        """Return a new generator, so that a `break` clears `_is_open` even if a progress bar keeps `self` alive."""
+        """Return a new generator over the steps.
+
+        A `break` destroys the generator, which clears `_is_open`. This works even if a progress bar keeps `self` alive.
+        """
         try:
             yield from iter(self.__next__, None)
         finally:
@@ -172,8 +176,8 @@ class _BatchReader:
 
 
 def _find_stateful(batches: object, depth: int = 4) -> object | None:
-    """Return an object with a `state_dict` that `batches` comes from, such as a loader or a sampler, or None."""
-    # A model may also be iterable and have a `state_dict`, but it is callable.
+    """Search `batches` and its sources, such as a loader or a sampler, for an object with a `state_dict`."""
+    # Skip callables, so that an iterable model is not mistaken for a loader.
     if not depth or not isinstance(batches, Iterable) or callable(batches):
         return None
     if hasattr(type(batches), "state_dict"):
@@ -325,7 +329,7 @@ class Chief:
         """Compute one step on the workers, and call `meanwhile` as they work. On failure, discard the gradients."""
         self.clock.enter("moving")
         local_step, weights = work.begin(), work.weigh([batch.weight for batch in step_batches])
-        number = self.step  # Read this after `begin`, which may change it.
+        number = self.step  # Read the step only now, because `work.begin` may change it.
 
         def describe(slot: int) -> str:  # A slot is a batch's index within the step.
             shown = " ".join(reprlib.repr(work.unpack(step_batches[slot].content)).split())
@@ -345,7 +349,7 @@ class Chief:
             raise
 
     def close(self) -> bool:
-        """Stop the workers if they are still running, and return True. In a forked child, only return False."""
+        """Stop any running workers, and return True. In a forked child, do nothing and return False."""
         if os.getpid() != self._process:
             return False
         with HeldSignals() as signals:
@@ -360,14 +364,14 @@ def _close_backend(backend: AbstractBackend, process: int) -> None:
         backend.close()
 
 
-class AbstractPool(StaysInChief, ABC):
-    """The base class of the pools, with everything except their loop method."""
+class AbstractPool(ChiefOnly, ABC):
+    """The base class of the pools. Each subclass adds the method that runs a loop, such as `backward`."""
 
     _chief: Chief
 
     @property
     def step(self) -> int:
-        """The number of the next step, which is also part of its random seed. Set it when you resume training."""
+        """The number of the next step. Random seeds depend on this number, so set it when you resume training."""
         return self._chief.step
 
     @step.setter

@@ -1,4 +1,6 @@
-"""Serialization between the user's process (the chief) and its pool's workers. No other module of ours unpickles.
+"""Serialization between the user's process (the chief) and its pool's workers.
+
+Unpickling can run arbitrary code, so no other module of gradquorum does it.
 
 Objects that a worker cannot import, such as a notebook's functions and classes, are sent by value with cloudpickle.
 A *job* is the code and data that workers need for one training loop. The *script* is the chief's `__main__` module.
@@ -49,14 +51,14 @@ class Known:
 NOTHING_KNOWN = Known()
 
 
-class Dialect(NamedTuple):
-    """A job's rules for pickling the global variables of the user's modules."""
+class PicklingRules(NamedTuple):
+    """How a job pickles the user's global variables: which objects both sides have, and a custom `Reducer`."""
 
     known: Known
     reduce: Reducer
 
 
-PLAIN = Dialect(NOTHING_KNOWN, lambda thing: NotImplemented)
+PLAIN = PicklingRules(NOTHING_KNOWN, lambda thing: NotImplemented)
 
 
 class Call(NamedTuple):
@@ -69,11 +71,11 @@ class Call(NamedTuple):
         return self.function, self.arguments
 
 
-class StaysInChief:
+class ChiefOnly:
     """The base class of objects that unpickle as None in a worker.
 
-    The pool is such an object, so a trainer that holds a pool can still be pickled. That is necessary if the loss
-    function is one of the trainer's methods.
+    The pool is such an object. If the loss function is a method of the user's trainer, the whole trainer is pickled for
+    the workers, and it may hold the pool.
     """
 
 
@@ -94,7 +96,7 @@ class Packer(cloudpickle.Pickler):  # type: ignore[misc]
         self._reduce: Reducer | None = None
 
     def add(self, thing: Any, what: str, reduce: Reducer | None = None) -> Packer:
-        """Add an object. `reduce` can override how each of its parts is pickled, and `what` names it in errors.
+        """Add `thing`. `what` names it in error messages. `reduce` can override how any object inside it is pickled.
 
         Raises:
             InvalidArgumentError: the object cannot be pickled.
@@ -122,7 +124,7 @@ class Packer(cloudpickle.Pickler):  # type: ignore[misc]
         """Return the pickle reduction for any object that is not of a basic built-in type."""
         if id(thing) in self._known.places:
             return _known, (self._known.places[id(thing)],)
-        if isinstance(thing, StaysInChief):
+        if isinstance(thing, ChiefOnly):
             return type(None), ()
         if isinstance(thing, type):
             if thing in _senders_ids:
@@ -135,7 +137,7 @@ class Packer(cloudpickle.Pickler):  # type: ignore[misc]
             return super().reducer_override(thing)
         if isinstance(thing, types.CodeType):
             return script.load_code, (marshal.dumps(thing), self._lines_of(thing))
-        if isinstance(thing, (types.FunctionType, script.CachedFunction)) and self._goes_by_name(thing):
+        if isinstance(thing, (types.FunctionType, script.CachedFunction)) and self._is_pickled_by_name(thing):
             return NotImplemented
         if self._reduce is not None and (reduced := self._reduce(thing)) is not NotImplemented:
             return reduced
@@ -144,7 +146,7 @@ class Packer(cloudpickle.Pickler):  # type: ignore[misc]
             return self._copy_function(thing)
         return reduced
 
-    def _goes_by_name(self, function: Any) -> bool:
+    def _is_pickled_by_name(self, function: Any) -> bool:
         """Return whether a function is pickled as its importable name, rather than by value."""
         if is_loaded_by_path(function.__module__):
             return False
@@ -160,8 +162,8 @@ class Packer(cloudpickle.Pickler):  # type: ignore[misc]
                 code = Call(script.same_code, (code,))
                 its_globals = Call(script.script_globals, (its_globals,))
             else:
-                # Outside a job, a function is sent with its own globals. Omit `__name__`, or `torch.compile` would look
-                # up globals in the worker's `__main__` module, which holds the job's globals.
+                # This message is not a job, so the function gets its own copy of its globals. Omit `__name__` from the
+                # copy. Otherwise `torch.compile` would read the job's globals, from the worker's `__main__` module.
                 its_globals.pop("__name__", None)
         return make, (code, its_globals, *others), *rest
 
@@ -196,7 +198,7 @@ def is_loaded_by_path(name: str | None) -> bool:
 
 
 def _known(place: int) -> Any:
-    """Stand in for a `Known` object in a pickle."""
+    """Stand in for `Known.things[place]` in a pickle."""
     raise AssertionError("`_Unpacker` replaces this function")
 
 
@@ -262,9 +264,10 @@ def is_own_generator(thing: object) -> bool:
 
 
 def reduce_generator(thing: object) -> Any:
-    """Pickle a library's global random generator by name, so that a worker uses its own, which the pool seeds.
+    """Pickle a library's global random generator by name.
 
-    Warn about any other random generator, because all its copies would produce the same numbers.
+    A worker then uses its own global generator, which the pool seeds. Warn about any other random generator, because
+    all its copies would produce the same numbers.
     """
     if not _is_generator(thing):
         return NotImplemented

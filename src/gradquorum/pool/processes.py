@@ -3,7 +3,7 @@
 The *chief* is the user's process. It talks to each worker over a non-blocking socket, so no worker can block the chief.
 Workers are forked from the *template*, a helper process that has already imported the modules that they need.
 
-A worker's replacement reuses the worker's number, so the template identifies processes by a unique `serial` instead.
+A restarted worker keeps its worker number. The template therefore identifies each process by a unique `serial` number.
 """
 
 from __future__ import annotations
@@ -64,7 +64,8 @@ class _Template:
         # `control` carries commands. `lifeline` carries nothing: when it closes, the template and its workers die.
         (self._control, control), (self._lifeline, lifeline) = _socket_pair(socket.SOCK_SEQPACKET), _socket_pair()
         self._control.settimeout(_TEMPLATE_SECONDS)
-        # `unbound` and dropping `BINDING_VARIABLES` keep the workers from inheriting OpenMP's pinning to cores.
+        # The workers must not inherit OpenMP's pinning to cores. So omit the environment variables that request it, and
+        # unpin this thread with `unbound` while it starts the template.
         inherited = {name: value for name, value in os.environ.items() if name not in BINDING_VARIABLES}
         with control, lifeline, unbound():
             arguments = control.fileno(), lifeline.fileno(), list(modules)
@@ -83,7 +84,7 @@ class _Template:
         socket.send_fds(self._control, [COMMAND.pack(serial, 1)], [connection.fileno()], socket.MSG_NOSIGNAL)
 
     def stop(self, serial: int) -> int:
-        """Ask the template to kill a worker, and return its exit code. Raise `OSError` if the template has died."""
+        """Have the template kill a worker. Return the worker's exit code. Raise `OSError` if the template has died."""
         self._control.send(COMMAND.pack(serial, 0), socket.MSG_NOSIGNAL)
         while reply := self._control.recv(COMMAND.size):
             stopped, code = COMMAND.unpack(reply)
@@ -167,7 +168,7 @@ class ProcessBackend(AbstractBackend):
         context = None
         if request.job is not None:
             # A job is the code and data of a training loop. To load it, the worker needs the chief's current import
-            # path and directory. `own_routes` tells the worker how to connect to the chief's accumulator servers.
+            # path and directory. `own_routes` tells the worker how to reach the accumulators that the chief shares.
             context = _import_path(), _working_directory(), dict(own_routes)
         pieces = encode_in_pieces((context, request))
         connection = self._connections[worker]

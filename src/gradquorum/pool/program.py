@@ -1,12 +1,14 @@
 """Copies the global variables of the user's modules to the workers of a pool.
 
-The user's process is called the *chief*. A worker imports the user's modules afresh, so it misses later assignments in
-the chief, such as ``config.dropout = 0.1``. The chief sends the values that differ, and warns if one cannot be sent.
+The chief is the user's own process. A worker imports the user's modules afresh, so it misses later assignments in the
+chief, such as ``config.dropout = 0.1``. The chief sends the values that differ, and warns if one cannot be sent.
+Functions and class attributes also count as variables. The chief sends the modules' source code too.
 
-The exchange happens once per *job*, the pickled code and data for one training loop. The worker gets an `Outline` with
-the job. Unpickling the job imports some of the user's modules, and the worker answers with a `Survey`: a digest
-(checksum) of each of their variables. The chief replies with an `Update`. If the update imports more modules, the
-worker surveys those modules too. A `Dialect` holds the pickling options that both sides use for the job.
+A *job* is the pickled code and data for one training loop. For each job:
+
+1. The chief sends the job and an `Outline`. The worker unpickles the job, which imports some of the user's modules.
+2. The worker sends a `Survey`, with a digest (checksum) of each variable in those modules.
+3. The chief replies with an `Update`. If unpickling the update imports more modules, steps 2 and 3 repeat.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from gradquorum.core.errors import level_of_caller
-from gradquorum.pool.pickling import PLAIN, Dialect, is_loaded_by_path, is_own_generator, unpack
+from gradquorum.pool.pickling import PLAIN, PicklingRules, is_loaded_by_path, is_own_generator, unpack
 from gradquorum.pool.sources import IMPORTER, Source, read_sources, users_modules
 from gradquorum.pool.variables import Digest, Name, VariablePacker, digest_of, variables_of
 
@@ -47,9 +49,9 @@ class Value(NamedTuple):
     digest: Digest | None
     content: bytes
     is_definition: bool
-    """Whether `content` holds the code of the function that was defined under the variable's name, as in ``def name``.
+    """Whether `content` holds the code of the function that was defined under this variable's name.
 
-    All other pickles refer to that function only by name.
+    After ``def f`` and ``g = f``, only the pickle of ``f`` holds the code. That of ``g`` refers to ``f`` by name.
     """
     refers_to_job: bool
     """Whether the value refers to a part of the job, such as the model."""
@@ -67,8 +69,8 @@ class Update(NamedTuple):
 class _DigestCache:
     """A lazy cache of variable digests. It hashes each object only once, even if several variables refer to it."""
 
-    def __init__(self, dialect: Dialect) -> None:
-        self.dialect = dialect
+    def __init__(self, rules: PicklingRules) -> None:
+        self.rules = rules
         self.values: dict[Name, object] = {}
         self._modules: dict[str, dict[Name, Digest | None]] = {}
         self._digests: dict[int, Digest | None] = {}
@@ -79,7 +81,7 @@ class _DigestCache:
             self.values.update(values)
             for value in values.values():
                 if id(value) not in self._digests:
-                    self._digests[id(value)] = digest_of(value, self.dialect)
+                    self._digests[id(value)] = digest_of(value, self.rules)
             self._modules[module] = {name: self._digests[id(value)] for name, value in values.items()}
         return self._modules[module]
 
@@ -90,18 +92,18 @@ class ChiefProgram:
     def __init__(self) -> None:
         self._sources: dict[str, Source] = {}
         self._sent: dict[Name, Value] = {}
-        """The values sent so far. A worker that joins later gets these, even if the loop has changed a variable."""
+        """The values sent so far. A worker that joins later gets these, even if training has changed a variable."""
         self._warned: set[Name] = set()
         self._warnings: list[str] = []
         self.begin(PLAIN)
 
-    def begin(self, dialect: Dialect) -> None:
+    def begin(self, rules: PicklingRules) -> None:
         """Start a new job."""
         own = read_sources()
-        # Keep the order of `sys.modules`, so that workers reload modules in the same order as the chief did.
+        # Workers reload any modules that the chief has reloaded. Keep the order of `sys.modules` for those reloads.
         self._sources = {name: source for name, source in self._sources.items() if name not in own} | own
         self._outline = Outline(list(sys.argv), frozenset(users_modules()), {})
-        self._cache = _DigestCache(dialect)
+        self._cache = _DigestCache(rules)
         self._packed: dict[int, Value] = {}
         """This job's pickled values by `id`, so that two names for one object also share one object in the worker."""
 
@@ -152,13 +154,14 @@ class ChiefProgram:
     def _pack(self, name: Name, thing: object, digest: Digest | None) -> Value:
         if is_own_generator(thing):
             raise TypeError("copies of a random generator would all repeat the same draws")
-        packer = VariablePacker(name, self._cache.dialect)
+        packer = VariablePacker(name, self._cache.rules)
         packer.dump(thing)
-        if packer.is_definition and packer.refers_to_job:  # The function and the job would each need the other first.
+        # Workers must be able to unpickle a function before the job, so the function cannot refer to the job.
+        if packer.is_definition and packer.refers_to_job:
             raise TypeError("this function refers to the pool's model, for example as a default argument")
         if packer.has_generator:
             self._queue_warning(name, "holds a random generator, whose copies in the workers all repeat the same draws")
-        present = digest_of(thing, self._cache.dialect)
+        present = digest_of(thing, self._cache.rules)
         if present != digest:
             self._queue_warning(
                 name, "has changed during the loop, and only workers that start from now on get the new value"
@@ -186,8 +189,8 @@ class WorkerProgram:
     """The worker's side of the synchronization.
 
     Attributes:
-        unsurveyed: the names of the chief's modules that this job's surveys have not included, because the worker has
-            not imported them yet.
+        unsurveyed: the names of the chief's modules that have not been surveyed for this job. A module is surveyed only
+            after the worker has imported it.
     """
 
     def __init__(self) -> None:
@@ -208,11 +211,11 @@ class WorkerProgram:
         self.unsurveyed = set(outline.modules)
         IMPORTER.adopt(outline.sources)
 
-    def survey(self, dialect: Dialect) -> Survey | None:
+    def survey(self, rules: PicklingRules) -> Survey | None:
         """Return a survey of newly imported modules and failed assignments, or None if there are none."""
         survey = Survey({}, self._failures)
         self._failures = {}
-        cache = _DigestCache(dialect)
+        cache = _DigestCache(rules)
         for module in sorted(self.unsurveyed & sys.modules.keys()):
             self.unsurveyed.remove(module)
             digests = cache.digests(module)
@@ -221,25 +224,25 @@ class WorkerProgram:
             return survey
         return None
 
-    def assign(self, values: Mapping[Name, Value], dialect: Dialect) -> None:
+    def assign(self, values: Mapping[Name, Value], rules: PicklingRules) -> None:
         """Set variables. The next survey reports those that could not be set."""
         loaded: dict[int, object] = {}
         for name, value in values.items():
             try:
                 if id(value) not in loaded:
-                    [loaded[id(value)]] = unpack(value.content, dialect.known)
+                    [loaded[id(value)]] = unpack(value.content, rules.known)
                 setattr(*name.locate(), loaded[id(value)])
             except Exception as error:
                 self._failures[name] = f"{type(error).__name__}: {error}"
                 continue
-            self._received[name] = {digest_of(loaded[id(value)], dialect): value.digest}
+            self._received[name] = {digest_of(loaded[id(value)], rules): value.digest}
             if value.refers_to_job:
                 self._referring_to_job.append(name)
 
     def delete(self, names: Iterable[Name]) -> None:
         """Delete variables."""
         for name in names:
-            with contextlib.suppress(AttributeError, TypeError):  # Its class may have been deleted already.
+            with contextlib.suppress(AttributeError, TypeError):  # An attribute's class may be gone already.
                 delattr(*name.locate())
 
     def release_job(self) -> None:
@@ -257,7 +260,8 @@ class WorkerProgram:
         if len(sys.modules) == self._num_modules:
             return {}
         self._num_modules = len(sys.modules)
-        # Skip modules loaded by path. Workers may load different files under one name, which would look like an edit.
+        # Skip modules that were loaded from an explicit path. Two workers may load different files under one module
+        # name. A worker that received the other's source would conclude that the module had changed, and reload it.
         sources = {
             name: source
             for name, source in read_sources().items()

@@ -3,7 +3,7 @@
 A *slot* is the index of a batch within its step. A slot is *open* until it has a result. To *repeat* a slow batch is to
 send it to an additional worker. The *job* is the code and data that a worker must load before it can compute batches.
 
-This module reads no clock and does no I/O; `Dispatcher` carries out its decisions.
+This module reads no clock and does no I/O. The caller, `Dispatcher` in dispatcher.py, carries out the decisions.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ from collections import Counter, deque
 from typing import NamedTuple
 
 MAX_DEATHS = 3
-"""Give up when this many workers die on one batch, or when one worker dies this often in a row during startup."""
+"""Give up after this many deaths on one batch, or after this many consecutive failures to start the same worker."""
 _FIRST_REPEAT_SECONDS = 5.0
 """How long to wait before repeating a batch, if no batch has finished yet and so the usual duration is unknown."""
 _SLACK = 0.002
 """Extra seconds to wait before repeating a batch. Without them, timing noise would trigger repeats of short batches."""
-_JOINED_SECONDS = 1.0
+_MAX_REQUEST_SECONDS = 1.0
 """The maximum total duration of the batches sent to a worker at once. Longer requests would balance the load poorly."""
 _HUNG_SECONDS = 10.0
-"""The minimum time that a worker may keep computing a batch that is no longer needed, before it counts as hung."""
+"""Once its batch is no longer needed, a worker gets at least this long to answer before it counts as hung."""
 _PREPARE_SECONDS = 600.0
 """The time that a worker may take to load a job, before it counts as hung."""
 
@@ -46,7 +46,10 @@ class PoolWorkerStats(NamedTuple):
 
 
 class Death(NamedTuple):
-    """Too many workers died on the batch in `slot`, or, if `slot` is None, before they could run any batch."""
+    """The reason to give up a step: too many workers died on the batch in `slot`.
+
+    If `slot` is None, one worker died too often while it was loading the job.
+    """
 
     slot: int | None
 
@@ -58,7 +61,7 @@ class _Work(NamedTuple):
     """The request's slots. There are none while the worker is loading the job."""
     began: float
     serial: int
-    """The serial number of the step, or of the job if the worker is being prepared."""
+    """The serial number of the step, or of the job if the worker is loading the job."""
 
 
 class Schedule:
@@ -76,7 +79,10 @@ class Schedule:
         """Idle workers that must be prepared before they get a slot."""
         self._working: dict[int, _Work] = {}
         self._hung_at: dict[int, float] = {}
-        """The time at which a busy worker counts as hung. A worker that is computing an open slot has no entry."""
+        """The time at which each busy worker counts as hung.
+
+        A worker that is computing an open slot has no time limit. If it is slow, its batch is repeated instead.
+        """
         self._job = self._step = 0
         self._jobs = [0] * num_workers
         """The job for which each worker was last prepared."""
@@ -86,7 +92,11 @@ class Schedule:
         self._early_deaths = Counter[int]()
         """How often each worker has died while being prepared, since the last result from any worker."""
         self._longest = 0.0
-        """The duration of the slowest request so far. A new worker may be as slow, for example if it compiles code."""
+        """The duration of the slowest request so far.
+
+        That request may have included one-time work, such as compilation, which a new worker must redo. So a worker
+        gets several times this long before it counts as hung.
+        """
         self._hangs = Counter[int]()
         """How often each worker was replaced as hung since its last result. Each replacement doubles its time limit."""
         self._open: dict[int, set[int]] = {}
@@ -104,7 +114,7 @@ class Schedule:
         return list(self._open)
 
     @property
-    def is_under_way(self) -> bool:
+    def is_in_progress(self) -> bool:
         """Whether any slot of the step has been assigned to a worker."""
         return bool(self._tries)
 
@@ -144,8 +154,8 @@ class Schedule:
     def _slots_per_request(self) -> int:
         """Return how many of the queued slots one worker should get at once."""
         share = min(math.ceil(len(self._queue) / len(self._jobs)), self._max_slots)
-        if share > 1 and share * self._median > _JOINED_SECONDS:
-            share = int(_JOINED_SECONDS / self._median)
+        if share > 1 and share * self._median > _MAX_REQUEST_SECONDS:
+            share = int(_MAX_REQUEST_SECONDS / self._median)
         return max(share, 1)
 
     def _start_hang_timers(self, workers: set[int], now: float) -> None:
@@ -207,7 +217,7 @@ class Schedule:
         return math.inf
 
     def wake_at(self) -> float:
-        """Return the next time at which `hand_out` or `hung` can return something, unless a worker answers earlier."""
+        """Return the time at which to call `hand_out` and `hung` again if no worker has answered by then."""
         return min(self._next_repeat() if self._idle else math.inf, *self._hung_at.values(), math.inf)
 
     def hung(self, now: float) -> list[int]:
@@ -264,14 +274,15 @@ class Schedule:
                 self._queue.append(slot)
 
     def replaced(self, worker: int, *, has_died: bool) -> Death | None:
-        """Record that a dead or stopped worker was replaced. Return a `Death` if the step should be given up."""
+        """Record that a dead or killed worker was replaced. Return a `Death` if the step should be given up."""
         awaited = self.awaited_slots(worker)
         work = self._working.pop(worker, None)
         if self._hung_at.pop(worker, None) is not None and not has_died:
             self._hangs[worker] += 1
         self._restarts[worker] += 1
         if has_died:
-            # Idle workers may have died too. Check them now, or their deaths would be blamed on their next batches.
+            # Idle workers may have died too. Preparing them again shows which are alive. Otherwise their deaths would
+            # be blamed on their next batches.
             self.prepare_again()
         if worker in self._idle:
             self._idle.remove(worker)

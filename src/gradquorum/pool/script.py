@@ -18,7 +18,7 @@ from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
 _script = ModuleType("__main__")
-"""In a worker, the globals of the script's functions. `torch.compile` looks them up in `sys.modules`."""
+"""In a worker, holds the script's globals. It is a module because `torch.compile` finds globals via `sys.modules`."""
 # These two caches give each job the same code objects and classes, so that `torch.compile` need not recompile.
 _codes: dict[tuple[str, CodeType], CodeType] = {}
 _classes: dict[str, type] = {}
@@ -53,13 +53,19 @@ def same_code(code: CodeType) -> CodeType:
 
 
 def keep_class(kind: type) -> None:
-    """Keep a script's class alive, so that cloudpickle reuses it for later jobs. One class is kept per name."""
+    """Keep a script's class alive for later jobs. One class is kept per name.
+
+    cloudpickle reuses a class that it has already unpickled, but only while that class is alive.
+    """
     if kind.__module__ == "__main__":
         _classes[kind.__qualname__] = kind
 
 
 def cache_source_lines(file: str, lines: list[str]) -> None:
-    """Make tracebacks and `inspect` show these lines for a file, which may have changed or be a notebook cell."""
+    """Make tracebacks and `inspect` show `lines` as the source of `file`.
+
+    They cannot rely on the file on disk: it may have been edited, and a notebook cell has no file.
+    """
     linecache.cache[file] = sum(map(len, lines)), None, lines, file
 
 

@@ -4,8 +4,9 @@ The *chief*, the user's process, reads each file once. So all workers run the sa
 during training.
 
 The chief may have changed a module's global variables since importing the module. `program.py` copies these changes
-to a worker before its first batch of a loop, but only for the modules that the worker has imported by then. If the
-worker imports another module during a batch, `Importer` interrupts the batch with `LateImport`.
+to a worker at the start of each training loop, but only for the modules that the worker has imported by then. User
+modules that only the chief has imported are *watched*. If the worker imports one during a batch, `Importer` interrupts
+the batch with `LateImport`, so that the chief can send its changes first.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from types import CodeType, ModuleType
 from typing import NamedTuple
 
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.pool.installed import is_users
+from gradquorum.pool.installed import is_user_source
 from gradquorum.pool.script import cache_source_lines
 
 
@@ -43,7 +44,7 @@ def users_modules() -> dict[str, ModuleType]:
         name: module
         for name, module in sys.modules.copy().items()
         if type(module) is ModuleType
-        and is_users(vars(module).get("__file__"))
+        and is_user_source(vars(module).get("__file__"))
         and module.__name__ == name != "__main__"
     }
 
@@ -77,7 +78,7 @@ class Importer:
     def __init__(self) -> None:
         self.sources: dict[str, Source] = {}
         self._watched: Collection[str] = ()
-        """The names of the *watched* modules, whose import raises `LateImport`."""
+        """The names of the watched modules, whose import raises `LateImport`."""
         self._thread: int | None = None
         """The id of the thread that computes a batch. It is None between batches, and while a watched module loads."""
         self._late: list[ModuleType] = []
@@ -98,7 +99,8 @@ class Importer:
             return None
         file = self.sources[name].path
         if not os.path.exists(file):
-            # On another machine the module may be at a different path, next to the data files that it reads.
+            # On another machine, the module may be at a different path. Use that path as `__file__`, so that the module
+            # can find the data files next to it.
             file = getattr(PathFinder.find_spec(name, path), "origin", None) or file
         return importlib.util.spec_from_file_location(name, file, loader=_Loader(name, file))
 
@@ -122,10 +124,9 @@ class Importer:
 
     @contextlib.contextmanager
     def importing(self, module: ModuleType) -> Iterator[None]:
-        """Return a context manager around running a module's code. If the module is watched, it raises on exit.
+        """Return a context manager around a module's code. On exit, raise `LateImport` if the module is watched.
 
-        The exception is `LateImport`. Imports nested inside a watched module do not raise, because that would leave the
-        outer module half executed.
+        Imports nested inside a watched module do not raise, because that would leave the outer module half executed.
         """
         if self._thread != threading.get_native_id() or module.__name__ not in self._watched:
             yield

@@ -1,6 +1,7 @@
 """A breakdown of a worker pool's step time, and an estimate of the speedup from more workers.
 
-All times are measured in the chief, the process that runs the user's loop.
+A step consists of one or more batches, which the workers compute in parallel. All times are measured in the chief, the
+process that runs the user's loop.
 """
 
 from __future__ import annotations
@@ -31,8 +32,8 @@ class PoolStats(dict[int, PoolWorkerStats]):
             step that failed or whose loop body did not finish.
         seconds: the mean time per step in each phase: ``"loader"``, ``"computing"``, ``"moving"`` (transferring
             batches and rows) and ``"body"`` (the body of your loop).
-        max_speedup: an upper bound on the speedup if each batch of a step had its own worker and its own core. None
-            until a step has been timed.
+        max_speedup: an upper bound on the speedup over the current pool, if each batch of a step had its own worker and
+            its own core. None until a step has been timed.
         max_speedup_if_split: the same bound if a step's examples could be split into any number of batches.
     """
 
@@ -52,7 +53,7 @@ class PoolStats(dict[int, PoolWorkerStats]):
         if self.max_speedup is None:
             return ["no step has been timed yet"]
         total = sum(self.seconds.values())
-        lines = [f"mean step of {self.num_steps}: {duration(total)}"]
+        lines = [f"mean over {self.num_steps} steps: {duration(total)}"]
         for phase, seconds in self.seconds.items():
             lines.append(f"  {_LABELS[phase]:<24}  {duration(seconds):>9}  {seconds / total:4.0%}")
         lines.append(
@@ -63,7 +64,7 @@ class PoolStats(dict[int, PoolWorkerStats]):
 
 
 class StepClock:
-    """Attributes all of a step's time to phases."""
+    """Times the phases of each step. Every moment of a step belongs to exactly one phase."""
 
     def __init__(self, num_workers: int) -> None:
         self._num_workers = num_workers
@@ -86,7 +87,7 @@ class StepClock:
         self._workers_seconds = 0.0
         """The time from sending the first batch to getting the last result. It can overlap the loader's time."""
         self._chief_cpu_seconds = 0.0
-        """The chief's CPU time while it waits for the workers. More workers cannot shorten that."""
+        """The CPU time that the chief itself uses in the "computing" phase. More workers cannot reduce it."""
 
     def enter(self, phase: Phase) -> None:
         """End the current phase, and start `phase`."""

@@ -1,7 +1,7 @@
 """The template process, a fork server for a pool's workers. It imports the frameworks once, so workers start quickly.
 
 The template is a fresh interpreter that computes nothing, so it has no threads or locks that a fork could break. It
-never imports the main module of the *chief*, the user's process.
+never imports the main module of the *chief*, the user's process, so the user's script does not run a second time.
 
 The template and its workers form a process group. When the chief dies, its end of the `lifeline` socket closes, and the
 kernel then kills the whole group.
@@ -109,7 +109,7 @@ def _run_worker(connection: socket.socket) -> NoReturn:
             if os.sched_getscheduler(0) == os.SCHED_OTHER:
                 os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
         worker = Worker()
-        with contextlib.suppress(ConnectionError, MemoryError):  # The chief reports this worker's death.
+        with contextlib.suppress(ConnectionError, MemoryError):  # No traceback: the chief reports the worker's exit.
             while True:
                 context, request = decode(_read(connection, LENGTH.unpack(_read(connection, LENGTH.size))[0]))
                 if context is not None:
@@ -132,7 +132,10 @@ def _read(connection: socket.socket, num_bytes: int) -> bytes:
 
 
 def _adopt_context(path: list[str], folder: str, routes: dict[str, Route]) -> None:
-    """Adopt the chief's `sys.path` and working directory. `routes` locates the accumulator servers in the chief."""
+    """Adopt the chief's `sys.path` and working directory.
+
+    `routes` tells this worker how to connect to the accumulator servers that run in the chief's process.
+    """
     follow_routes(routes)
     sys.path[:] = path
     importlib.invalidate_caches()

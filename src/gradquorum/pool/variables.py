@@ -3,7 +3,8 @@
 A worker pool computes gradients in other processes. `program.py` uses this module to find the variables whose values
 differ between the user's process and a worker, and to send those variables to the worker.
 
-A *job* is the code and data for one training loop. A `Dialect` holds the job's pickling rules.
+A *job* is the code and data for one training loop. Both processes already have the job's objects, such as the model.
+`PicklingRules.known` gives each of these objects an index, so that a variable's pickle can refer to them by index.
 """
 
 from __future__ import annotations
@@ -25,11 +26,11 @@ from typing import Any, NamedTuple
 import cloudpickle
 import numpy as np
 
-from gradquorum.pool.installed import is_users
+from gradquorum.pool.installed import is_user_source
 from gradquorum.pool.pickling import (
     Call,
-    Dialect,
     Packer,
+    PicklingRules,
     is_importable,
     is_own_generator,
     reduce_generator,
@@ -95,7 +96,7 @@ def _members(kind: type) -> dict[str, object]:
 
 
 def _module_name_of(function: FunctionType) -> str | None:
-    """Return the name of the module whose globals a function uses, if a worker can import it."""
+    """Return the name of the module whose globals a function uses, or None if a worker cannot import that module."""
     name: str = function.__globals__.get("__name__", "__main__")
     if name == "__main__" or name in cloudpickle.list_registry_pickle_by_value():
         return None
@@ -119,12 +120,12 @@ def _reduce_mapped(thing: Any) -> Any:
 # Comparing
 
 
-def digest_of(value: object, dialect: Dialect) -> Digest | None:
-    """Return a digest for comparing a value between processes, or None if the value cannot be read."""
+def digest_of(value: object, rules: PicklingRules) -> Digest | None:
+    """Return a digest for comparing a value between processes, or None if pickling it for the digest fails."""
     for is_fast in True, False:  # Pickle's fast mode fails for lists and dicts that contain themselves.
         with contextlib.suppress(Exception):
             checksum = _Checksum(is_fast)
-            _Digester(checksum, dialect).dump(value)
+            _Digester(checksum, rules).dump(value)
             return checksum.length, checksum.crc
     return None
 
@@ -150,15 +151,16 @@ class _Checksum:
 class _Digester(pickle.Pickler):
     """Pickles a description of a value, only for its checksum. An unpicklable part is described by its type."""
 
-    def __init__(self, checksum: _Checksum, dialect: Dialect) -> None:
+    def __init__(self, checksum: _Checksum, rules: PicklingRules) -> None:
         super().__init__(checksum, protocol=5, buffer_callback=checksum.add_array)
         self.fast = checksum.is_fast
-        self._dialect = dialect
+        self._rules = rules
         self._seen: dict[int, tuple[int, object]] = {}
         """The serial number of each visited object. Holding the object keeps its `id` from being reused."""
 
     def reducer_override(self, thing: Any) -> Any:
-        if thing is tuple:  # Every result below contains the class `tuple`, so describing it would recurse.
+        # Every description is pickled as a call of `tuple`, so describing the class `tuple` would recurse forever.
+        if thing is tuple:
             return NotImplemented
         if id(thing) in self._seen:
             return tuple, (self._seen[id(thing)][0],)
@@ -172,8 +174,8 @@ class _Digester(pickle.Pickler):
 
     def _describe(self, thing: Any) -> Any:
         """Return the parts of an object that determine whether it is equal in two processes."""
-        if id(thing) in self._dialect.known.places:  # Both processes have this object, so its index identifies it.
-            return "known", self._dialect.known.places[id(thing)]
+        if id(thing) in self._rules.known.places:  # Both processes have this object, so its index identifies it.
+            return "known", self._rules.known.places[id(thing)]
         if isinstance(thing, type):
             if is_importable(thing):
                 return thing.__module__, thing.__qualname__
@@ -192,7 +194,7 @@ class _Digester(pickle.Pickler):
         return *reduced[:3], *[list(items or ()) for items in reduced[3:5]]
 
     def _reduce(self, thing: Any) -> Any:
-        for reduce in reduce_special, _reduce_mapped, _reduce_global_generator, self._dialect.reduce:
+        for reduce in reduce_special, _reduce_mapped, _reduce_global_generator, self._rules.reduce:
             if (reduced := reduce(thing)) is not NotImplemented:
                 return reduced
         if type(thing) in Packer.dispatch_table:
@@ -201,9 +203,9 @@ class _Digester(pickle.Pickler):
 
 
 def _describe_function(function: FunctionType) -> tuple[object, ...]:
-    """Return the parts of a function to compare. A library's function is compared mainly by name, others by code."""
+    """Return the parts of a function to compare: the name for most library functions, and otherwise the code."""
     module_name = _module_name_of(function)
-    if module_name is not None and not is_users(function.__globals__.get("__file__")):
+    if module_name is not None and not is_user_source(function.__globals__.get("__file__")):
         # Omit the closure. A library's decorator may keep caches in it, which can differ harmlessly.
         wrapped = vars(function).get("__wrapped__")
         if wrapped is not None or is_importable(function):
@@ -243,17 +245,17 @@ class VariablePacker(Packer):
     """Pickles the value of one variable.
 
     Attributes:
-        is_definition: whether the value holds the function that was defined under the variable's name. If so, this
-            pickle contains the function's code. All other pickles refer to the function by name.
+        is_definition: whether this pickle defines a function. The code of ``def f`` is pickled only for the variable
+            ``f``. The pickles of all other variables refer to that function by name.
         refers_to_job: whether the value refers to a part of the job, such as the model.
         has_generator: whether the value holds a random generator that the user created. The pool seeds only the global
-            generators.
+            generators, so the workers' copies of the user's generator would all repeat the same draws.
     """
 
-    def __init__(self, name: Name, dialect: Dialect) -> None:
-        super().__init__(dialect.known)
+    def __init__(self, name: Name, rules: PicklingRules) -> None:
+        super().__init__(rules.known)
         self._name = name
-        self._reduce = dialect.reduce
+        self._reduce = rules.reduce
         self.is_definition = False
         self.refers_to_job = False
         self.has_generator = False
@@ -268,14 +270,14 @@ class VariablePacker(Packer):
                 return reduced
         return super().reducer_override(thing)
 
-    def _goes_by_name(self, function: Any) -> bool:
+    def _is_pickled_by_name(self, function: Any) -> bool:
         if self._name.defines(function):
             self.is_definition = True
             return False
-        return super()._goes_by_name(function)
+        return super()._is_pickled_by_name(function)
 
     def _copy_function(self, function: FunctionType) -> Any:
-        """Pickle a module's function so that it uses that module's globals in the worker, rather than a copy."""
+        """Pickle a function without a copy of its globals. In the worker, it uses the globals of its module."""
         module_name = _module_name_of(function)
         if module_name is None:
             return super()._copy_function(function)

@@ -4,6 +4,8 @@ A worker answers each request once, in order. It first loads a *job*, the code a
 runs *tasks*, one per batch. The global variables of the user's modules must have the same values as in the chief. So
 before the first task, the worker sends their checksums in a `Survey`. The chief replies with an `Update`, which holds
 the values that differ.
+
+With ``num_workers=0``, a single worker runs inside the chief's process.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.pool.pickling import PLAIN, Dialect, Packer, unpack
+from gradquorum.pool.pickling import PLAIN, Packer, PicklingRules, unpack
 from gradquorum.pool.program import Outline, Survey, Update, WorkerProgram
 from gradquorum.pool.script import clear_script
 from gradquorum.pool.sources import IMPORTER, LateImport, Source
@@ -44,21 +46,27 @@ class Task(NamedTuple):
 
     @property
     def slot(self) -> int:
-        """The task's index within its step. The accumulator gets this index as the worker's id."""
+        """The task's index within its step.
+
+        The gradient is submitted with this index as its worker id. The accumulator accepts one gradient per worker id
+        and step, so a batch counts only once, even if two workers run it.
+        """
         return self.seed[2]
 
 
 class Parcel:
-    """Serialized data that many workers need. It is sent once per worker, or on Ray once per node.
+    """Serialized data that many workers need, such as a job or a model's buffer.
+
+    A parcel is sent once per worker, or on Ray once per node.
 
     Attributes:
         content: pickled objects. For a worker that runs inside the chief, this may be the job object itself.
-        dialect: if the parcel holds a job, the chief's rules for pickling the variables of the user's modules.
+        rules: if the parcel holds a job, the chief's rules for pickling the variables of the user's modules.
         reference: the Ray object reference of the content, once it has been sent.
     """
 
-    def __init__(self, content: Any, dialect: Dialect = PLAIN) -> None:
-        self.dialect = dialect
+    def __init__(self, content: Any, rules: PicklingRules = PLAIN) -> None:
+        self.rules = rules
         self.content = content
         self.reference: Any = None
 
@@ -79,7 +87,7 @@ class Request(NamedTuple):
     An `Update` comes in an otherwise empty request. It resumes the request that the worker answered with a `Survey`.
     """
     further: Sequence[Task] = ()
-    """More tasks of the same step. The worker may stop before any of them."""
+    """More tasks of the same step. The worker runs them in order, and may stop early."""
 
 
 class WorkerTraceback(Exception):
@@ -150,7 +158,7 @@ class AbstractJob(ABC):
         """Load a parcel."""
         raise AssertionError(f"this job has no parcel {key!r}")
 
-    def dialect(self) -> Dialect:
+    def rules(self) -> PicklingRules:
         """Return the rules for pickling the variables of the user's modules."""
         return PLAIN
 
@@ -229,10 +237,10 @@ class Worker:
             assert self._loading is not None
             request = self._loading
             self._program.delete(program.deleted)
-            self._program.assign(program.definitions, self._dialect())
-            if program.definitions:  # The job may still refer to the functions that were just replaced.
+            self._program.assign(program.definitions, self._rules())
+            if program.definitions:  # Reload the job, because it may refer to functions that were just replaced.
                 self._load(request)
-            self._program.assign(program.values, self._dialect())
+            self._program.assign(program.values, self._rules())
             if self._load_error is not None:
                 self._load(request)
         else:
@@ -240,16 +248,16 @@ class Worker:
             if program is not None:
                 self._program.begin(program)
             self._load(request)
-        if survey := self._program.survey(self._dialect()):
+        if survey := self._program.survey(self._rules()):
             return Answer(survey=survey)
         self._loading = None
         if self._load_error is not None:
             raise self._load_error
         return self._run(request)
 
-    def _dialect(self) -> Dialect:
+    def _rules(self) -> PicklingRules:
         if isinstance(self._job, AbstractJob):
-            return self._job.dialect()
+            return self._job.rules()
         return PLAIN
 
     def _load(self, request: Request) -> None:

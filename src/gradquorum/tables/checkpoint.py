@@ -1,12 +1,13 @@
 """The files of a parameter checkpoint: the rows with their optimizer state, and a manifest that lists the files.
 
 Each table is saved in one or more files, its *parts*. A part holds some ids, their rows, and their optimizer state.
-The rows and each array of optimizer state are called *columns*.
+A *column* is one array with an entry per id: either the rows, or one kind of optimizer state, such as momentum.
 
 On a cluster, the tables are divided among processes, the *shards*. Each shard writes and reads only its share of ids.
 
-The checkpoint of a PyTorch model also stores all of the model's other arrays, which are called `rest`. Large arrays in
-`rest` are split over several files.
+A PyTorch model's embedding is saved as a table if it is sharded or keyed. So are most embeddings with sparse gradients.
+All other arrays, including the other embeddings, are called `rest`. A
+large tensor in `rest` is *split*: it is saved in one or more files of its own.
 
 ``docs/formats.md`` describes the format, and `folder.py` describes the sequence of a save.
 """
@@ -42,16 +43,16 @@ HALF_WRITTEN = ".gradquorum-parameters.tmp"
 """The suffix of temporary files. It differs from that of accumulator checkpoints, which may share the folder."""
 _SHARE_THE_FOLDER = "on a cluster all nodes must reach the folder, so put it on a shared file system"
 _PART_BYTES = 64_000_000 - (1 << 16)
-"""The maximum size of the arrays in one file. The remainder of the 64 MB is reserved for the header."""
+"""The maximum size of the arrays in one part. It leaves room for the header within a file size of 64 MB."""
 _PART_ROWS = 1 << 20
 """The maximum number of rows in one file, which bounds the temporary id arrays when rows are narrow."""
 _PIECE_BYTES = 1 << 19
 """The size of the pieces in which a file's rows are copied into a table."""
 SPLIT_BYTES = 1 << 20
-"""An array in `rest` is split from this size on, if it holds a tensor's bytes: a uint8 array named "0", "1", etc."""
+"""The minimum size at which an array in `rest` is split, if it holds the raw bytes of a PyTorch tensor."""
 _SPLIT_PART_BYTES = 16_000_000
 TABLE_PREFIX = "table:"
-"""The name prefix of the embedding weights in `rest`, by which `gq.load_tables` finds them. They are always split."""
+"""The name prefix that lets `gq.load_tables` find the embeddings in `rest`. They are split even if they are small."""
 
 _Count = Annotated[int, msgspec.Meta(ge=0)]
 
@@ -76,7 +77,10 @@ class Part(msgspec.Struct, omit_defaults=True):
     file: Annotated[str, msgspec.Meta(pattern=rf"\A{PART_NAME}\Z")]
     checksum: str
     shard: tuple[int, int] | None = None
-    """The writer's shard index and the number of shards, if ids are sharded by hash. Other shards can skip the file."""
+    """`(shard index, number of shards)` of the shard that wrote the file, if ids are sharded by hash.
+
+    If a load also shards by hash, with as many shards, only the shard with this index reads the file.
+    """
 
 
 class SavedTable(msgspec.Struct, omit_defaults=True):
@@ -92,7 +96,7 @@ class SavedTable(msgspec.Struct, omit_defaults=True):
     keying: Keying | None = None
     """The settings of a keyed (hash) table, which adds a row for each new id. None for a fixed-size table."""
     clock: Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)] = 0
-    """The number of updates to a keyed table. An id's age is the number of updates since that id was last updated."""
+    """The number of updates to a keyed table. It is the time base for evicting ids that are no longer updated."""
 
     def __post_init__(self) -> None:
         if (self.shape[0] < 0) != (self.keying is not None):
@@ -178,7 +182,10 @@ def write_tables(tables: Mapping[str, Storable], folder: str) -> dict[str, Saved
 
 
 def write_table(folder: str, table: Storable, layout: TableLayout) -> SavedTable:
-    """Write the table's columns that appear in `layout` to new files, and return the table's manifest entry."""
+    """Write a table to new files, and return its manifest entry.
+
+    `layout` describes what to save. It may omit optimizer state that `table.layout` has.
+    """
     (shape, dtype), _, share, keying = layout
     saved = SavedTable(shape, cast(Any, dtype.name), layout.kind, table.num_updates, [], keying=keying)
     saved.num_nonfinite = 0
@@ -206,6 +213,7 @@ def write_rest(folder: str, arrays: Mapping[str, NDArray[Any]], manifest: Manife
         return Part(file, _write(folder, file, content, format=f"{_FORMAT}.rest"))
 
     for name, array in arrays.items():
+        # The raw bytes of PyTorch tensors are uint8 arrays named "0", "1", etc.
         is_large = name.isdigit() and array.dtype == np.uint8 and array.nbytes >= SPLIT_BYTES
         if is_large or name.startswith(TABLE_PREFIX):
             parts = [write({"rows": array[at]}) for at in slices(len(array), _SPLIT_PART_BYTES // array[0].nbytes)]
@@ -289,10 +297,11 @@ def verify_tables(tables: Mapping[str, Storable], folder: str, manifest: Manifes
     """
     for name, table in tables.items():
         if isinstance(table, KeyedTable):
-            counts = Counter[bool]()  # Counts ids with and without a row. An id gets a row once seen often enough.
+            # Count the ids with a row (True) and the ids that have not yet been seen often enough to get one (False).
+            counts = Counter[bool]()
             for piece in _read_pieces(folder, manifest.tables[name], table.layout):
                 counts["rows" in piece] += len(piece["ids"][table.layout.share.find(piece["ids"])])
-            table.reserve_anew(counts.total(), counts[True])
+            table.reserve_for_clear(counts.total(), counts[True])
             continue
         share, slots = table.layout.share, Slots(table.layout.spec.shape[0], table.layout.share)
         seen, num_ids = np.zeros(math.ceil(len(slots) / 8), np.uint8), 0  # One bit per row of this share.

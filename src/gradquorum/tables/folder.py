@@ -78,7 +78,9 @@ def save(
     is_automatic: bool,
     rest: Mapping[str, NDArray[Any]] | None = None,
 ) -> None:
-    """Replace the checkpoint in a folder, creating the folder if necessary. Decorate callers with `waiting_for_lock`.
+    """Replace the checkpoint in a folder, creating the folder if necessary.
+
+    This raises `_Busy` if the folder is locked. Decorate the caller with `waiting_for_lock` to wait instead.
 
     Args:
         folder: the checkpoint folder.
@@ -90,8 +92,8 @@ def save(
         rest: other arrays to save with the tables, such as a model's dense parameters.
 
     Raises:
-        OSError: the checkpoint could not be written, or the save was rejected with `CheckpointError`. The old
-            checkpoint is unchanged.
+        OSError: the checkpoint could not be written, or an automatic save was rejected (the subclass
+            `CheckpointError`). The old checkpoint is unchanged.
     """
     os.makedirs(folder, exist_ok=True)
     sync_folder(os.path.dirname(folder))
@@ -100,7 +102,7 @@ def save(
             _own_manifest(folder, history)
         is_first = not has_checkpoint(folder)
         if is_first:
-            _set_orphans_aside(folder)
+            _rename_orphans(folder)
         _remove_unlisted(folder, is_first)  # Free the disk space of any save that was killed.
         try:
             with replacing(os.path.join(folder, MANIFEST), suffix=HALF_WRITTEN) as file:
@@ -123,7 +125,8 @@ def check_can_save(folder: str, settings: Settings, history: History, write: Cal
         _own_manifest(folder, history)
         write()
     needed = sum(TableLayout(spec, settings.optimizers[name]).num_bytes for name, spec in settings.tables.items())
-    if needed > (free := shutil.disk_usage(folder).free):  # Only warn: a file system may compress or report no size.
+    # This is only a warning, because some file systems compress data, and some do not report their free space.
+    if needed > (free := shutil.disk_usage(folder).free):
         _logger.warning(
             "%s has %d bytes free, and a save needs at least %d: free some disk space", folder, free, needed
         )
@@ -179,11 +182,11 @@ def _half_written_in(folder: str) -> list[str]:
     return [name for name in os.listdir(folder) if name.endswith(HALF_WRITTEN)]
 
 
-def _remove_unlisted(folder: str, may_have_none: bool) -> None:
+def _remove_unlisted(folder: str, missing_ok: bool) -> None:
     """Delete temporary files, and row files that the manifest does not list.
 
-    If the manifest is missing or unreadable, no row files are deleted. The exception is a folder's first save, which
-    sets `may_have_none`: a missing manifest then counts as empty.
+    If the manifest is unreadable or missing, all row files are kept. With `missing_ok`, a missing manifest counts as
+    empty instead, so all row files are deleted. A folder's first save uses this option.
     """
     with contextlib.suppress(OSError, InvalidArgumentError):
         rows = _row_files_in(folder)
@@ -192,13 +195,14 @@ def _remove_unlisted(folder: str, may_have_none: bool) -> None:
         for name in _half_written_in(folder):
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(os.path.join(folder, name))
-        listed = set() if may_have_none and not has_checkpoint(folder) else read_manifest(folder).files
+        listed = set() if missing_ok and not has_checkpoint(folder) else read_manifest(folder).files
         for name in set(rows) - listed:
             os.unlink(os.path.join(folder, name))
 
 
-def _set_orphans_aside(folder: str) -> None:
-    """Preserve row files that have no manifest by renaming them, unless an interrupted first save wrote them."""
+def _rename_orphans(folder: str) -> None:
+    """Rename the row files of a folder that has no manifest, so that they are not deleted as leftovers."""
+    # If there is a temporary manifest, the row files come from an interrupted first save, and may be deleted.
     if not _half_written_in(folder):
         for name in _row_files_in(folder):
             os.rename(os.path.join(folder, name), os.path.join(folder, name + _ORPHAN_SUFFIX))
@@ -222,9 +226,9 @@ def can_resume(folder: str) -> bool:
 
 @contextlib.contextmanager
 def opened(folder: str, settings: Settings | None) -> Iterator[Manifest]:
-    """Lock the folder for reading and yield its manifest. Decorate callers with `waiting_for_lock`.
+    """Lock the folder for reading and yield its manifest. If `settings` is given, the checkpoint must match its tables.
 
-    If `settings` is given, the checkpoint must match its tables.
+    This raises `_Busy` if a save holds the lock. Decorate the caller with `waiting_for_lock` to wait instead.
 
     Raises:
         InvalidArgumentError: the checkpoint is corrupt, has another format, or does not match the tables.
@@ -260,7 +264,7 @@ def _locked(folder: str, shared: bool) -> Iterator[None]:
 def waiting_for_lock(function: Callable[P, R]) -> Callable[P, R]:
     """Decorate a function so that, if it finds its folder locked, it is called again once the lock is free.
 
-    The function exits before the wait, and so releases its other locks. Ctrl-C can interrupt the wait.
+    The wait happens outside the function, so the function's other locks are not held. Ctrl-C can interrupt the wait.
     """
 
     @functools.wraps(function)

@@ -13,7 +13,7 @@ from msgspec import Struct
 from numpy.typing import NDArray
 
 from gradquorum.core.engine.interface import AbstractEngine
-from gradquorum.core.engine.keys import DRAWN_AT_ONCE, fractions, random_bits, uniform
+from gradquorum.core.engine.keys import INIT_CHUNK_ELEMENTS, fractions, random_bits, uniform
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.tables.share import slices
 
@@ -89,7 +89,7 @@ def key_of(seed: int, member: str) -> int:
     return int.from_bytes(hashlib.sha256(f"{seed}:{member}".encode("utf-8", "surrogatepass")).digest()[:8], "little")
 
 
-def draw_into(
+def write_initial_rows(
     initializer: Initializer, engine: AbstractEngine, key: int, ids: NDArray[np.int64], table: NDArray[Any], slots: Any
 ) -> None:
     """Write the initial rows of `ids` directly to ``table[slots]``. They equal the result of `Initializer.draw`.
@@ -100,5 +100,5 @@ def draw_into(
         low, high = float(initializer.low), float(initializer.high)
         engine.draw_uniform(key, low, high - low, ids, table, slots)
         return
-    for part in slices(len(ids), DRAWN_AT_ONCE // max(table.shape[1], 1)):
+    for part in slices(len(ids), INIT_CHUNK_ELEMENTS // max(table.shape[1], 1)):
         table[slots[part]] = initializer._from_bits(random_bits(key, ids[part], table.shape[1]))

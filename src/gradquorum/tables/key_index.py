@@ -2,11 +2,11 @@
 
 The index is a hash table with linear probing. Each of its *cells* is empty or points to an *entry*, the record of one
 id. An id's *slot* is the position of its row in the table's arrays. A *sweep* rebuilds the cells, to grow the index or
-to free the entries of evicted ids.
+to free the entries of evicted ids. An id is evicted if it has not been updated for too long.
 
 The index lives in shared memory, in a `GrowingFile`. That file has a header of int64 words, and one numbered region for
-each growable array. The arrays never move, and the writer increments `version` before it reuses an entry or a slot. A
-read is therefore valid if `version` is the same before and after it.
+each growable array. The arrays never move. Before the writer reuses an entry or a slot, it increases
+`KeyIndex.version`. A read is therefore valid if the version is the same before and after the read.
 """
 
 from __future__ import annotations
@@ -36,14 +36,20 @@ _ENTRIES, NUM_REGIONS = 2, 3
 """The regions that the index uses. Regions 0 and 1 hold cells: readers use one while a sweep fills the other."""
 _AT_ONCE = 1 << 16
 _SWEEP_GROWTH, _SWEEP_FROM = 1.15, 1024
-"""A table with eviction is swept once it exceeds ``_SWEEP_GROWTH * size_after_last_sweep + _SWEEP_FROM``."""
+"""With eviction, a sweep starts once the size exceeds ``_SWEEP_GROWTH * size_after_last_sweep + _SWEEP_FROM``.
+
+The size is the number of entries in use, or the number of slots in use.
+"""
 _LARGE = 1 << 18
-"""A table with more entries than this is swept incrementally, so that no single update is slow."""
+"""An index with more entries than this is swept incrementally, so that no single update is slow."""
 _NEARLY_FULL = 0.68
-"""The load factor at which a large table starts a sweep."""
+"""The load factor at which a large index starts a sweep."""
 _PACE = 20
-"""The number of entries to sweep for each new id. Setup at most doubles the work, so a sweep of n entries ends within
-2n / `_PACE` new ids. That growth of 10% still fits into the old cells."""
+"""The number of entries to sweep for each new id.
+
+Before a sweep moves its n entries, it counts the ids and clears the new cells. This preparation takes no longer than
+the move. So at most 2n / `_PACE` new ids arrive during the sweep, or 10% of n. They still fit into the old cells.
+"""
 _FREED_BYTES = 1 << 22
 """After a sweep, each update returns this many bytes of the old cells to the system."""
 
@@ -102,7 +108,7 @@ class KeyIndex:
 
     @property
     def version(self) -> int:
-        """A counter that changes before any entry or slot is reused. Reading it acts as a memory fence."""
+        """The `_VERSION` word, which changes before any entry or slot is reused. Reading it is a memory fence."""
         self._engine.fence()
         version = int(self._words[_VERSION])
         self._engine.fence()
@@ -149,13 +155,13 @@ class KeyIndex:
         return num_entries - self._entries.num_used
 
     def reserve(self, count: int, oldest: int) -> None:
-        """Make room for `count` more ids. A later call for any of those ids in the same update allocates nothing.
+        """Make room for `count` more ids. Reservations do not add up, so repeating the call allocates nothing.
 
         Raises:
             ResourceExhaustedError: memory ran out. Nothing visible has changed.
         """
         if is_overfull(self._num_cells, self._entries.num_used + count):
-            self._sweep_at_once(count, oldest)
+            self._sweep_fully(count, oldest)
         self._file.reserve(_ENTRIES, np.int64, (3,), self._entries.end_after(count))
 
     def put(self, ids: Ints, numbers: Ints, places: Ints, last: Ints | int) -> None:
@@ -169,7 +175,7 @@ class KeyIndex:
         table[:, ID][numbers[new]] = ids[new]
         self._engine.fence()
         table[:, PLACE][numbers] = places
-        # Writing `LAST` revives an evicted id. Write `PLACE` first, so that no reader gets that id's old row.
+        # A new `LAST` makes an evicted id visible again. Write it after `PLACE`, so that no reader gets the old row.
         self._engine.fence()
         table[:, LAST][numbers] = last
         self._engine.add_keys(self._cells(self.version), int(self._words[_SALT]), ids[new], numbers[new])
@@ -188,7 +194,7 @@ class KeyIndex:
         self._engine.fence()
         self.slots.free = free
 
-    def reserve_anew(self, count: int) -> Ints:
+    def reserve_for_clear(self, count: int) -> Ints:
         """Reserve the memory that ``clear(count)`` needs. Return the new, empty cells, which readers do not use yet."""
         self._sweep = None
         num_cells = num_cells_for(count)
@@ -199,7 +205,7 @@ class KeyIndex:
 
     def clear(self, count: int) -> None:
         """Remove all ids, and make room for `count` new ones."""
-        cells = self.reserve_anew(count)
+        cells = self.reserve_for_clear(count)
         self._entry_array()[:, PLACE] = 0
         self._entries.reset(0, np.empty(0, np.uint32))
         self.slots.reset(1, np.empty(0, np.uint32))
@@ -219,7 +225,7 @@ class KeyIndex:
                 if self._entries.end > _LARGE:
                     self._sweep = self._new_sweep(count + 2 * self._entries.end // _PACE)
                 else:
-                    self._sweep_at_once(count, oldest)
+                    self._sweep_fully(count, oldest)
             if self._sweep is None:
                 self._file.shrink(self._spare_region, _FREED_BYTES)
                 return
@@ -238,7 +244,7 @@ class KeyIndex:
     def _new_sweep(self, room: int) -> Sweep:
         return Sweep(self._file, self._spare_region, self._engine, int(self._words[_SALT]), room)
 
-    def _sweep_at_once(self, room: int, oldest: int) -> None:
+    def _sweep_fully(self, room: int, oldest: int) -> None:
         self._sweep = None
         sweep = self._new_sweep(room)
         while not self._advance(sweep, oldest):
@@ -246,7 +252,7 @@ class KeyIndex:
         self._file.release(self._spare_region)
 
     def _advance(self, sweep: Sweep, oldest: int) -> bool:
-        """Run one piece of a sweep. After the last piece, switch to the new cells, free entries, and return True."""
+        """Advance a sweep. If it finishes, switch to the new cells, free the unused entries, and return True."""
         if not sweep.advance(self._entry_array(), self.slots.end, oldest):
             return False
         free = [np.flatnonzero(~is_kept).astype(np.uint32) for is_kept in (sweep.has_entry, sweep.has_slot)]

@@ -1,14 +1,19 @@
 """A keyed table: a dynamic (hash) embedding table with arbitrary 64-bit ids, admission and eviction.
 
-An id is *admitted* (gets a row) once it has appeared in `admit_after` updates. An id is evicted once it has been absent
-from `evict_after` consecutive updates. Admission and eviction depend only on the id's own history, so results are
-bitwise identical regardless of sharding and checkpoints.
+The table's `clock` counts its updates (optimizer steps). An id is *admitted* (gets a row) once it has appeared in
+`admit_after` updates. An id is evicted once it has been absent from `evict_after` consecutive updates. Admission and
+eviction depend only on the id's own history, so results are bitwise identical regardless of sharding and checkpoints.
 
 The table stores several arrays, its *columns*: one for the embedding rows, and one for each kind of optimizer state. An
-id's *slot* is its position in these arrays. Each is a region of one shared-memory file with a header of int64 words.
+id's *slot* is its position in these arrays. Each column is a region of one shared-memory file. The file begins with a
+header of int64 words.
 
-`KeyIndex` has one entry per id, which holds a number, the id's *place*. A positive place is the id's slot. A place of
--n means that the id has appeared in n updates, but is not admitted yet. A place of 0 means that the id is absent.
+The hash index, `KeyIndex`, has one numbered entry per id. The entry holds `last`, the value of `clock` just after the
+id was last updated. It also holds the id's *place*:
+
+* A positive place is the id's slot.
+* A place of -n means that the id has appeared in n updates, but is not admitted yet.
+* A place of 0 means that the id is not in the table. Slot 0 is therefore reserved, and its row stays zero.
 """
 
 from __future__ import annotations
@@ -30,7 +35,7 @@ from gradquorum.core.system.growing import GrowingFile
 from gradquorum.core.system.memfd import MemoryHandle
 from gradquorum.core.system.signals import HeldSignals
 from gradquorum.tables import key_index
-from gradquorum.tables.initializers import DISTRIBUTIONS, draw_into, key_of
+from gradquorum.tables.initializers import DISTRIBUTIONS, key_of, write_initial_rows
 from gradquorum.tables.key_index import Ints, KeyIndex
 from gradquorum.tables.optimizers import RowOptimizer
 from gradquorum.tables.settings import Keying
@@ -87,15 +92,15 @@ class KeyedTable(AbstractTable):
     ) -> None:
         """Create an empty table or, given a `handle`, open an existing one for reading.
 
-        A `DataLoader` worker process always sees the parent's later writes. Other forked children see them only if
-        `is_shared` is True. If it is False, their reads raise once the parent has written to the table.
+        If `is_shared` is True, a forked child sees the parent's later writes. Otherwise, the child's reads raise once
+        the parent has written to the table. `DataLoader` workers behave as if `is_shared` were True.
         """
         super().__init__(layout, engine)
         self._file = GrowingFile(handle)
         self.handle, self._words, self._writer = self._file.handle, self._file.words, 0 if handle else os.getpid()
         self._index, self._widths = KeyIndex(self._file, engine, is_new=handle is None), layout.widths
         self._num_reserved_ids = 0
-        """The number of ids that `reserve_anew` made room for. The next `clear` sizes the index for that many."""
+        """The number of ids that `reserve_for_clear` made room for. The next `clear` sizes the index for that many."""
         self._is_shared = is_shared or handle is not None
         self._num_writes = 0
         """The number of finished writes. In a forked child, it keeps its value from the time of the fork."""
@@ -109,7 +114,7 @@ class KeyedTable(AbstractTable):
 
     @property
     def keying(self) -> Keying:
-        """The table's settings. Only the writer has them."""
+        """The table's settings. They may be missing if the table was opened for reading, from a `handle`."""
         assert self.layout.keying is not None
         return self.layout.keying
 
@@ -131,13 +136,13 @@ class KeyedTable(AbstractTable):
             rows[slots] = 0
         elif len(ids):
             initializer = kind(*self._words[_ARGUMENTS : _ARGUMENTS + 2].view(np.float64).tolist())
-            draw_into(initializer, self._engine, key, ids, rows, slots)
+            write_initial_rows(initializer, self._engine, key, ids, rows, slots)
 
     # Reading
 
     def _unless_changed_since_fork(self, result: R) -> R:
         """Return `result`, but raise in a forked child if the table is not shared and has changed since the fork."""
-        if not self._is_shared and os.getpid() != self._writer and not forks.is_loaders_worker():
+        if not self._is_shared and os.getpid() != self._writer and not forks.is_loader_worker():
             self._engine.fence()
             if self._words[_NUM_WRITES] != self._num_writes:
                 raise ClosedError(
@@ -184,7 +189,7 @@ class KeyedTable(AbstractTable):
         return (places > 0).reshape(ids.shape)
 
     def _sorted_entries(self, oldest: int, *, pending: bool = False) -> Ints:
-        """Return the ids, last updates and places of the admitted ids, as `[3, n]` sorted by id.
+        """Return the admitted ids, their `last` values and their places, as `[3, n]` sorted by id.
 
         If `pending` is True, return the same for the ids that are not admitted yet.
         """
@@ -214,7 +219,7 @@ class KeyedTable(AbstractTable):
 
     @contextlib.contextmanager
     def _writing(self) -> Iterator[None]:
-        """Check that this process is the writer, defer signals, and count the write for forked readers."""
+        """Check that this process is the writer. Defer signals. Count the write, so a forked child can detect it."""
         if os.getpid() != self._writer:
             raise ClosedError(
                 "a keyed table can be modified only by the process that created it; use a copy in this process"
@@ -246,12 +251,12 @@ class KeyedTable(AbstractTable):
 
     def _find_for_write(self, ids: Ints, num_new_ids: int, num_new_rows: int) -> tuple[Ints, Ints]:
         """Reserve memory for the new ids and rows. Return each id's entry number and place, as two arrays."""
-        # Reserve first. Reserving may rebuild the index, which invalidates the entry numbers of evicted ids.
+        # Reserve before `find`. Reserving may free the entries of evicted ids, and we must not return a freed entry.
         self._reserve(num_new_ids, num_new_rows)
         return self._index.find(ids, self._oldest())
 
     def _admit(self, places: Ints, at: NDArray[np.intp]) -> list[NDArray[Any]]:
-        """Allocate slots with initial optimizer state for the ids at positions `at`, and return the columns."""
+        """Store new slots in ``places[at]``, initialize their optimizer state, and return the columns."""
         places[at] = slots = self._index.slots.take(len(at))
         columns, optimizer = self._columns(), self.layout.optimizer
         for state in columns[1:]:
@@ -294,11 +299,12 @@ class KeyedTable(AbstractTable):
         self._put({name: array[ours] for name, array in part.items()})
 
     def _put(self, part: Mapping[str, NDArray[Any]]) -> None:
-        """Write the unique ids in ``part["ids"]``, with their last updates in ``part["last"]``.
+        """Write the unique ids in ``part["ids"]``, with their `last` values from ``part["last"]``.
 
-        If `part` has ``"counts"``, the ids are not admitted yet, and each count is an id's number of updates. If not,
-        `part` has some or all columns. Existing ids keep their values in an omitted column. New ids get the initial
-        value of any omitted optimizer state.
+        For ids that are not admitted yet, ``part["counts"]`` holds the number of updates in which each id has appeared.
+
+        For admitted ids, `part` holds columns instead of counts. It may omit the optimizer state. Existing ids then
+        keep their state, and new ids get the initial state.
         """
         ids = np.ascontiguousarray(part["ids"])
         with self._writing():
@@ -316,8 +322,8 @@ class KeyedTable(AbstractTable):
     def parts(self, num_rows: int) -> Iterator[dict[str, NDArray[Any]]]:
         """Yield copies of the table's contents, as dicts of at most `num_rows` ids.
 
-        Each dict has `ids`, and their last updates in `last`. A dict of admitted ids also has all columns. A dict of
-        ids that are not admitted yet has `counts` instead, their numbers of updates.
+        Each dict has `ids` and their `last` values. A dict of admitted ids also has all columns. A dict of ids that are
+        not admitted yet has `counts` instead: the number of updates in which each id has appeared.
         """
 
         def read(piece: slice) -> list[dict[str, NDArray[Any]]]:
@@ -336,7 +342,7 @@ class KeyedTable(AbstractTable):
         self._unless_changed_since_fork(None)
 
     def export_pending(self) -> dict[str, Ints]:
-        """Return the `ids` that are not admitted yet, sorted, with their `last` updates and update `counts`."""
+        """Return the sorted `ids` that are not admitted yet, with `last` and `counts` as in `parts`."""
         ids, last, places = self._read(lambda: self._sorted_entries(self._oldest(), pending=True))
         return {"ids": ids, "last": last, "counts": -places}
 
@@ -359,10 +365,10 @@ class KeyedTable(AbstractTable):
             for name, array in state:
                 array[places[at]] = part[name].reshape(len(places), array.shape[1])[at]
 
-    def reserve_anew(self, num_ids: int, num_rows: int) -> None:
-        """Reserve memory for a later `clear` and a restore of `num_ids` ids and `num_rows` rows. No data changes."""
+    def reserve_for_clear(self, num_ids: int, num_rows: int) -> None:
+        """Reserve memory for a later `clear` and `restore` of `num_ids` ids and `num_rows` rows. Change no data."""
         with self._writing():
-            self._index.reserve_anew(num_ids)
+            self._index.reserve_for_clear(num_ids)
             self._columns(1 + num_rows, reserve=True)
             self._num_reserved_ids = num_ids
 
@@ -379,11 +385,14 @@ class KeyedTable(AbstractTable):
             self._words[_ARGUMENTS : _ARGUMENTS + 2].view(np.float64)[:] = keying.arguments
 
     def reset_state(self, optimizer: RowOptimizer | None) -> None:
-        """Replace the optimizer state with the initial state of `optimizer`. If memory runs out, no state remains."""
+        """Replace the optimizer state with the initial state of `optimizer`.
+
+        If memory runs out, the table keeps its rows, but is left without an optimizer.
+        """
         with self._writing():
             for region in range(1, len(self._widths)):
                 self._file.release(key_index.NUM_REGIONS + region)
-            for one in None, optimizer:  # Switch to no optimizer first, so that running out of memory leaves no state.
+            for one in None, optimizer:  # Drop the old optimizer first, in case the new state does not fit in memory.
                 layout = self.layout._replace(optimizer=one)
                 for region, width in enumerate(layout.widths.values(), key_index.NUM_REGIONS):
                     self._file.reserve(region, layout.spec.dtype, (width,), self._index.slots.end)

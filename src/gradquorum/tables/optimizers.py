@@ -1,7 +1,9 @@
 """The optimizers of `gradquorum.optim`, which update only the rows that a gradient touches.
 
-They are used by `Parameters`, our parameter server class. An optimizer holds only immutable hyperparameters. Each table
-stores its own optimizer state. The *global step* is the number of the current training step.
+They are used by `Parameters`, our parameter server class. For PyTorch models, see `gradquorum.torch.optim` instead.
+
+An optimizer holds only immutable hyperparameters. Each table stores its own optimizer state. The *global step* is the
+number of the current training step.
 """
 
 import math
@@ -25,8 +27,8 @@ class RowOptimizer(Struct, frozen=True):
     same results, with any number of threads.
 
     Attributes:
-        lr: the learning rate: a constant, or a function of the global step, which starts at 0. Only the process that
-            updates the parameters calls the function.
+        lr: the learning rate: a constant, or a function of the global step, which starts at 0. Only the chief calls
+            the function.
     """
 
     lr: LearningRate = 1e-3
@@ -60,9 +62,10 @@ class RowOptimizer(Struct, frozen=True):
         return _check_number(f"lr({step})", self.lr(step)) if callable(self.lr) else float(self.lr)
 
     def row_update(self, lr: float, count: int, *, dense: bool = False) -> RowUpdate:
-        """Return the formula's name and the coefficients for one update.
+        """Return the name of the update rule, such as "sgd", and its coefficients for one update.
 
-        `count` numbers the table's updates, starting at 1. `dense` is whether the gradient is dense.
+        `count` is 1 for the table's first update, 2 for its second, and so on.
+        `dense` is whether the gradient is dense.
         """
         raise NotImplementedError
 
@@ -145,7 +148,7 @@ class RowWiseAdagrad(RowOptimizer, frozen=True):
 
 
 class SparseAdam(RowOptimizer, frozen=True):
-    """Lazy Adam: only the moments of touched rows decay. Its state is twice as large as the table.
+    """Adam that skips the untouched rows, like TensorFlow's LazyAdam. Its state is twice as large as the table.
 
     ``m += (1 - beta1) * (g - m)`` and ``v += (1 - beta2) * (g ** 2 - v)``, then
     ``w -= lr * sqrt(1 - beta2 ** t) / (1 - beta1 ** t) * m / (sqrt(v) + eps)``, where t counts the table's updates.
@@ -175,7 +178,7 @@ class SparseAdam(RowOptimizer, frozen=True):
 
 
 def is_custom(optimizer: RowOptimizer) -> bool:
-    """Return whether the optimizer is a user-defined subclass, whose code may raise at any step."""
+    """Return whether the optimizer is a user-defined subclass, whose updates need extra validation."""
     return type(optimizer).__module__ != __name__
 
 

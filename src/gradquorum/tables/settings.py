@@ -1,7 +1,7 @@
 """Validation of the arguments of `Parameters`. The code that runs afterwards assumes valid input.
 
-`Parameters` stores and updates tables, like a parameter server. It gets their gradients from a *group*, an accumulator
-for several named tensors. Each of those tensors is a *member* of the group, and has one table.
+`Parameters` stores and updates tables, like a parameter server. It gets their gradients from an `AccumulatorGroup`,
+and keeps one table for each member of that group.
 
 In the functions here, `what` is the argument or method name that an error message starts with.
 """
@@ -86,7 +86,7 @@ Init = Initializer | NDArray[Any] | None
 def check_tables(members: Mapping[str, SparseSpec | DenseSpec]) -> dict[str, TableSpec]:
     """Validate the members of a group, and return the table spec of each."""
     for name, member in members.items():
-        # A keyed (hash) table has None as its first size. The slice skips that size, because True counts as 1.
+        # Slicing from `member.keyed` (0 or 1) skips a keyed table's number of rows, which is always None.
         if not member.shape or None in member.shape[member.keyed :]:
             raise InvalidArgumentError(
                 f"group: {name}: expected a shape whose sizes are all known, got {member.describe()}; pass the table's "
@@ -133,7 +133,10 @@ def check_inits(tables: Mapping[str, TableSpec], init: Any) -> dict[str, Init]:
 def check_keyings(
     tables: Mapping[str, TableSpec], init: Any, seed: int, admit_after: Any, evict_after: Any
 ) -> dict[str, Keying]:
-    """Return the settings of each keyed member. An `init` value that is already a `Keying` is used unchanged."""
+    """Return the settings of each keyed member.
+
+    Our PyTorch code may pass a member's complete settings, a `Keying`, as its `init`. That `Keying` is used unchanged.
+    """
     keyed = [name for name, table in tables.items() if table.is_keyed]
     for what, given, default in ("admit_after", admit_after, 1), ("evict_after", evict_after, None):
         if not set(given) <= set(keyed) if isinstance(given, Mapping) else not keyed and given != default:

@@ -20,7 +20,7 @@ class Share(NamedTuple):
     shard: int = 0
     num_shards: int = 1
     bounds: tuple[int, ...] | None = None
-    """The first id of each shard after shard 0, or None to shard by hash."""
+    """The ids at which shards 1, 2, ... begin, or None to shard by hash."""
 
     @property
     def is_hashed(self) -> bool:
@@ -40,7 +40,8 @@ class Slots:
     def __init__(self, num_ids: int, share: Share) -> None:
         self._share = share
         if share.is_hashed:
-            # The ids are cut into runs of `num_shards`. Every shard gets one id from run k, and stores it in slot k.
+            # The ids are cut into runs of `num_shards` consecutive ids. Every shard gets one id from run k, and stores
+            # it in slot k. A hash of k decides which shard gets which id.
             runs = num_ids // share.num_shards
             self._count = runs + int(self.ids(slice(runs, runs + 1))[0] < num_ids)  # The last run may be incomplete.
         else:

@@ -44,26 +44,26 @@ def shared_table(shape: Any, dtype: Any, *, consistent: bool = False) -> SharedT
     By default the table is a `numpy.ndarray`, which is read and written in place without a lock. A read that overlaps a
     write can be *torn*: it mixes old and new elements. (Individual elements are never torn, except in complex128.)
 
-    Torn reads are harmless when you train with an accumulator. The only writer is the *chief*, the process that takes
-    the mean gradient. Taking the mean advances the accumulator's step before the chief writes. So a worker whose read
-    is torn is still on an earlier step, and the default staleness policy drops its gradient.
+    Torn reads are harmless when you train with an accumulator. Only the chief writes, and it does so after it has taken
+    the mean gradient, which ends the step. A worker whose read overlaps the write is computing a gradient for the step
+    that has ended. That gradient is stale, so by default the accumulator drops it.
 
-    With ``consistent=True`` the table is double-buffered, so other readers, such as an evaluation or a checkpoint,
-    never see a torn read. `table[index]` returns a copy from a single version. `table[index] = values` creates the next
-    version, which becomes visible atomically. A reader retries if two versions are written during its read, and blocks
-    writers only if that happens repeatedly.
+    Evaluation and checkpointing have no such protection. For them, pass ``consistent=True``, which double-buffers the
+    table so that no read is torn. `table[index]` returns a copy from a single version. `table[index] = values` creates
+    the next version, which becomes visible atomically. A reader retries if two versions are written during its read,
+    and blocks writers only if that happens repeatedly.
 
     Writes to a consistent table are serialized, and `table += values` is atomic. However, Python runs
     `table[ids] -= rows` as a read followed by a write, which loses any write in between. Use that form in only one
     process, such as the chief.
 
     Shared tables do not use ``/dev/shm``, which is often too small for PyTorch's ``share_memory()`` in a container. To
-    share a model there, create a table for each parameter and buffer. In each process, set
+    share a PyTorch model, create a table for each parameter and buffer. In each process, set
     ``parameter.data = torch.from_numpy(table)``. For bfloat16, use
     ``torch.from_numpy(table.view("int16")).view(torch.bfloat16)``.
 
     Args:
-        shape: `[rows, *row]`, or a single integer. Sizes may be 0, and `()` is a scalar.
+        shape: a sequence of sizes, or a single integer. Sizes may be 0, and `()` is a scalar.
         dtype: float16, bfloat16, float32, float64, complex64, complex128, int32 or int64, as for accumulators.
         consistent: whether to use two buffers. This doubles the memory, and each write also copies the previous
             write's rows from one buffer to the other.
@@ -81,7 +81,7 @@ def shared_table(shape: Any, dtype: Any, *, consistent: bool = False) -> SharedT
         UnsupportedSystemError: the operating system is not Linux.
 
     Threads:
-        Thread-safe. Only a consistent table ever blocks, while another write is in progress.
+        Thread-safe. The default table never blocks. A consistent table may block while another write is in progress.
 
     Example:
         >>> import pickle
@@ -97,7 +97,7 @@ def shared_table(shape: Any, dtype: Any, *, consistent: bool = False) -> SharedT
         ([0.5, 0.5], 1)
     """
     layout = _Layout(_as_shape(shape), as_dtype(dtype))
-    # NumPy applies this limit even to an empty array.
+    # NumPy limits the product of the nonzero sizes, even in an empty array.
     if math.prod(filter(None, layout.shape)) * layout.dtype.itemsize > MAX_BYTES:
         raise ResourceExhaustedError(f"shape: expected less than 2**63 bytes, got {layout.shape} of {layout.dtype}")
     if check_flag("consistent", consistent):
@@ -142,7 +142,7 @@ class SharedTable(np.ndarray[Any, np.dtype[Any]]):
         As with any array, nothing blocks, and reads and writes are not synchronized.
     """
 
-    _memory: MemoryFile | None = None  # Only the whole table has this. Views reach it through `base`.
+    _memory: MemoryFile | None = None  # None in a view, which finds the memory through its `base`.
 
     def __new__(cls, memory: MemoryFile, layout: _Layout) -> Self:
         """Create an array that is backed by `memory`."""
@@ -207,9 +207,10 @@ class ConsistentTable:
         writer that dies publishes nothing.
     """
 
-    # Version v stays in buffer v % 2 until a writer starts version v + 2. Two int64 counters precede the buffers: the
-    # published version and the latest started version. A reader copies from the published buffer, and retries if
-    # version v + 2 was started in the meantime. After `_LOCK_FREE_READS` attempts, it takes the writers' lock.
+    # Version v stays in buffer v % 2 until a writer starts version v + 2. Two int64 counters precede the buffers:
+    # `_published` is the published version, and `_begun` is the latest version that a writer has started. A reader
+    # copies from the published version v, and retries if version v + 2 was started in the meantime. After
+    # `_LOCK_FREE_READS` attempts, the reader takes the writers' lock.
     #
     # The writers' lock is `MemoryFile.exclusively`. It guards writes to `_begun`, the unpublished buffer and `_last`.
 
@@ -234,7 +235,7 @@ class ConsistentTable:
 
     @property
     def shape(self) -> tuple[int, ...]:
-        """The shape of the table, `[rows, *row]`."""
+        """The shape of the table. The first size is the number of rows."""
         return self._layout.shape
 
     @property
@@ -277,7 +278,8 @@ class ConsistentTable:
         version = self.version
         old, new = self._buffers[version % 2], self._buffers[(version + 1) % 2]
         last, where = self._last
-        if last != version or self._begun[0] != version:  # Another object has written, or a write has failed.
+        # Copy all rows if the last write failed, or came from another instance, such as one in another process.
+        if last != version or self._begun[0] != version:
             where = ...
         self._last = (0, ...)  # If this write fails, the next write copies the whole buffer.
         self._begun[0] = version + 1
@@ -357,5 +359,6 @@ def _fence() -> None:
     the first release, and a later access cannot move ahead of the second acquire. x86-64 does not need the fence.
     """
     for _ in range(2):
-        with new_lock():  # Use a fresh lock, because a fork or a signal handler may interrupt this function.
+        # Use a fresh lock. A reused lock could already be held in a forked child or in a signal handler, and deadlock.
+        with new_lock():
             pass

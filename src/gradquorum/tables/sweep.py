@@ -1,10 +1,14 @@
 """A *sweep*: an incremental rebuild of a keyed table's hash index, while the table stays in use.
 
-`KeyIndex` runs a sweep to grow the index or to free evicted ids. The index is an array of hash *cells*, which point to
-numbered *entries*. An entry holds an id, the time of the id's last update, and the id's *place*. The place is 0 if the
-id was removed, and negative if the id has no row yet. A positive place is the *slot* (row number) of the id's row.
+A sweep grows the index, or frees the entries and slots of *evicted* ids, which have not been updated for too long.
+Lookups treat an evicted id as absent even before a sweep.
 
-An id is evicted if its last update is before the time `oldest`. An id is live if it is neither removed nor evicted.
+The index (the class `KeyIndex`) is a hash table. Each of its cells points to an entry in a separate array, `entries`.
+An entry holds an id, the time of the id's last update, and the id's *place*:
+
+* A positive place is the id's row number in the table, also called its *slot*.
+* A negative place means that the id has no row yet.
+* A place of 0 means that the id was removed.
 """
 
 from __future__ import annotations
@@ -20,7 +24,7 @@ from gradquorum.core.system.growing import GrowingFile
 Ints = NDArray[np.int64]
 
 PIECE = 1 << 15
-"""The number of entries that one `Sweep.advance` call moves. Counting and clearing use larger pieces."""
+"""The number of entries that one `Sweep.advance` call moves to the new index. Cheaper work uses larger pieces."""
 _MAX_CELLS = 1 << 32
 
 
@@ -38,21 +42,25 @@ def is_overfull(num_cells: int, num_ids: int) -> bool:
 
 
 class Sweep:
-    """One rebuild of the index. It counts the live ids, zeroes new cells, and moves the ids into those cells.
+    """One rebuild of the index.
+
+    It has three phases: count the live ids, clear a new array of cells, and move the live ids into that array. An id is
+    live if it has been neither removed nor evicted.
 
     Readers do not see the new cells until `KeyIndex` switches to them. A sweep can be abandoned at any time, and must
     be abandoned after it raises `ResourceExhaustedError` or `MemoryError`.
 
     Attributes:
         cells: the cells of the new index.
-        has_entry: for each entry that existed when moving started, whether the new index uses it.
-        has_slot: for each slot that existed when moving started, whether the new index uses it.
+        has_entry: for each entry that existed when the move phase started, whether the new index uses it.
+        has_slot: for each slot that existed when the move phase started, whether the new index uses it.
     """
 
     def __init__(self, file: GrowingFile, region: int, engine: AbstractEngine, salt: int, room: int) -> None:
         """Start a new index in the unused `region` of `file`, with capacity for the live ids plus `room` more.
 
-        `region` is the number of one of the file's arrays. `engine` inserts ids, and `salt` seeds its hash function.
+        `file` holds several arrays, and `region` selects one. `engine` is the C++ or NumPy code that inserts ids, and
+        `salt` seeds its hash function.
         """
         self._file, self._region, self._engine, self._salt = file, region, engine, salt
         self.cells = np.empty(0, np.int64)
@@ -60,10 +68,13 @@ class Sweep:
         self._num_expected = room
         self._num_counted = self._num_cleared = self._num_moved = self._num_kept = 0
         self._end: int | None = None
-        """One past the highest entry number that the sweep knows of, or None until moving starts."""
+        """The number of entries that the sweep knows of, including any new ones. None before the move phase."""
 
     def advance(self, entries: Ints, num_slots: int, oldest: int) -> bool:
-        """Do one piece of the work, and return whether the sweep is finished."""
+        """Do one piece of the work, and return whether the sweep is finished.
+
+        `num_slots` is the table's current number of slots. Ids last updated before the time `oldest` are evicted.
+        """
         if not len(self.cells):
             self._count(entries, oldest)
         elif self._num_cleared < len(self.cells):
@@ -119,6 +130,6 @@ class Sweep:
 
 
 def _is_live(entries: Ints, oldest: int) -> NDArray[np.bool_]:
-    """Return whether each entry's id is live."""
+    """Return for each entry whether its id is not removed, and was last updated at the time `oldest` or later."""
     is_live: NDArray[np.bool_] = (entries[:, LAST] >= oldest) & (entries[:, PLACE] != 0)
     return is_live

@@ -17,10 +17,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradquorum.core.engine.interface import IDLE_THREADS, AbstractEngine
-from gradquorum.core.engine.keys import DRAWN_AT_ONCE
+from gradquorum.core.engine.keys import INIT_CHUNK_ELEMENTS
 from gradquorum.core.engine.partition import ALIGNMENT
 from gradquorum.core.engine.row_updates import RowUpdate
-from gradquorum.tables.initializers import Initializer, Uniform, draw_into, key_of
+from gradquorum.tables.initializers import Initializer, Uniform, key_of, write_initial_rows
 from gradquorum.tables.optimizers import RowOptimizer, is_custom
 from gradquorum.tables.settings import Keying, TableSpec
 from gradquorum.tables.share import Share, Slots, slices
@@ -148,9 +148,9 @@ class Table(AbstractTable):
             ids, rows = self._slots.ids(slots), self._rows[slots]
             if type(initializer) is Uniform:
                 places = np.arange(len(ids), dtype=np.int64)
-                draw_into(initializer, self._engine, key_of(seed, member), ids, rows, places)
-            else:  # A user-defined initializer may override `draw`.
-                for some in slices(len(ids), DRAWN_AT_ONCE // max(rows.shape[1], 1)):
+                write_initial_rows(initializer, self._engine, key_of(seed, member), ids, rows, places)
+            else:  # This includes subclasses of `Uniform`, because they may override `draw`.
+                for some in slices(len(ids), INIT_CHUNK_ELEMENTS // max(rows.shape[1], 1)):
                     rows[some] = initializer.draw(seed, member, ids[some], rows.shape[1])
 
     def update(self, step: RowUpdate, ids: NDArray[np.int64] | None, values: NDArray[Any], threads: int | None) -> None:
@@ -170,7 +170,7 @@ class Table(AbstractTable):
 
 
 def as_matrix(values: NDArray[Any]) -> NDArray[Any]:
-    """Return a contiguous array `[n, *row_shape]` as a plain `ndarray` view `[n, width]`."""
+    """Reshape contiguous `values` from `[n, *row_shape]` to `[n, width]`. The result is a plain `ndarray` view."""
     return np.asarray(values).reshape(len(values), math.prod(values.shape[1:]))
 
 

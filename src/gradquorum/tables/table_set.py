@@ -27,15 +27,15 @@ Wanted = Mapping[str, NDArray[np.int64] | None]
 
 
 class TableSet(dict[str, AbstractTable]):
-    """A dict of tables by member name. A gradient is either a tuple `(ids, rows, ...)` or a dense array."""
+    """A dict of tables by member name."""
 
     def __init__(
         self, layouts: Mapping[str, TableLayout], options: Options, memory: Mapping[str, Any] | None = None
     ) -> None:
         """Create the tables.
 
-        `memory` may map a table's name to an existing buffer for its rows. A keyed table's name maps instead to a
-        shared-memory handle (`KeyedTable.handle`). The table behind that handle is opened for reading.
+        `memory` gives existing storage by table name. For a fixed-size table, the entry is a buffer for its rows. For a
+        keyed table, the entry is a `KeyedTable.handle`, which opens another process's table for reading.
         """
         engine, self._num_threads = get_engine(options.engine), options.num_threads
         for name, layout in layouts.items():
@@ -67,7 +67,7 @@ class TableSet(dict[str, AbstractTable]):
     def export_ids(self, name: str, since: int | None) -> KeyedRows:
         """Return the ids whose rows changed in update number `since` or later, or all ids if `since` is None.
 
-        The table must be keyed. The result omits the rows, which may be too large for one message.
+        The table must be keyed. The result omits the rows, which may be too large to send to the caller at once.
         """
         return self.keyed(name).export_rows(since, with_rows=False)
 
@@ -82,12 +82,13 @@ class TableSet(dict[str, AbstractTable]):
     def prepare(
         self, gradients: Iterable[tuple[str, Any]], rates: Mapping[str, float], factor: float | None
     ) -> Iterator[Callable[[], None]]:
-        """Run the parts of an update that can fail, and yield for each member a callback that writes its rows.
+        """Prepare an update, and yield for each member a callback that writes its rows.
 
-        Collect all callbacks before you run the first one, so that a failure cannot leave the update half applied.
+        Everything that can fail happens during the preparation. Collect all callbacks before you run the first one, so
+        that a failure cannot leave the update half applied.
 
         Args:
-            gradients: pairs of a member's name and its merged gradient.
+            gradients: pairs of a member's name and its merged gradient: a tuple `(ids, rows, ...)` or a dense array.
             rates: the learning rate of each member.
             factor: the scale factor from gradient clipping, or None.
         """

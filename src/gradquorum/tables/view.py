@@ -1,7 +1,7 @@
 """Read access to the tables of `Parameters`, our equivalent of a parameter server.
 
 The tables are in this process or in shared memory. One process creates and updates them, while workers look up rows.
-Each lookup also returns the tables' step. The accumulator later uses that step to detect a stale gradient.
+Each lookup also returns the tables' current training step, which the accumulator later uses to detect a stale gradient.
 
 A *keyed* table is a hash embedding table, which adds a row for each new id. A *load* replaces all rows with those of a
 checkpoint.
@@ -82,8 +82,8 @@ class AbstractReader(ABC):
     def export_rows(self, name: str, since: int | None) -> KeyedRows:
         """Return the rows of a keyed table that changed since an earlier export, or all rows if `since` is None.
 
-        `since` is the `clock` of that export, which counts the table's updates. Rows that were last written at exactly
-        that clock are returned again.
+        Pass the earlier export's `clock`, which counts the table's updates, as `since`. The result has the rows last
+        written at ``clock >= since``. It therefore repeats the rows of the last update before the earlier export.
         """
 
     @abstractmethod
@@ -149,7 +149,7 @@ class TableView(AbstractReader):
         return self._read(None, self.tables.contains, name, ids)[0]
 
     def _read(self, timeout: float | None, read: Callable[..., R], *arguments: Any) -> tuple[R, int]:
-        """Return the result of `read` and its step. Wait for any load, so that old and loaded rows are never mixed."""
+        """Return the result of `read`, and the tables' step. Retry if a load overlaps the read."""
         deadline = None
         while True:
             self.check()
@@ -174,7 +174,10 @@ class TableView(AbstractReader):
 
     @contextlib.contextmanager
     def loading(self, step: int) -> Iterator[None]:
-        """Block lookups during a load, then set the step. After a failed load, the caller must call `self.end()`."""
+        """Block lookups during a load, then set the step.
+
+        If the load fails, the caller must call `self.end()`. Otherwise lookups would stay blocked.
+        """
         self._words[2] += 1
         yield
         self.step = step
@@ -190,7 +193,7 @@ class TableView(AbstractReader):
         self._words[0] = step
 
     def freeze(self, step: int) -> None:
-        """Set the step of tables that will never change again. Even a forked child may read such tables."""
+        """Set the step, and mark the tables as constant. A forked child may then read its own copy of them."""
         self.step, self._is_frozen = step, True
 
     def end(self) -> None:
@@ -200,8 +203,8 @@ class TableView(AbstractReader):
 
     def check(self) -> None:
         """Raise if the rows are no longer being updated, so that workers do not silently train on outdated rows."""
-        # Check whether the creating process is alive before reading the closed flag. That process sets the flag before
-        # it exits, so a clean close is never reported as a death.
+        # First check whether the creating process is alive, and then read the closed flag. The process sets the flag
+        # before it exits, so in this order a clean close is never reported as a death.
         is_abandoned = self._shared is not None and not self._shared.maker.is_valid()
         if self._words[1]:
             raise ParametersClosedError("these parameters have been closed by the process that created them")

@@ -2,7 +2,7 @@
 
 Each such request is called a *take*. It waits in the accumulator's queue as a `Ticket`. Once enough gradients have
 arrived, the accumulator assigns them to `ticket.batch`. A background thread then *merges* them: it computes their mean
-or sum. `host.round` is the accumulator's state machine, which holds the queue.
+or sum. An `AccumulatorHost` implements the accumulator, and its `state` holds the queue.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Generic, TypeVar
 
-from gradquorum.core.host.host import RoundHost
+from gradquorum.core.host.host import AccumulatorHost
 from gradquorum.core.rounds.records import Merged
 from gradquorum.core.rounds.waiters import Ticket
 from gradquorum.core.system.background import Timer, background
@@ -20,25 +20,26 @@ from gradquorum.targets.futures import LongWait, log_waiting
 T = TypeVar("T")
 
 _POLL_SECONDS = 5.0
-"""How often a take checks whether its event loop has been closed."""
+"""How often `take_async` checks whether its caller is gone, that is, whether its event loop has been closed."""
 
 Finish = Callable[[Ticket, T | None, BaseException | None], None]
 """The callback that ends a take. It receives the ticket, and either the result or the error."""
 
 
 class Withdrawn(Exception):
-    """The error that a canceled take's ticket gets.
+    """The error that is set on a ticket when its take is canceled.
 
-    Failing the ticket wakes a background thread, which ends the take even if Ctrl-C interrupts `future.cancel`.
+    Setting this error wakes a background thread, which finishes the cancellation. So the take ends even if Ctrl-C
+    interrupts the thread that requested the cancellation.
     """
 
 
 class BackgroundTake(Generic[T]):
-    """A non-blocking take. A background thread calls this object once its ticket has gradients or an error."""
+    """A non-blocking take. A background thread calls this object when `ticket` has gradients or an error."""
 
     def __init__(
         self,
-        host: RoundHost,
+        host: AccumulatorHost,
         build: Callable[[Merged], T],
         finish: Finish[T],
         is_orphan: Callable[[], bool] | None = None,
@@ -58,12 +59,12 @@ class BackgroundTake(Generic[T]):
         """Queue the ticket, and start a timer for its deadline."""
         background.start()
         self.ticket = ticket
-        self._host.round.enqueue(ticket)
+        self._host.state.enqueue(ticket)
         self._watch(deadline)
 
     def withdraw(self, ticket: Ticket) -> bool:
         """Dequeue the ticket and fail it with `Withdrawn`. Return False if it already has gradients or an error."""
-        return self._host.round.withdraw(ticket, Withdrawn())
+        return self._host.state.withdraw(ticket, Withdrawn())
 
     def stop(self) -> None:
         """Drop the references of a take that has ended."""
@@ -80,18 +81,18 @@ class BackgroundTake(Generic[T]):
             background.cancel(self._timer)
 
     def _on_time(self, deadline: Deadline) -> None:
-        """End the take if its deadline has passed or its caller is gone. If not, log a long wait, and keep waiting."""
+        """End the take if its deadline has passed or its caller is gone. Otherwise, log if due and keep waiting."""
         ticket = self.ticket
         if ticket is None or ticket.decided:
             return
         if deadline.passed:
-            self._host.round.expire(ticket)
+            self._host.state.expire(ticket)
             return
         if self.is_orphan is not None and self.is_orphan():
             self.withdraw(ticket)  # Otherwise the takes queued behind it might wait forever.
             return
         if self._wait.is_due():
-            log_waiting(self._host.round.wait_stats, ticket.num_required, self._wait)
+            log_waiting(self._host.state.wait_stats, ticket.num_required, self._wait)
         self._watch(deadline)
 
     def __call__(self) -> None:

@@ -1,7 +1,7 @@
 """File naming and removal in the folder where a gradquorum server or a Ray cluster saves its accumulators.
 
-Clients open an accumulator by its `shared_name`. Its files have that name too, percent-encoded. Do not change this
-naming, or existing checkpoints will no longer be found.
+Clients open an accumulator by its `shared_name`. Its file names begin with that name, percent-encoded. Do not change
+this naming, or existing checkpoints will no longer be found.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ def file_name(shared_name: str, suffix: str) -> str:
 def checkpoint_name(folder: str, shared_name: str) -> str:
     """Return the name of an accumulator's checkpoint file.
 
-    A name that matches `_PARAMETERS_FILE` could collide with a file of saved tables, so its first letter is
-    percent-encoded too. But an accumulator that is already saved under the unescaped name keeps that name.
+    If the file name could collide with a file of `gradquorum.Parameters`, its first letter is percent-encoded too. An
+    accumulator that is already saved without this extra encoding keeps its file name.
     """
     name = file_name(shared_name, _SUFFIX)
     if not _PARAMETERS_FILE.fullmatch(name):

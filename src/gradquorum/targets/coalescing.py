@@ -22,10 +22,11 @@ def coalesce(merger: Any, gradient: CheckedSparse) -> tuple[Any, Any]:
 
     Args:
         merger: the object that sorts and sums the rows, or None to leave the gradient unchanged.
-        gradient: the gradient to coalesce. It is not modified. An empty gradient may have no `row_shape`.
+        gradient: the gradient to coalesce. It is not modified.
     """
     indices, values = gradient.indices, gradient.values
+    # `row_shape` is None only for an empty gradient.
     if merger is not None and gradient.row_shape is not None and not is_coalesced(indices):
-        # `block` sorts and sums (`lend` allows it to avoid a copy). `merge` converts the result to arrays.
-        indices, values, _ = merger.merge([merger.block(indices, values, lend=True)], gradient.row_shape, 1)
+        # `block` sorts and sums (`zero_copy` allows it to avoid a copy). `merge` converts the result to arrays.
+        indices, values, _ = merger.merge([merger.block(indices, values, zero_copy=True)], gradient.row_shape, 1)
     return indices, values

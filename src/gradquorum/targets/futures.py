@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from gradquorum.core.rounds.round import Round
+from gradquorum.core.rounds.state import AccumulatorState
 from gradquorum.core.system.clock import monotonic
 from gradquorum.core.system.locks import Condition
 
@@ -62,12 +62,13 @@ class LongWait:
         return True
 
 
-class SteadyFuture(concurrent.futures.Future[T]):
+class BackgroundFuture(concurrent.futures.Future[T]):
     """A future that one of our background threads resolves. No exception from a user's callback ends that thread."""
 
     def __init__(self) -> None:
         super().__init__()
-        # Ctrl-C can leave the base class's `threading.Condition` locked, which would hang our thread. Ours is safe.
+        # Ctrl-C can leave the base class's `threading.Condition` locked, which would hang the background thread.
+        # Our `Condition` is safe against Ctrl-C.
         self._condition: Any = Condition()
 
     def set_result(self, result: T) -> None:
@@ -88,8 +89,11 @@ def _logging_errors() -> Iterator[None]:
         _logger.exception("a callback of a future failed")
 
 
-class TakeFuture(SteadyFuture[T]):
-    """The future that the non-blocking `submit_take` returns. It can be canceled until its take is given a round."""
+class TakeFuture(BackgroundFuture[T]):
+    """The future returned by `submit_take`, which is the non-blocking form of `take_grad`.
+
+    It can be canceled only while its take is still waiting for a round.
+    """
 
     def __init__(self, withdraw: Callable[[], bool]) -> None:
         """Create the future. `cancel` calls `withdraw`, which returns whether it removed the take from the queue."""
@@ -172,12 +176,9 @@ def log_waiting(get_stats: Callable[[], Any], num_required: int, wait: LongWait)
         )
 
 
-def reclaim_abandoned(round_: Round) -> None:
-    """Return the gradients of interrupted takes to the accumulator, or log their loss if the accumulator is closed.
-
-    `round_` is the accumulator's state machine, not a single round.
-    """
-    orphaned = round_.reclaim_abandoned()
+def reclaim_abandoned(state: AccumulatorState) -> None:
+    """Put the gradients of interrupted takes back into the accumulator. If it is closed, warn that they are lost."""
+    orphaned = state.reclaim_abandoned()
     if orphaned:
         _logger.warning(
             "%d gradients were discarded: their take request was interrupted after the accumulator closed", orphaned

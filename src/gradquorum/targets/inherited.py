@@ -1,8 +1,10 @@
 """Access from a forked child to an accumulator that is stored on a server.
 
-A process calls an accumulator through a *handle*, an `AbstractTarget`. A child must not use an inherited handle, which
-would use the parent's connections. If the server runs in the parent, the handle would use a forked copy of the server's
-state instead. So the child replaces the handle with an `InheritedTarget`, which contacts the server only on first use.
+A *server* lets several processes share an accumulator. Each process has its own *handle*, an `AbstractTarget`.
+
+A child must not use an inherited handle, because it would share the parent's connections. If the server runs in the
+parent, the handle would even work on a forked copy of the server. So the child replaces the handle with an
+`InheritedTarget`, which does not connect until it is first used.
 """
 
 from __future__ import annotations

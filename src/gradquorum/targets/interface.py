@@ -22,21 +22,21 @@ from gradquorum.core.inputs.validation import CheckedGradient
 from gradquorum.core.rounds.records import ApplyOptions, Merged
 from gradquorum.core.values.receipts import ApplyReceipt
 
-if TYPE_CHECKING:  # Most programs need no tables, so avoid these imports.
+if TYPE_CHECKING:  # Most programs do not use `gradquorum.Parameters`, so avoid these imports.
     from gradquorum.tables.settings import Settings
     from gradquorum.targets.store import AbstractStore
 
 T = TypeVar("T")
 
 PRIVATE = "gradquorum-private-"
-"""The prefix of the `shared_name` that is generated for an accumulator if the user gives none."""
+"""The prefix of generated names. A shared accumulator gets such a name if the user passes no `shared_name`."""
 
 
 class AbstractTarget(ABC):
     """One open handle on an accumulator. All methods are thread-safe.
 
-    After the handle is closed, its methods raise `ClosedError`. Only `close` and `leave` still work, and `control` may
-    still read the steps and counters that the public classes expose as properties.
+    A closed handle still allows `close` and `leave`. It may also allow `control` calls that only read a step or a
+    counter. All other calls raise `ClosedError`.
     """
 
     engine_name: str
@@ -83,7 +83,7 @@ class AbstractTarget(ABC):
     def submit_take(
         self, num_required: int, timeout: float | None, exact: bool, build: Callable[[Merged], T]
     ) -> concurrent.futures.Future[T]:
-        """Do the same as `take` without blocking. The accumulator keeps the gradients until the future is done."""
+        """Do the same as `take` without blocking. If the future fails, the gradients are kept for the next call."""
 
     @abstractmethod
     def control(self, operation: Operation[T]) -> T:

@@ -1,7 +1,8 @@
 """An accumulator that lives in this process and is shared by its threads.
 
-A `RoundHost` does the accumulator's arithmetic. Its attribute `round` is the accumulator's state machine.
+An `AccumulatorHost` does the accumulator's arithmetic. Its attribute `state` is the accumulator's state machine.
 A *handle* is one open reference to an accumulator. A *spec* describes the accumulator's tensors and options.
+Callers that pass the same `shared_name` get handles on the same accumulator.
 
 A *take* is a call such as `take_grad`. It waits in a queue as a `Ticket`, until `ticket.batch` is set to the gradients
 of one step.
@@ -19,11 +20,11 @@ from numpy.typing import NDArray
 
 from gradquorum.core.errors import ClosedError, InvalidArgumentError
 from gradquorum.core.host.control import Operation
-from gradquorum.core.host.host import RoundHost
+from gradquorum.core.host.host import AccumulatorHost
 from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.inputs.validation import CheckedGradient
 from gradquorum.core.rounds.records import ApplyOptions, Merged
-from gradquorum.core.rounds.round import Round
+from gradquorum.core.rounds.state import AccumulatorState
 from gradquorum.core.rounds.waiters import Handle, Ticket
 from gradquorum.core.system.background import background
 from gradquorum.core.system.clock import Deadline
@@ -36,11 +37,11 @@ from gradquorum.targets.interface import AbstractTarget
 
 T = TypeVar("T")
 
-_hosts: weakref.WeakValueDictionary[str, RoundHost] = weakref.WeakValueDictionary()
+_hosts: weakref.WeakValueDictionary[str, AccumulatorHost] = weakref.WeakValueDictionary()
 """The accumulators that have a shared name. Guarded by `_hosts_lock`."""
 _hosts_lock = new_rlock()
 _num_forks = 0
-"""The number of forks that led to this process. A handle that recorded another count belongs to an ancestor."""
+"""The number of forks that led to this process. Each handle records it, to detect use in a forked child."""
 
 
 def _after_fork() -> None:
@@ -59,18 +60,18 @@ def open_local(spec: RoundSpec, shared_name: str | None) -> LocalTarget:
         InvalidArgumentError: the existing accumulator has a different spec.
     """
     if shared_name is None:
-        return _attach(RoundHost(spec), None)
+        return _attach(AccumulatorHost(spec), None)
     with _hosts_lock:
         host = _hosts.get(shared_name)
-        handle = None if host is None else host.round.open()
+        handle = None if host is None else host.state.open()
         if host is not None and handle is not None:
             try:
                 host.spec.check_same(shared_name, spec)
             except InvalidArgumentError:
-                host.round.close(handle)
+                host.state.close(handle)
                 raise
             return _attach(host, handle)
-        host = _hosts[shared_name] = RoundHost(spec)
+        host = _hosts[shared_name] = AccumulatorHost(spec)
         return _attach(host, None)
 
 
@@ -82,7 +83,7 @@ def attach_local(shared_name: str) -> tuple[LocalTarget, RoundSpec]:
     """
     with _hosts_lock:
         host = _hosts.get(shared_name)
-        handle = None if host is None else host.round.open()
+        handle = None if host is None else host.state.open()
         if host is None or handle is None:
             raise InvalidArgumentError(
                 f"shared_name {shared_name!r}: this process has no open accumulator with that name. "
@@ -91,9 +92,9 @@ def attach_local(shared_name: str) -> tuple[LocalTarget, RoundSpec]:
         return _attach(host, handle), host.spec
 
 
-def _attach(host: RoundHost, handle: Handle | None) -> LocalTarget:
+def _attach(host: AccumulatorHost, handle: Handle | None) -> LocalTarget:
     """Wrap `handle` in a `LocalTarget`. If `handle` is None, open a new one."""
-    handle = handle or host.round.open()
+    handle = handle or host.state.open()
     assert handle is not None
     return LocalTarget(host, handle)
 
@@ -101,7 +102,7 @@ def _attach(host: RoundHost, handle: Handle | None) -> LocalTarget:
 class LocalTarget(AbstractTarget):
     """One handle on an accumulator in this process."""
 
-    def __init__(self, host: RoundHost, handle: Handle) -> None:
+    def __init__(self, host: AccumulatorHost, handle: Handle) -> None:
         self._host = host
         self._handle = handle
         self._num_forks_at_open = _num_forks
@@ -112,7 +113,7 @@ class LocalTarget(AbstractTarget):
         """Whether this process is a forked child of the one that opened the handle."""
         return self._num_forks_at_open != _num_forks
 
-    def _checked_host(self) -> RoundHost:
+    def _checked_host(self) -> AccumulatorHost:
         """Return the host. Raise `ClosedError` in a forked child of the process that opened the handle."""
         if self._num_forks_at_open != _num_forks:  # This is `_is_foreign`, inlined for speed.
             raise ClosedError(
@@ -122,11 +123,15 @@ class LocalTarget(AbstractTarget):
         return self._host
 
     @property
-    def _round(self) -> Round:
-        return self._checked_host().round
+    def _state(self) -> AccumulatorState:
+        return self._checked_host().state
 
     def low_memory(self, growth: float) -> None:
-        """Favor low memory use over speed; see `RoundHost.low_memory`. Call this before the first gradient arrives."""
+        """Favor low memory use over speed. Call this before the first gradient arrives.
+
+        The stored gradients are then summed as soon as they grow to `growth` times the size of their sum. See
+        `AccumulatorHost.low_memory` for the restrictions.
+        """
         self._host.low_memory(growth)
 
     def make_room(self) -> None:
@@ -144,49 +149,49 @@ class LocalTarget(AbstractTarget):
         return self._host.apply_plain(self._handle, indices, values, options)
 
     # Takes. An interrupted take must not lose its gradients:
-    # - On any exception, append the ticket to `abandoned`, so that the next take gets the gradients. The append is a
-    #   single C call, so a second Ctrl-C cannot interrupt it.
-    # - After `deliver`, the accumulator forgets the gradients. So call no function between `deliver` and `return`,
-    #   because Ctrl-C can interrupt a call.
+    # - On any exception, append the ticket to `state.abandoned`. The accumulator passes the gradients of those tickets
+    #   to the next take. The append is a single C call, so a second Ctrl-C cannot interrupt it.
+    # - `state.deliver` completes a take, and makes the accumulator forget the gradients. So call no function between
+    #   `deliver` and `return`, because Ctrl-C can interrupt a call.
 
     def take(self, num_required: int, timeout: float | None, exact: bool, build: Callable[[Merged], T]) -> T:
-        host, round_ = self._host, self._host.round
+        host, state = self._host, self._host.state
         # Forked children and pending `take_async` calls are rare. Test for them inline, because two extra function
         # calls would slow down small takes.
         if self._num_forks_at_open != _num_forks or host.coroutines:
             _roll_back_orphaned_takes(self._checked_host())
         ticket = Ticket(self._handle, num_required=num_required, exact=exact)
         try:
-            round_.enqueue(ticket)
+            state.enqueue(ticket)
             if ticket.batch is None:
-                _wait(round_, ticket, Deadline(timeout))
+                _wait(state, ticket, Deadline(timeout))
                 ticket.raise_error()
             assert ticket.batch is not None
             result = build(host.merge(ticket.batch))
-            round_.deliver(ticket)
+            state.deliver(ticket)
             return result
         except BaseException:
-            round_.abandoned.append(ticket)
-            reclaim_abandoned(round_)
+            state.abandoned.append(ticket)
+            reclaim_abandoned(state)
             raise
 
     def submit_take(
         self, num_required: int, timeout: float | None, exact: bool, build: Callable[[Merged], T]
     ) -> concurrent.futures.Future[T]:
-        round_ = self._round
+        state = self._state
         _roll_back_orphaned_takes(self._host)
 
         def finish(ticket: Ticket, result: T | None, error: BaseException | None) -> None:
             job.stop()
-            future.withdraw = _too_late  # Drop the old callback, which would keep the job and the ticket alive.
+            future.withdraw = _cannot_withdraw  # Drop the old callback, which would keep the job and the ticket alive.
             # If `submit_take` was interrupted before it returned the future, nobody can receive the result.
             if error is None and future.wait_until_handed_out():
-                round_.deliver(ticket)
+                state.deliver(ticket)
                 ticket.batch = None
                 future.set_result(result)  # type: ignore[arg-type]
                 return
-            round_.abandoned.append(ticket)
-            reclaim_abandoned(round_)
+            state.abandoned.append(ticket)
+            reclaim_abandoned(state)
             if type(error) is Withdrawn:  # The future was canceled.
                 future.end()
             elif error is not None:
@@ -206,9 +211,9 @@ class LocalTarget(AbstractTarget):
             return future
         except BaseException:
             future.is_handed_out = False
-            round_.abandoned.append(ticket)
+            state.abandoned.append(ticket)
             job.stop()
-            reclaim_abandoned(round_)
+            reclaim_abandoned(state)
             raise
 
     async def take_async(
@@ -216,16 +221,16 @@ class LocalTarget(AbstractTarget):
     ) -> T:
         import asyncio
 
-        round_ = self._round
+        state = self._state
         _roll_back_orphaned_takes(self._host)
-        abandon = round_.abandoned.append
+        abandon = state.abandoned.append
         loop = asyncio.get_running_loop()
         merged: asyncio.Future[T] = loop.create_future()
 
         def finish(ticket: Ticket, result: T | None, error: BaseException | None) -> None:
             if not try_to_resolve(loop, merged, result, error):
                 abandon(ticket)
-                reclaim_abandoned(round_)
+                reclaim_abandoned(state)
 
         job = BackgroundTake(self._host, build, finish, is_orphan=loop.is_closed)
         ticket = Ticket(
@@ -236,14 +241,14 @@ class LocalTarget(AbstractTarget):
             job.start(ticket, Deadline(timeout))
             result = await outcome_of(merged)
             job.stop()
-            round_.deliver(ticket)
+            state.deliver(ticket)
             ticket.batch = None
             return result
         except BaseException:
             if not self._is_foreign:  # In a forked child, the take belongs to the parent.
                 abandon(ticket)
                 job.stop()
-                reclaim_abandoned(round_)
+                reclaim_abandoned(state)
             raise
 
     # Everything else
@@ -251,23 +256,23 @@ class LocalTarget(AbstractTarget):
     def control(self, operation: Operation[T]) -> T:
         host = self._checked_host()
         _roll_back_orphaned_takes(host)
-        return operation.run(host.round, self._handle)
+        return operation.run(host.state, self._handle)
 
     def wait_published(self, step: int, timeout: float | None) -> int:
-        return self._round.publication.wait(self._handle, step, Deadline(timeout))
+        return self._state.publication.wait(self._handle, step, Deadline(timeout))
 
     def join(self, worker: int | str) -> bool:
-        self._round.join(self._handle, worker)
-        return False  # The result says whether another process runs a worker with this name.
+        self._state.join(self._handle, worker)
+        return False  # True would mean that the same worker has also joined from another process.
 
     def leave(self, worker: int | str) -> None:
         if not self._is_foreign:
-            self._round.leave(worker)
+            self._state.leave(worker)
 
     def state(self) -> dict[str, NDArray[Any]]:
         host = self._checked_host()
         _roll_back_orphaned_takes(host)
-        return host.state(self._handle)
+        return host.state_dict(self._handle)
 
     def load_state(self, state: Mapping[str, Any]) -> None:
         host = self._checked_host()
@@ -277,37 +282,37 @@ class LocalTarget(AbstractTarget):
     def close(self, for_all: bool) -> int:
         if self._is_foreign and not for_all:
             return 0
-        return self._round.close(self._handle, for_all=for_all)
+        return self._state.close(self._handle, for_all=for_all)
 
     @property
     def closed(self) -> bool:
         return self._handle.closed
 
 
-def _wait(round_: Round, ticket: Ticket, deadline: Deadline) -> None:
+def _wait(state: AccumulatorState, ticket: Ticket, deadline: Deadline) -> None:
     """Wait until the ticket has its gradients or an error. The ticket expires at the deadline."""
     if ticket.decided:
         return
     if deadline.timeout != 0:
-        round_.check_may_wait()
+        state.check_may_wait()
     wait = LongWait()
     while not ticket.wait(deadline.left(wait.log_after)):
         if deadline.passed:
-            round_.expire(ticket)  # This is a no-op if the ticket already has an outcome.
+            state.expire(ticket)  # This is a no-op if the ticket already has an outcome.
         elif wait.is_due():
-            log_waiting(round_.wait_stats, ticket.num_required, wait)
+            log_waiting(state.wait_stats, ticket.num_required, wait)
 
 
-def _roll_back_orphaned_takes(host: RoundHost) -> None:
+def _roll_back_orphaned_takes(host: AccumulatorHost) -> None:
     """Abandon the `take_async` calls whose event loop has closed, and keep their gradients for the next take."""
     for job in tuple(host.coroutines):
         ticket = job.ticket  # Read it once, because another thread may be reclaiming the same job.
         if ticket is not None and job.is_orphan():
-            host.round.abandoned.append(ticket)
+            host.state.abandoned.append(ticket)
             job.stop()
-            reclaim_abandoned(host.round)
+            reclaim_abandoned(host.state)
 
 
-def _too_late() -> bool:
+def _cannot_withdraw() -> bool:
     """Stand in for the `withdraw` callback of a finished future, which can no longer be canceled."""
     return False

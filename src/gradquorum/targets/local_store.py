@@ -35,7 +35,8 @@ from gradquorum.targets.store import AbstractStore, R, Update, check_fit, check_
 class LocalStore(AbstractStore):
     """A store that keeps the tables in this process, or in shared memory if other processes need them.
 
-    Workers read the tables through ``_view``. ``_history`` identifies the checkpoints that this run wrote or loaded.
+    Workers read the tables through ``_view``. ``_history`` identifies the checkpoints that this run wrote or loaded, so
+    that an automatic save never overwrites the checkpoint of another run.
 
     Guarded by ``_lock``: the tables, ``_view`` and ``_history``.
     """
@@ -63,7 +64,8 @@ class LocalStore(AbstractStore):
             self.restore(folder)
         else:
             self._tables.initialize(inits, seed)
-            self._ask(control.BindParameters())  # The accumulator now rejects future steps and wrong row shapes.
+            # From now on, the accumulator rejects gradients with a future step or a wrong row shape.
+            self._ask(control.BindParameters())
             self._ask(control.Publish(self._view.step))
         return True
 
@@ -96,8 +98,8 @@ class LocalStore(AbstractStore):
         Workers label their gradients with the tables' step, so an outdated step would make all gradients stale.
         """
         step = self._ask(control.GlobalStep())
-        # An interrupted update also advances the accumulator's step, and leaves its gradients undelivered. Do not adopt
-        # that step, because the tables still need those gradients.
+        # An interrupted update also leaves the accumulator's step ahead of the tables' step. The accumulator then holds
+        # "undelivered" gradients that must still be applied, so keep the tables' step.
         if step != self._view.step and not self._ask(control.NumUndelivered()):
             self._publish(step)
 
@@ -115,17 +117,17 @@ class LocalStore(AbstractStore):
         rates = {name: settings.optimizers[name].learning_rate(merged.step) for name, _ in gradients}
         factor = None if settings.max_norm is None else norm_of(gradients).factor(settings.max_norm)
         signals.hold()  # Defer Ctrl-C and other signals until the update is complete.
-        with self._lock:  # A keyed table may grow here.
+        with self._lock:  # Lock the tables, because `prepare` may grow a keyed table.
             writes = list(self._tables.prepare(gradients, rates, factor))
         return Update(merged.step, merged.num_gradients, merged.workers), writes
 
     def _was_taken_after_load(self, step: int) -> bool:
-        """Return whether the gradients of `step` left the accumulator after the last `restore`, and are still valid."""
+        """Return whether the gradients of `step` were taken after the last `restore`. If so, they are still valid."""
         return step == self._view.step and self._ask(control.GlobalStep()) == step + 1
 
     def _publish(self, step: int) -> None:
         self._view.step = step
-        with contextlib.suppress(ClosedError):  # After a close, no worker waits for the step.
+        with contextlib.suppress(ClosedError):  # If the accumulator is closed, no worker waits for the step.
             self._ask(control.Publish(step))
 
     def assign(self, name: str, ids: NDArray[np.int64] | None, rows: NDArray[Any]) -> None:

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from gradquorum.core.rounds.activity import Recording
 from gradquorum.core.rounds.records import Overview
-from gradquorum.core.rounds.round import Round
+from gradquorum.core.rounds.state import AccumulatorState
 from gradquorum.core.system.clock import monotonic
 
 _LOG_SECONDS = 60.0
@@ -16,7 +16,7 @@ _LOG_SECONDS = 60.0
 _logger = logging.getLogger("gradquorum")
 
 
-class RoundStatus(NamedTuple):
+class AccumulatorStatus(NamedTuple):
     """The state, recent activity and checkpoint failures of one running accumulator."""
 
     overview: Overview
@@ -31,7 +31,7 @@ class RoundStatus(NamedTuple):
 class Status(NamedTuple):
     """The status of all accumulators on a server or a Ray cluster, keyed by each accumulator's `shared_name`."""
 
-    rounds: dict[str, RoundStatus]
+    accumulators: dict[str, AccumulatorStatus]
     """The accumulators that are running."""
     unavailable: dict[str, str]
     """Why each remaining accumulator is not running. On a server, the cause is a checkpoint that failed to load."""
@@ -63,6 +63,6 @@ class SaveLog:
             self._error = None
             _logger.warning("the accumulator %r can be saved again", self._shared_name)
 
-    def status_of(self, round_: Round) -> RoundStatus:
-        """Return the accumulator's status, including its failed saves. `round_` is the accumulator's state machine."""
-        return RoundStatus(round_.overview(), round_.recording(), self._num_failed, self._error)
+    def status_of(self, state: AccumulatorState) -> AccumulatorStatus:
+        """Return the accumulator's status, including its failed saves. `state` is the accumulator's state machine."""
+        return AccumulatorStatus(state.overview(), state.recording(), self._num_failed, self._error)

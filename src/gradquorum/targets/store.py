@@ -28,7 +28,8 @@ class Update(NamedTuple):
     Attributes:
         step: the step of the parameters before the update.
         num_gradients: the number of gradients in the update.
-        workers: the `worker=` names that came with those gradients, sorted, with integers before strings.
+        workers: the names of the workers that sent those gradients, as passed to `apply_grad`. The names are sorted,
+            with integers before strings.
     """
 
     step: int
@@ -37,18 +38,20 @@ class Update(NamedTuple):
 
 
 class AbstractStore(ABC):
-    """Write access to the tables, for the process that created them. All methods are thread-safe."""
+    """The interface through which a process modifies the tables that it created. All methods are thread-safe."""
 
     reader: AbstractReader
-    """Read access to the same tables."""
+    """The interface for reading the same tables."""
 
     @abstractmethod
     def start(self, inits: Mapping[str, Init], seed: int) -> bool:
         """Load the tables from their checkpoint, or initialize them if there is none. Then publish their step number.
 
+        The shards may still hold the tables of an earlier `Parameters` object. Such tables are reused unchanged,
+        because they may be newer than any checkpoint.
+
         Returns:
-            True, unless the shards already hold the tables. In that case nothing is loaded or initialized, because the
-            shards' values may be newer than any checkpoint.
+            True if the tables were loaded or initialized, and False if they were reused.
 
         Raises:
             ResourceExhaustedError: the tables do not fit in memory.
@@ -84,8 +87,8 @@ class AbstractStore(ABC):
     def save(self, folder: str, *, is_automatic: bool) -> None:
         """Write a checkpoint between two updates.
 
-        `is_automatic` is True unless the user requested the save. An automatic save never overwrites another training
-        run's checkpoint. It also never replaces finite values with non-finite ones.
+        `is_automatic` is True unless the user requested the save. An automatic save fails if the existing checkpoint
+        belongs to another training run, or if a table has gained NaNs or infinities since that checkpoint.
         """
 
     @abstractmethod

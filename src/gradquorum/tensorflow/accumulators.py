@@ -1,7 +1,8 @@
 """The public accumulator classes, which have TensorFlow's interface.
 
-Each accumulator delegates to a *backend*, which implements its operations for eager mode, for a local session or for a
-cluster. A `gradquorum.Server` hosts accumulators for other processes on the same machine.
+Each accumulator delegates to a *backend*, which implements its operations. There are backends for eager mode, for a
+`Session` in this process, and for a cluster. An accumulator can also keep its state in a `gradquorum.Server`, which
+lets the processes of one machine share it.
 """
 
 from __future__ import annotations
@@ -144,16 +145,21 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase):
         name: the accumulator's name. In a graph, the name is made unique, as in TensorFlow.
         reduction_type: ``"MEAN"`` divides a row by the number of gradients that contain it, ``"MEAN_BY_COUNT"`` by the
             number of all gradients, and ``"SUM"`` does not divide.
-        target: where the accumulator lives. This is the only argument that TensorFlow lacks. The address of a
-            `gradquorum.Server` selects that server. ``"local"`` averages the gradients in this process. ``"graph"``
-            uses only built-in TensorFlow operations, and needs a TensorFlow 1 graph. None selects the server that was
-            passed to `gradquorum.connect`. Without such a server, None means ``"graph"`` in a graph on a cluster's
-            device, and ``"local"`` everywhere else. On such a device, complex and integer dtypes fall back to
-            ``"local"``, so the parameter server must then run in this process.
+        target: where the accumulator lives. This is the only argument that TensorFlow lacks.
+
+            * The address of a `gradquorum.Server` selects that server.
+            * ``"local"`` averages the gradients in this process.
+            * ``"graph"`` uses only built-in TensorFlow operations, and needs a TensorFlow 1 graph.
+            * None selects the default server, if `gradquorum.connect` has set one. Otherwise it selects ``"graph"`` for
+              a floating-point accumulator in a graph on a cluster's device, and ``"local"`` in all other cases.
+
+            A complex or integer accumulator on a cluster's device therefore defaults to ``"local"``. That works only if
+            the parameter server runs in this process.
 
     Raises:
-        ValueError: an argument is invalid. Eager mode raises `tf.errors.InvalidArgumentError` instead. However, an
-            invalid `shape` raises ValueError or TypeError in all modes.
+        ValueError: `shape` is invalid, or, in a graph, another argument is invalid.
+        TypeError: `shape` has the wrong type.
+        tf.errors.InvalidArgumentError: in eager mode, an argument other than `shape` is invalid.
 
     Example:
         >>> import gradquorum.tensorflow as gqtf
@@ -222,6 +228,10 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase):
     def take_grad(self, num_required: TensorLike, name: str | None = None) -> SparseAccumulatorTakeGradient:
         """Wait for `num_required` gradients and return their mean (or sum), with ids ascending and unique.
 
+        A call that is canceled or times out while it waits leaves the accumulator unchanged. A call can also be
+        interrupted after it has started to average its gradients. With ``target="graph"``, the default on a parameter
+        server, those gradients are then lost. With any other target, they go to the next `take_grad` call.
+
         Returns:
             The int64 `indices` `[r]`, their `values` `[r, *row]`, and the table's `shape` as an int64 vector. The call
             empties the accumulator and increments its global step.
@@ -230,9 +240,7 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase):
             tf.errors.InvalidArgumentError: `num_required` is below 1.
             TypeError: `num_required` is not an integer, and this is detected while a graph or function is built.
             tf.errors.CancelledError: the session was closed during the call.
-            tf.errors.DeadlineExceededError: `timeout_in_ms` was exceeded. After a cancellation or a timeout, the
-                accumulator is unchanged if the call was still waiting. If the call had already started to average its
-                gradients, they go to the next `take_grad` call. On a parameter server, they are lost instead.
+            tf.errors.DeadlineExceededError: the `timeout_in_ms` of the session's `RunOptions` was exceeded.
 
         Threads:
             Blocks. Calls are served in the order in which they started to wait.
@@ -281,7 +289,7 @@ class ConditionalAccumulator(ConditionalAccumulatorBase):
             tf.errors.InvalidArgumentError: the shape is wrong. The accumulator is unchanged.
         """
         if self._shape.rank or tf.is_tensor(grad):
-            # `convert_to_tensor` also rejects a tensor of another dtype. Casting such a tensor could overflow.
+            # Check the shape and the dtype. A tensor of another dtype is rejected, because a cast could overflow.
             tf.convert_to_tensor(grad, self._dtype).shape.assert_is_compatible_with(self._shape)
         return self._operations.apply((grad,), local_step, name)
 

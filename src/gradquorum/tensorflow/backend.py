@@ -92,8 +92,8 @@ def as_tensor(array: NDArray[Any]) -> tf.Tensor:
 def set_static_shapes(result: Sequence[tf.Tensor], declared: tf.TensorShape) -> None:
     """Set the static shapes of a sparse `take_grad` result from the accumulator's declared shape.
 
-    Optimizers read these shapes. The declared shape may omit trailing dimensions, so at run time the values may have
-    more dimensions than their static shape.
+    Optimizers read the static shapes. If `declared` omits trailing dimensions, the static shape of the values omits
+    them too, although the values have them at run time.
     """
     indices, values, shape = result
     indices.set_shape([None])
@@ -115,8 +115,8 @@ class GradientTensors(NamedTuple):
         """Convert `(indices, values, shape or None)`.
 
         Raises:
-            TypeError: a dtype is wrong. As in TensorFlow, this is the built-in class, because AutoGraph would not
-                preserve a custom exception class.
+            TypeError: a dtype is wrong. This is a plain `TypeError`, as in TensorFlow, because AutoGraph would not
+                preserve our own exception class.
         """
         indices, values, shape = gradient
         tensors = as_index_tensor(indices), as_value_tensor(values, dtype), as_shape_tensor(shape)

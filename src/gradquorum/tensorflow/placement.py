@@ -11,7 +11,7 @@ import tensorflow as tf
 GRAPH_TARGET = "graph"
 """The value of the `target` argument that makes an accumulator or optimizer use only TensorFlow's own operations.
 
-That implementation is the default on a cluster's devices. This value selects it on any device.
+This value works on any device. On a cluster's devices, it is also the default.
 """
 
 
@@ -24,7 +24,9 @@ def is_in_cluster(device: str | None) -> bool:
 def is_served_here(device: str) -> bool | None:
     """Return whether a device belongs to a `tf.distribute.Server` in this process.
 
-    The result is None if the device's job, such as "ps", is not in the cluster of any server in this process.
+    Return None if no server in this process knows the device's job, such as "ps". The device's server may then still be
+    started here later.
+
     TensorFlow keeps no list of servers, so this function finds them through the garbage collector.
     """
     spec = tf.DeviceSpec.from_string(device)

@@ -1,7 +1,7 @@
-"""A drop-in replacement for TensorFlow 1's `SyncReplicasOptimizer`, and its hook.
+"""A drop-in replacement for TensorFlow 1's `SyncReplicasOptimizer` and its session hook.
 
-The optimizer delegates building its graph operations to a `ClusterReplica` or a `SessionReplica`. It creates one such
-*replica object* for each set of variables that it trains.
+The optimizer leaves building the graph operations to helpers, called *replica objects*. It creates one for each set of
+variables that it trains: a `ClusterReplica` in a cluster, or a `SessionReplica` for threads that share one session.
 """
 
 from __future__ import annotations
@@ -45,27 +45,30 @@ class SyncReplicasOptimizer(_TensorFlowClass):  # type: ignore[misc, valid-type]
 
     Differences from TensorFlow's class:
 
-    * An update averages exactly `replicas_to_aggregate` gradients. A replica's step counts either for all variables
-      or for none. TensorFlow may average more, and may drop a step's gradients for only some of the variables.
+    * An update averages exactly `replicas_to_aggregate` gradients. TensorFlow may average more.
+    * The gradients of a replica's step are used either for all variables or for none. TensorFlow may drop them for only
+      some of the variables.
     * No part of an update runs before its round is full. TensorFlow decays Adam's moments while it waits.
     * `variable_averages` are updated before the replicas continue, not concurrently.
     * When a hook stops the session, waiting replicas return and the chief's threads end. In TensorFlow, they may hang.
     * Control dependencies around `minimize` apply to the replica's step, not to the chief's update.
-    * Assigning to the variable `sync_rep_local_step` does not change which gradients are dropped as stale.
+    * A replica's *local step* (the variable `sync_rep_local_step`) is the global step of its latest token. Assigning to
+      that variable does not change which gradients are dropped as stale.
     * A blocked step logs the likely cause every 45 seconds, to the logger ``gradquorum``.
 
     In a cluster:
 
     * A parameter server keeps each of a round's gradients until the update. TensorFlow keeps only their sum.
-    * Two optimizers on the same worker device have separate rounds, even for the same variables. All workers must build
-      these optimizers in the same order, because that order matches them across workers.
+    * If a worker builds two optimizers on one device, they have separate rounds, even for the same variables. All
+      workers must build them in the same order, because the workers' optimizers are paired up by that order.
     * An invalid id or shape raises `InvalidArgumentError` in that worker's step, and changes nothing.
     * If a worker is killed during a step, either all of that step's gradients are used, or none.
-    * A new chief drops all earlier gradients. An old chief that is still running raises a `ValueError`.
+    * When a new chief starts, it drops all earlier gradients. If the old chief is still running, the old chief raises a
+      `ValueError`.
     * If a worker closes its `MonitoredSession`, the others fill the rounds without it.
     * When the chief ends the training, a step that would wait raises `OutOfRangeError`. That ends the ``with`` block of
       a `MonitoredSession` quietly.
-    * If the chief fails, the workers log its error and wait for a new chief. TensorFlow's workers end.
+    * If the chief fails, the workers log its error and wait for a new chief. In TensorFlow, the workers stop.
     * If a round does not fill for a minute, the chief enqueues extra tokens, so that the waiting workers compute the
       missing gradients. To disable this, pass ``num_tokens=0`` to `make_session_run_hook`.
 
@@ -78,11 +81,12 @@ class SyncReplicasOptimizer(_TensorFlowClass):  # type: ignore[misc, valid-type]
         variables_to_average: the variables to average; None for all trainable ones.
         use_locking: has no effect, as in TensorFlow. Pass it to `opt` instead.
         name: name scope of the operations.
-        chief_timeout: in a cluster, the seconds that a step waits for a chief that has failed, was killed or has not
-            started. After that, the waiting steps of all workers raise `tf.errors.InvalidArgumentError` with the cause.
-            A chief that dies without reporting an error is noticed after 10 seconds. None waits forever.
-        target: ``"graph"`` builds the cluster implementation even if the variables have no device. Use it for several
-            sessions on one `tf.train.Server`, or for a session that connects to a server in another process.
+        chief_timeout: in a cluster, the seconds that a step waits while no chief is running. None waits forever.
+            After the timeout, the waiting steps of all workers raise `tf.errors.InvalidArgumentError` with the cause:
+            the chief has failed, was killed or has not started. A chief that dies without reporting an error is noticed
+            after 10 seconds.
+        target: ``"graph"`` makes the optimizer work as in a cluster, even if no variable is on a cluster's device. Use
+            it for several sessions on one `tf.train.Server`, or for a session whose server is in another process.
 
     Attributes:
         chief_init_op: initializes the chief, for programs without the hook. `apply_gradients` creates this attribute
@@ -151,7 +155,8 @@ class SyncReplicasOptimizer(_TensorFlowClass):  # type: ignore[misc, valid-type]
     ) -> tf.Tensor:
         """Build a replica's training step, and the update that the chief runs in the background.
 
-        This method may be called several times. Steps for the same variables contribute to the same updates.
+        This method may be called several times. Training steps that are built for the same variables share their
+        rounds and their update.
 
         Args:
             grads_and_vars: pairs of a gradient (a tensor, `tf.IndexedSlices` or None) and its variable.
@@ -199,7 +204,9 @@ class SyncReplicasOptimizer(_TensorFlowClass):  # type: ignore[misc, valid-type]
         """
         if is_chief:
             for replica in self._replicas.values():
-                replica.declare_chief()  # The hooks of other replicas may begin first, and look for a chief.
+                # Declare the chief now, not in `_Hook.begin`. Another replica's hook may begin first, and would raise
+                # if no chief had been declared.
+                replica.declare_chief()
         return _Hook(self, is_chief, num_tokens)
 
     def get_chief_queue_runner(self) -> tf.compat.v1.train.QueueRunner:
@@ -266,7 +273,11 @@ class SyncReplicasOptimizer(_TensorFlowClass):  # type: ignore[misc, valid-type]
                 return apply_averages(self._variable_averages, variables)
 
     def _expose(self, latest: AbstractReplica, worker: str) -> None:
-        """Set the attributes that TensorFlow's `apply_gradients` sets. The operations cover all replica objects."""
+        """Set the attributes that TensorFlow's `apply_gradients` sets.
+
+        The initializers and the queue runner combine those of all replica objects. The local step and the token queue
+        come from `latest`.
+        """
         replicas = list(self._replicas.values())
         self._gradients_applied = True
         self._local_step = latest.local_step

@@ -6,9 +6,11 @@ missing name raise `ImportError`. All of `torch.jit` counts as private, because 
 Some names are documented despite their underscore, so this module omits them. They are `_indices`, `_values` and `_nnz`
 of sparse tensors, and the methods that subclasses of `Module` and `Optimizer` override.
 
-The last argument of `_function` and `_attribute` names the features that need the API, for the `ImportError`. Among
-them, `enable` patches PyTorch for `gradquorum run`. `fuse` makes `EmbeddingBag` produce coalesced gradients. A
-*replica* is a worker's copy of a model.
+The last argument of `_function` and `_attribute` lists the features that the `ImportError` names. Among them:
+
+* `enable` patches PyTorch for `gradquorum run`.
+* `fuse` makes `EmbeddingBag` produce coalesced gradients.
+* A *replica* is a worker's copy of a model.
 """
 
 from __future__ import annotations
@@ -79,7 +81,7 @@ _SUBCLASSES = "keyed tables, sparsify, replicas and pools"
 unguarded: Callable[[], AbstractContextManager[None]] = _function("_C.DisableTorchFunctionSubclass", _SUBCLASSES)
 """Returns a context manager that disables the `__torch_function__` of subclasses."""
 no_torch_function = _function("_C._disabled_torch_function_impl", _SUBCLASSES)
-"""The `__torch_function__` of a subclass that has only a `__torch_dispatch__`."""
+"""A subclass assigns this to `__torch_function__` so that only its `__torch_dispatch__` intercepts operations."""
 make_subclass: _MakeSubclass = _function("Tensor._make_subclass", _SUBCLASSES)
 """Takes a class, a tensor and `requires_grad`, and returns a leaf of that class that shares the tensor's memory."""
 make_wrapper_subclass: _MakeSubclass = _function("Tensor._make_wrapper_subclass", _SUBCLASSES)
@@ -95,17 +97,18 @@ undispatched: Callable[[], AbstractContextManager[None]] = _function("_C._Disabl
 has_storage: Callable[[Tensor], bool] = _function("_C._has_storage", "sparsify")
 """Returns whether a tensor has a storage. Tensors inside `vmap` have none."""
 STATE_DICT_CODE = _function("nn.Module._save_to_state_dict", "sparsify").__code__
-"""The code that calls `detach` in `state_dict`. Our override of `detach` compares its caller with this code object."""
-_use_count = _function("_C._storage_Use_Count", "sparsify, and moving a table in pieces")
-_handle_of = _attribute("_cdata", "sparsify, and moving a table in pieces")
+"""The code object that calls `detach` for `state_dict`. Our tensor subclasses use it to recognize that caller."""
+_use_count = _function("_C._storage_Use_Count", "sparsify, checkpoints and pools")
+_handle_of = _attribute("_cdata", "sparsify, checkpoints and pools")
 _READS_USE_COUNT = not hasattr(torch._C, "_storage_Use_Count") and torch.__version__.startswith("2.6.")  # noqa: SLF001
-"""PyTorch 2.6 without CUDA lacks `_storage_Use_Count`. Its storage objects hold the count after the vtable pointer."""
+"""PyTorch 2.6 without CUDA lacks `_storage_Use_Count`. We then read the count from the C++ storage object's memory."""
 
 
 def num_users(tensor: Tensor) -> int:
     """Return how many tensors and arrays share a tensor's storage, including the tensor itself."""
     storage = tensor.untyped_storage()
     if _READS_USE_COUNT:
+        # The count is the first field, right after the vtable pointer.
         count = ctypes.c_uint32.from_address(_handle_of(storage) + ctypes.sizeof(ctypes.c_void_p)).value
     else:
         count = _use_count(_handle_of(storage))
@@ -182,7 +185,7 @@ are_transforms_active: Callable[[], bool] = _function("_C._are_functorch_transfo
 RUN_BACKWARD = "_engine_run_backward"
 """The function of `torch.autograd` behind `backward` and `grad`, which `enable` wraps."""
 revive: Callable[[Tensor], None] = _function("Tensor._fix_weakref", "enable")
-"""Makes a tensor from a weak reference safe to use. Older PyTorch releases need this if only C++ held the tensor."""
+"""Makes a tensor from a weak reference safe to use. Older PyTorch needs this call if only C++ kept the tensor alive."""
 keeps_graph: Callable[[], bool] = _first("_C._autograd._get_current_graph_task_keep_graph") or (lambda: True)
 """Returns whether the running backward pass retains its graph. It is always True if PyTorch lacks the API."""
 backward_id: Callable[[], int] = _function("_C._current_graph_task_id", "sparsify and DistributedDataParallel")
@@ -217,7 +220,7 @@ _dual_level = _attribute("_current_level", "sparsify")
 
 
 def is_transformed() -> bool:
-    """Return whether PyTorch's operations are being traced or transformed. Our kernels would bypass that."""
+    """Return whether a tracer or a transform is active. Neither can see calls to our C++ kernels."""
     is_recorded = _is_tracing() or _num_dispatch_modes() > 0
     return bool(is_recorded or are_transforms_active() or _dual_level(torch.autograd.forward_ad) >= 0)
 
@@ -318,7 +321,7 @@ def make_compiler(backend: object, fullgraph: bool, dynamic: bool | None) -> obj
 
 
 def compilers() -> list[tuple[object, str]]:
-    """Return the owner and name of the entry points of TorchScript, Dynamo and export."""
+    """Return the owner and name of each function at which TorchScript, Dynamo or export starts compiling."""
     places = [(_function("_dynamo.output_graph.OutputGraph", "enable"), "__init__")]
     if hasattr(script := _first("jit._recursive"), "create_script_module"):
         places.append((script, "create_script_module"))
@@ -362,11 +365,11 @@ _DDP = "DistributedDataParallel"
 DDP_IGNORED = "_ddp_params_and_buffers_to_ignore"
 """The model attribute that lists the parameters that DDP must not synchronize."""
 SYNC_FINAL_MODEL = "_sync_final_model"
-"""The method that broadcasts the model at the end of `join`."""
+"""The method that broadcasts the model at the end of `DistributedDataParallel.join`."""
 SET_STATIC_GRAPH = "_set_static_graph"
 """The method that tells DDP's reducer that the graph is static."""
 SET_HOOK_NAME = "_set_comm_hook_name"
-"""The logger's method that is called before a communication hook is registered."""
+"""The method of DDP's logger that is called before a communication hook is registered."""
 DDP_NAMES = (
     f"nn.parallel.{_DDP}._build_params_for_reducer",
     f"nn.parallel.{_DDP}._build_debug_param_to_name_mapping",
@@ -390,7 +393,7 @@ store_of: Callable[[object], Any] = _function("distributed.distributed_c10d._get
 backends_of: Callable[[object], str] = _function("distributed.get_backend_config", _DDP)
 """Returns the backend of a process group for each type of device, as in ``"cpu:gloo,cuda:nccl"``."""
 authoritative_rank: Callable[[object], int] = _attribute("_authoritative_rank", _DDP)
-"""Returns the rank whose model was broadcast at the end of `join`."""
+"""Returns the rank whose model was broadcast at the end of `DistributedDataParallel.join`."""
 
 
 def why_no_ddp_exchange() -> str | None:
@@ -409,7 +412,7 @@ def unusual_ddp_option(ddp: nn.Module) -> str | None:
 
 
 def divides_by_initial_world_size(ddp: nn.Module) -> bool:
-    """Return the `divide_by_initial_world_size` option of the wrapper's last `join`."""
+    """Return the `divide_by_initial_world_size` argument of the last call to ``ddp.join``."""
     return bool(getattr(ddp, "_divide_by_initial_world_size", True))
 
 
@@ -474,7 +477,10 @@ def call_hooks(module: nn.Module) -> list[OrderedDict[int, Hook]]:
 
 
 def set_forward_hooks(module: nn.Module, key: int, before: Hook, after: Hook) -> None:
-    """Register a forward pre-hook and a forward hook, with kwargs, under `key`. `after` runs before user hooks."""
+    """Register `before` as a forward pre-hook and `after` as a forward hook, both with ``with_kwargs=True``.
+
+    `key` is their key in the module's hook dicts. `after` runs ahead of the user's forward hooks.
+    """
     for name in "_forward_pre_hooks_with_kwargs", "_forward_hooks_with_kwargs":
         _attribute(name, "fuse")(module)[key] = True
     hooks_before, hooks_after, _, _ = call_hooks(module)

@@ -20,17 +20,18 @@ from gradquorum.torch.weights.keyed import is_keyed
 def assign_grads(parameters: Any, gradients: Any) -> None:
     """Put an accumulator's gradients into the `.grad` of their parameters, replacing the current values.
 
-    `SparseAdam`, `SGD` and `Adagrad` can then step as after a backward pass. Sparse gradients stay sparse. The `.grad`
-    becomes None if the parameter is frozen, or if no worker submitted a gradient for it. Momentum and weight
-    decay then do not change the parameter.
+    `SparseAdam`, `SGD` and `Adagrad` can then be used as usual. Sparse gradients stay sparse. The `.grad` becomes None
+    if the parameter is frozen, or if no worker submitted a gradient for it. The optimizer skips such a parameter, so
+    momentum and weight decay do not change it.
 
     Args:
         parameters: a parameter, or a mapping of parameters by name, such as `dict(model.named_parameters())`.
             Parameters that are not in `gradients` keep their `.grad`. Names may have the prefixes that `torch.compile`
             and `DistributedDataParallel` add.
-        gradients: the result of a `take_grad` call: a `SparseGradient`, `IndexedSlices`, an array or a tensor. For a
-            mapping of parameters, pass a mapping of gradients by name, as returned by `AccumulatorGroup.take` or
-            `take_grad`. A CPU gradient is not copied if its parameter is on the CPU and has the same strides.
+        gradients: the result of a `take_grad` call: ids and rows (a `SparseGradient` or `IndexedSlices`), an array or a
+            tensor. For a mapping of parameters, pass a mapping of gradients by name, such as the result of
+            `AccumulatorGroup.take`. A CPU gradient is not copied if its parameter is on the CPU and has the same
+            strides.
 
     Raises:
         InvalidArgumentError: a gradient has no parameter or the wrong shape, or PyTorch does not accept it as the

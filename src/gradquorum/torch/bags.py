@@ -1,4 +1,6 @@
-"""Gathering rows and summing them into bags, as `nn.EmbeddingBag` does, with our own kernels, the *engine*.
+"""Gathering rows and summing them into bags, as `nn.EmbeddingBag` does.
+
+The work is done by the *engine*, gradquorum's own set of kernels.
 
 Summing rows into bags is a multiplication by a sparse matrix. A gather is the special case with one id in each bag. The
 backward pass multiplies by the transposed matrix: for each unique id, it sums the gradients of the bags that contain
@@ -20,7 +22,7 @@ from gradquorum.torch.tensors import SUPPORTED_DTYPES, as_sparse, not_compiled, 
 
 
 class Bags(NamedTuple):
-    """Bags of rows. The fields are the arguments of `AbstractEngine.sum_bags`."""
+    """Bags of rows. The fields are the arguments of the engine's `sum_bags` kernel."""
 
     ids: NDArray[np.int64]
     bounds: NDArray[np.int64] | None
@@ -36,7 +38,7 @@ class Bags(NamedTuple):
         return Bags(self.ids[kept], kept.searchsorted(self.bounds), _select_weights(self.weights, kept))
 
     def transposed(self, groups: IdGroups) -> Bags:
-        """Return, for each unique id, the bags that contain that id. `groups` is `self.ids` grouped by value."""
+        """Return, for each unique id, the bags that contain that id. `groups` says which of `self.ids` are equal."""
         owners = groups.order
         if self.bounds is not None:
             owners = np.bincount(self.bounds[1:], minlength=len(owners)).cumsum().take(owners)
@@ -60,7 +62,10 @@ def _select_weights(weights: NDArray[Any] | None, places: NDArray[Any]) -> NDArr
 
 
 def sum_bags(rows: Any, bags: Bags, transposed: Bags, shape: tuple[int, ...] | None = None) -> Any:
-    """Return the sums of bags as a tensor `[*shape, dim]`, which autograd can differentiate any number of times."""
+    """Return the sums of bags as a tensor `[*shape, dim]`, which autograd can differentiate any number of times.
+
+    `shape` defaults to `[num_bags]`. `transposed` is the result of `Bags.transposed`, for the backward pass.
+    """
     return _Sum.apply(rows, bags, transposed, shape)
 
 

@@ -1,6 +1,7 @@
 """`freeze`: an inference copy of a model that any runtime can serve.
 
 A keyed table stores its rows in a hash table, which exporters cannot handle. The copy stores them in plain tensors.
+A *keyed embedding* is a module that holds a keyed table, such as `KeyedEmbedding`.
 """
 
 from __future__ import annotations
@@ -31,8 +32,8 @@ def freeze(model: nn.Module) -> nn.Module:
     The copy computes the same outputs as the model in `eval()` mode, except that embedding bags may differ by rounding.
     `torch.export` and `torch.onnx.export` accept the copy, also with a dynamic batch size, and the exported model runs
     without gradquorum. The copy is in `eval()` mode and requires no gradients. It has none of gradquorum's training
-    speedups. Its modules keep their classes. The `assign` and `remove` methods of its keyed embeddings are no-ops that
-    log a warning.
+    speedups. Its modules keep their classes. Its keyed embeddings are read-only: their `assign` and `remove` methods
+    only log a warning.
 
     An exported embedding bag does not validate its offsets. With `include_last_offset`, a `torch.export` program
     requires at least two bags, as it does for `nn.EmbeddingBag`.
@@ -44,8 +45,9 @@ def freeze(model: nn.Module) -> nn.Module:
         model: any module, including the model of an open `WorkerPool`. Its tables must fit into this process's memory.
 
     Raises:
-        InvalidArgumentError: the model cannot be copied, has a parameter without values, or uses the weight of a keyed
-            table in a module that is not a keyed embedding.
+        InvalidArgumentError: the model cannot be copied, or a parameter's values are missing (on the ``meta`` device)
+            or stored in `gq.Parameters`. Also raised if a module other than a keyed embedding holds the weight of a
+            keyed table.
 
     Example:
         >>> import torch, gradquorum as gq

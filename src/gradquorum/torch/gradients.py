@@ -44,16 +44,16 @@ def apply_grad(accumulator: Any, parameter_or_grad: Any, **options: Any) -> Appl
     """Submit a parameter's gradient to an accumulator or an `AccumulatorGroup`. The `.grad` is unchanged.
 
     Args:
-        accumulator: a `SparseConditionalAccumulator`, a `ConditionalAccumulator`, or an `AccumulatorGroup` (for a
-            mapping or a model). You can also pass one worker's handle: the result of `accumulator.worker(name)`, or a
-            worker of a `gradquorum.SyncReplicas`.
-        parameter_or_grad: a parameter, whose `.grad` is used, or a gradient. Both kinds of accumulator accept dense and
+        accumulator: a `SparseConditionalAccumulator`, a (dense) `ConditionalAccumulator`, or an `AccumulatorGroup`. You
+            can also pass the object that `accumulator.worker(...)` or `gradquorum.SyncReplicas.worker(...)` returns.
+            That object adds the worker's name, sequence number and step to each gradient.
+        parameter_or_grad: a parameter, whose `.grad` is used, or a gradient. Every accumulator accepts both dense and
             sparse COO tensors. A sparse accumulator uses only the nonzero rows of a dense gradient. A tensor on another
             device is copied to the CPU. For a group, pass a whole model, or a mapping by member name, such as
             ``dict(model.named_parameters())``. Entries that are None or have no gradient are skipped.
             Names may have the prefixes that `torch.compile` and `DistributedDataParallel` add.
-        **options: passed on to the accumulator: `local_step`, `worker`, `sequence`, `weight`, `timeout` and
-            `copy`. Tensors are copied even with ``copy=False``.
+        **options: `local_step`, `worker`, `sequence`, `weight`, `timeout` and `copy`. See
+            `SparseConditionalAccumulator.apply_grad` for their meaning. Tensors are copied even with ``copy=False``.
 
     Returns:
         A receipt that says whether the gradient was accepted.
@@ -157,8 +157,8 @@ def take_grad(
     Returns:
         A coalesced sparse COO tensor with the table's shape and the accumulator's dtype, owned by the caller. If the
         accumulator's shape does not give the number of rows, the highest id is the last row. A dense accumulator
-        returns a dense tensor. A group returns a dict of tensors, with None for a member that no gradient included. For
-        a keyed (hash) table, the tensor has the attributes `ids` and `rows`, like the `.grad` of a `KeyedEmbedding`.
+        returns a dense tensor. A group returns a dict of tensors, with None for a member that received no gradient. For
+        a keyed (hash) table, the tensor has the attributes `ids` and `rows`.
 
     Raises:
         InvalidArgumentError: an argument is invalid, the device does not exist, or the highest id is too large for a

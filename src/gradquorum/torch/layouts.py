@@ -21,7 +21,7 @@ from gradquorum.torch.weights.gradients import KeyedGradient, as_slices
 
 
 def for_member(what: str, grad: Any, spec: SparseSpec | DenseSpec | None) -> Any:
-    """Convert a dense or sparse COO gradient to the layout in `spec`. A gradient of another layout is unchanged."""
+    """Convert a dense or sparse COO gradient to the layout in `spec`. Leave other layouts, such as CSR, as is."""
     if isinstance(spec, DenseSpec):
         return as_dense(what, grad)
     return grad if spec is None else as_rows(what, grad)
@@ -39,9 +39,9 @@ def as_rows(what: str, grad: Any) -> Any:
     """Return a gradient as ids and whole rows. For a dense gradient, return only the nonzero rows."""
     if type(grad) is KeyedGradient or not grad.ndim or (grad.is_sparse and grad.sparse_dim() == 1):
         return as_slices(grad)
-    # The gradient is sparse in several dimensions, so it lists elements instead of rows, as from
-    # `torch.gather(sparse_grad=True)`.
     if grad.is_sparse and grad.sparse_dim():
+        # The gradient is sparse in several dimensions, so it lists elements instead of rows.
+        # `torch.gather(sparse_grad=True)` produces such gradients.
         (ids, *columns), values = _entries(what, grad)
         ids, places = torch.unique(ids, return_inverse=True)
         return ids, _summed([places, *columns], values, (len(ids), *grad.shape[1:])), tuple(grad.shape)
@@ -59,7 +59,7 @@ def touched_rows(what: str, grad: Any) -> NDArray[np.bool_]:
 
 
 def _entries(what: str, grad: Any) -> tuple[list[Any], Any]:
-    """Return the indices for each sparse dimension, and the values. Validate the indices, as PyTorch does not."""
+    """Return the indices for each sparse dimension, and the values. Validate the indices, because PyTorch does not."""
     grad = grad.detach()
     indices, _ = from_torch(f"{what}.indices", grad._indices())
     from_torch(f"{what}.values", grad._values()[:1])  # This raises if the values have no data, as in a meta tensor.

@@ -58,7 +58,7 @@ def survey(model: torch.nn.Module) -> list[Usage]:
 
 
 def sparse_tables(model: torch.nn.Module) -> set[int]:
-    """Return the `id` of each parameter whose gradients are expected to be sparse."""
+    """Return ``id(parameter)`` for each parameter whose gradients are expected to be sparse."""
     return {id(usage.weight) for usage in survey(model) if usage.has_sparse_gradients}
 
 
@@ -72,7 +72,7 @@ def module_specs(module: torch.nn.Module, reduction_type: Reduction = "MEAN") ->
     """Return the `AccumulatorGroup` member specs for a module's gradients, keyed by parameter name.
 
     Keyed tables get a `SparseSpec`. So do the weights of `Embedding` and `EmbeddingBag` with ``sparse=True``, unless
-    another kind of layer shares them. Other parameters get a `DenseSpec`, and those that require no gradient are
+    another kind of layer shares them. Other parameters get a `DenseSpec`. Any parameter with ``requires_grad=False`` is
     omitted. `apply_grad` accepts dense and sparse gradients for either kind of spec. The spec decides whether the
     accumulated result is sparse or dense.
 

@@ -3,8 +3,8 @@
 A *sparse* update processes only the rows that have a gradient. A *full* update processes all rows, either in our fused
 kernel or in PyTorch's own optimizer. Each table has a `TableLog`, which counts its updates in the global `ledger`.
 
-The tables come from `sparsify(model)` or from `enable()`. `gradquorum run` calls `enable`, which hooks into PyTorch's
-optimizers and finds the large tables automatically.
+The report covers the tables that `sparsify(model)` converted or `enable()` found. `enable` hooks into PyTorch's
+optimizers and finds the large tables automatically. `gradquorum run` calls `enable`.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _SAMPLED_STEPS = 16
 """Counting unique ids can take as long as the update itself, so it is done only once per this many steps."""
 
 FIRST_STEP = "a table's first step is never sparse"
-"""The reason for Adam's first update, which is full. The report shows this reason only as a last resort."""
+"""The reason why Adam's first update is a full update. The report shows it only if a table has no other reason."""
 TOUCHES_MOST = "a step touches most of its rows, so there is no gain from sparsity"
 
 
@@ -81,7 +81,7 @@ class ExchangeReport:
         if self.reason is not None:
             return f"DistributedDataParallel sends whole tables, because {printable(self.reason)}"
         if not self.num_exchanges:
-            return "no backward pass was synchronized; DistributedDataParallel does that only if you call the wrapper"
+            return "no backward pass was synchronized; call the DistributedDataParallel module, not the inner model"
         line = f"{_counted(self.num_ranks, 'rank')}: each sends {_megabytes(self.sent_bytes)} in a step"
         return f"{line}, vs. {_megabytes(self.dense_bytes)} in a dense exchange" if self.dense_bytes else line
 
@@ -134,7 +134,7 @@ _NO_STEP = "no step of an optimizer of torch.optim was seen; fastai and Keras ha
 
 
 def _describe(table: TableReport, with_advice: bool) -> list[str]:
-    """Return the report's lines for one table. The advice is the part of its `reason` after the first line."""
+    """Return the report's lines for one table. In `table.reason`, any lines after the first are advice."""
     cause, *advice = (table.reason or FIRST_STEP).split("\n")
     if not with_advice:
         advice = []
@@ -321,7 +321,7 @@ class Ledger:
         self._exchange = ExchangeReport(num_ranks, before.num_exchanges + 1, *sums)
 
     def report_exchange(self) -> ExchangeReport | None:
-        """Return the mean traffic. If no rows were exchanged, return the reason why DDP sends whole tables, if any."""
+        """Report the mean bytes per exchange, or why there was none. Return None if DDP has recorded nothing."""
         sums = self._exchange
         if count := sums.num_exchanges:
             return ExchangeReport(sums.num_ranks, count, sums.sent_bytes / count, sums.dense_bytes / count)

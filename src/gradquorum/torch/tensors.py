@@ -57,14 +57,17 @@ def as_sparse(
 
 
 def like_parameter(grad: torch.Tensor, parameter: torch.Tensor) -> torch.Tensor:
-    """Return a gradient on its parameter's device and, if dense, with its strides. Fused optimizers need both."""
+    """Return `grad` on the parameter's device. A dense `grad` also gets the parameter's strides.
+
+    Fused optimizers need the device and the strides to match.
+    """
     if grad.layout is not torch.strided or grad.stride() == parameter.stride():
         return grad.to(parameter.device)
     return torch.empty_like(parameter, dtype=grad.dtype, requires_grad=False).copy_(grad)
 
 
 def gradient_dtype(parameter: torch.Tensor) -> torch.dtype:
-    """Return the dtype of a parameter's `.grad`: its `grad_dtype` if it has one, else its own."""
+    """Return the dtype of a parameter's `.grad`: `parameter.grad_dtype` if set, and otherwise `parameter.dtype`."""
     return getattr(parameter, "grad_dtype", None) or parameter.dtype
 
 

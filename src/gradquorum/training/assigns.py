@@ -1,7 +1,8 @@
-"""Drops the gradients that `Parameters.assign` has made outdated. `SyncReplicas.run` does this before it trains.
+"""Drops outdated gradients after a call to `Parameters.assign`.
 
-`Parameters` is our class that stores and updates tables, and its `assign` overwrites rows. The *chief* is the caller of
-`run`. A *round* is the set of gradients for one step. *Backup* workers are those that the quorum does not need.
+`assign` overwrites rows of a table, so gradients that were computed from the old values are outdated.
+`SyncReplicas.run`, our synchronous training loop, drops those gradients before it trains. The *chief* is the caller of
+`run`. *Backup* workers are those that the quorum does not need.
 """
 
 from __future__ import annotations
@@ -29,9 +30,9 @@ _logger = logging.getLogger("gradquorum")
 class Assigns:
     """Detects calls to `assign`, and drops every gradient that was computed before them.
 
-    `assign` does not change the step, so the accumulator cannot tell older gradients from newer ones. However, a worker
-    that has submitted `max_per_worker` gradients stays idle until the round ends. The chief therefore waits until every
-    worker has reached that limit, and then discards the round.
+    `assign` does not advance the global step, so the accumulator cannot tell older gradients from newer ones. However,
+    each worker submits at most `max_per_worker` gradients per round, and then stays idle until the round ends. The
+    chief therefore waits until every worker has reached that limit, and then discards the round.
 
     Attributes:
         chief: the thread that last called `run`. Initially, it is the thread that created this object.

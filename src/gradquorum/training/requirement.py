@@ -40,8 +40,8 @@ class Requirement(NamedTuple):
         few workers remain to provide that number.
 
         Raises:
-            DeadlineExceededError: the quorum was not reached yet. Call again, because workers may have left or
-                rejoined in the meantime.
+            DeadlineExceededError: the quorum was not reached yet. Call again to keep waiting. Each call recomputes the
+                quorum, because workers may have left or rejoined.
             UnavailableError: the remaining workers cannot reach the quorum.
         """
         if self.fixed is not None:
@@ -51,8 +51,8 @@ class Requirement(NamedTuple):
                 raise self._unreachable_error(error, group) from None
         while True:
             number = self.num_workers
-            # Lower `number` to the largest reachable quorum. A worker that is not live may have left, or may still
-            # join. Only the accumulator knows which, so probe it with a timeout of 0.
+            # Lower `number` to the largest reachable quorum. A worker that has not joined yet can still contribute,
+            # but one that has left cannot. Only the accumulator can tell them apart, so probe it with a timeout of 0.
             while group.num_workers < self.num_workers:
                 try:
                     return take(number, 0.0)  # This succeeds if `number` gradients have already arrived.
@@ -70,7 +70,7 @@ class Requirement(NamedTuple):
                 # A worker has just left, so compute the quorum again.
 
     def can_spare(self, num_late: int, group: AbstractAccumulator[Any]) -> bool:
-        """Return whether the current step can reach its quorum without `num_late` of the live workers."""
+        """Return whether the current step can reach its quorum even if `num_late` live workers send no gradient."""
         return num_late <= self.spare if self.fixed is None else group.num_accumulated() >= self.fixed
 
     def _unreachable_error(self, error: UnavailableError, group: AbstractAccumulator[Any]) -> UnavailableError:
@@ -97,7 +97,7 @@ def _largest_reachable(error: UnavailableError, group: AbstractAccumulator[Any])
 
 
 def check_requirement(num_required: Any, num_workers: int, max_per_worker: int) -> Requirement:
-    """Parse `num_required` into a rule.
+    """Parse `num_required` into a rule. Each worker can contribute up to `max_per_worker` gradients to a round.
 
     Raises:
         InvalidArgumentError: `num_required` is invalid, or exceeds what these workers can provide.
@@ -130,7 +130,7 @@ def check_requirement(num_required: Any, num_workers: int, max_per_worker: int) 
 
 
 def check_membership(group: AbstractAccumulator[Any], num_workers: int, max_per_worker: int) -> None:
-    """Check that the group was created with the same `expected_workers` and `max_per_worker`."""
+    """Check that the group was created with ``expected_workers=num_workers`` and with this `max_per_worker`."""
     options = spec_of(group).options
     if (options.expected_workers, options.max_per_worker) != (num_workers, max_per_worker):
         raise InvalidArgumentError(

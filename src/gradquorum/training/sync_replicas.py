@@ -1,8 +1,8 @@
 """`SyncReplicas`: the chief waits for N of M workers, updates the parameters and publishes the next step.
 
 The *chief* is the caller of `run`. A *round* is the set of gradients for one step. To *take* a round is to get its
-*merged* gradient from the accumulator, which is the mean by default. To *publish* a step is to tell the workers that
-its parameters are ready. The *global step* is the step whose gradients the accumulator is collecting.
+*merged* gradient (by default the mean) from the accumulator. To *publish* a step is to tell the workers that the
+step's parameters are ready. The *global step* is the step whose gradients the accumulator is collecting.
 """
 
 from __future__ import annotations
@@ -72,10 +72,11 @@ class SyncReplicas:
     named *member* for each parameter. You can keep the parameters yourself, or in `Parameters`, our class that stores
     and updates tables.
 
-    The same code works with threads and with processes. If the group is on a server or on Ray, this object can be
-    pickled. The unpickled copy supports `worker` but not `run`. A process that opened the group by name, with `attach`,
-    creates its own `SyncReplicas` with ``update=None``. Call `worker` in the worker's own process. If two processes use
-    the same worker number at once, many gradients are dropped, and the second process logs a warning.
+    The same code works with threads and with processes. If the group is shared between processes or is on Ray, this
+    object can be pickled. The unpickled copy supports `worker` but not `run`. Alternatively, a worker process can open
+    the group by name with `gradquorum.attach`, and create its own `SyncReplicas` with ``update=None``. Call `worker` in
+    the worker's own process. If two processes use the same worker number at once, many gradients are dropped, and the
+    second process logs a warning.
 
     To change the quorum while the workers keep running, call `run` on a second `SyncReplicas` for the same group. Do
     not put the second `SyncReplicas` in a ``with`` block, because that would close the group.
@@ -84,24 +85,24 @@ class SyncReplicas:
     The worker calls ``own.apply(gradients, local_step=None)`` k times, and then ``worker.apply(own.take(k))``.
 
     To roll back parameters that you keep yourself, restore them between two calls of `run`. Then call `discard` on the
-    group, followed by `set_global_step` or `load_state_dict`. If `load_state_dict` raises because another gradient has
-    arrived, discard and load again. A gradient that is still being computed from the parameters before the rollback may
-    be wrongly accepted.
+    group, followed by the group's `set_global_step` or `load_state_dict`. If `load_state_dict` raises because another
+    gradient has arrived, discard and load again. This procedure has one limitation: if a worker is still computing with
+    the parameters from before the rollback, its gradient may be wrongly accepted.
 
     Args:
-        group: an `AccumulatorGroup` or an accumulator. Create it with ``expected_workers=num_workers`` and the same
-            `max_per_worker`, so that it knows which workers can still send a gradient.
-        num_required: the number of gradients that each round waits for. Pass a number N; ``"all"``, for one gradient
-            from every worker that has not left; or ``"all-b"``, such as ``"all-2"``, for b fewer but at least 1. The
-            string forms also wait for workers that have not joined yet. They adapt within 0.1 s when workers leave or
-            rejoin.
+        group: an `AccumulatorGroup` or an accumulator. Create it with ``expected_workers=num_workers`` and with the
+            `max_per_worker` that you pass here, so that it knows which workers can still send a gradient.
+        num_required: the number of gradients that each round waits for. Pass a number N, or a string. ``"all"`` means
+            one gradient from every worker that has not left, including workers that have not joined yet. ``"all-b"``,
+            such as ``"all-2"``, means b fewer gradients than ``"all"``, but at least 1. Both strings adapt within 0.1 s
+            when workers leave or rejoin.
         num_workers: the number of workers, M. They are numbered from 0 to M - 1.
         update: how to apply a merged gradient to the parameters. It is one of:
 
             * The `Parameters` of this group. Each round calls `Parameters.update` once.
             * A function ``update(gradient)`` or ``update(gradient, step)``, where `gradient` is the merged gradient, as
-              `group` returns it. If the second parameter is required or is named ``step``, it receives the step of the
-              parameters that the gradient was computed from.
+              `group` returns it. `step` is the step that the gradient was computed for. It is passed only if the
+              function's second argument has no default or is named ``step``.
             * A PyTorch optimizer, or a list of them, created from ``model.named_parameters()``. The optimizers in
               `gradquorum.torch.optim` are the fastest. Each member's gradient becomes the ``.grad`` of the parameter
               with the same name, as a coalesced sparse tensor or a dense tensor. Then ``step()`` and ``zero_grad()``
@@ -111,8 +112,8 @@ class SyncReplicas:
             * An optax transformation, together with `params`. Optax works on dense trees, so it receives dense
               gradients, and the cost of a step grows with the table size. A warning is logged once if the tables have
               16 MiB or more. Omitted members get zero gradients, so momentum and weight decay still change them. NumPy
-              arrays in `params`, and those from `shared_table`, are updated in place. Other arrays are replaced by new
-              ones, which all appear in `SyncReplicas.params` at the same moment.
+              arrays in `params`, and shared-memory arrays from `gradquorum.shared_table`, are updated in place. Other
+              arrays are replaced by new ones, which all appear in `SyncReplicas.params` at the same moment.
             * None, in a process that only runs workers.
         max_per_worker: the maximum number of gradients from one worker that count in a round.
         params: a mapping from member names to parameters, or a single array for an accumulator. Optax requires it. With
@@ -220,9 +221,10 @@ class SyncReplicas:
         )
 
     def _before_step(self, worker: int, timeout: float | None) -> None:
-        """If this worker runs in the chief's thread, drop the gradients that `Parameters.assign` has made outdated.
+        """If this worker runs in the chief's thread, drop the gradients that predate a `Parameters.assign`.
 
-        The next `run` would be too late: it would also drop the valid gradient that this worker is about to compute.
+        `assign` overwrites rows, so those gradients are outdated. If we left them to the next `run`, it would also
+        drop the valid gradient that this worker is about to compute.
         """
         if self._assigns is not None and self._is_chief:
             thread = self._assigns.threads[worker] = threading.get_ident()
@@ -236,19 +238,19 @@ class SyncReplicas:
     def _on_failure(self, worker: int, error: Exception) -> None:
         if self._is_chief:
             self._failures.append((worker, error))
-        else:  # No `run` will raise this error, and the process's launcher may not show it promptly.
+        else:  # Log the error, because no `run` will raise it, and the process's launcher may not show it promptly.
             _logger.error("worker %d of SyncReplicas has failed\n%s", worker, "".join(format_exception(error)))
 
     # The chief
 
     @property
     def _is_chief(self) -> bool:
-        """Whether `update` was passed in this process. A forked child or an unpickled copy only runs workers."""
+        """Whether this process created this object with an `update`. False in a forked child or an unpickled copy."""
         return self._update is not None and self._process == os.getpid()
 
     @property
     def _has_shards(self) -> bool:
-        """Whether Ray actors store the parameters. If so, they outlive the chief, and an actor publishes the steps."""
+        """Whether Ray actors store the parameters. These actors outlive the chief and publish the steps."""
         return isinstance(self._update, Parameters) and target_of(self._group).keeps_tables
 
     def run(self, rounds: int | None, *, timeout: float | None = None) -> int:
@@ -258,14 +260,15 @@ class SyncReplicas:
         checkpoint, the workers resume from the earlier step. Training stays open when `run` returns: the workers wait
         for the next `run` until you call `close` or exit the ``with`` block.
 
-        If `Parameters.assign` has overwritten rows since the last run, `run` first waits for the gradients in progress,
-        and drops them together with the current round. The workers then compute new ones. When only backup workers are
-        still computing, `run` waits at most 10 more seconds for them. This is slow, so do not assign after every
-        step.
+        If `Parameters.assign` has overwritten rows since the last run, the current round's gradients are outdated.
+        `run` first waits for those that are still being computed, and then drops the whole round. The workers compute
+        new gradients. `run` waits at most 10 extra seconds for backup workers, which the quorum does not need.
+        Repeating a round is slow, so do not assign after every step.
 
         Args:
             rounds: the number of rounds to run. None runs until the remaining workers cannot complete another round.
-                The accumulated gradients are then kept, and the workers that have left are logged at INFO level.
+                The gradients of that incomplete round stay in the group, and an INFO message names the workers that
+                have left.
             timeout: the maximum wait for each round in seconds, or None to wait indefinitely. The missing workers are
                 logged after 60 seconds, and then every 10 minutes.
 
@@ -274,7 +277,8 @@ class SyncReplicas:
 
         Raises:
             DeadlineExceededError: the required gradients did not arrive in time. The error reports the missing workers,
-                `have`, `need`, and the number of stale gradients. Nothing has changed, and you can call `run` again.
+                and the numbers of accepted (`have`), required (`need`) and stale gradients. Nothing has changed, and
+                you can call `run` again.
             UnavailableError: the server is gone, or too many workers have left to reach the quorum. The second case
                 raises only if all workers have joined and `rounds` is not None. The error names the workers that have
                 left. Nothing has changed.
@@ -305,7 +309,7 @@ class SyncReplicas:
             self._running.release()
 
     def _run(self, update: AbstractUpdate | Parameters, rounds: int | None, timeout: float | None) -> int:
-        # A worker in this thread may have cached the parameters. Clearing `turn.token` makes it fetch them again.
+        # A worker in this thread may have cached the parameters. Clearing `turn.token` invalidates that cache.
         made, turn.token = 0, None
         self._forget_outdated()
         if not self._has_shards:
@@ -343,7 +347,7 @@ class SyncReplicas:
         return made
 
     def _take_for(self, update: AbstractUpdate | Parameters, num_required: int, timeout: float) -> None:
-        """Take a round and store it in `_taken`. `Parameters.update` instead takes, updates and publishes by itself."""
+        """Take a round and store it in `_taken`. With `Parameters`, take it, apply it and publish the next step."""
         if isinstance(update, Parameters):
             try:
                 update.update(num_required, timeout=timeout)
@@ -369,7 +373,7 @@ class SyncReplicas:
             self._taken = None
 
     def _publish_current(self) -> None:
-        """Publish the current global step, unless a taken round has not been applied to the parameters yet."""
+        """Publish the current global step, unless a taken round is still waiting to be applied to the parameters."""
         step = self._group.global_step
         if self._group.published_step != step and not self._group.num_undelivered and self._taken is None:
             self._group.publish(step)
@@ -443,9 +447,12 @@ class SyncReplicas:
 
     @property
     def params(self) -> Any:
-        """The current parameters: the `Parameters`, or the same structure as `params`. None if `update` is a function.
+        """The current parameters, in the same structure as the constructor's `params` argument.
 
         Each step creates a new mapping. With NumPy and PyTorch, the arrays in the mapping remain the same objects.
+
+        If `update` is a `Parameters` object, this property returns that object. If `update` is a function, it returns
+        None.
         """
         return self._update.params if isinstance(self._update, AbstractUpdate) else self._update
 
@@ -460,14 +467,14 @@ class SyncReplicas:
         In the chief, this closes the group for everyone. In a worker process, it closes only that process's `group`.
 
         Returns:
-            The number of accepted gradients that were discarded. This excludes a round kept by an interrupted `run`,
-            which is logged as dropped instead.
+            The number of accepted gradients that were discarded. If an interrupted `run` had taken a round but not
+            applied it, that round is dropped with a warning, and is not counted.
         """
         if not self._is_chief:
             return self._group.close()
         discarded = close_training(self._group)
         [acquired] = try_acquire(self._running)
-        if acquired:  # If a `run` is active, it will still pass `_taken` to `update`.
+        if acquired:  # No `run` is active, so nothing will pass `_taken` to `update`.
             try:
                 if self._taken is not None:
                     _logger.warning("close: dropped a round of step %d that no run has applied", self._taken[1])

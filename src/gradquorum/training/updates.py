@@ -1,12 +1,14 @@
 """Updates parameters with a user's function, a PyTorch optimizer or an optax transformation.
 
-`SyncReplicas`, our synchronous training loop, calls one of these updates in each step.
+`SyncReplicas`, our synchronous training loop, wraps its `update` argument in an `AbstractUpdate`, and calls that
+wrapper in each step.
 
 Frameworks are detected without importing them. A PyTorch optimizer is recognized by its class, if PyTorch is already
 loaded, and an optax `GradientTransformation` by its `init` and `update` functions.
 
-An `AccumulatorGroup` collects the gradients of several parameters. It has one *member* per parameter, with the same
-name. A member's *spec* gives its shape and dtype. Below, a single accumulator counts as a `group` with one member.
+An `AccumulatorGroup` collects the gradients of several parameters. Each parameter has a *member* of the same name in
+the group. A member's *spec* gives its shape and dtype. In this module, the argument `group` can also be a single
+accumulator, which counts as a group with one member.
 """
 
 from __future__ import annotations
@@ -55,7 +57,7 @@ def make_update(group: AbstractAccumulator[Any], update: Any, params: Any) -> Ab
     from the accumulator, so it needs no wrapper.
 
     Raises:
-        InvalidArgumentError: `update` has an unsupported type, or `params` does not match.
+        InvalidArgumentError: `update` has an unsupported type, or `params` does not match `update` or the members.
     """
     if isinstance(update, Parameters):
         check_updates(update, group)
@@ -158,7 +160,7 @@ def _check_needs_no_closure(optimizer: Any) -> None:
 
 
 def _torch_params(group: AbstractAccumulator[Any], param_groups: list[dict[str, Any]]) -> Any:
-    """Return the optimizers' parameters by name or, for an accumulator, the only parameter."""
+    """Return the optimizers' parameters by name. If `group` is a single accumulator, return the only parameter."""
     if not isinstance(group, AccumulatorGroup):
         found = [parameter for one in param_groups for parameter in one["params"]]
         if len(found) == 1:
@@ -183,7 +185,7 @@ class _OptaxUpdate(AbstractUpdate):
     """Passes dense gradients to the transformation, and adds its updates to the parameters.
 
     NumPy arrays are updated in place, so workers see the changes. Other arrays, such as JAX's, are replaced with new
-    arrays, all at the same time.
+    arrays. They are replaced together, so a worker never sees a mix of old and new ones.
     """
 
     def __init__(self, group: AbstractAccumulator[Any], transformation: Any, params: Any) -> None:

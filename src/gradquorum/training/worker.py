@@ -3,8 +3,8 @@
 A *round* is the gradients of one step. The *chief* is the thread that merges each round and updates the parameters.
 It then *publishes* the next step, which tells the workers that the new parameters are ready.
 
-A worker's *turn* lasts from its `begin` to its `apply`. Other modules may cache the parameters during a turn. The
-thread-local `turn.token` identifies the turn, so changing the token invalidates those caches.
+A worker's *turn* lasts from its `begin` to its `apply`. Our PyTorch integration caches dense parameters during a turn.
+The thread-local `turn.token` identifies the turn, so changing the token invalidates that cache.
 """
 
 from __future__ import annotations
@@ -47,9 +47,9 @@ class ReplicaWorker(AbstractReceiver):
     the loop repeats the step. To count toward the quorum without sending rows, call ``apply(([], []))`` for a sparse
     accumulator. For an `AccumulatorGroup`, which collects the gradients of several parameters, call ``apply({})``.
 
-    When training is closed, the ``with`` block exits without an exception. Other exceptions propagate as usual. In the
-    chief's process, `SyncReplicas.run` also re-raises any `Exception`. In other processes, the worker logs it.
-    `SystemExit` and `KeyboardInterrupt` are not failures: the worker simply leaves.
+    When training is closed, the ``with`` block exits without an exception. Any other exception propagates as usual,
+    and is also reported. If the worker is in the chief's process, `SyncReplicas.run` re-raises the exception.
+    Otherwise, the exception is logged. `SystemExit` and `KeyboardInterrupt` are not reported: the worker simply leaves.
     """
 
     def __init__(
@@ -91,11 +91,12 @@ class ReplicaWorker(AbstractReceiver):
     def begin(self, *, timeout: float | None = None) -> int:
         """Wait until the parameters for the next gradient are ready, and return their step.
 
-        Once this worker has `max_per_worker` gradients in the round, this waits for the next step. After a gradient
-        that was too late for its round, it waits until the current step is published. In other cases, it does not wait.
+        A worker may add at most `max_per_worker` gradients to a round. At that limit, `begin` waits for the next step.
+        After a gradient that was too late for its round, `begin` waits until the current step is published. In other
+        cases, it does not wait.
 
-        While waiting, the worker checks twice a second whether the current round needs another gradient from it. That
-        happens if the program discards the round's gradients, lowers the step, or loads an older checkpoint.
+        While waiting, the worker checks twice a second whether the current round needs another gradient from it. The
+        round needs one if the program calls `discard`, lowers the step, or loads an older checkpoint.
 
         Args:
             timeout: the maximum wait in seconds, or None to wait indefinitely.
@@ -153,7 +154,8 @@ class ReplicaWorker(AbstractReceiver):
         group = self._group
         if target_of(group).control(NumAccepted(self.name)) >= self._max_per_worker:
             return False
-        step = group.global_step  # Read this after `NumAccepted`, in case a new round has started and reset that count.
+        # Read the count first, then the step. If a new round has just reset the count, we then see that round's step.
+        step = group.global_step
         return group.published_step >= step
 
     def __iter__(self) -> Iterator[int]:
@@ -170,19 +172,21 @@ class ReplicaWorker(AbstractReceiver):
     def apply(
         self, gradient: Any, *, weight: SupportsFloat = 1.0, copy: bool = True, timeout: float | None = None
     ) -> ApplyReceipt:
-        """Apply a gradient that was computed from the parameters of `step`.
+        """Submit a gradient that was computed from the parameters of `self.step`.
 
         Args:
             gradient: for an `AccumulatorGroup`, a mapping as in its `apply`. For a sparse accumulator, any form that
                 `SparseConditionalAccumulator.apply_indexed_slices_grad` accepts, such as ``(indices, values)``. For a
                 dense accumulator, an array.
-            weight: the weight for ``"MEAN_BY_WEIGHT"``: a finite, non-negative number, or a 0-d array or tensor.
-            copy: if False, the values may be used without a copy. Do not modify them until `ApplyReceipt.released`.
+            weight: the gradient's weight, if the accumulator computes a weighted mean (``"MEAN_BY_WEIGHT"``). It is a
+                finite, non-negative number, or a 0-d array or tensor.
+            copy: if False, the values may be used without a copy. Do not modify them until the receipt's `released`
+                is True.
             timeout: the maximum wait in seconds if the accumulator is full and was created with ``on_full="block"``.
 
         Returns:
-            A receipt that says whether the gradient was accepted. If the gradient was dropped as stale, or for a NaN or
-            an infinity, you can retry the batch after `begin`.
+            A receipt that says whether the gradient was accepted. If the gradient was dropped because it was stale or
+            not finite, you can retry the batch after `begin`.
 
         Raises:
             InvalidArgumentError: the gradient is invalid. Nothing has changed. Other errors are the same as for the
@@ -208,7 +212,8 @@ class ReplicaWorker(AbstractReceiver):
 
     def _apply_with_retry(self, gradient: Any, options: dict[str, Any]) -> ApplyReceipt:
         while True:
-            with contextlib.suppress(GradientsLostError):  # Earlier gradients were lost; `begin` handles that.
+            # If earlier gradients were lost, submit this one again. `begin` repeats the step if needed.
+            with contextlib.suppress(GradientsLostError):
                 return offer(self._worker, gradient, options)
 
     def _next_step(self, receipt: ApplyReceipt) -> int | None:
@@ -222,14 +227,19 @@ class ReplicaWorker(AbstractReceiver):
             self._num_applied += 1
             return step + 1 if self._num_applied >= self._max_per_worker else None
         if status is ApplyStatus.REFUSED:
-            # The worker has reached `max_per_worker`, so it normally waits for the next step. But a gradient more than
-            # `max_lag` steps late counts toward the next round's limit. The worker may then still contribute to `step`.
+            # The worker has reached `max_per_worker`, so it normally waits for the next step. But a late gradient
+            # (`lag > max_lag`) was meant to be kept for the next round, so only the next round's limit was reached.
+            # The worker may then still contribute to `step`.
             return step if receipt.lag > self._spec.policy.max_lag else step + 1
         return None
 
     @contextlib.contextmanager
     def _detect_close(self) -> Iterator[None]:
-        """Record that training was closed, unless the error means that this worker has left or is a forked child."""
+        """Set `_training_closed` if the block raises `CancelledError` or `ClosedError`.
+
+        Do not set the flag if the worker has left or is in a forked child. Its calls then fail although training may
+        still be open.
+        """
         try:
             yield
         except (CancelledError, ClosedError):

@@ -22,7 +22,7 @@ MAX_SEQUENCES = 50_000
 MAX_ROWS = 6000
 
 POINTS = {
-    "waiting for memory to copy to": (m.Lend, "sent"),
+    "waiting for memory to copy to": (m.Allocate, "sent"),
     "between copy and commit": (m.Apply, "about to be sent"),
     "between commit and receipt": (m.Apply, "sent"),
     "waiting for a round": (m.Take, "sent"),

@@ -86,7 +86,7 @@ def test_budget_counts_copies_in_addition_to_shared_blocks(server, run_thread):
 
 def test_gradient_arriving_during_memory_accounting_counts_once(server, monkeypatch):
     service, rows, calls = server._service, np.ones((20_000, 4), np.float32), []
-    acc, all_rounds = sparse(server.address), service.rounds.all
+    acc, all_rounds = sparse(server.address), service.registry.all
     for size in (20_000, 1):  # This leaves a block for the next gradient to reuse.
         accept(acc, np.arange(size), rows[:size])
         acc.take_grad(1)
@@ -97,7 +97,7 @@ def test_gradient_arriving_during_memory_accounting_counts_once(server, monkeypa
             accept(acc, np.arange(20_000), rows)
         return all_rounds()
 
-    monkeypatch.setattr(service.rounds, "all", all_rounds_later)
+    monkeypatch.setattr(service.registry, "all", all_rounds_later)
     held = service.budget.held_bytes
     assert acc.num_accumulated() == 1
     assert held < 1.5 * service.budget.memory.num_bytes
@@ -128,7 +128,7 @@ def test_blocked_apply_resumes_after_a_take_on_another_accumulator(tmp_path, run
         full, empty = (sparse(server.address, shared_name=name, on_full="block") for name in ("full", "empty"))
         accept(full, np.arange(20_000), rows)
         take = run_thread(empty.take_grad, 1)
-        wait_until(lambda: server._service.rounds._rounds["empty"].round._queue, "a waiting take")
+        wait_until(lambda: server._service.registry._accumulators["empty"].state._queue, "a waiting take")
         call = run_thread(empty.apply_grad, np.arange(20_000), rows, timeout=TIMEOUT)
         wait_until(lambda: server._service.budget.waiting, "an apply that waits")
         full.take_grad(1)
@@ -336,7 +336,7 @@ def test_apply_succeeds_if_another_apply_disconnects_during_the_budget_check(tmp
         service, acc = server._service, sparse(server.address, on_full="block")
         accept(acc, np.arange(19_000), rows)
         take = run_thread(acc.take_grad, 2)
-        wait_until(lambda: service.rounds.all()[0].round._queue, "a waiting take")
+        wait_until(lambda: service.registry.all()[0].state._queue, "a waiting take")
         other = session.client_of(server.address).check_out()
         acc._target._sender.block(other, rows.nbytes, ApplyOptions(None))
         held = service.budget.held_bytes

@@ -18,7 +18,7 @@ import gradquorum as gq
 from gradquorum.core.checkpoint.files import read_checkpoint, read_spec
 from gradquorum.targets import checkpoint_folder
 from gradquorum.targets.process.server import checkpoints, handlers
-from gradquorum.targets.process.server.registry import HostedRound
+from gradquorum.targets.process.server.registry import HostedAccumulator
 from tests.support import STRICT_PYTHON, TIMEOUT, accept, apply, assert_rows, wait_until
 from tests.targets.process.keeping import LATE, after_a_crash_now, files, serving, sparse
 from tests.targets.process.leftovers import descriptors
@@ -124,18 +124,18 @@ def test_close_unlocks_the_folder_although_a_child_holds_the_descriptor(folder):
 FORK = """
 import os, sys
 import gradquorum as gq
-from gradquorum.targets.process.server.registry import RoundRegistry
-restore, ends = RoundRegistry.restore_all, os.pipe()
+from gradquorum.targets.process.server.registry import AccumulatorRegistry
+restore, ends = AccumulatorRegistry.restore_all, os.pipe()
 def forking(rounds):
     global child
-    RoundRegistry.restore_all = restore
+    AccumulatorRegistry.restore_all = restore
     child = os.fork()
     if child == 0:
         os.close(ends[1])
         os.read(ends[0], 1)
         os._exit(0)
     restore(rounds)
-RoundRegistry.restore_all = forking
+AccumulatorRegistry.restore_all = forking
 gq.Server(checkpoint=sys.argv[1]).close()
 gq.Server(checkpoint=sys.argv[1]).close()  # while the child lives
 os.close(ends[1])
@@ -397,7 +397,7 @@ def test_interrupted_close_saves_and_unlocks_the_folder(folder, monkeypatch):
 
     server = gq.Server(checkpoint=folder, checkpoint_every=LATE)
     accept(server.accumulator("float32", (10, 1), "emb"), [0], [1.0])
-    monkeypatch.setattr(server._service.rounds, "close_all", interrupt)
+    monkeypatch.setattr(server._service.registry, "close_all", interrupt)
     with pytest.raises(KeyboardInterrupt):
         server.close()
     with serving(folder) as again:
@@ -407,7 +407,7 @@ def test_interrupted_close_saves_and_unlocks_the_folder(folder, monkeypatch):
 def test_close_during_a_periodic_save_stops_the_thread_cleanly(folder, monkeypatch):
     begun, gate, errors = threading.Event(), threading.Event(), []
     monkeypatch.setattr(threading, "excepthook", errors.append)
-    monkeypatch.setattr(HostedRound, "try_to_save", lambda self: begun.set() or gate.wait(TIMEOUT))
+    monkeypatch.setattr(HostedAccumulator, "try_to_save", lambda self: begun.set() or gate.wait(TIMEOUT))
     with serving(folder, every=0.01) as server:
         accept(sparse(server), [0], [1.0])
         assert begun.wait(TIMEOUT)
@@ -474,10 +474,10 @@ def test_close_waiting_for_a_save_does_not_block_other_accumulators(folder, monk
         acc = sparse(server)
         accept(acc, [0], [1.0])
         monkeypatch.setattr(checkpoints, "write_checkpoint", write_when_allowed)
-        saving = run_thread(server._service.rounds.all()[0].save)
+        saving = run_thread(server._service.registry.all()[0].save)
         assert begun.wait(TIMEOUT)
         closing = run_thread(acc.close, for_all=True)
-        wait_until(lambda: server._service.rounds.all()[0].file._lock.locked(), "the save")
+        wait_until(lambda: server._service.registry.all()[0].file._lock.locked(), "the save")
         assert sparse(server, "other").num_accumulated() == 0
         assert closing.running
         gate.set()
@@ -489,7 +489,7 @@ def test_close_waiting_for_a_save_does_not_block_other_accumulators(folder, monk
 def test_repeated_save_failures_are_logged_once_and_so_is_the_recovery(folder, monkeypatch, caplog):
     with caplog.at_level(logging.WARNING, "gradquorum"), serving(folder) as server:
         accept(sparse(server), [0], [1.0])
-        (hosted,) = server._service.rounds.all()
+        (hosted,) = server._service.registry.all()
         with monkeypatch.context() as patch:
             patch.setattr(checkpoints, "write_checkpoint", fail)
             assert [hosted.try_to_save() for _ in range(3)] == [False] * 3
@@ -499,19 +499,19 @@ def test_repeated_save_failures_are_logged_once_and_so_is_the_recovery(folder, m
 
 
 def test_close_for_all_completes_if_the_client_dies_after_the_file_is_removed(folder, monkeypatch):
-    remove = checkpoints.RoundFile.remove
+    remove = checkpoints.AccumulatorFile.remove
 
     def remove_and_lose(file):
         remove(file)
-        rounds.lose(hosted, handle)
+        rounds.close_for_dead_client(hosted, handle)
 
     with serving(folder) as server:
         acc = sparse(server)
         accept(acc, [0], [1.0])
-        rounds = server._service.rounds
+        rounds = server._service.registry
         (hosted,) = rounds.all()
         (handle,) = hosted.handles
-        monkeypatch.setattr(checkpoints.RoundFile, "remove", remove_and_lose)
+        monkeypatch.setattr(checkpoints.AccumulatorFile, "remove", remove_and_lose)
         rounds.close(hosted, handle, for_all=True)
         assert rounds.all() == []
         assert sparse(server).num_accumulated() == 0

@@ -17,7 +17,7 @@ def test_accumulators_are_restored_when_the_server_starts(folder):
         accept(sparse(server), [2], [1.0])
         accept(sparse(server, "other"), [2], [1.0])
     with serving(folder) as server:
-        assert [hosted.round.num_accumulated(hosted.own_handle) for hosted in server._service.rounds.all()] == [1, 1]
+        assert [hosted.state.num_accumulated(hosted.own_handle) for hosted in server._service.registry.all()] == [1, 1]
         assert_rows(gq.attach("emb", server.address).take_grad(1), [2], [1.0])  # The client passes no spec.
 
 
@@ -58,9 +58,9 @@ OPTIONS = [
 def test_restored_accumulator_keeps_its_spec_and_options(folder, options, shape):
     with serving(folder) as server:
         accept(sparse(server, shape=shape, **options), [2], [[1.0]], worker=0)
-        (before,) = server._service.rounds.all()
+        (before,) = server._service.registry.all()
     with serving(folder) as server:
-        (restored,) = server._service.rounds.all()
+        (restored,) = server._service.registry.all()
         assert restored.spec == before.spec
         assert restored.host.engine_name == before.host.engine_name
         assert sparse(server, shape=shape, **options).num_accumulated() == 1
@@ -169,7 +169,7 @@ def test_round_delivered_during_shutdown_is_not_redelivered(folder, run_thread, 
             take = run_thread(acc.take_grad, 1)
             assert merges.begun.wait(TIMEOUT)
             closing = run_thread(server.close)
-            wait_until(lambda: acc.closed or server._service._ended.is_open, "a server that closes")
+            wait_until(lambda: acc.closed or server._service._ended.is_set, "a server that closes")
         assert_rows(take.result(), [0], [1.0])
         closing.result()
     with serving(folder) as server:
@@ -189,7 +189,7 @@ def test_close_for_all_during_or_after_shutdown_keeps_the_checkpoint(folder, run
         accept(acc, [0], [1.0])
         if when == "as it ends":
             taking = run_thread(take)
-            wait_until(lambda: server._service.rounds.all()[0].round.overview().num_required, "the take")
+            wait_until(lambda: server._service.registry.all()[0].state.overview().num_required, "the take")
             server.close()
             assert taking.result() == 0
     assert acc.close(for_all=True) == 0
@@ -200,7 +200,7 @@ def test_close_for_all_during_or_after_shutdown_keeps_the_checkpoint(folder, run
 def test_save_attempt_after_shutdown_logs_nothing(folder, caplog):
     with serving(folder) as server:
         acc = sparse(server)
-        (hosted,) = server._service.rounds.all()
+        (hosted,) = server._service.registry.all()
     assert acc.closed
     hosted.try_to_save()  # Simulate a server thread that runs too late.
     assert caplog.text == ""

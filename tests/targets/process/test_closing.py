@@ -82,7 +82,7 @@ def test_state_dict_after_an_async_take_excludes_the_taken_round(closing, monkey
     assert (restored.num_undelivered, restored.global_step) == (0, 1)
 
 
-STEPS = [("_address", "remove"), ("rounds", "close_all")]
+STEPS = [("_address", "remove"), ("registry", "close_all")]
 
 
 @pytest.mark.parametrize("when", ["before", "after"])
@@ -284,7 +284,7 @@ def test_second_close_finishes_a_hosted_handle_close_interrupted_at_any_call(clo
         was_cut_off = cut_off(acc.close, entry)
         acc.close()
         assert isinstance(take.exception(TIMEOUT), gq.CancelledError), f"at function {entry}"
-        assert closing._service.rounds.all() == [], f"at function {entry}"
+        assert closing._service.registry.all() == [], f"at function {entry}"
         entry += 1
     assert entry > 5
 
@@ -301,16 +301,16 @@ def test_interrupted_open_does_not_leak_the_accumulator(closing, monkeypatch):
         patch.setattr(Client, "exchange", interrupted)
         with pytest.raises(KeyboardInterrupt):
             sparse(closing.address)
-    wait_until(lambda: len(closing._service.rounds.all()) == 1, "the end of the round")
+    wait_until(lambda: len(closing._service.registry.all()) == 1, "the end of the round")
     assert kept.num_accumulated() == 0
 
 
 def test_accumulator_without_a_handle_survives_an_interrupted_attach(closing, monkeypatch):
     acc = sparse(closing.address)
     accept(acc, [0], ROW)
-    (hosted,) = closing._service.rounds.all()
+    (hosted,) = closing._service.registry.all()
     for handle in tuple(hosted.handles):
-        closing._service.rounds.lose(hosted, handle)  # Simulate a killed client.
+        closing._service.registry.close_for_dead_client(hosted, handle)  # Simulate a killed client.
 
     def interrupt(*_):
         raise KeyboardInterrupt
@@ -349,7 +349,7 @@ def test_open_interrupted_at_any_call_does_not_leak_the_accumulator(closing):
         while made:  # Python may have swallowed the interrupt.
             made.pop().close()
         kept.num_accumulated()  # This call also releases the dropped handles.
-        wait_until(lambda: len(closing._service.rounds.all()) == 1, f"the end of the round, cut off at {entry},")
+        wait_until(lambda: len(closing._service.registry.all()) == 1, f"the end of the round, cut off at {entry},")
         entry += 1
     assert entry > 50
 
@@ -359,7 +359,7 @@ def test_accumulator_is_freed_when_an_idle_process_drops_the_last_handle(closing
     accept(acc, [0], ROW)
     del acc
     gc.collect()
-    wait_until(lambda: not closing._service.rounds.all(), "the end of the round")
+    wait_until(lambda: not closing._service.registry.all(), "the end of the round")
 
 
 def test_session_survives_a_slow_release_of_a_dropped_handle(closing):
@@ -383,7 +383,7 @@ def test_connections_to_closed_servers_do_not_leak_descriptors():
 def test_workers_session_does_not_keep_a_closed_accumulator_alive(closing):
     kept, acc = sparse(closing.address, "kept"), sparse(closing.address)
     accept(acc, [0], ROW, worker="w")
-    hosted = weakref.ref(closing._service.rounds._rounds["emb"])
+    hosted = weakref.ref(closing._service.registry._accumulators["emb"])
     acc.close()
     del acc
     kept.num_accumulated()  # This call also releases the dropped handles.
@@ -393,11 +393,11 @@ def test_workers_session_does_not_keep_a_closed_accumulator_alive(closing):
 
 def test_session_drops_its_leases_on_accumulators_closed_by_others(closing):
     chief, _kept = sparse(closing.address), sparse(closing.address, "kept")
-    rounds = closing._service.rounds
-    hosted, kept = rounds._rounds["emb"], rounds._rounds["kept"]
+    rounds = closing._service.registry
+    hosted, kept = rounds._accumulators["emb"], rounds._accumulators["kept"]
     session = Session(rounds, b"another process", None)
     session.join(hosted, "w")
     chief.close()
     assert hosted.closed
-    session.release(session.add(kept, kept.round.open()))
+    session.release(session.add(kept, kept.state.open()))
     assert not session._leases

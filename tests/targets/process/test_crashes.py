@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from gradquorum.core.rounds.round import Round
+from gradquorum.core.rounds.state import AccumulatorState
 from gradquorum.targets.process.server import checkpoints
-from gradquorum.targets.process.server.registry import HostedRound
+from gradquorum.targets.process.server.registry import HostedAccumulator
 from tests.support import TIMEOUT, GatedMerges, accept, apply, assert_rows, available_engines, wait_until
 from tests.targets.process import children
 from tests.targets.process.keeping import after_a_crash_now, copied, files, serving, sparse
@@ -136,7 +136,7 @@ def test_take_retracted_after_its_acknowledgment_is_saved_as_undelivered(folder,
 
 def saves_that_wait(monkeypatch):
     """Gate the saves of deliveries. Return two events: one signals that a save is pending, the other allows it."""
-    save = HostedRound.try_to_save
+    save = HostedAccumulator.try_to_save
     saving, may_save = threading.Event(), threading.Event()
 
     def save_when_told(self):
@@ -144,7 +144,7 @@ def saves_that_wait(monkeypatch):
         assert may_save.wait(TIMEOUT)
         return save(self)
 
-    monkeypatch.setattr(HostedRound, "try_to_save", save_when_told)
+    monkeypatch.setattr(HostedAccumulator, "try_to_save", save_when_told)
     return saving, may_save
 
 
@@ -242,13 +242,13 @@ def test_failed_save_of_a_delivery_is_retried_without_further_changes(folder, mo
     with serving(folder, every=0) as server:
         acc = sparse(server)
         accept(acc, [0], [1.0])
-        deliver = Round.deliver
+        deliver = AccumulatorState.deliver
 
         def failing(*arguments):
             monkeypatch.setattr(checkpoints, "write_checkpoint", write_checkpoint)
             deliver(*arguments)
 
-        monkeypatch.setattr(Round, "deliver", failing)
+        monkeypatch.setattr(AccumulatorState, "deliver", failing)
         acc.take_grad(1)
         wait_until(is_saved, "the second attempt")
 
@@ -264,7 +264,7 @@ def test_unchanged_accumulator_is_not_saved_again(folder, monkeypatch):
         accept(acc, [0], [1.0])
         count = len(written)
         assert (acc.num_accumulated(), acc.global_step, acc.last_sequence("a")) == (1, 0, -1)
-        server._service.rounds.all()[0].save()
+        server._service.registry.all()[0].save()
         assert len(written) == count
 
 

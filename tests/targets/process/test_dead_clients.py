@@ -9,7 +9,7 @@ import pytest
 import gradquorum as gq
 from gradquorum.targets.process.client import session
 from gradquorum.targets.process.protocol import channel
-from gradquorum.targets.process.server.registry import RoundRegistry
+from gradquorum.targets.process.server.registry import AccumulatorRegistry
 from tests.support import TIMEOUT, accept, wait_for_waiters, wait_until
 from tests.targets.process import children
 from tests.targets.process.rows import ROWS, sparse
@@ -154,22 +154,22 @@ def test_apply_racing_with_session_cleanup_does_not_revive_the_worker(tmp_path, 
         hosted, handle = joined.get(0)
         steps = []
 
-        def judging_around(name):
-            step = getattr(RoundRegistry, name)
+        def apply_around(name):
+            step = getattr(AccumulatorRegistry, name)
 
             def stepping(*arguments):
                 for call in (judge, lambda: step(*arguments), judge):
                     call()
                 steps.append(name)
 
-            monkeypatch.setattr(RoundRegistry, name, stepping)
+            monkeypatch.setattr(AccumulatorRegistry, name, stepping)
 
         def judge():
             with contextlib.suppress(gq.ClosedError):
-                hosted.round.join(handle, "w")
+                hosted.state.join(handle, "w")
 
-        judging_around("lose")
-        judging_around("end_lease")
+        apply_around("close_for_dead_client")
+        apply_around("end_lease")
         session.client_of(server.address)._end(channel.BrokenChannel("as if it had died"))
         wait_until(lambda: len(steps) == 2, "the end of the session")
         assert kept.num_workers == 0
@@ -237,5 +237,5 @@ def test_unnamed_accumulator_is_freed_when_its_process_dies(tmp_path):
         for acc in accs:
             accept(acc, np.arange(1000), ROWS)
         session.client_of(server.address)._end(channel.BrokenChannel("as if it had died"))
-        wait_until(lambda: len(server._service.rounds.all()) == 1, "the end of the round that nobody can reach")
+        wait_until(lambda: len(server._service.registry.all()) == 1, "the end of the round that nobody can reach")
         assert gq.attach("emb", server.address).num_accumulated() == 1

@@ -24,7 +24,7 @@ SYSTEM_CALLS = ("open", "write", "fsync", "ftruncate", "replace", "unlink")
 @pytest.fixture(autouse=True)
 def only_saves_for_replies(monkeypatch):
     """Disable periodic saves and fsync."""
-    monkeypatch.setattr(service, "_SAVE_REST_SECONDS", LATE)
+    monkeypatch.setattr(service, "_SAVE_INTERVAL_SECONDS", LATE)
     monkeypatch.setattr(os, "fsync", lambda descriptor: None)
 
 
@@ -84,7 +84,7 @@ def test_bytes_written_grow_with_the_bytes_submitted(folder, name):
         assert bytes_written() - before < 1.2 * 100 * ROWS.nbytes
         assert (folder / "emb.safetensors").read_bytes() == snapshot
         with after_a_crash_now(folder) as other:
-            held, restored = (one._service.rounds.all()[0].round.held_bytes for one in (server, other))
+            held, restored = (one._service.registry.all()[0].state.held_bytes for one in (server, other))
             assert restored <= (held if "dense" in name else max(held, 1 << 21))  # The restored log is compacted again.
             assert content(gq.attach("emb", other)) == content(group)
 

@@ -12,7 +12,7 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.core.system.memfd import map_private, map_shared
-from gradquorum.targets.process.protocol.layout import LEND_FROM_BYTES, num_bytes_of, write, write_file
+from gradquorum.targets.process.protocol.layout import MIN_ZERO_COPY_BYTES, num_bytes_of, write, write_file
 from gradquorum.targets.process.protocol.memory import SharedMemory, as_bytes, make_memory
 from gradquorum.targets.process.server.buffers import BufferPool
 from tests.targets.process.leftovers import descriptors
@@ -117,12 +117,12 @@ def test_failed_mmap_leaks_no_descriptor(monkeypatch):
 
 def test_small_block_is_freed_with_the_reply_and_never_borrowed():
     blocks = BufferPool()
-    number = blocks.add(mmap.mmap(-1, LEND_FROM_BYTES - 1))
+    number = blocks.add(mmap.mmap(-1, MIN_ZERO_COPY_BYTES - 1))
     memory = blocks.read(number)
-    assert (blocks.num_in_use, blocks.lent_bytes) == (0, 0)
-    blocks.mark_lent(number, 96)  # This is a no-op, because small blocks are always copied.
+    assert (blocks.num_in_use, blocks.zero_copy_bytes) == (0, 0)
+    blocks.mark_zero_copy(number, 96)  # This is a no-op, because small blocks are always copied.
     blocks.reclaim()  # Another thread may call this while the block is still being read.
-    assert (blocks.num_in_use, blocks.lent_bytes, blocks.reclaimed()) == (0, 0, ())
+    assert (blocks.num_in_use, blocks.zero_copy_bytes, blocks.reclaimed()) == (0, 0, ())
     assert (blocks.freed(), blocks.freed()) == ((number,), ())
     assert np.shares_memory(blocks.read(number), memory)
     memory[5] = 7
@@ -143,39 +143,39 @@ def test_dropped_small_block_cannot_be_read():
 
 def test_block_is_free_once_nothing_reads_it():
     blocks = BufferPool()
-    number = blocks.add(mmap.mmap(-1, LEND_FROM_BYTES))
+    number = blocks.add(mmap.mmap(-1, MIN_ZERO_COPY_BYTES))
     view = blocks.read(number)[64:128].view(np.float32).reshape(4, 4)
     gc.collect()
-    assert (blocks.freed(), blocks.num_in_use, blocks.lent_bytes) == ((), 1, 0)  # The block may still be copied.
-    blocks.mark_lent(number, 96)
-    assert blocks.lent_bytes == 96
+    assert (blocks.freed(), blocks.num_in_use, blocks.zero_copy_bytes) == ((), 1, 0)  # The block may still be copied.
+    blocks.mark_zero_copy(number, 96)
+    assert blocks.zero_copy_bytes == 96
     del view
-    blocks.mark_lent(number, 96)  # This is a no-op, because the reader is gone.
-    assert (blocks.num_in_use, blocks.lent_bytes) == (0, 0)
+    blocks.mark_zero_copy(number, 96)  # This is a no-op, because the reader is gone.
+    assert (blocks.num_in_use, blocks.zero_copy_bytes) == (0, 0)
     assert blocks.freed() == (number,)
     assert blocks.freed() == ()
 
 
 def test_borrow_limit_grows_from_four_to_eight_blocks_by_one_per_16_copies():
-    blocks, lent, num_copied, copied_before = BufferPool(), [], 0, []
+    blocks, borrowed, num_copied, copied_before = BufferPool(), [], 0, []
     for _ in range(200):
-        memory = blocks.read(blocks.add(mmap.mmap(-1, LEND_FROM_BYTES)))
-        if blocks.admit_loan():
-            lent.append(memory)
+        memory = blocks.read(blocks.add(mmap.mmap(-1, MIN_ZERO_COPY_BYTES)))
+        if blocks.admit_zero_copy():
+            borrowed.append(memory)
             copied_before.append(num_copied)
         else:
             num_copied += 1
         del memory
     assert copied_before == [0, 0, 0, 0, 16, 32, 48, 64]
-    lent.clear()  # Simulate a take. The next round may borrow all eight blocks at once.
+    borrowed.clear()  # Simulate a take. The next round may borrow all eight blocks at once.
     for _ in range(8):
-        lent.append(blocks.read(blocks.add(mmap.mmap(-1, LEND_FROM_BYTES))))
-        assert blocks.admit_loan()
+        borrowed.append(blocks.read(blocks.add(mmap.mmap(-1, MIN_ZERO_COPY_BYTES))))
+        assert blocks.admit_zero_copy()
 
 
 def test_block_in_use_cannot_be_resubmitted_or_taken_back():
     blocks = BufferPool()
-    number = blocks.add(mmap.mmap(-1, LEND_FROM_BYTES))
+    number = blocks.add(mmap.mmap(-1, MIN_ZERO_COPY_BYTES))
     memory = blocks.read(number)
     for call in (blocks.read, blocks.take_back):
         with pytest.raises(ValueError):
@@ -190,10 +190,13 @@ def test_block_in_use_cannot_be_resubmitted_or_taken_back():
 
 def test_reclaim_removes_a_block_and_frees_its_pages():
     blocks = BufferPool()
-    descriptor = make_memory(LEND_FROM_BYTES)
-    clients = map_shared(descriptor, LEND_FROM_BYTES)
+    descriptor = make_memory(MIN_ZERO_COPY_BYTES)
+    clients = map_shared(descriptor, MIN_ZERO_COPY_BYTES)
     clients[0] = 7
-    number, kept = blocks.add(map_shared(descriptor, LEND_FROM_BYTES)), blocks.add(mmap.mmap(-1, LEND_FROM_BYTES))
+    number, kept = (
+        blocks.add(map_shared(descriptor, MIN_ZERO_COPY_BYTES)),
+        blocks.add(mmap.mmap(-1, MIN_ZERO_COPY_BYTES)),
+    )
     reading = blocks.read(kept)
     del reading  # The client is told that this block is free, so it may be writing to it.
     assert blocks.freed() == (kept,)
@@ -205,11 +208,11 @@ def test_reclaim_removes_a_block_and_frees_its_pages():
     assert (blocks.freed(), blocks.reclaimed(), blocks.reclaimed()) == ((), (number,), ())
     assert os.fstat(descriptor).st_blocks == 0
     assert clients[0] == 0
-    assert blocks.read(kept).nbytes == LEND_FROM_BYTES
+    assert blocks.read(kept).nbytes == MIN_ZERO_COPY_BYTES
     os.close(descriptor)
 
 
-@pytest.mark.parametrize("num_bytes", [4096, LEND_FROM_BYTES])
+@pytest.mark.parametrize("num_bytes", [4096, MIN_ZERO_COPY_BYTES])
 def test_recall_removes_a_block_unless_it_is_requested_or_being_read(num_bytes):
     blocks = BufferPool()
     asked_for, read, free = (blocks.add(mmap.mmap(-1, num_bytes)) for _ in range(3))

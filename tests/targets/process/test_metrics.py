@@ -59,7 +59,7 @@ def test_metrics_are_reported_per_accumulator(server, registry):
     acc.apply_grad([0], [[1.0]], local_step=0)
     accept(acc, [0], [1.0], worker="a")
     waiting = acc.submit_take(4)
-    wait_until(lambda: fetch_status(server.address).rounds["emb"].overview.num_required, "the take")
+    wait_until(lambda: fetch_status(server.address).accumulators["emb"].overview.num_required, "the take")
     seen = values_of(registry, "emb")
     assert 0 < seen.pop("held_bytes") < 10_000
     assert all(0 < seen.pop(f"{phase}_seconds_total") < TIMEOUT for phase in ("wait", "merge"))

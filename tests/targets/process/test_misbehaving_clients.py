@@ -309,7 +309,7 @@ def test_client_overwriting_its_block_corrupts_only_its_own_gradient(server, mon
 
     def keeping(self, connection, message):
         if isinstance(message, messages.Apply) and message.block is not None:
-            blocks.append(connection.lent[message.block])
+            blocks.append(connection.in_use[message.block])
         send(self, connection, message)
 
     monkeypatch.setattr(Client, "send", keeping)

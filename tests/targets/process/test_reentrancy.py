@@ -8,7 +8,7 @@ import pytest
 import gradquorum as gq
 from gradquorum.targets.process.protocol.messages import Control
 from gradquorum.targets.process.server import checkpoints, handlers
-from gradquorum.targets.process.server.registry import RoundRegistry
+from gradquorum.targets.process.server.registry import AccumulatorRegistry
 from tests.support import TIMEOUT, accept, wait_until
 from tests.targets.process.keeping import files
 
@@ -66,7 +66,7 @@ def test_attach_from_a_server_thread_raises(acc, server, monkeypatch):
 
 def test_call_under_the_lock_of_a_hosted_accumulator_raises(acc, server):
     hosted = server.accumulator("float32", (2, 1), "other")
-    with hosted._target._round._lock, pytest.raises(gq.GradQuorumError, match="finalizer"):
+    with hosted._target._state._lock, pytest.raises(gq.GradQuorumError, match="finalizer"):
         acc.num_accumulated()
     assert acc.num_accumulated() == 0
 
@@ -90,7 +90,7 @@ def test_close_from_a_server_thread_logs_the_discarded_gradients(acc, server, mo
 
 def test_closing_a_hosted_handle_under_its_lock_does_not_deadlock(server):
     handles = [server.accumulator("float32", (2, 1), "emb") for _ in range(2)]
-    rounds, inner = server._service.rounds, handles[0]._target._round._lock
+    rounds, inner = server._service.registry, handles[0]._target._state._lock
     has_rounds = threading.Event()
 
     def close_another():
@@ -113,7 +113,7 @@ def test_closing_a_hosted_handle_under_its_lock_does_not_deadlock(server):
 
 
 def test_closing_a_hosted_handle_during_its_save_does_not_deadlock(folder, monkeypatch):
-    write, close, saving = checkpoints.write_checkpoint, RoundRegistry.close, []
+    write, close, saving = checkpoints.write_checkpoint, AccumulatorRegistry.close, []
 
     def write_and_close(*arguments, **options):
         saving.append(threading.get_ident())
@@ -126,7 +126,7 @@ def test_closing_a_hosted_handle_during_its_save_does_not_deadlock(folder, monke
         return close(*arguments, **options)
 
     monkeypatch.setattr(checkpoints, "write_checkpoint", write_and_close)
-    monkeypatch.setattr(RoundRegistry, "close", close_elsewhere)
+    monkeypatch.setattr(AccumulatorRegistry, "close", close_elsewhere)
     with gq.Server(checkpoint=folder) as server:
         hosted = server.accumulator("float32", (2, 1), "emb")
         gq.attach("emb", server.address).publish(0)  # This triggers a save.

@@ -264,7 +264,7 @@ def test_unnamed_gradient_is_resubmitted_only_if_its_rows_never_arrived(monkeypa
     )  # fmt: skip
     prepared = Prepared(0, (), ApplyOptions(None), {0: {}})
     if is_held:
-        with pytest.raises(gq.UnavailableError, match="whether the gradient counted is not known"):
+        with pytest.raises(gq.UnavailableError, match="the gradient may have been accepted"):
             sender.call_with_retry(prepared, 7)
     else:
         assert sender.call_with_retry(prepared, 7)

@@ -216,7 +216,7 @@ def test_batched_gradients_count_once_if_a_shard_dies_while_one_is_blocked(run, 
             return await cluster.offer([[2], range(5)])
 
         offering = asyncio.ensure_future(fill())
-        while not cluster.recovery.host.round.budget._line:
+        while not cluster.recovery.host.state.budget._line:
             await asyncio.sleep(0.001)
         if is_written:
             assert await cluster.recovery.save()

@@ -31,7 +31,7 @@ def test_offer_round_trip_preserves_worker_options_and_metadata(worker):
     (offer,) = codec.unpack_offers(b"me", codec.pack_offers([Prepared(3, metadata, options, {0: {}, 2: {}})]))
     assert (offer.key, offer.shards, astuple(offer.options)) == ((b"me", 3), (0, 2), astuple(options))
     assert offer.parts[0].content == OfferedContent((b"me", 3), (0, 2), 96, False, (4, 0), ((worker, LAST),))
-    assert [(part.late_error, part.row_shape) for part in offer.parts] == [(None, (4, 0)), ("\udcff: too wide", None)]
+    assert [(part.shape_error, part.row_shape) for part in offer.parts] == [(None, (4, 0)), ("\udcff: too wide", None)]
 
 
 @pytest.mark.parametrize("options", [ApplyOptions(None), ApplyOptions(0, "without a sequence")])

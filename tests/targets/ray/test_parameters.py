@@ -232,9 +232,9 @@ def test_save_to_an_unshared_folder_raises_and_keeps_the_old_checkpoint(group, t
     ours, theirs = tmp_path / "ours", tmp_path / "theirs"
     with gq.Parameters(group, SGD()) as params:
         params.save(ours)
-        before, write = test_checkpoints.files_in(ours), params._store._maker.ask
+        before, write = test_checkpoints.files_in(ours), params._store._shard_calls.ask
         shutil.copytree(ours, theirs)
-        monkeypatch.setattr(params._store._maker, "ask", lambda method, *_: write(method, str(theirs)))
+        monkeypatch.setattr(params._store._shard_calls, "ask", lambda method, *_: write(method, str(theirs)))
         with pytest.raises(OSError, match="must be shared by the chief and all shards"):
             params.save(ours)
         monkeypatch.undo()
@@ -243,8 +243,8 @@ def test_save_to_an_unshared_folder_raises_and_keeps_the_old_checkpoint(group, t
 
 def test_autosave_raises_if_the_shards_cannot_reach_the_folder(group, tmp_path, monkeypatch):
     with gq.Parameters(group, SGD(), checkpoint=tmp_path, checkpoint_every=5) as params, monkeypatch.context() as patch:
-        ask = params._store._maker.ask
-        patch.setattr(params._store._maker, "ask", lambda method, *_: ask(method, str(tmp_path / "absent")))
+        ask = params._store._shard_calls.ask
+        patch.setattr(params._store._shard_calls, "ask", lambda method, *_: ask(method, str(tmp_path / "absent")))
         with pytest.raises(OSError, match="all nodes must reach the folder"):
             step(params)
 

@@ -159,7 +159,7 @@ def penalized(model, ids):
     ("options", "loss", "reason"),
     [
         ({}, penalized, f"square at {__file__}:{penalized.__code__.co_firstlineno + 1}\nIf that is an L2 penalty"),
-        ({"weight_decay": 0.1}, loss_of, "it trains another model"),
+        ({"weight_decay": 0.1}, loss_of, "it gives different results"),
         ({"amsgrad": True}, loss_of, "amsgrad needs PyTorch's own Adam"),
     ],
 )

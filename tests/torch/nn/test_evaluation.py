@@ -73,8 +73,8 @@ def test_all_tables_are_updated_in_one_engine_call(monkeypatch):
     train(model, optimizer, 100)  # The first steps often empty the backlog.
     model.state_dict()
     train(model, optimizer, 2)
-    sizes, step = [], get_engine().defer_adams
-    monkeypatch.setattr(get_engine(), "defer_adams", lambda tasks, n: sizes.append(len(tasks)) or step(tasks, n))
+    sizes, step = [], get_engine().defer_adam_many
+    monkeypatch.setattr(get_engine(), "defer_adam_many", lambda tasks, n: sizes.append(len(tasks)) or step(tasks, n))
     train(model, optimizer, 3)
     assert sizes == [2] * 3
 

@@ -419,7 +419,7 @@ def test_dense_gradient_of_a_large_table_warns_once(caplog):
     with gq.torch.WorkerPool(nn.Embedding(1 << 18, 4), 0) as pool:
         list(pool.backward(lambda model, ids: model(ids).sum(), BATCHES[:2]))
     (advice,) = caplog.messages
-    assert advice.endswith("make it with sparse=True, or on one machine call gq.torch.sparsify(model)")
+    assert advice.endswith("create the embedding with sparse=True, or on one machine call gq.torch.sparsify(model)")
 
 
 @pytest.mark.parametrize(

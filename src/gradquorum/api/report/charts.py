@@ -1,7 +1,7 @@
 """The charts in the HTML report of a training run, as inline SVG. Their colors come from the page's CSS classes.
 
-A *take* is a `take_grad` call. The *chief* is the process that makes these calls. The *phases* of its step are waiting
-for a quorum, averaging the gradients, and updating the parameters.
+A *take* is a `take_grad` call. The *chief* is the process that makes these calls. Each step has three main *phases*:
+the chief waits for a quorum, averages the gradients, and updates the parameters.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _CHARACTER = 9
 """An upper estimate of the width of one character in a label, in pixels."""
 _STEP_CHART_HEIGHT = 120
 _CLASSES = {"stale": "dropped", "skipped": "dropped", "refused": "dropped", "deferred": "accepted"}
-"""Maps a gradient's status to a CSS class. For any other interval, the CSS class is the interval's `kind`."""
+"""The CSS class of a timeline bar, by the status of its gradient. Other bars use their `Interval.kind` as the class."""
 
 
 class Lane(NamedTuple):

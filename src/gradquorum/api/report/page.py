@@ -147,7 +147,7 @@ def _table(stats: Stats) -> Iterator[str]:
     if not stats.ranking:
         return
     yield _tag("h2", "Workers, slowest first")
-    yield _tag("p", "A delay runs from the publication of a step to the arrival of the worker's gradient for it.")
+    yield _tag("p", "A delay is the time from the start of a step until the worker's gradient for it arrives.")
     yield f"<table>\n<tr>{''.join(_tag('th', heading) for heading in HEADINGS)}</tr>"
     for worker in stats.ranking:
         cells = "".join(_tag("td", cell) for cell in table_row(worker))

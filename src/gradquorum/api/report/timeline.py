@@ -1,4 +1,4 @@
-"""Computes the bars of a report's timeline from a `Recording`, the timestamps that an accumulator keeps.
+"""Computes the bars of the timeline in the HTML training report, from an accumulator's timestamps (a `Recording`).
 
 A *take* is a `take_grad` call. The *chief* is the process that calls it. Each step of the chief has up to three
 *phases*: "wait" for a quorum, "merge" (average) the gradients, and "update" the parameters.
@@ -24,7 +24,7 @@ class Interval(NamedTuple):
     start: float
     end: float
     kind: str
-    """A phase of the chief, the status of a worker's gradient (such as "stale"), or "computing" if it is pending."""
+    """For the chief, a phase. For a worker, its gradient's status (such as "stale"), or "computing" if unfinished."""
 
 
 def phases_of(take: TakeTimes) -> list[Interval]:
@@ -74,7 +74,8 @@ def window_of(recording: Recording, stats: Stats) -> tuple[float, float] | None:
     start = takes[-_MIN_STEPS].called if len(takes) > _MIN_STEPS else first
     if stats.slowest is not None:
         start = min(start, end - _SLOW_GRADIENTS * (stats.slowest.median_delay or 0.0))
-    # A history at its size limit has dropped its oldest entries. Start after that gap, which would look like idle time.
+    # The recording keeps only the most recent gradients and takes. Start where it is complete, because dropped entries
+    # would look like idle time.
     complete = [worker.events[0][1] for worker in recording.workers if len(worker.events) == RECENT_GRADIENTS]
     if len(takes) == RECENT_STEPS:
         complete.append(takes[0].called)

@@ -22,7 +22,7 @@ from gradquorum.cli.demo.vector_file import check_writable, write_vectors
 from gradquorum.cli.launch import Place, count_workers, describe_workers, open_place, worker_options
 from gradquorum.core.engine import available_engines, engine_name
 
-WORDS_TO_READ = 400_000  # The default total over all epochs. It is about seven passes over the Python documentation.
+WORDS_TO_READ = 400_000  # Determines the default of --epochs: about seven for the Python documentation.
 MAX_EPOCHS = 50  # The upper limit for the default of --epochs.
 SAMPLE_WORDS = ("float", "bytes", "exception", "yield", "import", "list")
 NUM_NEIGHBORS = 6
@@ -176,6 +176,7 @@ def demo(
         report.line(f"gradquorum demo --study: succeeded in {time.perf_counter() - start:.0f} s")
         return
     report.line(corpus_summary)
+    # `place` says where the workers run: None for threads, a `gq.Server` for processes, or "ray" for Ray actors.
     with open_place(processes, on_ray) as place:
         vectors = _train(examples, settings, place, epochs or _default_epochs(corpus), report, page)
         if output is not None:
@@ -201,7 +202,9 @@ def _load_corpus(path: Path | None, encoding: str | None) -> tuple[Corpus, str]:
         if path is None:
             return Corpus.from_text(python_documentation()), "the Python documentation"
         text, name = read_text(path, encoding), click.format_filename(path)
-        return Corpus.from_text(text.content), f"the first {MAX_BYTES >> 20} MiB of {name}" if text.is_cut else name
+        return Corpus.from_text(
+            text.content
+        ), f"the first {MAX_BYTES >> 20} MiB of {name}" if text.is_truncated else name
     except TextError as error:
         raise click.BadParameter(str(error), param_hint="'--text'") from None
 
@@ -228,7 +231,10 @@ def _output_errors(option: str, output: Path) -> Iterator[None]:
 def _train(
     examples: Examples, settings: Settings, place: Place, epochs: int, report: Report, page: Path | None
 ) -> WordVectors:
-    """Train while showing progress, write the HTML report if requested, print nearest words, and return the vectors."""
+    """Train and return the vectors. Print the progress, and then the nearest neighbors of a few words.
+
+    If `page` is given, write the HTML report to that file.
+    """
     quorum = f"quorum {settings.required}; epochs {epochs}"
     workers = describe_workers(settings.workers, place) + _straggler_note(settings)
     title = f"{workers}; {quorum}; {settings.engine} engine"
@@ -257,7 +263,7 @@ def _train(
 
 
 def _compare_quorums(examples: Examples, settings: Settings, place: Place, seconds: int, report: Report) -> None:
-    """Train for `seconds` while waiting for all workers, then from scratch with a quorum, and print both results."""
+    """Print a comparison of two training runs of `seconds` each. One waits for all workers, the other for a quorum."""
     fewer = min(settings.required, settings.workers - 1)
     rows: list[tuple[str, Progress, float]] = []
     for required in (settings.workers, fewer):

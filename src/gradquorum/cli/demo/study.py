@@ -2,7 +2,7 @@
 
 Each of these three *regimes* runs with and without stragglers (randomly delayed gradients). A `Trial` is one training
 run. Its seed determines all randomness: in every regime, worker i sees the same batches, and its k-th gradient has the
-same delay. Nothing else is simulated: the threads, the waiting and the wall time are real.
+same delay. Only the delays are simulated: the threads, the waiting and the wall time are real.
 """
 
 from __future__ import annotations
@@ -141,7 +141,7 @@ class Trial:
         if regime.required is not None:
             membership = {"expected_workers": settings.workers, "max_per_worker": 1}
         self._group = make_group(len(examples.corpus.words), settings.dim, engine=settings.engine, **membership)
-        """The accumulator for the gradients of both embedding tables."""
+        """The accumulator for the gradients of the two word2vec tables, "input" and "output"."""
         self._params = make_parameters(self._group, settings.dim, settings.learning_rate, seed)
         self._snapshots: list[model.Rows] = []
         self._used = 0  # The number of gradients that updates have used.
@@ -164,7 +164,8 @@ class Trial:
             else:
                 sync = gq.SyncReplicas(self._group, self._regime.required, num_workers=workers, update=None)
                 futures = [pool.submit(self._work, sync, index) for index in range(workers)]
-            # These errors mean that the time is up, or that workers have failed.
+            # The loop ends with one of these errors when the time is up, or when workers have failed. A worker's own
+            # exception is raised below, by `future.result`.
             with suppress(gq.ClosedError, gq.CancelledError, gq.UnavailableError):
                 while True:
                     self._record(self._params.update(self._regime.required or 1).num_gradients)

@@ -44,7 +44,7 @@ class Text(NamedTuple):
     """The content of a text file, and whether it was truncated."""
 
     content: str
-    is_cut: bool
+    is_truncated: bool
 
 
 def read_text(path: Path, encoding: str | None = None) -> Text:
@@ -63,10 +63,10 @@ def read_text(path: Path, encoding: str | None = None) -> Text:
     encoding = next((name for name in _UNICODE if data.startswith("\ufeff".encode(name))), encoding)
     if encoding is None:
         _reject_wide_or_binary(path, data[:_SAMPLE])
-    is_cut = len(data) > MAX_BYTES
+    is_truncated = len(data) > MAX_BYTES
     data = data[:MAX_BYTES]
     try:  # Decode incrementally, because the size limit may split a character.
-        content = codecs.getincrementaldecoder(encoding or "utf-8")().decode(data, final=not is_cut)
+        content = codecs.getincrementaldecoder(encoding or "utf-8")().decode(data, final=not is_truncated)
     except UnicodeError as error:
         raise TextError(f"{path} {_explain_undecodable(data, encoding, error)}") from None
     content = content.removeprefix("\ufeff")
@@ -74,7 +74,7 @@ def read_text(path: Path, encoding: str | None = None) -> Text:
         raise TextError(f"{path} is empty")
     if _is_binary(content[:_SAMPLE]):
         raise TextError(f"{path} is a binary file, or not {encoding or 'UTF-8'} text; pass a plain text file")
-    return Text(content, is_cut)
+    return Text(content, is_truncated)
 
 
 def _read_bytes(path: Path) -> bytes:

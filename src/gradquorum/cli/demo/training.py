@@ -1,6 +1,6 @@
 """Trains word vectors with many workers. One thread, the *chief*, updates the vectors after a quorum of gradients.
 
-Read this part of the demo first: `Worker` is the whole worker, and `Training.run` is the whole chief.
+Read this part of the demo first: `Worker` has all the code of a worker, and `Training.run` has the chief's loop.
 
 The model is word2vec's skip-gram. A training example is a *pair*: a center word and a nearby context word. The
 *group* is an `AccumulatorGroup`, which averages the gradients of both tables (center and context vectors).
@@ -24,7 +24,7 @@ from gradquorum.cli.launch import Place, launch_workers
 
 Engine = Literal["native", "reference"]
 MAX_HELD_OUT = 4096  # The maximum number of held-out pairs.
-_NEVER = 2**63 - 1  # Training never reaches this step, so a wait for it ends only by timeout or on close.
+_NEVER = 2**63 - 1  # Training never reaches this step, so a wait for it lasts until a timeout or `close`.
 
 
 @dataclass(frozen=True)
@@ -34,7 +34,7 @@ class Settings:
     Attributes:
         workers: the number of threads or processes that compute gradients.
         required: the quorum, which is the number of gradients that a step waits for.
-        straggler: the seconds that the last worker sleeps before each of its gradients.
+        straggler: how long the last worker sleeps before each gradient, in seconds.
         dim: the size of a word vector.
         seed: the seed for all random numbers.
         engine: "native" computes the means in C++, and "reference" in NumPy. None picks the fastest available.
@@ -54,7 +54,7 @@ class Settings:
 
 @dataclass(frozen=True)
 class Examples:
-    """The training and held-out examples of a text, shared by the runs that are compared.
+    """The training and held-out examples of a text. Several training runs can share them.
 
     Attributes:
         corpus: the text.
@@ -160,17 +160,17 @@ class Training:
     The group accepts a worker's gradient for both tables or for neither. A *round* is the set of gradients for one
     step.
 
-    The reduction is MEAN_BY_COUNT, which divides each row's sum by the number of gradients in the round. That gives the
-    gradient of the mean loss over all pairs of the round, for any number of gradients. The default, MEAN, divides by
-    the number of gradients that touched *that row*. A word seen by one of four workers would then get four times its
-    proper weight. Adagrad is insensitive to a constant factor on a row, but this factor varies from round to round.
+    The group averages with MEAN_BY_COUNT, which divides each row's sum by the number of gradients in the round. That
+    gives the gradient of the mean loss over all pairs of the round. The default, MEAN, divides by the number of
+    gradients that touched *that row*. If only one of four workers saw a word, that word's gradient would be four times
+    too large. Adagrad would not cancel this factor, because the factor varies from round to round.
 
-    The chief updates the tables in place while slow workers may still be reading them. This is safe, because the step
-    advances before the chief receives the gradients. A gradient computed from half-updated tables therefore has an
-    older step, and is dropped as stale.
+    The chief updates the tables in place while slow workers may still be reading them. This is safe, because the
+    group's step counter advances before the update begins. A gradient computed from half-updated tables is therefore
+    for an earlier step, and is dropped as stale.
 
-    With `order="worker"`, a round's rows are summed in worker order rather than in arrival order. If all workers are
-    required, a given seed therefore produces bitwise identical vectors, wherever the workers run.
+    With `order="worker"`, a round's rows are summed in worker order rather than in arrival order. If every step waits
+    for all workers, a given seed therefore produces bitwise identical vectors, wherever the workers run.
     """
 
     def __init__(self, examples: Examples, settings: Settings, place: Place = None) -> None:
@@ -233,7 +233,7 @@ class Training:
     def _progress(self, seconds: float) -> Progress:
         stats = self._group.stats()
         # `num_takes` is the number of finished steps. Do not count gradients that have already arrived for the next
-        # step. Counting them would make the last step depend on timing, even if all workers are required.
+        # step. Their number depends on timing, so two runs that wait for all workers could stop at different steps.
         accepted = min(stats.accepted, stats.num_takes * self._settings.workers)
         pairs = accepted * self._settings.batch_size
         return Progress(stats.num_takes, pairs, pairs * self._examples.words_per_pair, accepted, stats.stale, seconds)

@@ -13,7 +13,7 @@ _ZERO_WIDTH_SPACE = "\u200b"
 _TERMINAL_CODE = re.compile(r"\x1b\[[0-9;]*[A-Za-z]|.\x08")
 
 _CLAUSE = re.compile(
-    # Five Chinese or hiragana characters. Katakana is not counted, because one loanword in it may be long.
+    # Five Chinese or hiragana characters. Katakana characters are not counted, because they spell long loanwords.
     r"(?:[\u3040-\u309f\u3400-\u9fff][\u30a0-\u30ff]*){5}"
     r"|[\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff]{16}"  # Thai, Lao, Burmese and Khmer
 )
@@ -38,13 +38,13 @@ def split_words(text: str) -> list[str]:
 
 
 def lacks_spaces(counts: Mapping[str, int]) -> bool:
-    """Return whether a large part of a text's "words" are whole clauses, which means that the text lacks spaces."""
+    """Return whether a text lacks spaces, given its word counts. In such a text, many "words" are whole clauses."""
     in_clauses = sum(len(word) * count for word, count in counts.items() if _CLAUSE.search(word))
     return in_clauses > _MAX_CLAUSE_SHARE * sum(len(word) * count for word, count in counts.items())
 
 
 def _plain_form(character: str) -> str:
-    """Return the replacement of a character before normalization."""
+    """Return the string that replaces a character. This runs before NFKC normalization."""
     if character in _APOSTROPHES:
         return "'"
     category = unicodedata.category(character)

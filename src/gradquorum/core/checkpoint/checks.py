@@ -83,7 +83,7 @@ def by_name(what: str, pairs: Sequence[tuple[Worker, V]]) -> dict[Worker, V]:
 
 
 def check_deferred(deferred: Sequence[Contribution], spec: RoundSpec) -> None:
-    """Check the late gradients that are kept for the next round, as ``staleness=Defer()`` requests."""
+    """Check the deferred gradients. With ``staleness=Defer()``, a late gradient is deferred to the next round."""
     most = spec.options.max_per_worker
     if deferred and not spec.policy.defers:
         raise InvalidArgumentError("state: there are deferred gradients, but the staleness policy is not Defer()")

@@ -1,9 +1,11 @@
 """A streaming reader and writer for the safetensors format, with an added checksum.
 
 The format is an 8-byte length, a JSON header of that length, and the concatenated arrays. Our header begins with
-the checksum, so that its eight hex digits are at a fixed offset. The checksum is the CRC-32 of the whole file, computed
-with those digits set to zeros. The safetensors package can read our files. We do not use that package, because it can
-neither stream nor embed a checksum.
+the checksum, which is therefore at a fixed offset. The checksum is the CRC-32 of the whole file, in eight hex digits.
+It is computed with those digits set to zeros.
+
+The safetensors package can read our files. We do not use that package, because it can neither stream nor embed a
+checksum.
 """
 
 from __future__ import annotations
@@ -92,7 +94,7 @@ def make_header(arrays: Mapping[str, NDArray[Any]], metadata: Mapping[str, str])
 
 
 def write_content(file: IO[bytes], header: bytes, arrays: Mapping[str, NDArray[Any]]) -> str:
-    """Write the result of `make_header` and its arrays to an empty, seekable file; return the checksum."""
+    """Write a header from `make_header`, and then the arrays, to an empty, seekable file. Return the checksum."""
     file.write(header)
     crc = zlib.crc32(header)
     for _, array in _in_file_order(arrays):
@@ -106,7 +108,9 @@ def write_content(file: IO[bytes], header: bytes, arrays: Mapping[str, NDArray[A
 
 
 def read_content(file: IO[bytes], num_bytes: int) -> Content:
-    """Read the next `num_bytes` of a buffered file. An array is allocated only if it fits in those bytes.
+    """Read the next `num_bytes` of a buffered file.
+
+    An array is allocated only if it fits in those bytes, so a corrupt header cannot cause a huge allocation.
 
     Raises:
         DamageError: the bytes are malformed, or do not match their checksum.
@@ -164,7 +168,7 @@ def _chunks(array: NDArray[Any]) -> Iterator[bytes]:
 
 
 def _allocate(name: str, entry: _Entry, start: int, room: int) -> NDArray[Any]:
-    """Return an uninitialized array for an entry. Its bytes must begin at offset `start` and not pass offset `room`."""
+    """Return an uninitialized array for an entry. The entry must begin at byte `start`, and end by byte `room`."""
     dtype = as_dtype("bfloat16") if entry.dtype == _BFLOAT16 else _DTYPES.get(entry.dtype)
     if dtype is None:
         raise DamageError(f"{name!r} has the unknown dtype {entry.dtype!r}")

@@ -2,9 +2,9 @@
 
 They are safetensors files (see `container.py`), which hold only arrays and text, so reading a file runs no code.
 
-A checkpoint is a *snapshot* file with the accumulator's whole state. A `gradquorum.Server` may append later
-changes to a second file, the *journal*. A `Link` in the snapshot's metadata identifies the journal records that belong
-to the snapshot. The metadata may also hold the *spec*, the accumulator's configuration.
+A checkpoint is a *snapshot* file with the accumulator's whole state. Later changes may be appended to a second file,
+the *journal*. A `Link` in the snapshot's metadata identifies the journal records that belong to the snapshot. The
+metadata may also hold the *spec*, the accumulator's configuration.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from gradquorum.core.errors import InvalidArgumentError, ResourceExhaustedError
 from gradquorum.core.system.files import open_to_read, replace, sync_file, sync_folder
 
 HALF_WRITTEN = re.compile(r"\.[0-9a-f]{16}\.gradquorum\.tmp")
-"""Matches the names of temporary files. The destination's name is left out, to stay within the length limit."""
+"""Matches the names of temporary files. To stay within the length limit, they do not include the destination's name."""
 _FORMAT = "gradquorum.round"
 
 _logger = logging.getLogger("gradquorum")

@@ -37,9 +37,9 @@ class ContributionHeader(msgspec.Struct, forbid_unknown_fields=True):
     sequence: Count | None = None
     """The sequence number that the worker gave this gradient, so that duplicates can be detected."""
     lag: Annotated[int, msgspec.Meta(ge=0)] = 0
-    """How many steps late the gradient was. It is 0 unless late gradients are scaled down (`gq.Weighted`).
+    """How many steps late the gradient was. It is 0 unless `gq.Weighted` scales stale gradients down.
 
-    It is the difference of two int64 values, so it can exceed int64.
+    The field has no upper bound, because the difference of two int64 step numbers can exceed int64.
     """
 
 
@@ -57,7 +57,11 @@ class MarksHeader(msgspec.Struct, forbid_unknown_fields=True):
     worker: Worker
     highest: Count
     window: bytes
-    """Byte `i` is the outcome of gradient `highest - i`: 1 + an index into the enum `ApplyStatus`, or 0 if unseen."""
+    """What happened to each recent gradient. Byte `i` describes the gradient with sequence number `highest - i`.
+
+    The byte is 0 if that gradient has not arrived. Otherwise, it is the 1-based position of the gradient's status in
+    the enum `ApplyStatus`.
+    """
 
 
 class Header(msgspec.Struct, forbid_unknown_fields=True):
@@ -73,7 +77,7 @@ class Header(msgspec.Struct, forbid_unknown_fields=True):
     accepted: list[tuple[Worker, Count]]
     """The number of gradients in `log` from each worker."""
     deferred: list[ContributionHeader]
-    """The late gradients that are kept for the next step."""
+    """The stale gradients that ``staleness=gq.Defer()`` keeps for the next step instead of dropping them."""
     undelivered: list[BatchHeader]
     marks: list[MarksHeader]
     members: list[tuple[Worker, bool]]

@@ -1,7 +1,8 @@
 """A checkpoint's journal, which saves new gradients without rewriting the whole checkpoint.
 
-An accumulator's server writes the whole state to a *snapshot* file. It then appends each change to the journal as a
-*record*. A *round* is the gradients of one step. The *open* round is the one that is still collecting gradients.
+The server process that hosts an accumulator writes the accumulator's whole state to a *snapshot* file. It then appends
+each change to the journal as a *record*. A *round* is the gradients of one step. The *open* round is the one that is
+still collecting gradients.
 
 A record is an 8-byte length, the 4-byte CRC-32 of that length, and a payload in the format of `container.py`. The
 payload has the same layout as a snapshot, but lists only the new gradients and the workers whose state has changed.
@@ -28,14 +29,14 @@ from gradquorum.core.rounds.records import Contribution, Snapshot
 _FRAME = struct.Struct("<QI")
 
 State = dict[str, NDArray[Any]]
-"""A `Snapshot` encoded as named arrays."""
+"""A `Snapshot`, the in-memory copy of an accumulator's state, encoded as named arrays."""
 V = TypeVar("V")
 
 _logger = logging.getLogger("gradquorum")
 
 
 class Link(NamedTuple):
-    """The identifier that ties a journal's records to their snapshot. It is stored in the metadata of each."""
+    """The identifier that ties a journal's records to their snapshot. The snapshot and every record store it."""
 
     journal: str
     """A random id, shared by all successive snapshots that use the same journal."""
@@ -62,9 +63,10 @@ class Saved(NamedTuple):
     """A summary of the state on disk, used to compute what is new. It holds no reference to a gradient."""
 
     serials: tuple[int, ...]
-    """The serial numbers of the rounds that `take_grad` has not returned yet, ending with the open round.
+    """The serial numbers of the rounds that the accumulator holds.
 
-    As long as these numbers stay the same, no gradient has left the accumulator.
+    First come the complete rounds that `take_grad` has not returned yet, and then the open round. As long as this tuple
+    stays the same, no gradient has left the accumulator.
     """
     num_deferred: int
     """The number of saved gradients that arrived late and are waiting for the next round."""
@@ -84,7 +86,10 @@ class Saved(NamedTuple):
         return max(self.rest.num_gradients - num_merged, 0)
 
     def changes(self, snapshot: Snapshot, serial: int) -> Snapshot | None:
-        """Return what a later snapshot adds, or None if a record cannot express the difference."""
+        """Return what `snapshot`, a newer state in memory, adds to the state on disk.
+
+        Return None if a record cannot express the difference, for example because a round has ended.
+        """
         before, log = self.rest, snapshot.log[self.num_covered(snapshot.log) :]
         are_single = len(log) == num_gradients_of(log) == snapshot.num_gradients - before.num_gradients
         if not are_single or Saved.of(snapshot, serial).serials != self.serials:
@@ -94,8 +99,8 @@ class Saved(NamedTuple):
             deferred=snapshot.deferred[self.num_deferred :],
             undelivered=[],
             accepted=_changed(before.accepted, snapshot.accepted),  # each worker's number of gradients in the round
-            marks=_changed(before.marks, snapshot.marks),  # each worker's recent gradient numbers, to detect duplicates
-            members=_changed(before.members, snapshot.members),  # whether each worker is still taking part
+            marks=_changed(before.marks, snapshot.marks),  # each worker's recent sequence numbers, to detect duplicates
+            workers=_changed(before.workers, snapshot.workers),  # whether each worker is still taking part
         )
 
 

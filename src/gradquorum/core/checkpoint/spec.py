@@ -1,7 +1,9 @@
 """The accumulator's configuration, or *spec*, as a checkpoint stores it. The field names are part of the file format.
 
-In memory, a spec is a `RoundSpec`. Checkpoints store it as a `SavedSpec`, which omits default values, so adding a new
-option does not change any stored spec. *Format 1*, the file format of release 0.1.0, stores the spec as text instead.
+In memory, a spec is a `RoundSpec`. Checkpoints store it as a `SavedSpec`. A `SavedSpec` omits default values, so
+adding a new option does not change any stored spec.
+
+*Format 1*, the file format of release 0.1.0, stores the spec as text instead of a `SavedSpec`.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ _FORMAT_1_OPTIONS = {
     "on_full": "raise",
     "staleness": "strict",
 }
-"""The default of each option in format 1. Its text lists the options in this order. Never change this dict."""
+"""The default of each option in format 1. The stored text lists the options in this order. Never change this dict."""
 
 
 class SavedMember(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):

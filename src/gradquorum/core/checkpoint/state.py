@@ -3,14 +3,13 @@
 The array ``"header"`` is JSON as uint8 (see `header.py`). It holds the metadata, such as the format version, the global
 step and the *spec*, which is the accumulator's configuration.
 
-The other arrays hold the gradients. Each step has a *log*, a list of contributions. A *contribution* is one gradient or
-the sum of several. An accumulator may collect gradients for several parameters, its *members*. The name of an array
-says where it belongs:
+The other arrays hold the gradients. A *contribution* is one gradient or the sum of several. A *log* is the list of one
+round's contributions. The name of an array says where it belongs:
 
-* ``"log.3.0.rows"``: the array ``rows`` of member 0, in contribution 3 of the current step.
-* ``"deferred.3.0.rows"``: likewise, in the log of late gradients that are kept for the next step.
-* ``"undelivered.1.3.0.rows"``: likewise, in undelivered log 1. A log is *undelivered* if it has reached its quorum,
-  but `take_grad` has not returned it yet.
+* ``"log.3.0.rows"``: the array ``rows`` of member 0, in contribution 3 of the current round.
+* ``"deferred.3.0.rows"``: likewise, in the log of stale gradients that ``staleness=Defer()`` keeps for the next round.
+* ``"undelivered.1.3.0.rows"``: likewise, in a round that has reached its quorum, but that `take_grad` has not returned
+  yet. There can be several such rounds, and the 1 is the index among them.
 
 All arrays are plain NumPy arrays, so any array format can store them. `decode` does not trust its input, and validates
 every part before using it.
@@ -52,10 +51,10 @@ from gradquorum.core.rounds.records import Batch, Contribution, RowShapes, Snaps
 
 
 def encode(snapshot: Snapshot, spec: RoundSpec, reducers: Sequence[Any]) -> dict[str, NDArray[Any]]:
-    """Serialize a snapshot to named arrays, all of which are copies.
+    """Serialize a snapshot of an accumulator's state to named arrays, all of which are copies.
 
     Raises:
-        InvalidArgumentError: a worker's name cannot be written.
+        InvalidArgumentError: a worker's name cannot be encoded as JSON.
         MemoryError: an allocation failed.
     """
 
@@ -74,9 +73,9 @@ def encode(snapshot: Snapshot, spec: RoundSpec, reducers: Sequence[Any]) -> dict
             BatchHeader(batch.step, tuple(batch.workers), headers(batch.contributions))
             for batch in snapshot.undelivered
         ],
-        # The marks are the numbers of each worker's recent gradients. They identify duplicates.
+        # The marks are the sequence numbers of each worker's recent gradients. They identify duplicates.
         marks=[MarksHeader(worker, marks.highest, marks.window) for worker, marks in snapshot.marks.items()],
-        members=list(snapshot.members.items()),  # These members are the workers, not the parameters.
+        members=list(snapshot.workers.items()),  # The file format calls the workers "members".
     )
     arrays = {HEADER: np.frombuffer(to_json(header), np.uint8).copy()}
     undelivered = [batch.contributions for batch in snapshot.undelivered]
@@ -89,7 +88,7 @@ def encode(snapshot: Snapshot, spec: RoundSpec, reducers: Sequence[Any]) -> dict
 
 
 def decode(state: Mapping[str, Any], spec: RoundSpec, reducers: Sequence[Any]) -> Snapshot:
-    """Validate a state and deserialize it to a snapshot.
+    """Validate the named arrays in `state`, and deserialize them to a snapshot.
 
     `reducers` has one object per member, which converts that member's arrays to the in-memory gradient format.
 

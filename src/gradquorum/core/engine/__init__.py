@@ -34,7 +34,7 @@ coo_memory = _engines[engine_name].coo_memory
 """Return zero-copy buffers of a sparse COO tensor's indices and values. See `AbstractEngine.coo_memory`."""
 
 coo_tensors = _engines[engine_name].coo_tensors
-"""Wrap an engine's resulting ids and rows in tensors, without a copy. See `AbstractEngine.coo_tensors`."""
+"""Wrap an accumulated gradient's ids and rows in tensors, without a copy. See `AbstractEngine.coo_tensors`."""
 
 share_openmp_threads = _engines[engine_name].share_openmp_threads
 """Let the engine use the threads of a loaded OpenMP runtime. See `AbstractEngine.share_openmp_threads`."""
@@ -62,13 +62,13 @@ def get_engine(name: str | None = None) -> AbstractEngine:
     return _engines.get(name) or _engines.setdefault(name, _make_engine(name))
 
 
-def trim_memory(from_bytes: int = 0) -> int:
-    """Release the engines' cached buffers of at least `from_bytes` bytes to the operating system.
+def trim_memory(min_bytes: int = 0) -> int:
+    """Release the engines' cached buffers to the operating system. Keep those smaller than `min_bytes`.
 
     Returns:
         The number of bytes released.
     """
-    return sum(engine.trim_memory(from_bytes) for engine in list(_engines.values()))
+    return sum(engine.trim_memory(min_bytes) for engine in list(_engines.values()))
 
 
 def _warn_if_slow() -> None:

@@ -1,9 +1,13 @@
 """Dense Adam in NumPy. The native kernels give bitwise identical results.
 
 Dense Adam updates every row in every step, as `torch.optim.Adam` does. We defer the update of a row that has no
-gradient. The row later *catches up*: all its missed steps are applied at once. Unlike LazyAdam, we skip no update.
+gradient. To bring the row up to date, we apply all its missed steps at once. Unlike LazyAdam, we skip no update.
 
-The sum of the missed steps is approximated by a power series in eps, which ``docs/internals.md`` derives. A *plan*
+Adam's second moment, v, decays in each missed step. If v has decayed by a factor d, the step divides by
+``sqrt(d * v) + eps``, which equals ``sqrt(d) * (sqrt(v) + eps / sqrt(d))``. We call ``eps / sqrt(d)`` the step's
+*effective eps*.
+
+We approximate the sum of the missed steps by a power series in the effective eps (see ``docs/internals.md``). A *plan*
 holds the coefficients of that series. Rows that have missed equally many steps share a plan.
 """
 
@@ -19,8 +23,9 @@ Floats = NDArray[np.floating]
 _KEEP, _DECAY1, _DECAY2, _CENTER, _SIZE, _ERROR, _TERMS = range(7)
 """The columns of a plan. The first three are the factors by which the weight and its two moments have decayed.
 
-`_CENTER` is the eps around which the series is expanded. `_SIZE` is a lower bound on the size of the row's update, and
-`_ERROR` is an upper bound on the series' error. The coefficients start at `_TERMS`. See `Plan` in ``tasks.hpp``.
+`_CENTER` is the effective eps around which the series is expanded. `_SIZE` is a lower bound on the size of the row's
+update, and `_ERROR` is an upper bound on the series' error, so ``error / size`` bounds the relative error. The
+coefficients start at `_TERMS`. `Plan` in ``tasks.hpp`` has the same layout.
 """
 _NUM_TERMS = {4: 8, 8: 16}
 """The number of terms in a plan's series, by the item size of the table's dtype."""
@@ -61,9 +66,9 @@ class Backlog(NamedTuple):
     """The steps that a table has taken since all its rows were last up to date. Both arrays start as zeros."""
 
     last: NDArray[np.int32]
-    """The number of these steps already applied to each row, `[rows + 1]`. The extra last entry counts all steps."""
+    """For each row, how many of the backlog's steps have been applied. An extra entry at the end holds `num_steps`."""
     plans: NDArray[np.float64]
-    """The plans, `[capacity, plan_width]`. A row whose `last` is `i` uses plan `i` to catch up."""
+    """The plans, `[capacity, plan_width]`. Plan `i` brings a row up to date if the row's `last` is `i`."""
 
     @classmethod
     def empty(cls, weight: Floats, capacity: int) -> Backlog:
@@ -121,16 +126,16 @@ def current(table: AdamTable, backlog: Backlog, ids: NDArray[np.int64]) -> AdamT
     return result
 
 
-def catch_up_some(table: AdamTable, backlog: Backlog, ids: NDArray[np.int64]) -> None:
+def flush_deferred_rows(table: AdamTable, backlog: Backlog, ids: NDArray[np.int64]) -> None:
     """Bring the rows `ids` up to date in place. The ids must be valid."""
     for array, rows in zip(table, current(table, backlog, ids), strict=True):
         array[ids] = rows
     backlog.last[ids] = backlog.num_steps
 
 
-def catch_up(table: AdamTable, backlog: Backlog) -> None:
+def flush_deferred(table: AdamTable, backlog: Backlog) -> None:
     """Bring all rows up to date in place, and empty the backlog."""
-    catch_up_some(table, backlog, np.arange(len(table.weight)))
+    flush_deferred_rows(table, backlog, np.arange(len(table.weight)))
     backlog.last[:] = 0
 
 
@@ -144,11 +149,11 @@ def defer(step: AdamStep, table: AdamTable, backlog: Backlog, ids: NDArray[np.in
         return False
     plans = backlog.plans[: now + 1].copy()
     plans[now] = 0
-    # The series is in eps / sqrt(decay of v), which grows with each missed step. So center it above the current eps.
+    # The effective eps grows with each missed step, so center the series above the current eps.
     plans[now, :_SIZE] = 1, 1, 1, 1.1 * step.eps
     if not _extend(plans.T, step, table.weight.dtype):
         return False
-    catch_up_some(table, backlog, ids)
+    flush_deferred_rows(table, backlog, ids)
     step_rows(step, table, ids, gradient)
     backlog.plans[: now + 1] = plans
     backlog.last[ids] = backlog.last[-1] = now + 1

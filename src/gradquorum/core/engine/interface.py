@@ -13,7 +13,7 @@ the *accumulate dtype*, which may be wider than the gradients' dtype. They compu
 * Within one gradient, the rows of an id are summed in order of appearance, in the accumulate dtype. The sum starts from
   the first row and not from zero, so -0 stays -0.
 * Across a log, the rows of an id are summed in log order, again starting from the first row. With ``"MEAN_BY_WEIGHT"``,
-  each row is first multiplied by its gradient's weight.
+  each row is first multiplied by the scalar `weight` that was submitted with its gradient.
 * The denominator of a mean is converted to the accumulate dtype, and the sum is divided by it, never multiplied by
   a reciprocal. The quotient is then rounded once to the result dtype, to nearest even.
 * A complex row is treated as a real row of twice the width.
@@ -45,14 +45,14 @@ class Block(Protocol):
 
     Attributes:
         num_bytes: the memory that the block keeps alive, including borrowed memory.
-        lent: whether the block borrows the caller's array.
+        is_zero_copy: whether the block borrows the caller's array.
         finite: False if the block was made with `check_finite=True` and an element is NaN or infinite.
     """
 
     @property
     def num_bytes(self) -> int: ...
     @property
-    def lent(self) -> bool: ...
+    def is_zero_copy(self) -> bool: ...
     @property
     def finite(self) -> bool: ...
 
@@ -79,7 +79,7 @@ class AbstractSparseReducer(ABC):
         values: NDArray[Any],
         *,
         weight: float = 1.0,
-        lend: bool = False,
+        zero_copy: bool = False,
         check_finite: bool = False,
     ) -> Block:
         """Make a block from one gradient: sort it by id, sum repeated ids and copy the rows.
@@ -87,9 +87,9 @@ class AbstractSparseReducer(ABC):
         Args:
             indices: the ids, int64 `[n]`. The engine takes ownership of this array.
             values: the rows, `[n, *row]`, in the member's dtype and native byte order, with any strides.
-            weight: the gradient's weight, already rounded to the accumulate dtype.
-            lend: whether to borrow `values` for the lifetime of the block instead of copying them. Values are borrowed
-                only if they are C-contiguous and their ids are strictly ascending.
+            weight: the gradient's factor in a weighted mean, already rounded to the accumulate dtype.
+            zero_copy: whether to borrow `values` for the lifetime of the block instead of copying them. Values are
+                borrowed only if they are C-contiguous and their ids are strictly ascending.
             check_finite: whether to check that the rows are finite in the accumulate dtype, after repeats are summed.
 
         Raises:
@@ -103,14 +103,17 @@ class AbstractSparseReducer(ABC):
         row_shape: tuple[int, ...],
         num_table_rows: int,
         weight: float,
-        lend: bool,
+        zero_copy: bool,
         check_finite: bool,
     ) -> PlainBlock | None:
         """Validate one gradient and make its block in a single call. This is the fast path of `block`.
 
         The fast path takes int64 ids `[n]` in `[0, num_table_rows)`, and values `[n, *row_shape]` in the member's
-        dtype, with n > 0. Both must be contiguous NumPy arrays, or come from `coo_memory`. If `num_table_rows` is -1,
-        any id is in range. For all other input, valid or not, the result is None and full validation must follow.
+        dtype, with n > 0. Both must be contiguous NumPy arrays, or come from `AbstractEngine.coo_memory`. If
+        `num_table_rows` is -1, any id is in range.
+
+        Returns:
+            The block, or None if the fast path does not apply. The caller must then validate the gradient itself.
 
         Raises:
             MemoryError: an allocation failed.
@@ -118,9 +121,10 @@ class AbstractSparseReducer(ABC):
         return None
 
     def pack(self, block: PlainBlock, memory: Any) -> None:
-        """Write a block into a large enough buffer: the ids, then the values at the next multiple of 64 bytes.
+        """Serialize a block for another process. `memory` must have room for `block.packed_bytes` bytes.
 
-        The member's dtype must equal its accumulate dtype.
+        The ids come first, and the values start at the next multiple of 64 bytes. The member's dtype must equal its
+        accumulate dtype.
         """
         raise NotImplementedError("an engine that implements plain_block must also implement pack")
 
@@ -131,13 +135,13 @@ class AbstractSparseReducer(ABC):
         row_shape: tuple[int, ...],
         num_table_rows: int,
         weight: float,
-        lend: bool,
+        zero_copy: bool,
         check_finite: bool,
     ) -> PlainBlock | None:
         """Run `plain_block` on a gradient of `num_rows` rows that `pack` has written to `memory`.
 
-        The arguments are untrusted, and the memory may change during the call. The result is also None if the buffer is
-        too small.
+        The arguments come from another process and are untrusted. That process may write to `memory` during the call.
+        Return None if the buffer is too small, or if `plain_block` would return None.
         """
         return None
 
@@ -155,20 +159,22 @@ class AbstractSparseReducer(ABC):
     ) -> tuple[NDArray[np.int64], NDArray[Any], NDArray[np.int64]]:
         """Merge like `merge`, but possibly free the blocks' values to save memory. Nothing else may use the blocks.
 
-        The list `kept` caches the result, because freed blocks cannot be merged again. After an interruption, call
-        again with the same `kept` to get the result. A failed call loses nothing.
+        Pass an empty list as `kept`. Freed blocks cannot be merged again, so this method saves its result in `kept`. If
+        the call fails or is interrupted, no gradient is lost: call again with the same `kept` to get the result.
         """
         return self.merge(blocks, row_shape, num_gradients)
 
     @abstractmethod
     def compact(self, blocks: Sequence[Block]) -> Block:
-        """Sum the first blocks of a log, without dividing, into one block that can replace them."""
+        """Sum `blocks`, a prefix of a log, without dividing. Return one block that can replace them."""
 
     @abstractmethod
     def distinct_bytes(self, blocks: Sequence[Block]) -> int:
-        """Estimate the size in bytes of a log's distinct rows, counting one id and one row for each.
+        """Estimate the size in bytes that a log would have if it stored each id once, with one row.
 
-        Each element counts as ``max(dtype.itemsize, accumulate_dtype.itemsize / 2)`` bytes.
+        The accumulator uses the estimate to decide whether to call `compact`. Each element of a row counts as
+        ``max(dtype.itemsize, accumulate_dtype.itemsize / 2)`` bytes, which is at least half of its size after
+        `compact`.
         """
 
     @abstractmethod
@@ -189,7 +195,7 @@ class AbstractDenseReducer(ABC):
 
     @abstractmethod
     def block(
-        self, value: NDArray[Any] | None, *, weight: float = 1.0, lend: bool = False, check_finite: bool = False
+        self, value: NDArray[Any] | None, *, weight: float = 1.0, zero_copy: bool = False, check_finite: bool = False
     ) -> Block:
         """Make a block from one gradient, like the sparse reducer. None means that the gradient omits this member."""
 
@@ -199,7 +205,7 @@ class AbstractDenseReducer(ABC):
 
     @abstractmethod
     def compact(self, blocks: Sequence[Block]) -> Block:
-        """Sum the first blocks of a log, without dividing, into one block that can replace them."""
+        """Sum `blocks`, a prefix of a log, without dividing. Return one block that can replace them."""
 
     @abstractmethod
     def distinct_bytes(self, blocks: Sequence[Block]) -> int:
@@ -340,7 +346,7 @@ class AbstractEngine(ABC):
         """
 
     @abstractmethod
-    def defer_adams(self, tasks: Sequence[DeferTask], num_threads: int) -> list[bool]:
+    def defer_adam_many(self, tasks: Sequence[DeferTask], num_threads: int) -> list[bool]:
         """Run `defer_adam` on several tables. After an error, each table is either fully updated or unchanged."""
 
     def defer_adam(
@@ -354,24 +360,26 @@ class AbstractEngine(ABC):
     ) -> bool:
         """Apply an Adam step to the rows `ids`, and defer it for all other rows by adding it to the backlog.
 
-        The *backlog* records a table's deferred steps. One later update approximates all steps that a row missed.
+        The *backlog* records a table's deferred steps. When a row is needed, a power series computes the combined
+        effect of the steps that the row has missed. Its relative truncation error is at most 2**-24 in float32, and
+        1e-14 in float64.
 
         Returns:
-            False if the backlog is full, or if that approximation would become too inexact. Then nothing has changed.
+            False if the backlog is full, or if the series would lose that accuracy. Then nothing has changed.
         """
-        return self.defer_adams([(step, table, backlog, ids, values)], num_threads)[0]
+        return self.defer_adam_many([(step, table, backlog, ids, values)], num_threads)[0]
 
     @abstractmethod
-    def catch_up(self, table: AdamTable, backlog: Backlog, num_threads: int) -> None:
+    def flush_deferred(self, table: AdamTable, backlog: Backlog, num_threads: int) -> None:
         """Bring all rows and their moments up to date, which empties the backlog."""
 
     @abstractmethod
-    def catch_up_some(self, table: AdamTable, backlog: Backlog, ids: NDArray[np.int64]) -> None:
+    def flush_deferred_rows(self, table: AdamTable, backlog: Backlog, ids: NDArray[np.int64]) -> None:
         """Bring only the rows `ids` up to date, before the caller writes to them. Other rows' steps stay deferred."""
 
     @abstractmethod
     def current_rows(self, table: AdamTable, backlog: Backlog, ids: NDArray[np.int64], num_threads: int) -> Floats:
-        """Return up-to-date copies of the rows `ids`, bitwise identical to what `catch_up` gives. Write nothing."""
+        """Return copies of the rows `ids`, exactly as they would be after `flush_deferred`. Write nothing."""
 
     @abstractmethod
     def find_keys(
@@ -414,11 +422,14 @@ class AbstractEngine(ABC):
         """
 
     def fence(self) -> None:  # noqa: B027
-        """Issue a memory fence. Without the native engine this is a no-op, which is safe only on x86."""
+        """Issue a memory fence. Without the C++ engine, this is a no-op, which is safe only on x86."""
 
     def share_openmp_threads(self) -> None:  # noqa: B027
-        """Let kernels that the main thread calls use OpenMP's threads, such as PyTorch's, while those busy-wait."""
+        """Let kernels run on busy-waiting OpenMP threads, such as PyTorch's.
 
-    def trim_memory(self, from_bytes: int = 0) -> int:
-        """Release cached buffers of at least `from_bytes` bytes to the system, and return the bytes released."""
+        This applies only to kernels that are called from the main thread.
+        """
+
+    def trim_memory(self, min_bytes: int = 0) -> int:
+        """Release cached buffers of at least `min_bytes` bytes to the system, and return the bytes released."""
         return 0

@@ -1,9 +1,10 @@
 """The hash index and the random row initialization of keyed tables, in NumPy.
 
-A keyed table is an embedding table that adds a row for each new 64-bit id. Its index maps an id to its *entry*, a row
-of the array `entries`. The index is a hash table with linear probing, stored in the array `cells`. An empty cell is 0.
-A used cell holds the upper 32 bits of the id's salted hash in its upper half, and the entry's index plus 1 in its lower
-half. ``cpp/include/gradquorum/keyed.hpp`` describes the memory layout.
+A keyed table is an embedding table that adds a row for each new 64-bit id. Each id has an *entry*, a record in the
+array `entries`. The hash index, stored in the array `cells`, finds the entry of an id by linear probing.
+
+An empty cell is 0. A used cell is ``(tag << 32) | (i + 1)``, where `tag` is the upper 32 bits of the id's salted hash,
+and `i` is the entry's position in `entries`. ``cpp/include/gradquorum/keyed.hpp`` describes the memory layout.
 """
 
 from __future__ import annotations
@@ -16,9 +17,10 @@ from numpy.typing import NDArray
 ID, LAST, PLACE = range(3)
 """The columns of `entries`. `LAST` is the time of the id's latest update, counted in updates of the table.
 
-`PLACE` is the position of the id's row in the table. It is positive only if the id has a row.
+A positive `PLACE` is the position of the id's row in the table. Any other value means that the id has no row, for
+example because the table requires an id to appear in several updates first.
 """
-DRAWN_AT_ONCE = 1 << 14
+INIT_CHUNK_ELEMENTS = 1 << 14
 """The number of random elements generated at a time, chosen so that the temporaries stay in the CPU cache."""
 _GOLDEN = np.uint64(0x9E3779B97F4A7C15)
 _HALF, _LOW = np.uint64(32), np.uint64(0xFFFFFFFF)
@@ -34,7 +36,7 @@ def _mix(bits: NDArray[Any]) -> NDArray[np.uint64]:
 
 
 def random_bits(key: int, ids: NDArray[np.int64], width: int) -> NDArray[np.uint64]:
-    """Return a `[len(ids), width]` array of random uint64. Each depends only on the seed `key`, its id and column."""
+    """Return `[len(ids), width]` random uint64 values. Each depends only on its id, its column and the seed `key`."""
     rows = _mix(ids.astype(np.uint64) * _GOLDEN + np.uint64(key))
     return _mix(rows[:, None] + np.arange(1, width + 1, dtype=np.uint64) * _GOLDEN)
 

@@ -21,17 +21,17 @@ from gradquorum._native import (
     TensorMemory,
     add_keys,
     adopt_openmp,
-    catch_up,
-    catch_up_some,
     coo_memory,
     coo_tensors,
     current_rows,
-    defer_adams,
+    defer_adam_many,
     draw_uniform,
     end_calls,
     end_openmp_team,
     fence,
     find_keys,
+    flush_deferred,
+    flush_deferred_rows,
     gather_rows,
     group_ids,
     merge_rows,
@@ -81,13 +81,14 @@ class _NativeReducer:
         )
 
     def _as_native_input(self, values: NDArray[Any]) -> NDArray[Any]:
-        """Return a contiguous, aligned array. View bfloat16 as uint16, because Python's buffers have no bfloat16."""
+        """Return a contiguous, aligned array. View bfloat16, which the buffer protocol lacks, as uint16."""
         flags = values.flags
         if not flags.c_contiguous or not flags.aligned:
             values = np.array(values, order="C")
         if self._as_bits:
             return values.view(np.uint16)
-        # On Windows and Apple silicon, longdouble equals float64 but has a different type code.
+        # Give C++ the exact dtype that it expects. Equal dtypes can have different type codes, as longdouble and
+        # float64 do on Windows and Apple silicon.
         if values.dtype is not self._dtype:
             return values.view(self._dtype)
         return values
@@ -114,13 +115,13 @@ class _SparseReducer(_NativeReducer, AbstractSparseReducer):
         values: NDArray[Any],
         *,
         weight: float = 1.0,
-        lend: bool = False,
+        zero_copy: bool = False,
         check_finite: bool = False,
     ) -> Block:
         readable = self._as_native_input(values)
-        # `lend` lets the block borrow the caller's array. That is impossible if `_as_native_input` had to copy it.
-        lend = lend and values.flags.c_contiguous and values.flags.aligned
-        block: Block = self._native.block(indices, readable, weight, lend, check_finite)
+        # `zero_copy` lets the block borrow the caller's array. That is impossible if `_as_native_input` had to copy it.
+        zero_copy = zero_copy and values.flags.c_contiguous and values.flags.aligned
+        block: Block = self._native.block(indices, readable, weight, zero_copy, check_finite)
         return block
 
     def _plain_block_of_bits(self, indices: Any, values: Any, *options: Any) -> PlainBlock | None:
@@ -160,7 +161,9 @@ class _SparseReducer(_NativeReducer, AbstractSparseReducer):
     def consume(
         self, blocks: Sequence[Block], row_shape: tuple[int, ...], num_gradients: int, kept: list[Any]
     ) -> tuple[NDArray[np.int64], NDArray[Any], NDArray[np.int64]]:
-        if not kept:  # C++ may free the blocks, so it stores the result in `kept` for a retry after an interrupt.
+        # C++ may free the blocks, so they can be merged only once. If this call is interrupted, a retry finds the
+        # result in `kept`.
+        if not kept:
             self._native.consume(blocks, row_shape, num_gradients, kept)
         indices, values, counts = kept[0]
         num_rows = len(indices) // _INT64.itemsize
@@ -171,7 +174,7 @@ class _SparseReducer(_NativeReducer, AbstractSparseReducer):
         )
 
     def export_block(self, block: Block) -> SparseParts:
-        # `summed` is True if the rows have the dtype of the sums, and that dtype differs from the gradients' dtype.
+        # `summed` is True if the rows are stored in `accumulate_dtype` instead of the gradients' own dtype.
         num_rows, width, summed, weight, indices, rows, counts = self._native.export_block(block)
         return SparseParts(
             ndarray((num_rows,), _INT64, indices),
@@ -194,20 +197,21 @@ class _DenseReducer(_NativeReducer, AbstractDenseReducer):
         super().__init__(spec, DenseReducer)
 
     def block(
-        self, value: NDArray[Any] | None, *, weight: float = 1.0, lend: bool = False, check_finite: bool = False
+        self, value: NDArray[Any] | None, *, weight: float = 1.0, zero_copy: bool = False, check_finite: bool = False
     ) -> Block:
         readable = None
         if value is not None:
             readable = self._as_native_input(value)
-            lend = lend and value.flags.c_contiguous and value.flags.aligned
-        block: Block = self._native.block(readable, weight, lend, check_finite)
+            zero_copy = zero_copy and value.flags.c_contiguous and value.flags.aligned
+        block: Block = self._native.block(readable, weight, zero_copy, check_finite)
         return block
 
     def merge(self, blocks: Sequence[Block], shape: tuple[int, ...], num_gradients: int) -> NDArray[Any]:
         return ndarray(shape, self._dtype, self._native.merge(blocks, shape, num_gradients))
 
     def export_block(self, block: Block) -> DenseParts:
-        # `num_carriers` is the number of the block's gradients that include this parameter.
+        # A block can be the sum of several gradients. A worker may omit a parameter from its gradient, so
+        # `num_carriers` counts the gradients that have a value for this parameter.
         size, summed, weight, compacted, num_carriers, total = self._native.export_block(block)
         array = None if num_carriers == 0 else ndarray((size,), self._reals[summed], total)
         return DenseParts(array, num_carriers, weight, compacted)
@@ -279,14 +283,14 @@ class NativeEngine(AbstractEngine):
     ) -> None:
         step_adam(step, table, ids, values, num_threads)
 
-    def defer_adams(self, tasks: Sequence[DeferTask], num_threads: int) -> list[bool]:
-        return defer_adams(tuple(tasks), num_threads)
+    def defer_adam_many(self, tasks: Sequence[DeferTask], num_threads: int) -> list[bool]:
+        return defer_adam_many(tuple(tasks), num_threads)
 
-    def catch_up(self, table: AdamTable, backlog: Backlog, num_threads: int) -> None:
-        catch_up(table, *backlog, num_threads)
+    def flush_deferred(self, table: AdamTable, backlog: Backlog, num_threads: int) -> None:
+        flush_deferred(table, *backlog, num_threads)
 
-    def catch_up_some(self, table: AdamTable, backlog: Backlog, ids: NDArray[np.int64]) -> None:
-        catch_up_some(table, *backlog, ids)
+    def flush_deferred_rows(self, table: AdamTable, backlog: Backlog, ids: NDArray[np.int64]) -> None:
+        flush_deferred_rows(table, *backlog, ids)
 
     def current_rows(self, table: AdamTable, backlog: Backlog, ids: NDArray[np.int64], num_threads: int) -> Floats:
         return cast("Floats", current_rows(table, *backlog, ids, num_threads))
@@ -311,5 +315,5 @@ class NativeEngine(AbstractEngine):
         if not may_be_forked_child() and adopt_openmp():
             at_fork(before=end_openmp_team)
 
-    def trim_memory(self, from_bytes: int = 0) -> int:
-        return trim_memory(from_bytes)
+    def trim_memory(self, min_bytes: int = 0) -> int:
+        return trim_memory(min_bytes)

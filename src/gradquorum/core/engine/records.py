@@ -1,8 +1,8 @@
 """Records that the C++ kernels and their NumPy fallback share, and their conversion to arrays for checkpoints.
 
 An accumulator collects gradients for one or more parameters, its *members*. A *block* holds one gradient of a member,
-or the sum of several. A *late* gradient was computed at an earlier step. An accumulator with the `Weighted` staleness
-policy can give a late gradient less weight instead of dropping it.
+or the sum of several. A gradient's *weight* is the scalar by which it is multiplied in a sum. A *late* gradient was
+computed at an earlier step. By default it is dropped as stale, but the `Weighted` policy accepts it at a lower weight.
 
 Rows keep the gradients' dtype until they are summed. Sums have the `accumulate_dtype`, which may be wider. A complex
 row is stored as a real row of twice the width. When serialized, bfloat16 is viewed as uint16, so that every array has a
@@ -29,7 +29,9 @@ class ReducerSpec(NamedTuple):
     Attributes:
         dtype: the dtype of the gradients and of the result.
         accumulate_dtype: the dtype of the sums.
-        reduction_type: ``"MEAN"``, ``"SUM"``, ``"MEAN_BY_COUNT"`` or ``"MEAN_BY_WEIGHT"``.
+        reduction_type: what a row's sum is divided by. ``"MEAN"`` uses the number of gradients that touched the row,
+            ``"MEAN_BY_COUNT"`` the number of all gradients, and ``"MEAN_BY_WEIGHT"`` their total weight. ``"SUM"`` does
+            not divide.
         num_threads: the number of threads that may sum the gradients; None for all cores of this process.
     """
 
@@ -55,9 +57,9 @@ class SparseParts(NamedTuple):
     weight: float
     """The gradient's weight. For a sum it is the total weight, and the rows are already weighted."""
     late: SparseParts | None = None
-    """For each id, the total weight of the late gradients that touched it. Only the `Weighted` policy sets this field.
+    """The total weight of the late gradients that touched each id. Only the `Weighted` policy sets this field.
 
-    The weights are stored as a nested block, whose rows are float64 `[m, 1]`.
+    The weights are stored as a nested block, with one float64 for each id that a late gradient touched.
     """
     is_late: bool = False
     """Whether the block contains a late gradient. Only the `Weighted` policy sets it."""
@@ -249,7 +251,7 @@ class IdGroups(NamedTuple):
     order: NDArray[np.int64]
     """The permutation that sorts the ids stably, `[n]`."""
     bounds: NDArray[np.int64]
-    """The offset in `order` at which each distinct id starts, followed by the end of the last id."""
+    """Offsets into `order`. The id `distinct[i]` occurs at the positions `order[bounds[i]:bounds[i + 1]]`."""
 
     def place_of(self, row: int | None) -> int | None:
         """Return the position of an id in `distinct`, or None if it is absent."""

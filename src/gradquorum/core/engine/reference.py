@@ -27,7 +27,7 @@ from gradquorum.core.engine.row_updates import RowUpdate, check_state, step_rows
 
 
 class _SparseBlock(NamedTuple):
-    """One sparse gradient, or the sum of several. `lent` means that `rows` is the caller's array and not a copy."""
+    """One sparse gradient, or the sum of several. `is_zero_copy` means that `rows` is the caller's array."""
 
     indices: NDArray[np.int64]
     """The ids, `[n]`, ascending and unique."""
@@ -36,10 +36,10 @@ class _SparseBlock(NamedTuple):
     counts: NDArray[np.int64] | None
     """The number of gradients that touched each row, `[n]`; None for a single gradient."""
     weight: float
-    """The gradient's weight for `MEAN_BY_WEIGHT`. A sum has the total weight, and its rows are already weighted."""
-    lent: bool
+    """The gradient's weight in a weighted mean. A sum has the total weight, and its rows are already weighted."""
+    is_zero_copy: bool
     finite: bool
-    """False if `check_finite` was set and a value is NaN or infinite."""
+    """False if a value is NaN or infinite. It is always True if the block was created without `check_finite`."""
 
     @property
     def num_bytes(self) -> int:
@@ -56,7 +56,7 @@ class _DenseBlock(NamedTuple):
     weight: float
     weighted: bool
     """Whether the weights have already been applied to `total`."""
-    lent: bool
+    is_zero_copy: bool
     finite: bool
 
     @property
@@ -73,7 +73,7 @@ class _Arithmetic:
         self._result_dtype = spec.dtype
         self._reduction = spec.reduction_type
         self._element_bytes = max(self._dtype.itemsize, self._accumulate.itemsize // 2)
-        """The bytes per value with which `distinct_bytes` estimates the size of the summed gradients."""
+        """The bytes per value in the size estimate of `distinct_bytes`. `interface.py` specifies the formula."""
 
     def _weighted(self, rows: NDArray[Any], weight: float) -> NDArray[Any]:
         if self._reduction != "MEAN_BY_WEIGHT":
@@ -101,18 +101,18 @@ class _SparseReducer(_Arithmetic, AbstractSparseReducer):
         values: NDArray[Any],
         *,
         weight: float = 1.0,
-        lend: bool = False,
+        zero_copy: bool = False,
         check_finite: bool = False,
     ) -> Block:
         width = math.prod(values.shape[1:]) * (values.itemsize // self._dtype.itemsize)
-        lend = lend and values.flags.c_contiguous and _ascends(indices)
+        zero_copy = zero_copy and values.flags.c_contiguous and _ascends(indices)
         if not values.flags.c_contiguous:
             values = np.ascontiguousarray(values)
         rows = values.view(self._dtype).reshape(len(indices), width)
-        if not lend:
+        if not zero_copy:
             indices, rows = _coalesce(indices, rows, self._accumulate)
         finite = not check_finite or bool(np.isfinite(rows.astype(self._accumulate, copy=False)).all())
-        return _SparseBlock(indices, rows, None, weight, lend, finite)
+        return _SparseBlock(indices, rows, None, weight, zero_copy, finite)
 
     @with_ieee_floats
     def merge(
@@ -125,7 +125,7 @@ class _SparseReducer(_Arithmetic, AbstractSparseReducer):
     @with_ieee_floats
     def compact(self, blocks: Sequence[Block]) -> Block:
         indices, sums, counts, weight = self._sum(cast("Sequence[_SparseBlock]", blocks))
-        return _SparseBlock(indices, sums, counts, weight, lent=False, finite=True)
+        return _SparseBlock(indices, sums, counts, weight, is_zero_copy=False, finite=True)
 
     def distinct_bytes(self, blocks: Sequence[Block]) -> int:
         sparse = cast("Sequence[_SparseBlock]", blocks)
@@ -139,10 +139,15 @@ class _SparseReducer(_Arithmetic, AbstractSparseReducer):
 
     def import_block(self, parts: SparseParts, num_gradients: int) -> Block:
         counts = None if parts.counts is None else parts.counts.copy()
-        return _SparseBlock(parts.indices.copy(), parts.rows.copy(), counts, parts.weight, lent=False, finite=True)
+        return _SparseBlock(
+            parts.indices.copy(), parts.rows.copy(), counts, parts.weight, is_zero_copy=False, finite=True
+        )
 
     def _sum(self, blocks: Sequence[_SparseBlock]) -> tuple[NDArray[np.int64], NDArray[Any], NDArray[np.int64], float]:
-        """Sum the rows of each id in the order of `blocks`. A sum starts from its first row, not 0, to preserve -0."""
+        """Sum the rows of each id in the order of `blocks`.
+
+        Each sum starts from its first row instead of 0.0, because adding 0.0 would turn -0.0 into 0.0.
+        """
         indices = np.unique(np.concatenate([block.indices for block in blocks]))
         width = _width(blocks)
         sums = np.empty((len(indices), width), self._accumulate)
@@ -164,16 +169,16 @@ class _SparseReducer(_Arithmetic, AbstractSparseReducer):
 class _DenseReducer(_Arithmetic, AbstractDenseReducer):
     @with_ieee_floats
     def block(
-        self, value: NDArray[Any] | None, *, weight: float = 1.0, lend: bool = False, check_finite: bool = False
+        self, value: NDArray[Any] | None, *, weight: float = 1.0, zero_copy: bool = False, check_finite: bool = False
     ) -> Block:
         if value is None:
-            return _DenseBlock(None, 0, weight, weighted=False, lent=False, finite=True)
-        lend = lend and value.flags.c_contiguous
+            return _DenseBlock(None, 0, weight, weighted=False, is_zero_copy=False, finite=True)
+        zero_copy = zero_copy and value.flags.c_contiguous
         total = np.ascontiguousarray(value).reshape(-1).view(self._dtype)
-        if not lend:
+        if not zero_copy:
             total = total.copy()
         finite = not check_finite or bool(np.isfinite(total.astype(self._accumulate, copy=False)).all())
-        return _DenseBlock(total, 1, weight, weighted=False, lent=lend, finite=finite)
+        return _DenseBlock(total, 1, weight, weighted=False, is_zero_copy=zero_copy, finite=finite)
 
     @with_ieee_floats
     def merge(self, blocks: Sequence[Block], shape: tuple[int, ...], num_gradients: int) -> NDArray[Any]:
@@ -198,7 +203,7 @@ class _DenseReducer(_Arithmetic, AbstractDenseReducer):
 
     def import_block(self, parts: DenseParts, num_gradients: int) -> Block:
         total = None if parts.total is None else parts.total.copy()
-        return _DenseBlock(total, parts.num_carriers, parts.weight, parts.weighted, lent=False, finite=True)
+        return _DenseBlock(total, parts.num_carriers, parts.weight, parts.weighted, is_zero_copy=False, finite=True)
 
     def _sum(self, blocks: Sequence[_DenseBlock]) -> _DenseBlock:
         total: NDArray[Any] | None = None
@@ -213,7 +218,7 @@ class _DenseReducer(_Arithmetic, AbstractDenseReducer):
             else:
                 total += value
         count = sum(block.num_carriers for block in blocks)
-        return _DenseBlock(total, count, _total_weight(blocks), weighted=True, lent=False, finite=True)
+        return _DenseBlock(total, count, _total_weight(blocks), weighted=True, is_zero_copy=False, finite=True)
 
 
 class ReferenceEngine(AbstractEngine):
@@ -292,19 +297,19 @@ class ReferenceEngine(AbstractEngine):
         dense_adam.step_rows(step, table, slice(None), gradient)
 
     @with_ieee_floats
-    def defer_adams(self, tasks: Sequence[DeferTask], num_threads: int) -> list[bool]:
+    def defer_adam_many(self, tasks: Sequence[DeferTask], num_threads: int) -> list[bool]:
         for _, table, _, ids, _ in tasks:
             _check_merged(ids, table.weight)
         return [dense_adam.defer(*task) for task in tasks]
 
     @with_ieee_floats
-    def catch_up(self, table: AdamTable, backlog: Backlog, num_threads: int) -> None:
-        dense_adam.catch_up(table, backlog)
+    def flush_deferred(self, table: AdamTable, backlog: Backlog, num_threads: int) -> None:
+        dense_adam.flush_deferred(table, backlog)
 
     @with_ieee_floats
-    def catch_up_some(self, table: AdamTable, backlog: Backlog, ids: NDArray[np.int64]) -> None:
+    def flush_deferred_rows(self, table: AdamTable, backlog: Backlog, ids: NDArray[np.int64]) -> None:
         _check_in_table(ids, table.weight)
-        dense_adam.catch_up_some(table, backlog, ids)
+        dense_adam.flush_deferred_rows(table, backlog, ids)
 
     @with_ieee_floats
     def current_rows(self, table: AdamTable, backlog: Backlog, ids: NDArray[np.int64], num_threads: int) -> Floats:
@@ -323,7 +328,7 @@ class ReferenceEngine(AbstractEngine):
         self, key: int, low: float, span: float, ids: NDArray[np.int64], table: NDArray[Any], slots: NDArray[np.int64]
     ) -> None:
         _check_in_table(slots, table)
-        at_once = max(keys.DRAWN_AT_ONCE // max(table.shape[1], 1), 1)
+        at_once = max(keys.INIT_CHUNK_ELEMENTS // max(table.shape[1], 1), 1)
         for start in range(0, len(ids), at_once):
             part = slice(start, start + at_once)
             table[slots[part]] = keys.uniform(keys.random_bits(key, ids[part], table.shape[1]), low, span)
@@ -347,7 +352,8 @@ def _width(blocks: Sequence[_SparseBlock]) -> int:
 
 
 def _total_weight(blocks: Sequence[_SparseBlock] | Sequence[_DenseBlock]) -> float:
-    """Add the weights sequentially. From Python 3.12 on, `sum` uses compensated summation and rounds differently."""
+    """Return the sum of the blocks' weights."""
+    # Avoid `sum`. From Python 3.12 on, it uses compensated summation, so it rounds differently from the native engine.
     total = 0.0
     for block in blocks:
         total += block.weight
@@ -361,14 +367,14 @@ def _ascends(indices: NDArray[np.int64]) -> bool:
 def _coalesce(
     indices: NDArray[np.int64], rows: NDArray[Any], accumulate: np.dtype[Any]
 ) -> tuple[NDArray[np.int64], NDArray[Any]]:
-    """Sort by id, and sum repeated ids' rows in order, in the accumulate dtype. A sum starts from its first row."""
+    """Sort the rows by id, and sum the rows of each repeated id in order, in the accumulate dtype."""
     if _ascends(indices):
         return indices, rows.copy()
     unique, first, inverse = np.unique(indices, return_index=True, return_inverse=True)
     if len(unique) == len(indices):
         return unique, rows[first]
     rows = rows.astype(accumulate)
-    sums = rows[first]
+    sums = rows[first]  # Starting from 0.0 instead would turn -0.0 into 0.0.
     repeats = np.ones(len(indices), np.bool_)
     repeats[first] = False
     np.add.at(sums, inverse[repeats], rows[repeats])  # `add.at` adds sequentially, in order.

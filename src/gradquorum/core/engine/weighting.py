@@ -1,18 +1,22 @@
 """Reducers for ``staleness=Weighted(...)``, which gives stale gradients less weight instead of dropping them.
 
-A gradient from an earlier step is called *late* here. A *reducer* sums and averages the gradients of one parameter. A
-*block* holds one gradient, or the sum of several. The *engine* is the C++ or NumPy code that does the arithmetic. The
-reducers here wrap the engine's plain reducers, so their floating-point rounding is the same.
+A stale gradient that is kept is called *late*. Its weight depends on how many steps late it is. An on-time gradient
+has weight 1.
+
+A *reducer* sums and averages the gradients of one parameter. A *block* holds one gradient, or the sum of several. The
+*engine* is the C++ or NumPy code that does the arithmetic. The reducers here wrap the engine's own reducers, so sums
+are rounded in the same way with and without `Weighted`.
 
 The rows of each gradient are multiplied by its weight, and then summed. The denominator depends on `reduction_type`:
 
 * ``"SUM"`` has no denominator.
-* ``"MEAN"`` divides each row by the total weight of the gradients that touched it. An on-time gradient has
-  weight 1. The total is computed in float64, in the order of the blocks, and then converted to the dtype of the sums.
+* ``"MEAN"`` divides each row by the total weight of the gradients that touched it. The weights are added in float64,
+  block by block. Their total is then converted to the dtype of the summed rows.
 * ``"MEAN_BY_COUNT"`` divides by the total weight of all gradients.
-* ``"MEAN_BY_WEIGHT"`` is like ``"MEAN_BY_COUNT"``, but first multiplies each weight by the worker's ``weight=``.
+* ``"MEAN_BY_WEIGHT"`` is like ``"MEAN_BY_COUNT"``, but a gradient's weight is a product: its weight for being late,
+  times the `weight` argument of `apply_grad`.
 
-If a step has no late gradient, the plain reducer computes the result.
+If a step has no late gradient, the engine's own reducer computes the result.
 """
 
 from __future__ import annotations
@@ -29,14 +33,14 @@ from gradquorum.core.engine.records import DenseParts, ReducerSpec, SparseParts
 from gradquorum.core.errors import InvalidArgumentError
 
 
-def weighing_sparse_reducer(engine: AbstractEngine, spec: ReducerSpec) -> AbstractSparseReducer:
+def weighted_sparse_reducer(engine: AbstractEngine, spec: ReducerSpec) -> AbstractSparseReducer:
     """Return a sparse reducer that applies the weights of late gradients."""
     if spec.reduction_type in ("MEAN", "SUM"):
         return _SparseReducer(engine, spec)
     return engine.sparse_reducer(spec._replace(reduction_type="MEAN_BY_WEIGHT"))
 
 
-def weighing_dense_reducer(engine: AbstractEngine, spec: ReducerSpec) -> AbstractDenseReducer:
+def weighted_dense_reducer(engine: AbstractEngine, spec: ReducerSpec) -> AbstractDenseReducer:
     """Return a dense reducer that applies the weights of late gradients."""
     if spec.reduction_type in ("MEAN", "SUM"):
         return _DenseReducer(engine, spec)
@@ -49,15 +53,15 @@ class _SparseBlock(NamedTuple):
     is_late: bool
     """Whether the block contains a late gradient."""
     weights: Block | None
-    """The weights of the late gradients, by id. Only "MEAN" needs them."""
+    """For each id, the total weight of the late gradients that touched it. Only "MEAN" needs this field."""
 
     @property
     def num_bytes(self) -> int:
         return self.rows.num_bytes + (0 if self.weights is None else self.weights.num_bytes)
 
     @property
-    def lent(self) -> bool:
-        return self.rows.lent
+    def is_zero_copy(self) -> bool:
+        return self.rows.is_zero_copy
 
     @property
     def finite(self) -> bool:
@@ -76,8 +80,8 @@ class _DenseBlock(NamedTuple):
         return self.total.num_bytes
 
     @property
-    def lent(self) -> bool:
-        return self.total.lent
+    def is_zero_copy(self) -> bool:
+        return self.total.is_zero_copy
 
     @property
     def finite(self) -> bool:
@@ -99,7 +103,7 @@ class _SparseReducer(AbstractSparseReducer):
         values: NDArray[Any],
         *,
         weight: float = 1.0,
-        lend: bool = False,
+        zero_copy: bool = False,
         check_finite: bool = False,
     ) -> Block:
         weights = None
@@ -107,41 +111,41 @@ class _SparseReducer(AbstractSparseReducer):
         if is_late and self._means:
             ids = np.unique(indices)
             weights = self._weights.block(ids, np.full((len(ids), 1), weight))
-        rows = self._weighted.block(indices, values, weight=weight, lend=lend, check_finite=check_finite)
+        rows = self._weighted.block(indices, values, weight=weight, zero_copy=zero_copy, check_finite=check_finite)
         return _SparseBlock(rows, is_late, weights)
 
     def merge(
         self, blocks: Sequence[Block], row_shape: tuple[int, ...], num_gradients: int
     ) -> tuple[NDArray[np.int64], NDArray[Any], NDArray[np.int64]]:
-        logged = cast("Sequence[_SparseBlock]", blocks)
-        if not any(block.is_late for block in logged):
-            return self._plain.merge([block.rows for block in logged], row_shape, num_gradients)
-        merged = self._weighted.export_block(self._weighted.compact([block.rows for block in logged]))
+        typed = cast("Sequence[_SparseBlock]", blocks)
+        if not any(block.is_late for block in typed):
+            return self._plain.merge([block.rows for block in typed], row_shape, num_gradients)
+        merged = self._weighted.export_block(self._weighted.compact([block.rows for block in typed]))
         indices, counts = merged.indices, merged.counts
         assert counts is not None
-        denominators = self._denominators(logged, indices, counts) if self._means else None
+        denominators = self._denominators(typed, indices, counts) if self._means else None
         values = _divided(merged.rows, denominators, self._spec)
         return indices, values.reshape(len(indices), *row_shape), counts
 
     def compact(self, blocks: Sequence[Block]) -> Block:
-        logged = cast("Sequence[_SparseBlock]", blocks)
-        weights = [block.weights for block in logged if block.weights is not None]
+        typed = cast("Sequence[_SparseBlock]", blocks)
+        weights = [block.weights for block in typed if block.weights is not None]
         return _SparseBlock(
-            self._weighted.compact([block.rows for block in logged]),
-            any(block.is_late for block in logged),
+            self._weighted.compact([block.rows for block in typed]),
+            any(block.is_late for block in typed),
             self._weights.compact(weights) if weights else None,
         )
 
     def distinct_bytes(self, blocks: Sequence[Block]) -> int:
-        logged = cast("Sequence[_SparseBlock]", blocks)
-        weights = [block.weights for block in logged if block.weights is not None]
-        distinct = self._weighted.distinct_bytes([block.rows for block in logged])
+        typed = cast("Sequence[_SparseBlock]", blocks)
+        weights = [block.weights for block in typed if block.weights is not None]
+        distinct = self._weighted.distinct_bytes([block.rows for block in typed])
         return distinct + (self._weights.distinct_bytes(weights) if weights else 0)
 
     def export_block(self, block: Block) -> SparseParts:
-        logged = cast("_SparseBlock", block)
-        weights = None if logged.weights is None else self._weights.export_block(logged.weights)
-        return self._weighted.export_block(logged.rows)._replace(late=weights, is_late=logged.is_late)
+        typed = cast("_SparseBlock", block)
+        weights = None if typed.weights is None else self._weights.export_block(typed.weights)
+        return self._weighted.export_block(typed.rows)._replace(late=weights, is_late=typed.is_late)
 
     def import_block(self, parts: SparseParts, num_gradients: int) -> Block:
         weights = None
@@ -157,7 +161,8 @@ class _SparseReducer(AbstractSparseReducer):
         """Return the total weight of the gradients that touched each row. An on-time gradient has weight 1."""
         weights = [block.weights for block in blocks if block.weights is not None]
         ids, sums, late = self._weights.merge(weights, (1,), len(blocks))
-        # `counts` is the number of gradients that touched each row. `late` is the number of late ones, for `ids` only.
+        # `counts` is the number of gradients that touched each row in `indices`.
+        # `late` is the number of late gradients that touched each row in `ids`, a subset of `indices`.
         denominators = counts.astype(np.float64)
         at = np.searchsorted(indices, ids)
         denominators[at] = (counts[at] - late) + sums[:, 0]
@@ -171,16 +176,16 @@ class _DenseReducer(AbstractDenseReducer):
         self._weighted = engine.dense_reducer(spec._replace(reduction_type="MEAN_BY_WEIGHT"))
 
     def block(
-        self, value: NDArray[Any] | None, *, weight: float = 1.0, lend: bool = False, check_finite: bool = False
+        self, value: NDArray[Any] | None, *, weight: float = 1.0, zero_copy: bool = False, check_finite: bool = False
     ) -> Block:
-        total = self._weighted.block(value, weight=weight, lend=lend, check_finite=check_finite)
+        total = self._weighted.block(value, weight=weight, zero_copy=zero_copy, check_finite=check_finite)
         is_late = value is not None and weight != 1.0
         return _DenseBlock(total, int(is_late), weight if is_late else 0.0)
 
     def merge(self, blocks: Sequence[Block], shape: tuple[int, ...], num_gradients: int) -> NDArray[Any]:
-        logged = cast("Sequence[_DenseBlock]", blocks)
-        if not any(block.num_late for block in logged):
-            return self._plain.merge([block.total for block in logged], shape, num_gradients)
+        typed = cast("Sequence[_DenseBlock]", blocks)
+        if not any(block.num_late for block in typed):
+            return self._plain.merge([block.total for block in typed], shape, num_gradients)
         summed = self.export_block(self.compact(blocks))
         assert summed.total is not None
         denominators = None
@@ -190,20 +195,20 @@ class _DenseReducer(AbstractDenseReducer):
         return _divided(summed.total.reshape(1, -1), denominators, self._spec).reshape(shape)
 
     def compact(self, blocks: Sequence[Block]) -> Block:
-        logged = cast("Sequence[_DenseBlock]", blocks)
+        typed = cast("Sequence[_DenseBlock]", blocks)
         late_weight = 0.0
-        for block in logged:  # Do not use `sum`: from Python 3.12 on it rounds differently.
+        for block in typed:  # Do not use `sum`, because its rounding changed in Python 3.12.
             late_weight += block.late_weight
-        total = self._weighted.compact([block.total for block in logged])
-        return _DenseBlock(total, sum(block.num_late for block in logged), late_weight)
+        total = self._weighted.compact([block.total for block in typed])
+        return _DenseBlock(total, sum(block.num_late for block in typed), late_weight)
 
     def distinct_bytes(self, blocks: Sequence[Block]) -> int:
         return self._weighted.distinct_bytes([block.total for block in cast("Sequence[_DenseBlock]", blocks)])
 
     def export_block(self, block: Block) -> DenseParts:
-        logged = cast("_DenseBlock", block)
-        parts = self._weighted.export_block(logged.total)
-        return parts._replace(num_late=logged.num_late, late_weight=logged.late_weight)
+        typed = cast("_DenseBlock", block)
+        parts = self._weighted.export_block(typed.total)
+        return parts._replace(num_late=typed.num_late, late_weight=typed.late_weight)
 
     def import_block(self, parts: DenseParts, num_gradients: int) -> Block:
         return _DenseBlock(self._weighted.import_block(parts, num_gradients), parts.num_late, parts.late_weight)

@@ -1,1 +1,1 @@
-"""`RoundHost`, which connects an accumulator's state machine (`Round`) to the code that sums its gradients."""
+"""`AccumulatorHost`, which connects an accumulator's state to the code that sums the accumulator's gradients."""

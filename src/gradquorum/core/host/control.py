@@ -1,11 +1,11 @@
 """The control operations: all short calls on an accumulator, other than `apply_grad` and `take_grad`.
 
-Each operation is a class whose fields are the call's arguments. Its `run` method executes in the process that hosts
-`Round`, the accumulator's state machine. `run` must never block.
+Each operation is a class whose fields are the call's arguments. Its `run` method must never block. It executes in the
+process that holds the accumulator's state, an `AccumulatorState`.
 
-If that process is a server, the type annotations define the messages. The server validates a client's arguments against
-the field annotations, so give each field the narrowest type. A field holds a number, a bool, None or a worker's id. The
-client decodes the reply as the return type of `run`.
+If the accumulator lives in a server process, a client sends the operation as a message. The server validates the fields
+against their type annotations, so give each field the narrowest type. A field holds a number, a bool, None or a
+worker's id. The client decodes the reply as the return type of `run`.
 
 The *open round* is the gradients collected for the current step. A *take* is a `take_grad` call. A *handle* identifies
 the accumulator object that makes the call. To *publish* a step is to tell the workers that its parameters are ready.
@@ -21,7 +21,7 @@ from gradquorum.core.rounds.activity import Recording
 from gradquorum.core.rounds.arrivals import ArrivalReport, arrival_report
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.records import WaitStats
-from gradquorum.core.rounds.round import MAX_STEP, Round
+from gradquorum.core.rounds.state import MAX_STEP, AccumulatorState
 from gradquorum.core.rounds.waiters import Handle
 
 T = TypeVar("T")
@@ -38,16 +38,16 @@ class Operation(Struct, Generic[T], frozen=True, array_like=True, forbid_unknown
     is_idempotent: ClassVar[bool] = True
     """Whether a client may retry the operation if the reply was lost."""
 
-    def run(self, round_: Round, handle: Handle) -> T:
-        """Execute the operation in the process that hosts the `Round`."""
+    def run(self, state: AccumulatorState, handle: Handle) -> T:
+        """Execute the operation in the process that hosts the `AccumulatorState`."""
         raise NotImplementedError
 
 
 class NumAccumulated(Operation[int], frozen=True):
     """The number of gradients in the open round."""
 
-    def run(self, round_: Round, handle: Handle) -> int:
-        return round_.num_accumulated(handle)
+    def run(self, state: AccumulatorState, handle: Handle) -> int:
+        return state.num_accumulated(handle)
 
 
 class NumAccepted(Operation[int], frozen=True):
@@ -55,36 +55,36 @@ class NumAccepted(Operation[int], frozen=True):
 
     worker: Worker
 
-    def run(self, round_: Round, handle: Handle) -> int:
-        return round_.num_accepted(handle, self.worker)
+    def run(self, state: AccumulatorState, handle: Handle) -> int:
+        return state.num_accepted(handle, self.worker)
 
 
 class NumDeferred(Operation[int], frozen=True):
     """The number of stale gradients that are kept for the next round instead of being dropped."""
 
-    def run(self, round_: Round, handle: Handle) -> int:
-        return round_.num_deferred
+    def run(self, state: AccumulatorState, handle: Handle) -> int:
+        return state.num_deferred
 
 
 class NumUndelivered(Operation[int], frozen=True):
-    """The number of results that interrupted takes left behind. Later takes will return them."""
+    """The number of finished rounds whose take was interrupted. Later takes will return their results."""
 
-    def run(self, round_: Round, handle: Handle) -> int:
-        return round_.num_undelivered
+    def run(self, state: AccumulatorState, handle: Handle) -> int:
+        return state.num_undelivered
 
 
 class NumWorkers(Operation[int], frozen=True):
-    """The number of named workers that have joined and have not left."""
+    """The number of workers that have joined and have not left. A caller that gives no worker name is not counted."""
 
-    def run(self, round_: Round, handle: Handle) -> int:
-        return round_.num_workers
+    def run(self, state: AccumulatorState, handle: Handle) -> int:
+        return state.num_workers
 
 
 class MostGradients(Operation[int], frozen=True):
     """The largest quorum that the remaining workers can reach in a new take, or `MAX_STEP` if there is no bound."""
 
-    def run(self, round_: Round, handle: Handle) -> int:
-        most = round_.most_gradients()
+    def run(self, state: AccumulatorState, handle: Handle) -> int:
+        most = state.most_gradients()
         return MAX_STEP if most is None else min(most, MAX_STEP)
 
 
@@ -93,15 +93,15 @@ class LastSequence(Operation[int], frozen=True):
 
     worker: Worker
 
-    def run(self, round_: Round, handle: Handle) -> int:
-        return round_.last_sequence(handle, self.worker)
+    def run(self, state: AccumulatorState, handle: Handle) -> int:
+        return state.last_sequence(handle, self.worker)
 
 
 class GlobalStep(Operation[int], frozen=True):
     """The global step: the number of the step whose gradients are being collected."""
 
-    def run(self, round_: Round, handle: Handle) -> int:
-        return round_.step
+    def run(self, state: AccumulatorState, handle: Handle) -> int:
+        return state.step
 
 
 class SetGlobalStep(Operation[int], frozen=True):
@@ -110,15 +110,15 @@ class SetGlobalStep(Operation[int], frozen=True):
     mutates = True
     step: Step
 
-    def run(self, round_: Round, handle: Handle) -> int:
-        return round_.set_step(handle, self.step)
+    def run(self, state: AccumulatorState, handle: Handle) -> int:
+        return state.set_step(handle, self.step)
 
 
 class PublishedStep(Operation[int], frozen=True):
     """The step of the parameters that workers can read."""
 
-    def run(self, round_: Round, handle: Handle) -> int:
-        return round_.publication.step
+    def run(self, state: AccumulatorState, handle: Handle) -> int:
+        return state.publication.step
 
 
 class Publish(Operation[int], frozen=True):
@@ -126,11 +126,11 @@ class Publish(Operation[int], frozen=True):
 
     mutates = True
     step: Step | None
-    only_raise: bool = False
+    only_increase: bool = False
     """Whether to ignore a step that is below the published step or above the global step."""
 
-    def run(self, round_: Round, handle: Handle) -> int:
-        return round_.publish(handle, self.step, only_raise=self.only_raise)
+    def run(self, state: AccumulatorState, handle: Handle) -> int:
+        return state.publish(handle, self.step, only_increase=self.only_increase)
 
 
 class Discard(Operation[int], frozen=True):
@@ -139,8 +139,8 @@ class Discard(Operation[int], frozen=True):
     mutates = True
     is_idempotent = False  # A retry would drop the gradients that have arrived since.
 
-    def run(self, round_: Round, handle: Handle) -> int:
-        return round_.discard(handle)
+    def run(self, state: AccumulatorState, handle: Handle) -> int:
+        return state.discard(handle)
 
 
 class BindParameters(Operation[None], frozen=True):
@@ -149,19 +149,19 @@ class BindParameters(Operation[None], frozen=True):
     From now on, the accumulator rejects a gradient if its step is above the global step or its row shape is wrong.
     """
 
-    def run(self, round_: Round, handle: Handle) -> None:
-        round_.bind_parameters(handle)
+    def run(self, state: AccumulatorState, handle: Handle) -> None:
+        state.bind_parameters(handle)
 
 
 class RollBack(Operation[None], frozen=True):
-    """Atomically drop all gradients that wait for a take, and set and publish a step."""
+    """Atomically drop all gradients that wait for a take, set the global step to `step`, and publish it."""
 
     mutates = True
     is_idempotent = False
     step: Step
 
-    def run(self, round_: Round, handle: Handle) -> None:
-        round_.roll_back(handle, self.step)
+    def run(self, state: AccumulatorState, handle: Handle) -> None:
+        state.roll_back(handle, self.step)
 
 
 class ObserveArrivals(Operation[None], frozen=True):
@@ -169,35 +169,35 @@ class ObserveArrivals(Operation[None], frozen=True):
 
     num_rounds: Count | None
 
-    def run(self, round_: Round, handle: Handle) -> None:
-        round_.observe(handle, self.num_rounds)
+    def run(self, state: AccumulatorState, handle: Handle) -> None:
+        state.observe(handle, self.num_rounds)
 
 
 class ReportArrivals(Operation[ArrivalReport], frozen=True):
     """The report on the recorded arrival times."""
 
-    def run(self, round_: Round, handle: Handle) -> ArrivalReport:
-        return arrival_report(round_.arrival_times(handle))
+    def run(self, state: AccumulatorState, handle: Handle) -> ArrivalReport:
+        return arrival_report(state.arrival_times(handle))
 
 
 class GetRecording(Operation[Recording], frozen=True):
     """The counters and timestamps from which statistics and reports are computed."""
 
-    def run(self, round_: Round, handle: Handle) -> Recording:
-        return round_.recording(handle)
+    def run(self, state: AccumulatorState, handle: Handle) -> Recording:
+        return state.recording(handle)
 
 
 class GetWaitStats(Operation[WaitStats], frozen=True):
     """The values for the progress message that a take logs during a long wait."""
 
-    def run(self, round_: Round, handle: Handle) -> WaitStats:
-        return round_.wait_stats()
+    def run(self, state: AccumulatorState, handle: Handle) -> WaitStats:
+        return state.wait_stats()
 
 
 class IsClosed(Operation[bool], frozen=True):
     """Whether the handle has been closed, for example by ``close(for_all=True)`` on another handle."""
 
-    def run(self, round_: Round, handle: Handle) -> bool:
+    def run(self, state: AccumulatorState, handle: Handle) -> bool:
         return handle.closed
 
 

@@ -1,10 +1,11 @@
-"""`RoundHost`, which connects an accumulator's state machine (`Round`) to the C++ or NumPy code that sums gradients.
+"""`AccumulatorHost`, which connects an accumulator's state machine to the C++ or NumPy code that sums gradients.
 
-Every accumulator runs in this class, whether it lives in this process, on a server or on Ray.
+Every accumulator has an `AccumulatorHost`, whether the accumulator is in this process, on a server or on Ray.
 
-An accumulator collects the gradients of one or more parameters, its *members*. Each member has a *reducer*, the object
-that does the arithmetic. `apply_grad` has the reducer make a *block*, a copy of the gradient with sorted, unique ids.
-A gradient's blocks form a `Contribution`, which waits in a list, the *log*. `take_grad` merges the log into one result.
+An accumulator collects the gradients of one or more parameters, its members. Each member has a *reducer*, the object
+that does the arithmetic. In `apply_grad`, each reducer copies its member's gradient into a *block*, which has sorted,
+unique ids. The blocks of one call form a `Contribution`, which is appended to a list, the *log*. `take_grad` merges the
+log into one result.
 """
 
 from __future__ import annotations
@@ -40,25 +41,25 @@ from gradquorum.core.rounds.records import (
     RowShapeConflict,
     Snapshot,
 )
-from gradquorum.core.rounds.round import Round
+from gradquorum.core.rounds.state import AccumulatorState
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.clock import Deadline
 from gradquorum.core.values.receipts import ApplyReceipt
 
 
-class RoundHost:
-    """A `Round` with its reducers.
+class AccumulatorHost:
+    """An accumulator's state machine, `AccumulatorState`, with its reducers.
 
-    The `Round` has a lock, but this class needs none. After `__init__`, only `low_memory` and the set `coroutines`
-    change its state, and each call on that set is atomic.
+    The `AccumulatorState` has a lock, but this class needs none. After the first gradient, only the set `coroutines`
+    changes, and set operations are atomic.
 
-    In the methods, `handle` identifies the caller's accumulator object, because several can share one `Round`.
+    Several accumulator objects can share one `AccumulatorState`. A `handle` argument says which object is calling.
     """
 
     def __init__(
         self, spec: RoundSpec, reducers: Sequence[Any] | None = None, compactor: Compactor | None = None
     ) -> None:
-        """Create a `Round` and its reducers.
+        """Create an `AccumulatorState` and its reducers.
 
         Args:
             spec: the accumulator's configuration.
@@ -71,13 +72,13 @@ class RoundHost:
         self._names = tuple(spec.members)
         self._specs = tuple(spec.members.values())
         self._policy = spec.policy
-        """The staleness policy, which decides whether a late gradient is dropped, weighted, or kept for later."""
+        """The staleness policy, which drops, down-weights or defers a *late* gradient (one for an earlier step)."""
         self._defers = self._policy.defers
         self._reducer_specs = spec.reducer_specs()
         self._reducers: list[Any] = list(reducers) if reducers is not None else make_reducers(spec)
         self._compactor = compactor or Compactor(spec, self._reducers)
         self._weight_dtypes = spec.weight_dtypes()
-        # Whether each member uses the caller's `weight`.
+        # Whether each member scales a gradient by the `weight` argument of `apply_grad`.
         self._has_weight = [dtype is not None for dtype in self._weight_dtypes]
         if self._policy.weighs:
             self._weight_dtypes = [real_dtype(reducer.accumulate_dtype) for reducer in self._reducer_specs]
@@ -88,14 +89,14 @@ class RoundHost:
         self._packed_block: Any = None if self._plain_block is None else self._reducers[0].packed_block
         self.coroutines: set[Any] = set()
         """The `take_grad` calls that coroutines are awaiting, kept for cleanup in case their event loop is closed."""
-        self.round = Round(
+        self.state = AccumulatorState(
             len(self._specs),
             declared_row_shapes=tuple(map(_known_row_shape, self._specs)),
             expected_workers=options.expected_workers,
             max_per_worker=options.max_per_worker,
             max_bytes=options.max_bytes,
             block_when_full=options.on_full == "block",
-            compact_from_bytes=self._compactor.from_bytes,
+            compact_from_bytes=self._compactor.min_bytes,
             staleness=self._policy,
             raise_nonfinite=self._raises_nonfinite,
         )
@@ -103,17 +104,17 @@ class RoundHost:
     def low_memory(self, growth: float) -> None:
         """Prefer low memory to speed.
 
-        The log is summed as soon as that would shrink it by a factor of `growth`. Large freed buffers are no longer
-        cached, and `merge` frees the blocks as it sums them.
+        The log is summed early, as soon as that would shrink it by a factor of `growth`. Large freed buffers are no
+        longer cached, and `merge` frees the blocks as it sums them.
 
         Call this before the first gradient. Afterward, the accumulator must have a single user, who calls it from one
-        thread at a time and never calls `state`.
+        thread at a time and never calls `state_dict`.
         """
         self._compactor.low_memory(growth)
 
     def make_room(self) -> None:
         """Sum the log now if that frees a large part of its memory. Call this before a large allocation."""
-        self._compactor.make_room(self.round)
+        self._compactor.make_room(self.state)
 
     # Applying gradients
 
@@ -124,10 +125,10 @@ class RoundHost:
         options: ApplyOptions,
         deadline: Deadline | None = None,
     ) -> ApplyReceipt:
-        """Sort and copy a gradient, and submit it to the `Round`. `deadline` defaults to `options.timeout`."""
-        self._raise_late_error(gradients, options.local_step)
+        """Sort and copy a gradient, and submit it to the state machine. `deadline` defaults to `options.timeout`."""
+        self._raise_shape_error(gradients, options.local_step)
         deadline = deadline or (None if options.timeout is None else Deadline(options.timeout))
-        lag = self.round.lag_of(options.local_step) if self._policy.weighs else 0
+        lag = self.state.lag_of(options.local_step) if self._policy.weighs else 0
         while True:
             try:
                 contribution = self._contribution(gradients, options, lag)
@@ -136,7 +137,7 @@ class RoundHost:
             try:
                 receipt = self._offer(handle, contribution, options, deadline)
                 break
-            except LagConflict as conflict:  # The step has changed since the weight was computed.
+            except LagConflict as conflict:  # The step has changed, so recompute the gradient's staleness weight.
                 lag = conflict.lag
             except NotFinite:
                 names = [self._where(i) or "grad: " for i, block in enumerate(contribution.blocks) if not block.finite]
@@ -145,7 +146,7 @@ class RoundHost:
                 self._raise_conflict(gradients, conflict.member, conflict.expected)
                 raise  # This is unreachable: the row shapes differ, so `_raise_conflict` raises.
         del contribution  # From here on, only the log keeps the contribution alive.
-        self._compactor.look(self.round)  # Sum the log if it has grown large.
+        self._compactor.compact_if_large(self.state)
         return receipt
 
     def apply_plain(
@@ -158,8 +159,8 @@ class RoundHost:
     ) -> ApplyReceipt | None:
         """Run the fast path of `apply`. Return None, without side effects, if the input needs full validation.
 
-        The fast path needs a single sparse member, and a gradient that `AbstractSparseReducer.plain_block` accepts. A
-        gradient may be *packed*, with its ids and rows in one buffer.
+        The fast path needs an accumulator with a single sparse member, and a valid gradient that needs no conversion.
+        The gradient may be *packed*, with its ids and rows in one buffer.
 
         Args:
             handle: the caller's handle.
@@ -184,7 +185,7 @@ class RoundHost:
             weight = round_weight(weight, self._weight_dtypes[0])
         rows, check = self._num_table_rows, self._check_finite
         try:
-            block = make(indices, values, row_shape, rows, weight, options.lend, check)
+            block = make(indices, values, row_shape, rows, weight, options.zero_copy, check)
         except MemoryError as error:
             raise no_memory(error) from error
         if block is None or (self._raises_nonfinite and not block.finite):
@@ -196,27 +197,27 @@ class RoundHost:
             options.worker,
             options.sequence,
             not check or block.finite,
-            options.lend and block.lent,
+            options.zero_copy and block.is_zero_copy,
         )
         try:
-            receipt = self.round.offer(handle, contribution, options.local_step)
+            receipt = self.state.offer(handle, contribution, options.local_step)
             if receipt is None:
                 receipt = self._offer(handle, contribution, options)
         except RowShapeConflict:
             return None
         del block, contribution
-        if self.round.log_bytes > self.round.compact_above_bytes:  # Testing first avoids the cost of a call.
-            self._compactor.look(self.round)
+        if self.state.log_bytes > self.state.compact_above_bytes:  # Testing first avoids the cost of a call.
+            self._compactor.compact_if_large(self.state)
         return receipt
 
     def _offer(
         self, handle: Handle, contribution: Contribution, options: ApplyOptions, deadline: Deadline | None = None
     ) -> ApplyReceipt:
-        """Submit a gradient to the `Round`. If it exceeds `max_bytes`, sum the log or wait for memory, and retry."""
+        """Submit a gradient to the state machine. If the log is at its memory limit, sum it or wait, and then retry."""
         has_waited = False
         while True:
             try:
-                receipt = self.round.offer(handle, contribution, options.local_step)
+                receipt = self.state.offer(handle, contribution, options.local_step)
             except ClosedError:
                 if has_waited:  # The handle was closed just as the wait for memory ended.
                     raise CancelledError("apply was cancelled while it waited for memory") from None
@@ -224,8 +225,8 @@ class RoundHost:
             if receipt is not None:
                 return receipt
             deadline = deadline or Deadline(options.timeout)
-            if not self._compactor.compact(self.round, 1.1, 0):
-                self.round.wait_for_room(handle, contribution, options.local_step, deadline)
+            if not self._compactor.compact(self.state, 1.1, 0):
+                self.state.wait_for_room(handle, contribution, options.local_step, deadline)
                 has_waited = True
                 deadline.check()
 
@@ -233,24 +234,26 @@ class RoundHost:
         """Return a gradient's log entry, with one weighted block per member. The gradient is `lag` steps late."""
         lateness = self._lag_weight(options, lag) if lag else 1.0
         blocks: list[Any] = []
-        num_bytes, finite, lent, vanishes = 0, True, False, False
+        num_bytes, finite, is_zero_copy, vanishes = 0, True, False, False
         for i, (reducer, gradient) in enumerate(zip(self._reducers, gradients, strict=True)):
             weight, weight_dtype = 1.0, self._weight_dtypes[i]
             if weight_dtype is not None:
                 own = options.weight if self._has_weight[i] else 1.0
                 weight = round_weight(lateness * own, weight_dtype)
                 vanishes = vanishes or (weight == 0 and own != 0)  # The weight has underflowed.
-            # `lend` lets the block use the array without copying it. That is safe if validation has already copied it.
-            lend = options.lend or not gradient.borrowed
+            # A second copy is unnecessary if validation has already copied the array.
+            zero_copy = options.zero_copy or not gradient.borrowed
             values = gradient[:2] if isinstance(gradient, CheckedSparse) else gradient[:1]
-            block = reducer.block(*values, weight=weight, lend=lend, check_finite=self._check_finite)
+            block = reducer.block(*values, weight=weight, zero_copy=zero_copy, check_finite=self._check_finite)
             blocks.append(block)
             num_bytes += block.num_bytes
             finite = finite and block.finite
-            lent = lent or (block.lent and gradient.borrowed)
+            is_zero_copy = is_zero_copy or (block.is_zero_copy and gradient.borrowed)
         row_shapes = tuple([gradient.row_shape for gradient in gradients])
         names = options.worker, options.sequence
-        return Contribution(tuple(blocks), row_shapes, num_bytes, *names, finite, lent, lag=lag, vanishes=vanishes)
+        return Contribution(
+            tuple(blocks), row_shapes, num_bytes, *names, finite, is_zero_copy, lag=lag, vanishes=vanishes
+        )
 
     def _lag_weight(self, options: ApplyOptions, lag: int) -> float:
         """Return the weight of a late gradient. The value is arbitrary if the gradient will be dropped."""
@@ -259,21 +262,22 @@ class RoundHost:
         try:
             return self._policy.weight(lag)
         except Exception:
-            if not self.round.was_processed(options.worker, options.sequence):  # A duplicate will be dropped anyway.
+            # Ignore the policy's error for a duplicate, which will be dropped anyway.
+            if not self.state.was_processed(options.worker, options.sequence):
                 raise
             return 1.0
 
-    def _raise_late_error(self, gradients: CheckedGradient, local_step: int | None) -> None:
-        """Raise the shape error that input validation found and stored in `late_error`, if there is one.
+    def _raise_shape_error(self, gradients: CheckedGradient, local_step: int | None) -> None:
+        """Raise the shape error, if any, that input validation postponed by storing it in `shape_error`.
 
         If the row shape also differs from that of the accumulated gradients, report that instead, as TensorFlow does.
         """
         for member, gradient in enumerate(gradients):
-            if gradient.late_error is not None:
-                expected = self.round.row_shapes_for(local_step)[member]
+            if gradient.shape_error is not None:
+                expected = self.state.row_shapes_for(local_step)[member]
                 if expected is not None:
                     self._raise_conflict(gradients, member, expected)
-                raise InvalidArgumentError(gradient.late_error)
+                raise InvalidArgumentError(gradient.shape_error)
 
     def _raise_conflict(self, gradients: CheckedGradient, member: int, expected: tuple[int, ...]) -> None:
         got = gradients[member].row_shape
@@ -286,14 +290,14 @@ class RoundHost:
 
     # Checkpoints
 
-    def state(self, handle: Handle) -> dict[str, NDArray[Any]]:
+    def state_dict(self, handle: Handle) -> dict[str, NDArray[Any]]:
         """Return a consistent copy of the accumulator's state, as named arrays that the caller owns.
 
         Raises:
             ClosedError: the handle is closed.
             ResourceExhaustedError: there is no memory for the copies.
         """
-        return self.encode(self.round.snapshot(handle))
+        return self.encode(self.state.snapshot(handle))
 
     def encode(self, snapshot: Snapshot) -> dict[str, NDArray[Any]]:
         """Serialize a snapshot to named arrays. Raise `ResourceExhaustedError` if memory runs out."""
@@ -305,11 +309,11 @@ class RoundHost:
             raise ResourceExhaustedError(f"no memory for the state: {describe_memory_error(error)}") from error
 
     def load_state(self, handle: Handle, state: Mapping[str, Any], *, rejoin: bool = False) -> None:
-        """Replace the accumulator's state with a result of `state`. The accumulator must hold no gradients.
+        """Replace the accumulator's state with a result of `state_dict`. The accumulator must hold no gradients.
 
-        By default, the current workers are kept. Pass `rejoin` when restoring into a new accumulator. The workers that
-        were active in `state` must then join again, because they may have died since. Workers that had left stay marked
-        as having left. If all had left, the saved run was over, so all workers are forgotten.
+        By default, the accumulator keeps its current list of workers. Pass `rejoin` when restoring into a new
+        accumulator. It then restores only the list of workers that had left. The other saved workers must join again,
+        because they may have died since. If all workers had left, the saved run was over, so the list starts empty.
 
         Raises:
             InvalidArgumentError: the state is invalid or has a different configuration, or the accumulator holds
@@ -323,11 +327,11 @@ class RoundHost:
             snapshot = decode(state, self.spec, self._reducers)
         except MemoryError as error:
             raise ResourceExhaustedError(f"no memory for the state: {describe_memory_error(error)}") from error
-        members = None  # Here, `members` maps each worker to whether it is active.
+        workers = None
         if rejoin:
-            left = {worker: False for worker, live in snapshot.members.items() if not live}
-            members = left if len(left) < len(snapshot.members) else {}
-        self.round.restore(handle, snapshot, members)
+            left = {worker: False for worker, live in snapshot.workers.items() if not live}
+            workers = left if len(left) < len(snapshot.workers) else {}
+        self.state.restore(handle, snapshot, workers)
 
     # Taking the result
 
@@ -353,7 +357,8 @@ class RoundHost:
                     left_out += (i,)
                 if is_low_memory and isinstance(self._specs[i], SparseSpec):
                     batch.kept = batch.kept or {}
-                    kept = batch.kept.setdefault(i, [])  # `consume` frees the blocks, so keep its result for a retry.
+                    # `consume` merges the blocks and frees them. It also stores the result in `kept`, for a retry.
+                    kept = batch.kept.setdefault(i, [])
                     members.append(self._reducers[i].consume(blocks, shape, batch.num_gradients, kept))
                 else:
                     members.append(self._reducers[i].merge(blocks, shape, batch.num_gradients))
@@ -365,7 +370,7 @@ class RoundHost:
         # Late gradients that were kept for the next step are now in the log. Sum them here if they are large, because
         # `apply`, which normally does that, may not be called again.
         if self._defers:
-            self._compactor.look(self.round)
+            self._compactor.compact_if_large(self.state)
         workers = sort_workers(batch.workers) if batch.workers else ()
         return Merged(members, batch.num_gradients, batch.step, workers, left_out)
 

@@ -1,8 +1,8 @@
 """Construction of *reducers*, the objects that sum and average gradients in C++ or in NumPy.
 
 An accumulator has one reducer for each *member*, that is, for each parameter whose gradients it collects. A client of a
-remote accumulator has reducers too: they sum a gradient's repeated ids before it is sent. A *spec* is the configuration
-of the accumulator or of a member.
+remote accumulator has reducers too: they sum the rows of repeated ids before a gradient is sent. A *spec* is the
+configuration of the accumulator or of a member.
 """
 
 from __future__ import annotations
@@ -30,19 +30,19 @@ def make_reducers(spec: RoundSpec, *, num_threads: int | None = None) -> list[An
 
 
 def _reducer(engine: AbstractEngine, member: SparseSpec | DenseSpec, spec: ReducerSpec, *, weighs: bool) -> Any:
-    """Return the reducer of a member. With `weighs`, it weights each gradient by how many steps late it is."""
+    """Return the reducer of a member. `weighs` means that it weights each gradient by how late it is."""
     if not weighs:
         return engine.sparse_reducer(spec) if isinstance(member, SparseSpec) else engine.dense_reducer(spec)
-    from gradquorum.core.engine.weighting import weighing_dense_reducer, weighing_sparse_reducer
+    from gradquorum.core.engine.weighting import weighted_dense_reducer, weighted_sparse_reducer
 
-    return (weighing_sparse_reducer if isinstance(member, SparseSpec) else weighing_dense_reducer)(engine, spec)
+    return (weighted_sparse_reducer if isinstance(member, SparseSpec) else weighted_dense_reducer)(engine, spec)
 
 
 def make_mergers(spec: RoundSpec, *, num_threads: int | None = None) -> list[Any]:
     """Return a client's reducers, one per member. None means that the member's gradients are sent unchanged.
 
-    A dense member gets None. So does a member that is summed in a wider dtype than that of its gradients. The client
-    would have to round its sums to send them, so the receiver sums the repeated ids instead.
+    A dense member gets None. So does a member that accumulates in a wider dtype, such as float16 gradients in float32.
+    The client would lose precision by sending its sums as float16, so it leaves the summing to the accumulator.
 
     The thread count is the lower of `num_threads` and the spec's.
     """
@@ -59,14 +59,18 @@ def make_mergers(spec: RoundSpec, *, num_threads: int | None = None) -> list[Any
 def fast_path(spec: RoundSpec, reducer: Any) -> tuple[Callable[..., Any] | None, tuple[int, ...] | None, int]:
     """Return the settings for the fast path of `apply_grad`, given the first member's reducer.
 
-    The fast path validates and copies a sparse gradient in a single function call. The settings are that function (None
-    if there is no fast path), the row shape (None for any), and the number of rows in the table (-1 for a keyed table).
+    The fast path validates and copies a sparse gradient in a single function call. It requires an accumulator with only
+    one member. The settings are:
+
+    * the function, or None if there is no fast path;
+    * the row shape, or None for any shape;
+    * the number of rows in the table, or -1 for a keyed table.
     """
     member, *others = spec.members.values()
     rows, *row_shape = member.shape or (None,)
     if others or isinstance(member, DenseSpec) or (member.shape and None in row_shape):
         return None, None, 0
-    if spec.policy.weighs:  # The fast path cannot weight a gradient by how many steps late it is.
+    if spec.policy.weighs:  # The fast path cannot give a stale gradient less weight.
         return None, None, 0
     known = tuple(size for size in row_shape if size is not None)
     num_rows = -1 if member.keyed else MAX_INT64 if rows is None else rows

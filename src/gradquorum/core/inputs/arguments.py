@@ -1,4 +1,4 @@
-"""Validation of scalar arguments: counts, flags, workers, weights and timeouts.
+"""Validation of scalar arguments: counts, flags, worker names, timeouts, and the weights of a weighted mean.
 
 The parameter `what` is the argument's name, for error messages.
 """

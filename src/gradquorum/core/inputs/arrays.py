@@ -37,8 +37,8 @@ def as_values(
 ) -> tuple[NDArray[Any], bool]:
     """Return `values` as an array of `dtype` in native byte order, and whether it shares the caller's memory.
 
-    Lists and scalars are converted, unless the conversion goes from float to integer or from complex to real. An array
-    of another dtype is rejected. With `convert_arrays`, it is converted under the same rule as a list.
+    Lists and scalars are converted to `dtype`. An array of another dtype is converted only if `convert_arrays` is True.
+    Floats are never converted to integers, nor complex numbers to real ones.
 
     Raises:
         InvalidDTypeError: the dtype is wrong.
@@ -147,16 +147,20 @@ def _cast_of(values: Any, dtype: np.dtype[Any]) -> str:
 
 
 def _as_array(what: str, values: Any) -> tuple[NDArray[Any], bool, bool]:
-    """Return a NumPy array, whether `values` was an array (not a list or scalar), and whether the two share memory."""
+    """Convert `values` to a NumPy array, and return ``(array, is_array, borrowed)``.
+
+    `is_array` is False if `values` is a list or a Python scalar. `borrowed` is True if the two may share memory.
+    """
     if type(values) is np.ndarray:
-        return values[...], True, True  # Return a view, because another thread may reshape the caller's array.
+        return values[...], True, True  # A view keeps its shape if another thread reshapes the caller's array.
     if isinstance(values, _CONVERTIBLE_TYPES) and not isinstance(values, np.generic):
         try:
             array = np.asarray(values)
         except (ValueError, TypeError, OverflowError, RuntimeError) as error:
             got = "a ragged list" if "inhomogeneous" in str(error) else "a sequence that cannot be converted"
             raise InvalidArgumentError(f"{what}: expected an array, got {got}: {error}") from error
-        _check_no_mask(what, values)  # The conversion succeeded, so the list does not contain itself.
+        # This check recurses. It comes after `np.asarray`, which rejects a list that contains itself.
+        _check_no_mask(what, values)
         return array, False, False
     _check_no_mask(what, values)
     if isinstance(values, (str, bytes, bytearray)):
@@ -220,7 +224,7 @@ def as_index_vector(indices: Any, *, keyed: bool = False) -> NDArray[np.int64]:
     if array.dtype.kind in "fO" and not is_array:  # NumPy picks these dtypes if no integer dtype holds all the ids.
         array = _keys(indices, array) if keyed else _integers(indices, array)
     if array.dtype.kind not in "iu" and not _is_narrow_integer(array.dtype):
-        # `np.array([])` has a float dtype.
+        # A caller may pass `np.array([])` for an empty gradient, unaware that its dtype is float64.
         advice = "" if array.size else "; for an empty gradient, pass []"
         raise InvalidDTypeError(f"indices: expected integers, got {array.dtype.name}{advice}")
     if array.dtype.kind == "u" and array.dtype.itemsize == 8:

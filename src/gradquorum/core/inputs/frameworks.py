@@ -31,7 +31,7 @@ def is_tensorflow(value: Any) -> bool:
 
 
 def from_torch(what: str, tensor: Any) -> tuple[NDArray[Any], bool]:
-    """Return a PyTorch tensor as an array, and whether that array is the tensor's own memory.
+    """Return a PyTorch tensor as an array, and whether that array may share the tensor's memory.
 
     A tensor that is not on the CPU is copied. So is a view for which `is_conj()` or `is_neg()` is True.
 

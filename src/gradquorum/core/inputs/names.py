@@ -15,7 +15,7 @@ _LEADING = frozenset({"module", "_module"})
 
 
 def renamed(given: Mapping[Any, Any], known: Mapping[Any, Any]) -> Mapping[Any, Any]:
-    """Rename the keys of `given` to the keys of `known` that differ only by wrappers. Other keys stay unchanged."""
+    """Rename each key of `given` to its match in `known`, if any. Two keys match if they differ only by wrappers."""
     if given.keys() <= known.keys() or not all(isinstance(name, str) for name in (*given, *known)):
         return given
     return dict(zip(_matches(tuple(given), tuple(known)), given.values(), strict=True))
@@ -23,7 +23,11 @@ def renamed(given: Mapping[Any, Any], known: Mapping[Any, Any]) -> Mapping[Any, 
 
 @functools.lru_cache(maxsize=32)
 def _matches(given: tuple[str, ...], known: tuple[str, ...]) -> tuple[str, ...]:
-    """Return the known name for each given name. Strip the fewest wrappers that make the most names match."""
+    """Return the known name for each given name.
+
+    Try stripping different numbers of wrappers, and keep the attempt that matches the most names. On a tie, prefer
+    stripping fewer wrappers.
+    """
     candidates = [given]
     for theirs in _unwrapped(known):
         by_path = dict(zip(theirs, known, strict=True))
@@ -34,9 +38,10 @@ def _matches(given: tuple[str, ...], known: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def _unwrapped(names: tuple[str, ...]) -> list[list[tuple[str, ...]]]:
-    """Split each name at its dots into a path, without the components in `_ANYWHERE`.
+    """Return the names as paths, once for each number of leading wrappers that can be stripped.
 
-    Item `i` of the result lists all paths with `i` leading wrappers removed.
+    A path is a name split at its dots, without the components in `_ANYWHERE`. In item `i` of the result, each path
+    also lacks its first `i` components, which are in `_LEADING`.
     """
     levels = [[tuple(part for part in name.split(".") if part not in _ANYWHERE) for name in names]]
     while len(heads := {path[:1] for path in levels[-1]}) == 1 and _LEADING.intersection(*heads):

@@ -55,7 +55,8 @@ def check_group(members: Mapping[str, SparseSpec | DenseSpec], gradients: Any) -
             checked.append(check_dense(spec, where, gradients[member]))
         else:
             part, _ = check_slices(spec, where, gradients[member], None)
-            # Without a row shape, an empty gradient would look like an omitted member, so use the spec's row shape.
+            # An empty gradient may have no row shape, and would then look like an omitted member. Give it the row shape
+            # from the spec.
             if part.row_shape is None and spec.shape and None not in spec.shape[1:]:
                 part, _ = check_sparse(
                     spec, where, part.indices, np.empty((0, *cast("tuple[int, ...]", spec.shape[1:])), spec.dtype)
@@ -65,7 +66,9 @@ def check_group(members: Mapping[str, SparseSpec | DenseSpec], gradients: Any) -
 
 
 def check_slices(spec: SparseSpec, where: str, gradient: Any, local_step: Any) -> tuple[CheckedSparse, int | None]:
-    """Validate one sparse gradient, given whole or as a list of parts, and return it with its step.
+    """Validate one sparse gradient, given whole or as a list of parts, and return it and the validated `local_step`.
+
+    `local_step` is the training step for which the worker computed the gradient.
 
     Raises:
         InvalidArgumentError: the gradient has an unsupported type, or a check fails (docs/guarantees.md, "Checks").
@@ -114,9 +117,9 @@ def _joined(spec: SparseSpec, where: str, parts: list[CheckedSparse]) -> Checked
     known = [part for part in parts if part.row_shape is not None]
     if len(known) < 2:
         return known[0] if known else parts[0]
-    late = next((part.late_error for part in known if part.late_error is not None), None)
-    if late is not None:  # A part has a shape error. The accumulator raises it later, after its own checks.
-        return known[0]._replace(late_error=late)
+    shape_error = next((part.shape_error for part in known if part.shape_error is not None), None)
+    if shape_error is not None:  # A part has a shape error. The accumulator raises it later, after its own checks.
+        return known[0]._replace(shape_error=shape_error)
     row_shape = known[0].row_shape
     assert row_shape is not None
     for i, part in enumerate(parts):

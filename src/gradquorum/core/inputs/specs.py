@@ -59,7 +59,7 @@ class AbstractSpec:
     def _check_size(self, sizes: tuple[int | None, ...], dtype: np.dtype[Any]) -> None:
         if len(sizes) > MAX_DIMS:
             raise InvalidArgumentError(f"shape: expected at most {MAX_DIMS} dims, got {len(sizes)}")
-        # Leave both None and 0 out of the product. NumPy rejects even an empty array if its other sizes are too large.
+        # Skip unknown sizes. Skip sizes of 0 too, because NumPy rejects an empty array whose other sizes are too large.
         known = [size for size in sizes[self._first_dim_of_rows :] if size]
         if math.prod(known) * dtype.itemsize > MAX_BYTES:
             raise InvalidArgumentError(f"shape: expected rows of less than 2**63 bytes, got {sizes}")
@@ -101,12 +101,12 @@ class SparseSpec(AbstractSpec):
 
     Args:
         dtype: the dtype of the gradients: float16, bfloat16, float32, float64, complex64 or complex128. ``"SUM"`` also
-            allows int32 and int64. Pass a name, or a dtype of NumPy or of an imported framework.
+            allows int32 and int64. Pass a name, or a NumPy, PyTorch, JAX or TensorFlow dtype.
         shape: the shape of the table, `[num_rows, *row_shape]`. An unknown size is None. To accept any shape, pass
             None, `()` or `[]` as the whole shape.
         reduction_type: ``"SUM"``, or a mean. ``"MEAN"`` divides each row by the number of gradients that touched it,
             ``"MEAN_BY_COUNT"`` by the number of gradients in the round, and ``"MEAN_BY_WEIGHT"`` by the sum of the
-            `weight` arguments with which the round's gradients were submitted.
+            gradients' weights. A worker passes each gradient's `weight` to `apply_grad`.
         keyed: whether any 64-bit value, such as a hash, is a valid id. A uint64 id is then reinterpreted as int64. The
             number of rows must be None. Use this for a dynamic (hash) embedding table.
 
@@ -237,6 +237,8 @@ class _RoundSpec(NamedTuple):
 class RoundSpec(_RoundSpec):
     """The full configuration of an accumulator or group: its kind, members and options.
 
+    Pickles of released versions store this class's name, so it must not change.
+
     Attributes:
         kind: the class name of the accumulator or group, used in comparisons and messages.
         members: the spec of each member, by name.
@@ -284,14 +286,14 @@ class RoundSpec(_RoundSpec):
 
     def describe(self) -> str:
         """Return all settings that affect results, as text."""
-        return self._words(self.options.describe(changed_only=False))
+        return self._format(self.options.describe(changed_only=False))
 
     def summary(self) -> str:
         """Return the settings that differ from their defaults, as text."""
-        return self._words(self.options.describe(changed_only=True))
+        return self._format(self.options.describe(changed_only=True))
 
     def check_same(self, shared_name: str, other: RoundSpec) -> None:
-        """Raise unless `other` matches this spec, which is that of the existing accumulator named `shared_name`.
+        """Raise unless `other` matches `self`. `self` is the spec of the existing accumulator named `shared_name`.
 
         Raises:
             InvalidArgumentError: the specs differ. The message shows both, and lists the differences.
@@ -307,7 +309,7 @@ class RoundSpec(_RoundSpec):
             "attach(shared_name, target).close(for_all=True)"
         )
 
-    def _words(self, options: list[str]) -> str:
+    def _format(self, options: list[str]) -> str:
         """Format the spec like a constructor call, with the given options."""
         kind, *parts = self._parts(options)
         return f"{kind}({', '.join(parts)})"

@@ -33,20 +33,20 @@ class AbstractStaleness:
         defers: whether a gradient beyond `max_lag` is kept for the next round instead of being dropped.
     """
 
-    __slots__ = ("_words", "max_lag")
+    __slots__ = ("_settings", "max_lag")
 
     weighs = False
     defers = False
     max_lag: float
-    _words: tuple[Any, ...]
+    _settings: tuple[Any, ...]
     """The policy's settings as a tuple, for comparing, printing and pickling it."""
 
     def weight(self, lag: int) -> float:
         """Return the weight of a gradient with this lag. It is 1 unless the policy weights gradients."""
         return 1.0
 
-    def _set(self, words: tuple[Any, ...], **attributes: Any) -> None:
-        object.__setattr__(self, "_words", words)
+    def _set(self, settings: tuple[Any, ...], **attributes: Any) -> None:
+        object.__setattr__(self, "_settings", settings)
         for name, value in attributes.items():
             object.__setattr__(self, name, value)
 
@@ -54,16 +54,16 @@ class AbstractStaleness:
         raise AttributeError(f"{name}: a {type(self).__name__} is immutable; create a new one")
 
     def __eq__(self, other: object) -> bool:
-        return type(self) is type(other) and self._words == other._words
+        return type(self) is type(other) and self._settings == other._settings
 
     def __hash__(self) -> int:
-        return hash((type(self), self._words))
+        return hash((type(self), self._settings))
 
     def __reduce__(self) -> tuple[object, ...]:
-        return type(self), self._words
+        return type(self), self._settings
 
     def __repr__(self) -> str:
-        return f"{type(self).__name__}({', '.join(map(repr, self._words))})"
+        return f"{type(self).__name__}({', '.join(map(repr, self._settings))})"
 
 
 class _Strict(AbstractStaleness):
@@ -117,24 +117,25 @@ class Weighted(AbstractStaleness):
     ``"MEAN_BY_WEIGHT"``, the `weight` passed to `apply_grad` is first multiplied by w. ``"SUM"`` has no denominator.
 
     If no gradient is late, the result is bitwise identical to that of ``"strict"``. Integer gradients cannot be
-    weighted. A result's `counts` and `num_gradients` count gradients, not weights.
+    weighted. The weights do not affect a result's `counts` (gradients per row) or `num_gradients`.
 
-    A weight is rounded to `accumulate_dtype`, the dtype of the sums. Denominators are summed in float64 and rounded
-    once. The default ``"exponential"`` weights are powers of two, so they are exact. Weighted values below 1e-38 lose
-    precision in float32 sums, but not with ``accumulate_dtype="float64"``.
+    A gradient's weight is rounded to `accumulate_dtype`, the dtype of the accumulator's sums. With the default `decay`,
+    ``"exponential"`` weights are powers of two, so they are exact. Denominators are summed in float64 and rounded once.
+    A weighted value below 1e-38 loses precision in a float32 sum. Use ``accumulate_dtype="float64"`` to avoid that.
 
-    A round normally uses at most 3 times the memory needed to store each touched row once. With ``"MEAN"``, each row
-    that late gradients touched takes 24 more bytes. For very short rows, this can raise the factor from 3 to 6.
+    A round normally uses up to three times the memory of its distinct rows. With ``"MEAN"``, each row that a late
+    gradient touches needs 24 extra bytes. If the rows are very short, this can raise the factor from three to six.
 
-    A custom weight function is called again if the step advances during `apply_grad`. If the function raises,
-    `apply_grad` raises too, unless the gradient duplicates an earlier submission. Code is never sent to other
-    processes, so accumulators on Ray or on a server reject a custom function.
+    You can pass your own function for w. If the step advances during `apply_grad`, the function is called again with
+    the new lag. If the function raises, so does `apply_grad`, unless the gradient is dropped as a duplicate. Code is
+    never sent to other processes, so accumulators on Ray or on a `gradquorum.Server` reject a custom function.
 
     Args:
         weight: ``"inverse"`` for 1 / (1 + lag), ``"exponential"`` for ``decay ** lag``, or a function. The function
             gets the lag, an int from 1 to `max_lag`, and returns a weight in (0, 1]. It runs in the thread that calls
-            `apply_grad`, with no lock held. Functions with the same module and qualified name count as the same policy.
-        decay: the base for ``"exponential"``, above 0 and below 1; None means 0.5. Other weights take no `decay`.
+            `apply_grad`, with no lock held. When policies are compared, functions match by module and qualified name.
+        decay: the base for ``"exponential"``, above 0 and below 1; None means 0.5. Must be None for any other
+            `weight`.
         max_lag: gradients with a larger lag are dropped; None means no limit. A gradient is also dropped if w(lag)
             times the `weight` passed to `apply_grad` rounds to 0 in `accumulate_dtype`.
 
@@ -171,26 +172,26 @@ class Weighted(AbstractStaleness):
         decay: float | None = None,
         max_lag: int | None = None,
     ) -> None:
-        word = str(weight) if isinstance(weight, str) else None  # np.str_ has a different repr than str.
+        setting = str(weight) if isinstance(weight, str) else None  # np.str_ has a different repr than str.
         if decay is None:
             decay = 0.5
-        elif word != "exponential":
+        elif setting != "exponential":
             raise InvalidArgumentError(
                 f"decay: expected None unless weight='exponential', got {decay!r} with {weight!r}"
             )
         if isinstance(decay, bool) or not isinstance(decay, numbers.Real) or not 0 < decay < 1:
             raise InvalidArgumentError(f"decay: expected a number above 0 and below 1, got {decay!r}")
         base = float(decay)
-        if word == "inverse":
+        if setting == "inverse":
             function: Callable[[int], float] = _inverse
-        elif word == "exponential":
+        elif setting == "exponential":
             function = base.__pow__
         elif callable(weight):
             function = weight
         else:
             raise InvalidArgumentError(f"weight: expected 'inverse', 'exponential' or a function, got {weight!r}")
         number = None if max_lag is None else check_count("max_lag", max_lag, 0)
-        self._set((word or weight, base, number), max_lag=math.inf if number is None else number, _function=function)
+        self._set((setting or weight, base, number), max_lag=math.inf if number is None else number, _function=function)
 
     def weight(self, lag: int) -> float:
         """Return the weight of a gradient with this lag.
@@ -208,7 +209,7 @@ class Weighted(AbstractStaleness):
                 f"staleness: expected a weight above 0 and at most 1 for lag {lag}, got {weight!r}"
             )
         # A weight of 0 is an error only from a custom function. The built-in functions may underflow to 0.
-        if weight == 0 and self._function is self._words[0]:
+        if weight == 0 and self._function is self._settings[0]:
             raise InvalidArgumentError(f"staleness: expected a weight above 0 for lag {lag}, got {weight!r}")
         return float(weight)
 
@@ -219,10 +220,10 @@ class Weighted(AbstractStaleness):
         return hash(repr(self))
 
     def __reduce__(self) -> tuple[object, ...]:
-        return _weighted, self._words
+        return _weighted, self._settings
 
     def __repr__(self) -> str:
-        weight, decay, max_lag = self._words
+        weight, decay, max_lag = self._settings
         parts = [repr(weight) if isinstance(weight, str) else _name_of(weight)]
         if isinstance(weight, str) and weight == "exponential":
             parts.append(f"decay={decay}")
@@ -235,17 +236,20 @@ class Defer(AbstractStaleness):
     """A policy that keeps a late gradient for the next round, in which it counts in full.
 
     For such a gradient, `apply_grad` returns a falsy receipt with the status `DEFERRED`. When a take ends the current
-    round, the deferred gradients join the next round in order of arrival, ahead of new gradients. They count toward
-    that round's `max_per_worker` and its quorum, so they can satisfy a take by themselves. Until they join, they are
-    stored separately and count toward `max_bytes`. The accumulator's `num_deferred` counts them. The accumulator's
-    `discard` and `close` methods drop them, and include them in the returned count.
+    round, the deferred gradients enter the next round in order of arrival, ahead of new gradients. They count toward
+    that round's `max_per_worker` and its quorum, so they can satisfy a take by themselves.
+
+    Until the current round ends, deferred gradients are stored separately and count toward `max_bytes`. The
+    accumulator's `num_deferred` counts them. Its `discard` and `close` methods drop them, and include them in the
+    returned count.
 
     * Every deferred gradient ends up in the result of exactly one take, or is counted by `discard` or `close`.
     * A late gradient that exceeds the next round's `max_per_worker` is `REFUSED`.
-    * A take with ``exact=True`` leaves surplus gradients, which enter the next round ahead of the deferred gradients.
-      If a worker's surplus reaches `max_per_worker`, that worker's deferred gradients wait for one more round.
-    * A take fails if so many workers have left that its quorum is out of reach. A deferred gradient still counts toward
-      the next round's quorum after its worker has left.
+    * ``take_grad(n, exact=True)`` takes only the first n gradients. The rest enter the next round before any deferred
+      gradient. If a worker then already has `max_per_worker` gradients in that round, its deferred gradients wait for
+      one more round.
+    * A deferred gradient counts toward the next round's quorum even after its worker has left. This matters because a
+      take fails if too few workers remain to reach its quorum.
 
     Example:
         >>> import gradquorum as gq
@@ -287,19 +291,19 @@ def as_policy(staleness: Any) -> AbstractStaleness:
     raise InvalidArgumentError(f"staleness: expected 'strict', Window(k), Weighted(...) or Defer(), got {staleness!r}")
 
 
-def to_words(staleness: Staleness) -> tuple[str | float | None, ...]:
+def serialize_policy(staleness: Staleness) -> tuple[str | float | None, ...]:
     """Serialize a policy to plain values that can be sent to another process.
 
     Raises:
         InvalidArgumentError: the policy has a custom weight function, which cannot be sent.
     """
     policy = as_policy(staleness)
-    if any(callable(word) for word in policy._words):
+    if any(callable(setting) for setting in policy._settings):
         raise InvalidArgumentError(
             f"staleness: expected a policy that can be sent to another process, got {policy!r}; "
             "use 'inverse' or 'exponential', or a local accumulator"
         )
-    return type(policy).__name__, *policy._words
+    return type(policy).__name__, *policy._settings
 
 
 def to_settings(policy: AbstractStaleness) -> dict[str, Any]:
@@ -309,7 +313,7 @@ def to_settings(policy: AbstractStaleness) -> dict[str, Any]:
     """
     if not isinstance(policy, Weighted):
         return {"policy": type(policy).__name__, **({"max_lag": policy.max_lag} if isinstance(policy, Window) else {})}
-    weight, decay, max_lag = policy._words
+    weight, decay, max_lag = policy._settings
     settings = {"weight": weight} if isinstance(weight, str) else {"function": _name_of(weight)}
     if settings.get("weight") == "exponential":
         settings["decay"] = decay
@@ -318,18 +322,18 @@ def to_settings(policy: AbstractStaleness) -> dict[str, Any]:
     return {"policy": "Weighted", **settings}
 
 
-def from_words(words: Sequence[Any]) -> Staleness:
-    """Deserialize the result of `to_words`.
+def deserialize_policy(settings: Sequence[Any]) -> Staleness:
+    """Deserialize the result of `serialize_policy`.
 
     Raises:
         InvalidArgumentError: there is no such policy.
     """
     kinds = {"_Strict": _strict, "Window": Window, "Weighted": _weighted, "Defer": Defer}
     try:
-        policy: Staleness = kinds[words[0]](*words[1:])  # type: ignore[operator]
+        policy: Staleness = kinds[settings[0]](*settings[1:])  # type: ignore[operator]
         return policy
     except (KeyError, IndexError, TypeError) as error:
-        raise InvalidArgumentError(f"staleness: expected a serialized policy, got {words!r}") from error
+        raise InvalidArgumentError(f"staleness: expected a serialized policy, got {settings!r}") from error
 
 
 def _strict() -> Literal["strict"]:

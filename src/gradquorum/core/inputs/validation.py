@@ -34,9 +34,10 @@ _INT64 = np.dtype(np.int64)
 _SURELY_FITS = 2**55
 """An array with this many elements has fewer than 2**63 bytes, even in the widest dtype."""
 _MAX_EMPTY_ROW_DIMS = 2**24
-"""The limit on the product of a row's nonzero dims, if another dim is 0.
+"""For a row shape that contains a 0, the limit on the product of the nonzero dims.
 
-NumPy applies its size limit to the nonzero dims even of an empty array. The mean of many gradients must fit that limit.
+NumPy limits the product of an array's nonzero dims, even if the array is empty. That product includes the number of
+rows, and a mean can have far more rows than one gradient. So our limit is far below NumPy's.
 """
 
 _ONE_ELEMENT_PER_ROW = "; values needs one row per id, so for rows of one element, pass values[:, None]"
@@ -55,7 +56,7 @@ class CheckedSparse(NamedTuple):
     """The shape of a row, or None for an empty gradient, which matches any row shape."""
     borrowed: bool
     """Whether `values` is the caller's memory."""
-    late_error: str | None = None
+    shape_error: str | None = None
     """A shape error for the accumulator to raise later.
 
     The accumulator first checks for a mismatch with its earlier gradients, because TensorFlow reports that first.
@@ -67,7 +68,7 @@ class CheckedDense(NamedTuple):
 
     value: NDArray[Any] | None
     borrowed: bool = False
-    late_error: str | None = None
+    shape_error: str | None = None
 
     @property
     def row_shape(self) -> tuple[int, ...] | None:
@@ -90,13 +91,13 @@ def empty_sparse(spec: SparseSpec) -> CheckedSparse:
 
 
 def without_weighted(members: Iterable[SparseSpec | DenseSpec], gradients: CheckedGradient) -> CheckedGradient:
-    """Return a gradient with an empty part for each member that uses a weighted mean.
+    """Return the gradient with an empty part for each member whose reduction type is "MEAN_BY_WEIGHT".
 
-    Call this if the worker gave the gradient the weight 0. Multiplying the parts by 0 instead would keep their NaNs.
-    Also, if all weights in a round were 0, the mean would divide by 0.
+    Call this if the worker passed ``weight=0`` to `apply_grad`. Multiplying the parts by 0 is not enough: NaNs would
+    remain, and the mean would divide by 0 if all weights in the round were 0.
     """
     return [
-        _emptied(part) if spec.reduction_type == "MEAN_BY_WEIGHT" and part.late_error is None else part
+        _emptied(part) if spec.reduction_type == "MEAN_BY_WEIGHT" and part.shape_error is None else part
         for spec, part in zip(members, gradients, strict=True)
     ]
 
@@ -121,7 +122,7 @@ def check_sparse(
         local_step: the step, as the caller passed it.
 
     Raises:
-        InvalidArgumentError: a check failed. A wrong row shape does not raise here, but sets `late_error`.
+        InvalidArgumentError: a check failed. A wrong row shape does not raise here, but sets `shape_error`.
     """
     try:
         array, borrowed = as_values(f"{where}grad_values", values, spec.dtype)  # check 1
@@ -131,7 +132,8 @@ def check_sparse(
         check_order(where, indices, values, spec.dtype)
         raise
     if ids.ndim != 1:  # check 3
-        # Guess whether the caller passed the ids as `values`. If `array` is a copy, it may come from a list of ints.
+        # Guess whether the caller passed the ids as `values`. The dtype of `array` does not settle that, because
+        # `as_values` converts a list of ints to the member's dtype. After a conversion, `borrowed` is False.
         may_be_ids = spec.dtype.kind == "i" or not borrowed
         is_swapped = may_be_ids and ids.ndim > 1 and array.shape == ids.shape[:1] and len(spec.shape) != 1
         hint = _SWAPPED if is_swapped else _SEVERAL_DIMS if array.ndim >= ids.ndim > 1 else ""

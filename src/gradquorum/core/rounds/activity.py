@@ -1,9 +1,9 @@
 """The counters and timestamps that an accumulator records for monitoring. `stats.py` computes statistics from them.
 
-The accumulator's state machine, `Round`, records every gradient and every *take* (a `take_grad` call) here. That must
-be cheap, so recording only reads the clock and appends. `Round` changes its own state first and records afterwards, so
-Ctrl-C in between can lose one record, but never a gradient. All timestamps come from the monotonic clock of the process
-that hosts the accumulator.
+The class `AccumulatorState` holds an accumulator's state across all steps. It records every gradient and every *take*
+(a `take_grad` call) in an `Activity`. To stay cheap, `Activity` only reads the clock and appends. `AccumulatorState`
+changes its own state first and records afterwards, so Ctrl-C in between can lose one record, but never a gradient. All
+timestamps come from the monotonic clock of the process that hosts the accumulator.
 
 The *global step* is the accumulator's step counter. To *publish* a step is to tell the workers that the parameters of
 that step are ready.
@@ -34,7 +34,10 @@ _MAX_TAKES = 2 * RECENT_STEPS
 _NO_COUNTS = {status.value: 0 for status in STATUSES}
 
 Event = tuple[float | None, float, str]
-"""One gradient's record: its step's start time (None if forgotten), its arrival time, and its `ApplyStatus` value."""
+"""One gradient's record: the start time of its step, its arrival time, and its `ApplyStatus` value.
+
+The start time is None unless the gradient was computed for a recent step.
+"""
 
 
 class TakeTimes(Struct, array_like=True, gc=False):
@@ -56,7 +59,14 @@ class TakeTimes(Struct, array_like=True, gc=False):
 
 
 class Totals(Struct, array_like=True, frozen=True, gc=False):
-    """A count of takes, and the seconds spent waiting for a quorum, averaging (`merge`) and updating parameters."""
+    """Sums over a number of takes.
+
+    Attributes:
+        num_takes: the number of takes.
+        wait: the seconds spent waiting for a quorum.
+        merge: the seconds spent averaging gradients.
+        update: the seconds spent updating parameters.
+    """
 
     num_takes: int = 0
     wait: float = 0.0
@@ -79,7 +89,7 @@ class WorkerRecord(Struct, array_like=True, gc=False):
     """A copy of one worker's history."""
 
     name: bytes
-    """The worker's name, encoded by `to_worker`."""
+    """The worker's name (an int or a string), encoded as bytes."""
     counts: dict[str, int]
     """The number of gradients by `ApplyStatus` value, such as "stale"."""
     joined: float | None
@@ -122,7 +132,7 @@ class _History:
 
 
 class Activity:
-    """The activity of one `Round`, recorded in bounded memory. It is guarded by that `Round`'s lock.
+    """The activity of one `AccumulatorState`, recorded in bounded memory. The accumulator's lock guards it.
 
     A step's start time is first set when the global step advances to that step. If the step is published later, the
     time of publication becomes its start time.
@@ -144,9 +154,9 @@ class Activity:
         self._takes: list[TakeTimes] = []
         """The recent takes, oldest first."""
         self._older = Totals()
-        """The totals of the older takes. Summing them in batches is cheaper than summing in each take."""
+        """The totals of the takes that have left `_takes`. They are added to the totals in batches, for speed."""
         self._expired_seconds = 0.0
-        """The total wait of the takes that timed out since the last quorum. The next successful take includes it."""
+        """The total wait of the takes that timed out since the last quorum. It is added to the next take's wait."""
 
     # Workers
 
@@ -165,7 +175,7 @@ class Activity:
             history = self._histories[worker]
         except KeyError:
             history = self._add(worker)
-        if lag is None:  # Assume that the gradient is for the step after the worker's previous gradient.
+        if lag is None:  # Assume that the gradient is for the step that follows the worker's last submission.
             lag = 0 if worker is None or history.step is None else max(step - history.step - 1, 0)
         history.step = step
         value, local_step = status._value_, step - lag  # `status.value` and `hash(status)` are both slow.
@@ -192,7 +202,7 @@ class Activity:
         self._expired_seconds += monotonic() - called
 
     def detached(self, step: int, called: float, num_initial: int) -> TakeTimes:
-        """Record that a take reached its quorum in `step`. The next step starts with `num_initial` gradients."""
+        """Record that a take reached its quorum in `step`. The next round starts with `num_initial` gradients."""
         now, takes, following = monotonic(), self._takes, step + 1
         times = TakeTimes(step, called - self._expired_seconds, now)
         self._expired_seconds = 0.0
@@ -213,7 +223,10 @@ class Activity:
                 times.published = now
 
     def updated(self, step: int) -> None:
-        """Record the end of a parameter update. On Ray, `step` may be published before that update has finished."""
+        """Record that the parameter update for `step` has finished, by moving the step's time of publication to now.
+
+        Only Ray needs this. It publishes a step early, and makes the workers' reads wait until the update finishes.
+        """
         now, times = monotonic(), self._takes[-1] if self._takes else None
         if times is not None and times.published is not None and step == times.step + 1:
             times.published, self._starts[step % RECENT_STEPS] = now, (step, now)
@@ -224,15 +237,15 @@ class Activity:
         if self.arrivals is not None:
             self.arrivals.restart(step, num_initial)
 
-    def copy(self, members: dict[Worker, bool], is_waiting: bool) -> Recording:
-        """Return a copy of all records. `members` maps each worker to True, or to False if the worker has left."""
+    def copy(self, is_live: dict[Worker, bool], is_waiting: bool) -> Recording:
+        """Return a copy of all records. `is_live` maps each worker to True, or to False if the worker has left."""
         counts, workers = self._evicted_counts.copy(), []
         for name, history in self._histories.copy().items():
             if name is None:
                 counts = {value: count + history.counts[value] for value, count in counts.items()}
             else:
                 copies = history.counts.copy(), history.joined, list(history.events)
-                workers.append(WorkerRecord(to_worker(name), *copies, members.get(name, False)))
+                workers.append(WorkerRecord(to_worker(name), *copies, is_live.get(name, False)))
         starts = [start for _, start in self._starts]
         older, takes = self._older, [replace(times) for times in self._takes.copy()]
         return Recording(monotonic(), is_waiting, counts, workers, starts, takes[-RECENT_STEPS:], older.plus(takes))

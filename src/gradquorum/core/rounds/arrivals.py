@@ -4,7 +4,8 @@ A *round* is the gradients of one step. A stale gradient is recorded in the roun
 times are measured from the moment when the previous round reached its quorum. So they include the time needed to
 average the previous round and update the parameters.
 
-An accumulator can be set to carry late or surplus gradients over to the next round. Such a gradient arrives at time 0.
+Depending on its options, an accumulator carries stale or surplus gradients over to the next round. They count in the
+next round with an arrival time of 0.
 
 For one recorded round, let ``T(1) <= T(2) <= ... <= T(m)`` be the arrival times of its m gradients. A quorum of N would
 have waited ``T(N)``, and all later gradients would have been late. This assumes that the workers would have behaved the
@@ -110,11 +111,13 @@ class ArrivalReport(NamedTuple):
     """The statistics for each quorum size, from 1 up to the number of gradients in the largest round."""
 
     def suggest_num_required(self, *, gain: float = 1.0) -> int:
-        """Return the quorum with the most progress per second: the N that maximizes ``N ** gain / mean_wait(N)``.
+        """Return the quorum with the fastest training progress: the N that maximizes ``N ** gain / mean_wait(N)``.
 
-        While recording, set the quorum to the number of workers. With a smaller quorum, slow workers fall behind, and
-        that makes the larger quorums look slower than they are. Only quorums that at least half of the rounds reached
-        are considered, since the wait for the others is unknown. Ties go to the largest quorum.
+        Record the arrival times with the accumulator's `observe_arrivals` method, and use a quorum of all workers while
+        recording. With a smaller quorum, slow workers fall behind, so large quorums look slower than they are.
+
+        N is considered only if at least half of the rounds received N or more gradients, because a round with fewer
+        does not show how long the wait would have been. Ties go to the largest quorum.
 
         Args:
             gain: how much a round benefits from more gradients, above 0 and at most 1. With 1, twice the gradients

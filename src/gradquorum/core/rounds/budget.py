@@ -50,14 +50,14 @@ class Budget:
             num_bytes: the bytes that the gradient needs.
             held_bytes: the bytes that the accumulator holds.
             deadline: the deadline of the apply.
-            stuck: the reason why no take can free memory, or None if a take can.
+            stuck: the reason why `take_grad` cannot free any memory, or None if waiting may help.
 
         Raises:
             ResourceExhaustedError: `on_full` is not "block", or no take can free enough memory.
             DeadlineExceededError: the deadline has passed.
         """
         assert self._max_bytes is not None
-        why = why_refused(num_bytes, self._max_bytes, block=self._block, stuck=stuck)
+        why = rejection_reason(num_bytes, self._max_bytes, block=self._block, stuck=stuck)
         usage = f"{held_bytes} of max_bytes={self._max_bytes} bytes are held"
         check_may_wait(why, deadline, usage, needed_bytes=num_bytes, held_bytes=held_bytes, max_bytes=self._max_bytes)
         return self.add_waiter(handle)
@@ -67,7 +67,7 @@ class Budget:
         return join_queue(self._line, handle)
 
     def end_wait(self, deadline: Deadline) -> None:
-        """Make the apply that has this deadline time out now."""
+        """Expire the deadline of a waiting apply, so that the apply times out now."""
         with self._lock:
             deadline.at = 0.0
             self.notify_waiters()
@@ -81,7 +81,7 @@ class Budget:
         wait_in_queue(waiter, self._line, self._lock, deadline)
 
 
-def why_refused(num_bytes: int, max_bytes: int, *, block: bool, stuck: str | None = None) -> str | None:
+def rejection_reason(num_bytes: int, max_bytes: int, *, block: bool, stuck: str | None = None) -> str | None:
     """Return why a gradient that does not fit must fail instead of waiting, or None if it may wait.
 
     `stuck` is the reason why no take can free memory, or None.
@@ -99,7 +99,7 @@ def check_may_wait(
     """Raise unless a gradient that does not fit may keep waiting. `usage` describes how full the budget is.
 
     Raises:
-        ResourceExhaustedError: `why`, a result of `why_refused`, is not None.
+        ResourceExhaustedError: `why`, a result of `rejection_reason`, is not None.
         DeadlineExceededError: the deadline has passed.
     """
     figures = f"{usage} and the gradient needs {needed_bytes}"

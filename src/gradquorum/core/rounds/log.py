@@ -1,8 +1,8 @@
 """`Log`, the list in which an accumulator collects the gradients of one step.
 
-The accumulator's state machine, `Round`, appends each accepted gradient to a log. Once a quorum has arrived, it hands
-the log to a `take_grad` call and starts a new log. With ``staleness=Defer()``, stale gradients are not dropped: a
-second log keeps them for the next step.
+The accumulator's state machine, `AccumulatorState`, appends each accepted gradient to a log. Once a quorum has arrived,
+it hands the log to a `take_grad` call and starts a new log. If the accumulator was created with ``staleness=Defer()``,
+stale gradients are not dropped: a second log keeps them for the next step.
 """
 
 from __future__ import annotations
@@ -13,7 +13,9 @@ from gradquorum.core.rounds.records import Contribution, RowShapes, conflict, me
 
 
 class Log:
-    """Gradients in the order in which they will be summed. While `Round` fills a log, `Round`'s lock guards it.
+    """Gradients in the order in which they will be summed.
+
+    The lock of `AccumulatorState` guards a log while the log is being filled.
 
     Attributes:
         contributions: the entries. Each is one gradient, except that the first may be the sum of the oldest gradients,
@@ -22,8 +24,8 @@ class Log:
         num_bytes: the memory that the contributions keep alive.
         row_shapes: the shape of a row for each parameter, or None while it is unknown. All contributions agree on it.
         by_worker: the number of gradients from each worker that gave its name.
-        num_from_departed: the number of gradients from workers that have since closed or died. `membership.py` caches
-            the number here. It is None until first needed.
+        num_from_departed: the number of gradients from workers that have since left, or None if not computed yet.
+            `membership.py` maintains this count.
     """
 
     __slots__ = ("by_worker", "contributions", "num_bytes", "num_from_departed", "num_gradients", "row_shapes")
@@ -48,7 +50,8 @@ class Log:
     def append(self, gradient: Contribution) -> None:
         """Append a gradient to a new log that is not in use yet.
 
-        Do not call this on a log that is in use, because Ctrl-C could leave the log half updated.
+        Ctrl-C could interrupt this method and leave the log half updated. So `AccumulatorState` does not call it on a
+        log that is in use. It updates the attributes directly, with statements that Ctrl-C cannot interrupt.
         """
         self.contributions.append(gradient)
         self.num_gradients += 1

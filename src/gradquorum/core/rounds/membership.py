@@ -1,14 +1,17 @@
 """The accumulator's workers, and how many more gradients they can add.
 
-A worker is *live* from when it joins until it leaves. The accumulator's state machine, `Round`, uses this module to
-fail a `take_grad` call whose quorum the live workers can no longer reach.
+A worker is *live* from when it joins until it leaves. The accumulator's state machine, `AccumulatorState`, uses this
+module to fail a `take_grad` call if the live workers can no longer reach its quorum. That check needs two of the
+accumulator's options. `expected_workers` is how many workers will join, and `max_per_worker` is how many gradients each
+may add per step.
 
-A `Log` is a list of gradients. The argument `log` holds those of the current step, and `deferred` holds late gradients
-that are kept for the next step. A log's `num_from_departed` caches how many of its gradients came from workers that
-have left. None means that they must be counted again.
+Several methods take two lists of gradients, of type `Log`. `log` holds the gradients of the current step. `deferred`
+holds the stale gradients that the option ``staleness=Defer()`` keeps for the next step instead of dropping them. A
+log's `num_from_departed` caches how many of its gradients came from workers that have left. None means that the count
+must be recomputed.
 
-The statements after ``# Commit.`` call no function. In code without loops, Python handles Ctrl-C only at calls, so
-Ctrl-C cannot leave these statements half done.
+Python handles Ctrl-C only at function calls and in loops. The statements after ``# Commit.`` contain neither, so Ctrl-C
+cannot leave them half done.
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ class Membership:
     """The workers that have joined, and which of them are still live.
 
     Each join or leave updates `num_from_departed` in `log` and `deferred`, so that `max_gradients` need not recount.
-    All state is guarded by the `Round`'s lock.
+    All state is guarded by the `AccumulatorState`'s lock.
     """
 
     def __init__(self, expected_workers: int | None, max_per_worker: int | None) -> None:
@@ -66,9 +69,9 @@ class Membership:
         if deferred.num_from_departed is not None and worker in deferred.by_worker:
             deferred.num_from_departed -= change * deferred.by_worker[worker]
 
-    def replace(self, members: dict[Worker, bool], log: Log, deferred: Log) -> None:
-        """Replace all workers. `members` maps each new worker to whether it is live."""
-        live, num_live = dict(members), sum(members.values())
+    def replace(self, workers: dict[Worker, bool], log: Log, deferred: Log) -> None:
+        """Replace all workers. `workers` maps each new worker to whether it is live."""
+        live, num_live = dict(workers), sum(workers.values())
         # Commit.
         self._version += 1
         self._live, self.num_live = live, num_live
@@ -97,7 +100,9 @@ class Membership:
         return ", ".join(words) or "nobody"
 
     def max_gradients(self, log: Log) -> int | None:
-        """Return how many gradients a log would hold if every live worker had `max_per_worker` gradients in it.
+        """Return the most gradients that `log` can end up with, unless another worker joins.
+
+        This is `max_per_worker` for each live worker, plus the log's gradients from workers that have left.
 
         Returns:
             None if there is no bound: an expected worker has not joined yet, or `expected_workers` or `max_per_worker`

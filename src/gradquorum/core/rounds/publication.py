@@ -4,7 +4,8 @@ The accumulator's step counter advances as soon as a quorum is reached, before t
 counter cannot tell workers when the new parameters are ready. Instead, the process that updates the parameters
 *publishes* the step after the update, and workers wait for that.
 
-A *handle* identifies the accumulator object on which a call was made. Closing the object cancels the call.
+Several Python objects can share one accumulator. A *handle* identifies one of these objects. Closing an object cancels
+the waits that were started through it.
 """
 
 from __future__ import annotations
@@ -29,9 +30,9 @@ _CANCELLED = "wait_published was cancelled"
 
 
 class Publication:
-    """The published step of one accumulator. It shares the lock of `Round`, the accumulator's state machine.
+    """The published step of one accumulator. It shares the lock of `AccumulatorState`, the accumulator's state machine.
 
-    Guarded by ``_lock``: ``step`` (which may be read without the lock) and ``_line``, the queue of waiters.
+    ``_lock`` guards ``_line``, the queue of waiters, and writes to ``step``. Reading ``step`` needs no lock.
     """
 
     def __init__(self, lock: AnyLock) -> None:

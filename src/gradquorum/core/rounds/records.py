@@ -1,4 +1,4 @@
-"""The arguments and results of `Round`, the accumulator's state machine.
+"""The arguments and results of `AccumulatorState`, the accumulator's state machine.
 
 A *round* is the gradients of one step. The current, or *open*, round collects them in a list, the *log*. At the quorum,
 the round is *detached*: it stops collecting. A `take_grad` call then merges the gradients into their mean or sum. The
@@ -58,9 +58,10 @@ def check_row_shapes(row_shapes: RowShapes, offered: RowShapes) -> None:
 
 
 class LagConflict(Exception):
-    """A gradient was scaled by the wrong factor, because the accumulator's step changed in the meantime.
+    """The accumulator's step changed after a gradient was scaled, so the scale factor is wrong.
 
-    The factor depends on `lag`, the number of steps that the gradient is late. The caller scales it again and retries.
+    With ``staleness=gq.Weighted(...)``, a gradient is scaled down by a factor that depends on `lag`, the number of
+    steps that it is late. The caller must scale the original gradient for the new `lag`, and retry.
     """
 
     def __init__(self, lag: int) -> None:
@@ -77,13 +78,13 @@ CONTRIBUTION_BYTES = 1 << 10
 
 
 class ApplyOptions(Struct, frozen=True, eq=False, gc=False):
-    """The validated options of one `apply_grad` call. `lend` means ``copy=False``."""
+    """The validated options of one `apply_grad` call. `zero_copy` means ``copy=False``."""
 
     local_step: int | None
     worker: int | str | None = None
     sequence: int | None = None
     weight: float = 1.0
-    lend: bool = False
+    zero_copy: bool = False
     timeout: float | None = None
 
 
@@ -99,12 +100,12 @@ class Contribution(Struct, eq=False, weakref=True):
         row_shapes: the row shape of each member's block.
         num_bytes: the memory that the blocks keep alive.
         finite: False if the gradient was checked and contains a NaN or an infinity.
-        lent: whether a block borrows one of the caller's arrays.
+        is_zero_copy: whether a block borrows one of the caller's arrays.
         num_gradients: 1, or the number of gradients in the sum.
         worker: the name of the worker that submitted the gradient, or None if it gave no name.
         sequence: the worker's own number for the gradient, or None. It is used to detect duplicates.
         lag: how many steps late the gradient was. It is 0 unless late gradients are scaled down (`gq.Weighted`).
-        vanishes: whether the weight of this late gradient has underflowed to 0, which makes the gradient stale.
+        vanishes: whether the scale factor of a late gradient has underflowed to 0. Such a gradient is dropped as stale.
     """
 
     blocks: tuple[Any, ...]
@@ -113,7 +114,7 @@ class Contribution(Struct, eq=False, weakref=True):
     worker: int | str | None = None
     sequence: int | None = None
     finite: bool = True
-    lent: bool = False
+    is_zero_copy: bool = False
     num_gradients: int = 1
     lag: int = 0
     vanishes: bool = False
@@ -130,8 +131,8 @@ class Batch(Struct, eq=False):
         step: the global step before the round was detached.
         serial: a number that increases from round to round. Lower numbers are delivered first.
         workers: the named workers that contributed, each listed once.
-        kept: the results merged so far, by member index, for the retry of a failed merge. It is used only after
-            `RoundHost.low_memory`, which makes a merge free its input.
+        kept: the results merged so far, by member index. It is used only if merges are set to save memory by freeing
+            the gradients as they sum them. If such a merge fails, the retry continues from these results.
     """
 
     contributions: list[Contribution]
@@ -168,10 +169,10 @@ class Merged(Struct, frozen=True, eq=False):
 
 
 class Prefix(Struct, eq=False, weakref=True):
-    """The oldest entries of a log, while one thread is *compacting* them: replacing them by their sum, to save memory.
+    """The oldest entries of a log, which a thread is replacing by their sum to save memory. This is *compaction*.
 
-    `Round` holds only a weak reference to this object. If an exception interrupts the thread, the object is freed, and
-    another compaction can start.
+    Only one compaction runs at a time. `AccumulatorState` holds only a weak reference to this object. If an exception
+    interrupts the thread, the object is thus freed, and another compaction can start.
     """
 
     contributions: list[Contribution]
@@ -182,9 +183,10 @@ class Prefix(Struct, eq=False, weakref=True):
 
 
 class WaitStats(NamedTuple):
-    """The values for the progress message that `take_grad` logs in a long wait. `have` counts the gradients."""
+    """The values for the progress message that `take_grad` logs in a long wait."""
 
     have: int
+    """The number of gradients collected so far."""
     step: int
     num_stale: int
 
@@ -194,7 +196,7 @@ class Overview(NamedTuple):
 
     step: int
     published_step: int
-    """The step of the parameters that workers can read now."""
+    """The step whose model parameters have been announced to the workers as ready to read."""
     num_gradients: int
     """The number of gradients in the open round."""
     num_required: int | None
@@ -205,9 +207,12 @@ class Overview(NamedTuple):
     num_taken_ever: int
     """The total number of gradients in all taken rounds."""
     num_undelivered: int
-    """The number of detached rounds that wait for the next `take_grad` call. Rounds being merged do not count."""
+    """The number of detached rounds that wait for the next `take_grad` call. Rounds being merged do not count.
+
+    Such a round is left by a call that failed or was interrupted, or is restored from a checkpoint.
+    """
     num_bytes: int
-    """The memory of all undelivered gradients."""
+    """The memory of all gradients that the accumulator holds, including those of the open round."""
     workers: tuple[int | str, ...]
     """The *live* workers, which have joined and have not left."""
     missing: tuple[int | str, ...]
@@ -215,7 +220,7 @@ class Overview(NamedTuple):
 
 
 class Snapshot(NamedTuple):
-    """The complete state of a `Round` at one moment, except for its blocked calls."""
+    """The complete state of an `AccumulatorState` at one moment, except for its blocked calls."""
 
     step: int
     published_step: int
@@ -226,10 +231,10 @@ class Snapshot(NamedTuple):
     accepted: dict[int | str, int]
     """The number of gradients in `log` from each named worker."""
     deferred: tuple[Contribution, ...]
-    """The late gradients that are kept for the next round."""
+    """The stale gradients that ``staleness=gq.Defer()`` keeps for the next round instead of dropping them."""
     undelivered: list[Batch]
     """The rounds that are detached but not delivered, oldest first."""
     marks: dict[int | str, Marks]
     """The sequence numbers recently seen from each worker, which identify duplicate gradients."""
-    members: dict[int | str, bool]
-    """Each worker that ever joined, and whether it is live. These `members` are workers, not parameters."""
+    workers: dict[int | str, bool]
+    """Each worker that ever joined, and whether it is live."""

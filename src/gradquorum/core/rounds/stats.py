@@ -20,18 +20,21 @@ from gradquorum.core.values.text import from_worker, worker_label
 _SILENT_SECONDS = 1.0
 """A worker must be overdue by more than this to count as hung (`is_silent`), because every worker has short pauses."""
 _MAX_NAME = 40
-"""The most characters of a worker's name that a table shows."""
+"""The most characters of a worker's name that the printed statistics show."""
 
 
 @dataclass(frozen=True)
 class WorkerStats:
-    """The statistics of one named worker.
+    """The statistics of one worker that has a name.
 
-    The *delay* of a gradient is the time from the start of its step to its arrival. A step starts when it is published.
-    A step that is never published starts when the accumulator advances to it.
+    The *delay* of a gradient is the time from the start of its step to its arrival. A step starts when the chief
+    publishes it. If the chief does not publish, a step starts when the accumulator advances to it.
 
-    A gradient's step is the `local_step` passed to `apply_grad`, or else the first step that began after the worker's
-    previous gradient. If the step is over 128 steps old, the delay starts at the previous gradient's arrival.
+    A worker states its gradient's step in the `local_step` argument of `apply_grad`. If that argument is None, we
+    assume the first step that began after the worker's previous gradient.
+
+    Only the last 128 start times are kept. For an older step, the delay is the time since the worker's previous
+    gradient.
 
     Attributes:
         name: the worker's name.
@@ -41,8 +44,9 @@ class WorkerStats:
         median_delay: the median delay of its last 64 gradients, in seconds; None if there are no gradients.
         p95_delay: the 95th percentile of the same delays.
         last_heard: the seconds since its last gradient; None if it has sent none.
-        overdue: the seconds since its next gradient became due; 0 unless `is_live`. Each new step makes a gradient
-            due. The value grows only while a take is waiting or other workers are sending.
+        overdue: the seconds for which its next gradient has been due; 0 if the worker has left. A gradient is due as
+            soon as a new step starts. The value stops growing while training is paused, that is, while no `take_grad`
+            call is waiting and no worker is sending.
         is_live: False if the worker has left the accumulator, for example by calling `leave`.
     """
 
@@ -71,8 +75,9 @@ class Stats:
         stale: the number of gradients that were dropped as stale.
         duplicate: the number of gradients that were ignored because they had already been received.
         skipped: the number of gradients that were dropped because they contained a NaN or an infinity.
-        refused: the number of gradients that were dropped because their worker had reached `max_per_worker`.
-        deferred: the number of late gradients that were kept for the next step.
+        refused: the number of gradients that were dropped because their worker already had `max_per_worker` gradients
+            in the round.
+        deferred: the number of gradients for an earlier step that were kept for the next round instead of dropped.
         num_takes: the number of takes that reached their quorum.
         wait_seconds: the total time that these takes waited for their quorum.
         merge_seconds: the total time from reaching a quorum to returning the result, including its transfer.
@@ -129,7 +134,10 @@ class Gradient(NamedTuple):
 
 
 def gradients_of(worker: WorkerRecord) -> Iterator[Gradient]:
-    """Yield a worker's recent gradients with a known delay, oldest first. No delay starts before the worker joined."""
+    """Yield a worker's recent gradients with a known delay, oldest first.
+
+    If the worker joined in the middle of a step, the delay is measured from the time at which it joined.
+    """
     previous = worker.joined if sum(worker.counts.values()) == len(worker.events) else None
     for start, arrival, status in worker.events:
         start = previous if start is None else start
@@ -148,13 +156,13 @@ def due_since(worker: WorkerRecord, starts: Sequence[float]) -> float | None:
         return worker.joined
     last = worker.events[-1][1]
     place = bisect_right(starts, last)
-    if place == 0 or worker.events[-1][2] == "stale":  # A newer step had begun before that gradient arrived.
+    if place == 0 or worker.events[-1][2] == "stale":  # The worker was already behind when it last sent.
         return last
     return starts[place] if place < len(starts) else None
 
 
 def last_activity(recording: Recording) -> float:
-    """Return the current time if a take is waiting, else the last arrival from a named worker, else 0."""
+    """Return when a named worker last sent a gradient, or 0 if none has. If a take waits, return the current time."""
     if recording.is_waiting:
         return recording.now
     return max((worker.events[-1][1] for worker in recording.workers if worker.events), default=0.0)
@@ -232,7 +240,7 @@ def duration(seconds: float | None) -> str:
 
 
 def short_label(worker: int | str) -> str:
-    """Return a worker's label, with its middle elided if it is too long for a table."""
+    """Return a worker's label, with its middle elided if it is too long for the printed statistics."""
     label, half = worker_label(worker), _MAX_NAME // 2 - 1
     return label if len(label) <= _MAX_NAME else f"{label[:half]}...{label[-half + 1 :]}"
 

@@ -3,10 +3,11 @@
 Each blocked call puts its own `Waiter` into a queue. Another call later stores a result or an error in the waiter, and
 wakes the blocked call. A *take* is a `take_grad` call.
 
-The class `Round` holds an accumulator's state. "The lock" below is the lock that guards this state.
+The class `AccumulatorState` holds an accumulator's state. The *state lock* is the lock that guards it.
 
-Ctrl-C can interrupt Python only at a function call or between two iterations of a loop. The assignments after a
-``# Commit.`` comment have neither between them, so Ctrl-C cannot leave them half done.
+Ctrl-C can interrupt Python only at a function call or between two iterations of a loop. A ``# Commit.`` comment
+marks a series of statements that Ctrl-C cannot leave half done. The series has no loop, and can call a function only in
+its last statement.
 """
 
 from __future__ import annotations
@@ -30,28 +31,31 @@ _SIGNAL_POLL_SECONDS = 0.5
 
 
 class Handle:
-    """The identity of one open accumulator object. Several handles can share one `Round`."""
+    """Identifies the accumulator object that makes a call. Several such objects can share one `AccumulatorState`."""
 
     __slots__ = ("__weakref__", "closed")
 
     def __init__(self) -> None:
         self.closed = False
-        """Whether the handle is closed. Guarded by the `Round`'s lock."""
+        """Whether the handle is closed. Guarded by the state lock."""
 
 
 class Waiter(Struct, eq=False):
-    """One blocked call. It is woken at most once, under the lock. If it times out, it removes itself from its queue."""
+    """One blocked call. It is woken at most once, under the state lock. If it times out, it leaves its queue."""
 
     handle: Handle
     wake: Callable[[], Any] | None = None
-    """A function that wakes the caller without running Python code, or None if the caller is not blocked."""
+    """A function that wakes the caller, or None if the caller is not blocked.
+
+    If Ctrl-C can interrupt the waking thread, the function must run no Python code. Otherwise the wakeup could be lost.
+    """
     error: BaseException | None = None
-    """The error that ended the wait. Guarded by the `Round`'s lock until the waiter is woken."""
+    """The error that ended the wait. Guarded by the state lock until the waiter is woken."""
     _gate: Any = None
-    """The lock that `wake` releases, if `prepare_to_wait` was called."""
+    """The lock on which `wait` blocks. It is None until `prepare_to_wait` is called."""
 
     def prepare_to_wait(self) -> None:
-        """Create the lock on which `wait` blocks, and set `wake` to release it. The caller holds the `Round`'s lock."""
+        """Create `_gate`, and set `wake` to release it. The caller holds the state lock."""
         gate = threading.Lock()  # noqa: TID251  # It is harmless if Ctrl-C leaves this lock held.
         gate.acquire()
         wake = gate.release
@@ -89,11 +93,11 @@ class Ticket(Waiter, eq=False, kw_only=True):
     exact: bool
     """Whether to take only `num_required` gradients, even if more have arrived."""
     batch: Batch | None = None
-    """The gradients that the take will average. Guarded by the `Round`'s lock until the waiter is woken."""
+    """The gradients that the take will average. Guarded by the state lock until the waiter is woken."""
     called: float = field(default_factory=monotonic)
     """The time at which the take was called."""
     times: TakeTimes | None = None
-    """The take's timestamps, or None if this take has not advanced the step. Guarded by the `Round`'s lock."""
+    """The take's timestamps, set when the take ends a step, and otherwise None. Guarded by the state lock."""
 
     @property
     def decided(self) -> bool:
@@ -108,7 +112,7 @@ def describe_older_takes(queue: deque[Ticket], ticket: Ticket) -> str:
 
 
 def wake_all(queue: deque[Waiter]) -> None:
-    """Wake all waiters and empty the queue. The caller holds the lock."""
+    """Wake all waiters and empty the queue. The caller holds the state lock."""
     while queue:
         waiter = queue[0]
         del queue[0]
@@ -117,7 +121,7 @@ def wake_all(queue: deque[Waiter]) -> None:
 
 
 def join_queue(queue: deque[Waiter], handle: Handle) -> Waiter:
-    """Append a new waiter to a queue and return it. The caller holds the lock."""
+    """Append a new waiter to a queue and return it. The caller holds the state lock."""
     waiter = Waiter(handle)
     waiter.prepare_to_wait()
     queue.append(waiter)
@@ -127,7 +131,7 @@ def join_queue(queue: deque[Waiter], handle: Handle) -> Waiter:
 def leave_queue(queue: deque[Any], waiter: Waiter, error: Exception | None = None) -> bool:
     """Remove a waiter from its queue, and wake it with `error` if given. Return False if it is not queued.
 
-    The caller holds the lock.
+    The caller holds the state lock.
     """
     while waiter in queue:
         i = queue.index(waiter)
@@ -147,14 +151,14 @@ def leave_queue(queue: deque[Any], waiter: Waiter, error: Exception | None = Non
 
 
 def cancel_closed(queue: deque[Any], message: str) -> None:
-    """Cancel the waits of closed handles. The caller holds the lock."""
+    """Cancel the waits of closed handles. The caller holds the state lock."""
     for waiter in list(queue):
         if waiter.handle.closed:
             leave_queue(queue, waiter, CancelledError(message))
 
 
 def check_may_wait(lock: AnyLock) -> None:
-    """Raise if this thread holds the lock. A wait would deadlock, because waking a waiter requires the lock.
+    """Raise if this thread holds the state lock. A wait would deadlock, because waking a waiter requires that lock.
 
     Raises:
         GradQuorumError: the caller is a signal handler or finalizer that interrupted a call on the same accumulator.

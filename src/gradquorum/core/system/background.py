@@ -44,13 +44,13 @@ class Background:
     def reset(self) -> None:
         """Reset to the initial state, with no threads."""
         self.jobs: SimpleQueue[Callable[[], Any]] = SimpleQueue()
-        """The job queue. `put` is safe to call while holding a lock, and no signal handler can interrupt it."""
+        """The job queue. `put` is atomic, so it is safe to call under a lock, in a finalizer or in a signal handler."""
         self._lock = Condition()
         """The lock, notified when a timer is added. It is reentrant, because signal handlers may use this class."""
         self._num_threads = 0
         """The number of job threads. This field and all below are guarded by `_lock`."""
         self._num_idle = 0
-        self._watching = False
+        self._has_timer_thread = False
         """Whether the timer thread is running."""
         self._timers: list[tuple[float, int, Timer]] = []
         """The timers, as a heap ordered by due time."""
@@ -61,10 +61,10 @@ class Background:
     def start(self) -> None:
         """Start the threads unless they are already running.
 
-        Each new thread updates `_num_threads` or `_watching` itself, so a failed start leaves them correct.
+        Each new thread updates `_num_threads` or `_has_timer_thread` itself, so they stay correct if a start fails.
         """
         self._add_thread()
-        if not self._watching:
+        if not self._has_timer_thread:
             Daemon(self._run_timers, "timers").start()
 
     def _add_thread(self) -> None:
@@ -111,9 +111,9 @@ class Background:
 
     def _run_timers(self) -> None:
         with self._lock:
-            if self._watching:
+            if self._has_timer_thread:
                 return
-            self._watching = True
+            self._has_timer_thread = True
         while True:
             with self._lock:
                 ahead = self._timers[0][0] - monotonic() if self._timers else threading.TIMEOUT_MAX
@@ -124,7 +124,7 @@ class Background:
                 call, timer.call = timer.call, None
                 if call is None:
                     self._num_cancelled = max(0, self._num_cancelled - 1)
-            _run(call)  # Timer callbacks are internal and short.
+            _run(call)  # Timer callbacks are our own code and are short, so they can run in this thread.
             del call, timer
 
 

@@ -1,7 +1,8 @@
-"""A seqlock in a shared page. A process uses it to tell its forked children when and where it writes shared memory.
+"""A seqlock that lets forked children read shared memory safely while their parent process writes it.
 
 A seqlock is a version counter that is odd during a write. A reader checks the counter before and after it reads, and
-retries if a write overlapped. The *payload* is a few bytes with which the writer says where the data is.
+retries if a write overlapped. This seqlock also holds a *payload*: a few bytes that tell readers where to find the data
+that the lock protects.
 """
 
 from __future__ import annotations

@@ -66,8 +66,8 @@ def _observer(numbers: list[signal.Signals]) -> Iterator[Callable[[int], int]]:
     A signal does not say whether it was sent to a process or to its group. So we start an idle observer process in
     our group, which blocks the signals in `numbers`. If a signal is pending in the observer, the whole group got it.
 
-    A signal handler can interrupt another handler, and then read the answer that was meant for that handler. So the
-    answer is not a flag, but the number of the signal to forward. Each handler forwards whichever signal it reads.
+    Signal handlers query the observer over a pipe. Nested handlers can read each other's replies. So a reply is not a
+    flag, but the number of the signal to forward.
     """
     import subprocess
 
@@ -98,7 +98,7 @@ def _observer(numbers: list[signal.Signals]) -> Iterator[Callable[[int], int]]:
             observer.kill()
 
 
-def end_like(status: int) -> int:
+def propagate_exit(status: int) -> int:
     """Kill this process with the signal that killed the child. If there was no signal, return the exit status."""
     if is_windows():  # The status of a crash has its highest bit set, and `sys.exit` takes a signed number.
         return status - (1 << 32) if status >= 1 << 31 else status

@@ -9,7 +9,9 @@ import time
 from gradquorum.core.system.support import is_windows
 
 monotonic = functools.partial(time.perf_counter if is_windows() else time.monotonic)
-"""The monotonic clock. The `partial` keeps `freezegun` from patching it: on a frozen clock, no deadline would pass.
+"""The monotonic clock.
+
+The `partial` keeps the test library `freezegun` from freezing this clock. On a frozen clock, no deadline would pass.
 
 On Windows we use `perf_counter`, because `time.monotonic` ticks only every 16 ms there before Python 3.13. That is too
 coarse to order the events of a training step.

@@ -31,7 +31,7 @@ _CANNOT_SYNC = {errno.EINVAL, errno.ENOTSUP, errno.ENOSYS, errno.EBADF, errno.EA
 def open_to_read(path: str) -> IO[bytes]:
     """Open a file for reading. If it is a pipe, do not wait for a writer."""
     at_once = getattr(os, "O_NONBLOCK", 0)
-    return _when_free(path, lambda: open(path, "rb", opener=lambda name, flags: os.open(name, flags | at_once)))
+    return _retry_if_busy(path, lambda: open(path, "rb", opener=lambda name, flags: os.open(name, flags | at_once)))
 
 
 def replace(source: str | os.PathLike[str], target: str | os.PathLike[str]) -> None:
@@ -40,10 +40,10 @@ def replace(source: str | os.PathLike[str], target: str | os.PathLike[str]) -> N
     Raises:
         OSError: the rename failed. Both files are unchanged.
     """
-    _when_free(target, lambda: os.replace(source, target))
+    _retry_if_busy(target, lambda: os.replace(source, target))
 
 
-def _when_free(path: str | os.PathLike[str], use: Callable[[], R]) -> R:
+def _retry_if_busy(path: str | os.PathLike[str], use: Callable[[], R]) -> R:
     """Call `use`, and retry on Windows while another program may have the file open."""
     deadline = Deadline(_PATIENCE_SECONDS)
     while True:

@@ -2,7 +2,8 @@
 
 A worker pool keeps model parameters in shared memory, where a forked child could overwrite them. So gradquorum normally
 gives the child a copy. Copying is too slow for callers that fork often, such as PyTorch's `DataLoader`. This module
-recognizes those callers by inspecting the call stack.
+recognizes those callers by inspecting the call stack. Their children get a copy-on-write mapping instead of a large
+copy. Unlike a copy, that mapping still shows the parent's later writes, except in pages that the child has written.
 """
 
 from __future__ import annotations
@@ -34,12 +35,12 @@ def may_be_forked_child() -> bool:
     return bool(flags & _PF_FORKNOEXEC)
 
 
-def must_be_cheap() -> bool:
+def must_avoid_copies() -> bool:
     """Return whether the fork in progress comes from a data loader or `subprocess`, and so must avoid large copies."""
     return _is_called_by(*_LOADERS, "subprocess.")
 
 
-def is_loaders_worker() -> bool:
+def is_loader_worker() -> bool:
     """Return whether this process, or one of its ancestors, was forked by a data loader."""
     return _is_loaders_worker
 

@@ -69,10 +69,11 @@ class GrowingFile:
         """
         array = self._arrays.get(region)
         if array is None or len(array) < length or array.shape[1:] != row:
-            # A new mapping must fault in all its pages again, so map generously unless address space is limited. The
-            # old mapping is kept until the new one exists: if mapping fails, the table can still be read and saved.
+            # Remapping is slow, because all pages must fault in again. To make it rare, map far more than is needed,
+            # unless address space is limited.
             shape = math.ceil(max(length, 1) * (1.125 if is_address_space_limited() else 16)), *row
             array = np.ndarray(shape, dtype, self._map(region, max(math.prod(shape) * np.dtype(dtype).itemsize, 1)))
+            # Drop the old mapping only now, so that the table can still be read and saved if `_map` fails.
             self._arrays[region] = array
         return array[:length]
 
@@ -131,21 +132,24 @@ class GrowingFile:
         pages.populate(memory[start:end])
 
     def _unmap_outgrown(self, region: int, num_bytes: int) -> None:
-        """Unmap the next `num_bytes` of a region's old mapping. If no more than that remains, drop the mapping."""
+        """Unmap the next `num_bytes` of a region's old mapping.
+
+        If no more than `num_bytes` remain, drop the reference instead. The mapping ends when its last array is freed.
+        """
         rest = self._outgrown.pop(region, None)
         if rest is not None and len(rest) > num_bytes:
             pages.unpopulate(rest[:num_bytes])
             self._outgrown[region] = rest[num_bytes:]
 
     def capacity(self, region: int) -> int:
-        """Return the number of rows up to which `reserve` is a no-op for this region."""
+        """Return the number of rows that are already allocated and mapped in a region."""
         array = self._arrays.get(region)
         if array is None or not array.size:
             return 0
         return min(len(array), self._reserved.get(region, 0) // array.strides[0])
 
     def shrink(self, region: int, num_bytes: int) -> None:
-        """Release only the last `num_bytes` of a region, which is faster than `release`."""
+        """Free the last `num_bytes` of a region. Freeing a region in pieces avoids one long pause in `release`."""
         end = self._reserved.get(region, 0) - num_bytes
         if end <= 0:
             self.release(region)
@@ -154,7 +158,10 @@ class GrowingFile:
             pages.punch_hole(self._descriptor, (region + 1) * _REGION_BYTES + end, _REGION_BYTES - end)
 
     def release(self, region: int) -> None:
-        """Free a region's memory. The region then reads as zeros in all processes. This call allocates no memory."""
+        """Free a region's memory. The region then reads as zeros in all processes.
+
+        This call allocates nothing, so it works even after memory has run out.
+        """
         self._arrays.pop(region, None)
         self._outgrown.pop(region, None)
         if self._reserved.pop(region, 0):

@@ -9,7 +9,7 @@ _SETTING = "/sys/kernel/mm/transparent_hugepage/enabled"
 
 
 def mode() -> str:
-    """Return the mode: "always", "madvise" (only on request) or "never". Return "never" on other systems."""
+    """Return the mode: "always", "madvise" (only on request) or "never". Outside Linux, return "never"."""
     try:
         with open(_SETTING, encoding="ascii") as file:
             return file.read().partition("[")[2].partition("]")[0]

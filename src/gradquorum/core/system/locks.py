@@ -7,10 +7,10 @@ and where a loop jumps back. Each of these points can leave a lock held:
   `threading.Condition` on every CPython, and ``with lock`` from 3.14 on (python/cpython#148874). CPython does not check
   for signals right after it advances an iterator, so we acquire a lock by advancing ``iter(lock.acquire, None)``.
 * On entry to an `__exit__` that is written in Python. This module uses the lock's own C function as `__exit__`.
-* At a conditional jump back to the start of a loop, which CPython 3.12 to 3.14 treat as outside the enclosing ``with``
-  (python/cpython#130279). No lock class can fix that. So a test forbids such jumps in a lock's ``with`` block. They
-  occur in ``while condition``, a loop whose body ends in an ``if``, a comprehension with an ``if``, and
-  ``all(... for ...)`` or ``any(... for ...)``. Move such code into a function.
+* At a conditional jump back to the start of a loop. In CPython 3.12 to 3.14, an exception there skips the `__exit__` of
+  the enclosing ``with`` (python/cpython#130279). No lock class can fix that, so a test forbids such jumps in a lock's
+  ``with`` block. They occur in ``while condition``, a loop whose body ends in an ``if``, a comprehension with an
+  ``if``, and ``all(... for ...)`` or ``any(... for ...)``. Move such code into a function.
 """
 
 from __future__ import annotations
@@ -76,7 +76,8 @@ def try_acquire(lock: AnyLock, seconds: float = 0.0) -> Iterator[bool]:
 class Condition(_GuardedLock):
     """A condition variable with a reentrant lock, like `threading.Condition`.
 
-    Do not call `wait` inside nested ``with`` blocks of this lock. After Ctrl-C, `wait` may reacquire it only once.
+    Do not call `wait` inside nested ``with`` blocks of this lock. After Ctrl-C, `wait` might restore only one level of
+    the nesting, so the outer blocks would run without the lock.
     """
 
     __slots__ = ("_condition",)
@@ -97,5 +98,9 @@ class Condition(_GuardedLock):
     wait_for: Any = threading.Condition.wait_for
 
     def notify_all(self) -> None:
-        """Wake all waiters. There is no `notify`: after an interrupted `notify`, the next call may wake no thread."""
+        """Wake all waiters.
+
+        This class has no `notify`. If Ctrl-C interrupts `threading.Condition.notify`, the next `notify` may wake no
+        thread.
+        """
         self._condition.notify_all()

@@ -11,9 +11,12 @@ _ZIP = b"PK\x03\x04"
 def is_loaded_checkpoint(address: int) -> bool:
     """Return whether an address is in a copy-on-write mapping made by safetensors or ``torch.load(mmap=True)``.
 
-    The caller needs to know who else can read a table's memory. If PyTorch did not allocate the memory, a reader such
-    as a NumPy array may exist without PyTorch's knowledge. Checkpoint mappings are an exception: only tensors refer to
-    them, so the storage's reference count includes all readers. Outside Linux, the result is always False.
+    Callers use this to decide whether a table's updates may be deferred. Deferring leaves out-of-date rows in memory,
+    so it is safe only if all readers of that memory are known. Memory that PyTorch did not allocate may have unknown
+    readers, such as a NumPy array. A checkpoint mapping has none, because only tensors refer to it, and the storage's
+    reference count includes them all.
+
+    Outside Linux, the result is always False.
     """
     with contextlib.suppress(OSError):
         for line in Path("/proc/self/maps").read_bytes().splitlines():

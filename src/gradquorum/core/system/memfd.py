@@ -3,7 +3,7 @@
 The memory is a Linux memfd, or *memory file*. It has no path in any file system, so nothing is left behind when the
 processes exit, even after a crash. In contrast, `multiprocessing.shared_memory` creates a file that must be unlinked,
 and its resource tracker unlinks that file as soon as any attached process exits. The memfd is *sealed*: its size cannot
-change. So another process that maps it can write wrong values, but can never cause a memory fault in this process.
+change. Otherwise another process could shrink it, and this process would crash with SIGBUS on reading the lost pages.
 
 A *handle* consists of a process id, a file descriptor in that process, and the memfd's unique name. Another process
 opens the descriptor through /proc, and verifies the name. So a handle can be unpickled any number of times, for as long
@@ -95,16 +95,20 @@ def _create_memfd(name: str) -> int:
 
 
 def map_shared(descriptor: int, num_bytes: int) -> mmap.mmap:
-    """Map a memory file shared, so that writes are visible to other processes.
+    """Map a memory file with `MAP_SHARED`, so that writes are visible to other processes.
 
     Raises:
-        ResourceExhaustedError: there is no address space.
+        ResourceExhaustedError: this process is out of address space.
     """
     return _map(descriptor, num_bytes, mmap.MAP_SHARED)
 
 
 def map_private(descriptor: int, num_bytes: int) -> mmap.mmap:
-    """Map a memory file copy-on-write, so that writes are private to this process. Raise like `map_shared`."""
+    """Map a memory file copy-on-write, so that writes are private to this process.
+
+    Raises:
+        ResourceExhaustedError: this process is out of address space.
+    """
     return _map(descriptor, num_bytes, mmap.MAP_PRIVATE)
 
 
@@ -159,7 +163,7 @@ class MemoryFile:
 
         Raises:
             UnavailableError: the handle's process no longer has the memory.
-            ResourceExhaustedError: there is no address space, or this process can open no more files.
+            ResourceExhaustedError: this process is out of address space or file descriptors.
         """
         require_processes("shared_table", "let threads share a NumPy array")
         path = f"/proc/{int(handle.process)}/fd/{int(handle.descriptor)}"
@@ -234,7 +238,7 @@ def _open(path: str) -> int:
     try:
         return os.open(path, os.O_RDWR | os.O_CLOEXEC)
     except OSError as error:
-        if error.errno in (errno.EMFILE, errno.ENFILE):  # These errors do not mean that the memory is gone.
+        if error.errno in (errno.EMFILE, errno.ENFILE):  # Keep `attach` from reporting these as lost memory.
             raise no_descriptor("this process", error) from error
         raise
 

@@ -71,7 +71,9 @@ def _folders(version: int, group: PurePosixPath) -> Iterator[PurePosixPath]:
                 # If `use_hierarchy` is 0, an ancestor's limit does not apply to its descendants.
                 if path == below or _read(folder / "memory.use_hierarchy").strip() != "0":
                     yield folder
-        elif set(PurePosixPath(root).parts) == {"/", ".."}:  # The mount is an ancestor outside our cgroup namespace.
+        elif set(PurePosixPath(root).parts) == {"/", ".."}:
+            # A root such as "/../.." means that the mounted cgroup lies above our cgroup namespace. It is an ancestor
+            # of our cgroup, so its limit applies.
             yield PurePosixPath(mount_point)
 
 
@@ -93,7 +95,7 @@ def _limits_in(folder: PurePosixPath, version: int) -> Iterator[tuple[int, int]]
     if limit is None:  # The limit is "max", or the cgroup does not exist here.
         return
     stat = {name: int(size) for name, size in re.findall(r"^(\w+) (\d+)$", _read(folder / "memory.stat"), re.MULTILINE)}
-    # These two counters exclude shared memory, which the kernel cannot reclaim.
+    # Count only the page cache that the kernel can reclaim. These two counters leave out shared memory.
     cache = sum(stat.get(total + name, stat.get(name, 0)) for name in ("inactive_file", "active_file"))
     used = max((_number(folder / usage_file) or 0) - cache, 0)
     yield limit, used

@@ -161,7 +161,8 @@ def copy_on_write(memory: Bytes, descriptor: int) -> None:
 class Replacement:
     """A private copy of a mapping, which can take the mapping's place at the same addresses.
 
-    Fill the copy with `copy`. Then move its pages into place with `install`, all at once or from front to back.
+    Call `copy` to fill it, then `install` to move its pages into place. Each `install` call continues where the
+    previous call ended.
     """
 
     def __init__(self, original: Bytes) -> None:
@@ -174,14 +175,15 @@ class Replacement:
         self._unmap.atexit = False
 
     def copy(self, piece: slice) -> None:
-        """Copy a piece of the original, unless this copy already has the same content."""
-        # Forked children may share this copy's pages, so a needless write would make Linux duplicate them.
+        """Copy a piece of the original, unless the replacement already has the same content."""
+        # A replacement may be refilled before each fork, to give the child a snapshot. Earlier children then share its
+        # pages copy-on-write, so a needless write would use more memory.
         if not np.array_equal(self._memory[piece].view(np.int64), self._original[piece].view(np.int64)):
             self._memory[piece] = self._original[piece]
 
     def install(self, end: int) -> None:
         """Replace the original's pages up to offset `end`. Threads can keep reading them meanwhile."""
-        # Cancel the finalizer. Moving the pages frees the copy's addresses, and another mapping may then reuse them.
+        # Moving the pages frees their old addresses. Cancel the finalizer, or it could unmap a later mapping there.
         self._unmap.detach()
         if length := end - self._num_installed:
             target = self._original.ctypes.data + self._num_installed

@@ -1,8 +1,8 @@
-"""Shared memory that is protected from a forked child's writes. It can be converted to private memory in place.
+"""Shared memory that is protected from a forked child's writes, and can be converted to private memory in place.
 
 A worker pool keeps parameters here, so that its workers can read them. A fork does not make shared pages copy-on-write,
 so a child's writes would change the parent's parameters. To prevent that, the parent copies the pages before a fork,
-and the child maps the copy in their place.
+and the child maps the copy at the addresses of the shared pages.
 
 If a copy would cost too much, the child becomes a *follower* instead: it keeps reading the parent's pages, and copies
 only the pages that it writes. A follower holds a lock on the shared-memory file, which tells the parent not to free the
@@ -41,7 +41,7 @@ class Segment:
         self.memory = pages.map_file(self.handle.descriptor, 0, num_bytes)
         self.is_following = False
         self._extents: dict[int, int] = {}
-        """The size of each extent in use, by ascending offset. A finalizer may remove an entry at any time."""
+        """The size of each extent in use, by ascending offset. Iterate over a copy: finalizers can remove entries."""
         self._end = 0
         self._followed_end = 0
         """Followers may be reading the extents below this offset."""
@@ -102,7 +102,7 @@ class Segment:
         self._snapshot = None
 
     def make_private(self) -> None:
-        """Convert the segment to private memory at the same addresses, piece by piece.
+        """Convert the segment to private memory at the same addresses.
 
         Call this only when no other process needs to share the segment anymore.
         """
@@ -113,8 +113,8 @@ class Segment:
         self.close_file()
 
     def _move_to(self, private: pages.Replacement) -> None:
-        """Move the content into private memory, and free each shared piece unless a follower may read it."""
-        for piece in self._pieces():
+        """Move the content into private memory, and free the shared pages unless a follower may read them."""
+        for piece in self._pieces():  # Moving a small piece at a time limits the peak memory.
             private.copy(piece)
             private.install(piece.stop)
             if self._file is not None and not self._is_followed(piece.start):
@@ -133,7 +133,7 @@ class Segment:
         return snapshot
 
     def _admit_follower(self) -> None:
-        """Open and lock the file for a follower. The lock lasts as long as the child's mapping, even after a crash."""
+        """Open and lock the file for a follower. The lock ends when the follower unmaps the file, exits or crashes."""
         self._followed_end = self._end
         try:
             _locked[self] = os.open(f"/proc/self/fd/{self.handle.descriptor}", os.O_RDONLY)
@@ -169,7 +169,7 @@ def _can_afford_copies() -> bool:
     sizes = {segment: sum(segment._extents.copy().values()) for segment in _shared}
     if sum(sizes.values()) <= LARGE_BYTES:
         return True
-    if forks.must_be_cheap():  # A data loader or `subprocess` is forking.
+    if forks.must_avoid_copies():  # A data loader or `subprocess` is forking. Its child becomes a follower.
         return False
     return sum(size for segment, size in sizes.items() if segment._snapshot is None) <= available_bytes() // 2
 
@@ -184,7 +184,7 @@ def _before_fork() -> None:
     closed = [segment for segment in segments if segment._file is None]
     for segment in set(segments).difference(closed):
         segment._admit_follower()
-    for segment in closed:  # A follower needs the file, which is closed. So make the segment private instead.
+    for segment in closed:  # The child cannot follow a segment whose file is closed, so make that segment private.
         segment.make_private()
 
 

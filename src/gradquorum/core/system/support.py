@@ -1,4 +1,7 @@
-"""Checks of which features this operating system supports. Call a check before any side effect of the feature."""
+"""Checks whether this operating system supports a feature.
+
+Call a `require_*` function before changing any state, so that an unsupported call has no side effects.
+"""
 
 from __future__ import annotations
 

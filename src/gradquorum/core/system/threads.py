@@ -34,7 +34,8 @@ class Daemon(threading.Thread):
             # `Thread.start` waits on an event. A signal handler can raise before that wait has reacquired the event's
             # lock. Releasing the lock then raises a RuntimeError, which masks the handler's exception.
             interrupt = error.__context__
-            if interrupt is None or interrupt is handled:  # `handled` was raised before this call.
+            # If the caller is in an ``except`` block, the context may just be that block's exception, `handled`.
+            if interrupt is None or interrupt is handled:
                 raise
             raise interrupt from None
         finally:
@@ -83,8 +84,8 @@ class KeyLocks:
 
     def __getitem__(self, key: str) -> Any:
         with self._lock:
-            # `guard` may wrap the lock to make it safe under Ctrl-C. Store the lock itself: a ``with`` block does not
-            # keep the wrapper alive, so the weak dict would drop the wrapper while the lock is held.
+            # `guard` may wrap the lock to make it safe under Ctrl-C. A ``with`` block keeps the lock alive, but not the
+            # wrapper. So store the unwrapped lock, or the weak dict could drop the entry while the lock is held.
             return guard(self._locks.setdefault(key, threading.RLock()))  # noqa: TID251
 
 
@@ -92,19 +93,19 @@ class SignalSafeEvent:
     """An event that, unlike `threading.Event`, is safe against a KeyboardInterrupt at any point of a wait."""
 
     def __init__(self) -> None:
-        self.is_open = False
+        self.is_set = False
         """Whether the event is set."""
         self._queue: SimpleQueue[None] = SimpleQueue()
 
     def set(self) -> None:
         """Set the event permanently."""
-        self.is_open = True
+        self.is_set = True
         self._queue.put(None)
 
     def wait(self, seconds: float) -> bool:
         """Wait until the event is set, and return False on timeout."""
-        if not self.is_open:
+        if not self.is_set:
             with contextlib.suppress(Empty):
                 self._queue.get(timeout=seconds)
                 self._queue.put(None)  # Pass the wakeup on to the next waiter.
-        return self.is_open
+        return self.is_set

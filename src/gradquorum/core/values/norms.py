@@ -15,7 +15,7 @@ from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
 _PIECE = 1 << 16
 """The number of elements processed at a time, chosen so that the float64 copies stay in the CPU cache."""
 _NUMPY_BUFFER = 8192
-"""NumPy before 2.3 uses pairwise summation only within chunks of this many elements."""
+"""The longest array that all NumPy versions sum in the same order. Before 2.3, longer ones are summed in chunks."""
 _SAFE = (1e-280, 1e280)
 """A sum of squares in this range has neither overflowed nor lost digits to underflow."""
 
@@ -120,7 +120,7 @@ def is_finite(values: NDArray[Any]) -> bool:
 
 
 def check_max_norm(max_norm: Any, *dtypes: np.dtype[Any]) -> float:
-    """Validate `max_norm` and return it as a float. Raise if a gradient has an integer dtype."""
+    """Validate `max_norm` and return it as a float. Raise if any of the gradient `dtypes` is an integer type."""
     if isinstance(max_norm, (bool, np.bool_)) or not isinstance(max_norm, (int, float, np.integer, np.floating)):
         raise InvalidDTypeError(f"max_norm: expected a number, got {max_norm!r}")
     if not max_norm >= 0:
@@ -145,7 +145,7 @@ def _pairwise_sum(values: NDArray[np.float64]) -> NDArray[np.float64]:
 
 
 def _largest(numbers: Iterable[float]) -> float:
-    """Return the maximum, 0 for no values, or NaN if any value is NaN. The built-in `max` can miss a NaN."""
+    """Return the maximum, or 0 if `numbers` is empty. Unlike the built-in `max`, always propagate a NaN."""
     largest = 0.0
     for number in numbers:
         if math.isnan(number):

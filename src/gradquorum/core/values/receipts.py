@@ -1,8 +1,8 @@
 """The receipt that `apply_grad` returns, which tells a worker what happened to its gradient.
 
 A *round* is the gradients that one `take_grad` call averages. The *global step* is the accumulator's step counter. A
-gradient is *late* if it was computed at an earlier step. The accumulator's *staleness policy*, such as `Weighted` or
-`Defer`, decides what happens to a late gradient.
+gradient is *late* if it was computed at an earlier step. By default, a late gradient is dropped as stale. A *staleness
+policy*, such as `Weighted` or `Defer`, can keep it instead.
 """
 
 import copy
@@ -22,15 +22,15 @@ class ApplyStatus(enum.Enum):
     DUPLICATE = "duplicate"
     """The call was a no-op: this worker has already sent a gradient with the same `sequence` number."""
     SKIPPED = "skipped"
-    """The gradient was dropped: it contains a NaN or an infinity, and `on_nonfinite` is `"skip"`."""
+    """The gradient was dropped: it contains a NaN or an infinity, and the accumulator has ``on_nonfinite="skip"``."""
     REFUSED = "refused"
-    """The gradient was dropped: its worker already has `max_per_worker` gradients in this round."""
+    """The gradient was dropped: its worker has reached the accumulator's `max_per_worker` limit for this round."""
     DEFERRED = "deferred"
     """The gradient is late, and the `Defer` policy keeps it for the next round."""
 
 
 STATUSES = tuple(ApplyStatus)
-"""A status is serialized as its index in this tuple, so new members must go at the end."""
+"""A status is serialized as its index in this tuple, so new statuses must go at the end."""
 
 
 class ApplyReceipt(Struct, eq=False, gc=False):
@@ -40,8 +40,8 @@ class ApplyReceipt(Struct, eq=False, gc=False):
         status: what happened to the gradient.
         step: the global step at the time when the gradient was accepted or rejected.
         lag: how many steps late the gradient was, whatever its status; 0 if it was on time.
-        num_accumulated: the number of gradients in the round, including this gradient if it was accepted. They are
-            counted before a waiting `take_grad` empties the round.
+        num_accumulated: the number of gradients in the round, including this gradient if it was accepted. If the
+            gradient completes the quorum, the number is recorded before `take_grad` empties the round.
         first_status: for a duplicate, the status of the original gradient, if that is still known.
 
     Example:
@@ -62,7 +62,10 @@ class ApplyReceipt(Struct, eq=False, gc=False):
 
     @property
     def lent(self) -> bool:
-        """Whether the accumulator borrows the caller's array instead of copying it. This requires ``copy=False``."""
+        """Whether the accumulator borrows the caller's array instead of copying it.
+
+        This can only be True after ``apply_grad(..., copy=False)``.
+        """
         return self._borrower is not None
 
     @property

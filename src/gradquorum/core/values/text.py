@@ -1,7 +1,7 @@
 """Encoding of strings and worker names as bytes, and as text that is safe to print.
 
-A worker's name is any string or integer. Strings and names are sent between processes as bytes, because msgpack cannot
-encode all of them. It rejects integers beyond 64 bits, and strings with unpaired Unicode surrogates.
+A worker's name is any string or integer. Strings and names are sent between processes as bytes, because msgpack
+rejects integers beyond 64 bits and strings with unpaired Unicode surrogates.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ def from_text(text: bytes) -> str:
     """Decode the result of `to_text`.
 
     Raises:
-        UnicodeDecodeError: the bytes are malformed (a ValueError).
+        UnicodeDecodeError: the bytes are malformed. This is a subclass of `ValueError`.
     """
     return text.decode("utf-8", "surrogatepass")
 
@@ -51,7 +51,10 @@ def printable(text: str) -> str:
 
 
 def worker_label(worker: int | str) -> str:
-    """Return a worker's name as a unique, printable label. A leading "(" is reserved for labels such as "(other)"."""
+    """Return a worker's name as a unique, printable label.
+
+    A name that starts with "(" is quoted, so that it cannot collide with the label "(other)" in our metrics.
+    """
     if not isinstance(worker, str):
         return in_digits(worker)
     is_ambiguous = not worker or worker[0] in "'\"(" or worker.lstrip("-").isdigit() or worker.startswith(("0x", "-0x"))

@@ -1,11 +1,12 @@
 """Turns on gradquorum's speedups, with `gradquorum.torch.enable`, as soon as the program has imported PyTorch.
 
 This module runs in every Python process under `gradquorum run`, so it must work on Python 3.7 and later, even without
-gradquorum installed. It imports as little as possible, because the program may have modules that shadow the standard
-library's.
+gradquorum installed. It imports as little as possible, because the program may shadow a standard library module with
+its own. If we imported the standard module first, the program would get it instead of its own module.
 
-Each process records what happened in a temporary *status file*, through the module `notes`. If no process reports what
-was sped up, `gradquorum run` uses that file to print a *final message* that says why.
+Each process records what happened in a temporary *status file*, through the module `notes`. At exit, a process normally
+prints a report of what was sped up. If no process prints a report, `gradquorum run` reads the status file and prints a
+*final message* that explains why.
 """
 
 from __future__ import annotations
@@ -67,10 +68,10 @@ class _TorchLoader:
         self._loader.exec_module(module)
         # Build a new list, because another thread may be iterating over the old one.
         sys.meta_path = [finder for finder in sys.meta_path if not isinstance(finder, _TorchFinder)]
-        _switch_on()
+        _enable()
 
 
-def _switch_on() -> None:
+def _enable() -> None:
     """Enable gradquorum, and record the outcome in the status file, for the final message of `gradquorum run`."""
     import importlib.util
 
@@ -91,10 +92,10 @@ def _switch_on() -> None:
 
 
 def _conclude(first_process: str | None) -> None:
-    """Print the final message if this is the process in which `gradquorum run` started.
+    """Print the final message if `gradquorum run` has replaced itself with this program through `exec`.
 
-    `first_process` is the id of that process. If `gradquorum run` has replaced itself with the program through `exec`,
-    no parent process is left to print the message, so the program must print it.
+    In that case no parent process is left to print the message. `first_process` is the pid of `gradquorum run`, which
+    `exec` preserves.
     """
     if first_process == str(os.getpid()):
         # Stay quiet if the program failed. `sys.argv[0]` remains "-m" if `python -m` did not find its module, and an
@@ -106,9 +107,10 @@ def _conclude(first_process: str | None) -> None:
 
 def _start() -> None:
     notes.add(notes.STARTED)
-    atexit.register(_conclude, os.environ.get(notes.PROCESS_VARIABLE))  # The first registered handler runs last.
+    # Exit handlers run in reverse order, so `_conclude` runs after the handler that prints the report.
+    atexit.register(_conclude, os.environ.get(notes.PROCESS_VARIABLE))
     if "torch" in sys.modules:  # A .pth file has imported it.
-        _switch_on()
+        _enable()
     else:
         sys.meta_path.insert(0, _TorchFinder())
 

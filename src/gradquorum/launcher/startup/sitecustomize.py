@@ -1,6 +1,7 @@
 """Python imports this module at startup under `gradquorum run`.
 
-The program may start any other Python interpreter, which imports it too. So its syntax must be valid in every version.
+Any Python interpreter that the user's program starts also imports this module. So use only syntax that is valid in
+every Python version.
 """
 
 import os

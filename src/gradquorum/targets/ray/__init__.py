@@ -10,9 +10,10 @@ Each layer imports only from the layers below it:
 * `tables`: a shard's part of the tables that `gradquorum.Parameters` stores and trains.
 * `protocol`, `cluster`, `options`: messages, access to Ray, and `gradquorum.ray.Target`.
 
-When an actor dies, the accumulator rolls back to a state that it has stored on the shards. Workers must then resend the
-gradients that `take_grad` has not returned yet. An accumulator with a checkpoint file, called *durable*, rolls back to
-that file instead, and loses nothing. The period between two rollbacks is an *incarnation*.
+After each `take_grad`, the coordinator stores a copy of its state on every shard. When an actor dies, the accumulator
+rolls back to that state. Workers must then resend the gradients that `take_grad` has not returned yet. A *durable*
+accumulator instead saves every change to a checkpoint file, so it rolls back to that file and loses nothing. The period
+between two rollbacks is an *incarnation*.
 
-`protocol.messages` describes the path of a gradient, and `protocol.parameters` that of a parameter update.
+`protocol.messages` describes the path of a gradient. `protocol.parameters` describes the path of a parameter update.
 """

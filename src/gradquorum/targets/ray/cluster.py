@@ -14,7 +14,10 @@ from gradquorum.targets.ray.shutdown import guard_shutdown, while_connected
 PREFIX = "gradquorum:"
 """The prefix of our actors' names and namespaces."""
 _MAX_CONCURRENCY = 100_000
-"""The limit on an actor's pending calls. Each client keeps one call open, and so does each blocked `take_grad`."""
+"""The limit on an actor's pending calls.
+
+It is high because each connected process keeps one call pending, and so does each blocked `take_grad`.
+"""
 ACTOR_OPTIONS = {
     "num_cpus": 0,
     "lifetime": "detached",
@@ -23,14 +26,17 @@ ACTOR_OPTIONS = {
     "max_task_retries": 0,
     "max_concurrency": _MAX_CONCURRENCY,
 }
-"""All actors are detached, so that they outlive the process that created them. They terminate themselves."""
+"""All actors are detached, so that they outlive their creator.
+
+When the coordinator is no longer needed, it kills the shards and itself. Shards that store parameters exit later.
+"""
 
 
 def placed(strategy: object, resources: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options for an actor with this scheduling strategy and these custom resources.
 
-    Ray ignores the strategy of an actor that requires no resources, and picks a random node. So every actor requires a
-    tiny amount of a resource that all nodes have.
+    Ray ignores the strategy of an actor that requires no resources, and picks a random node. To prevent that, we
+    request a tiny amount of a resource that all nodes have.
     """
     return {"scheduling_strategy": strategy, "resources": {**implicit_resources(), **resources}}
 

@@ -16,17 +16,18 @@ _START_SECONDS = 60.0
 class Target:
     """The options for creating an accumulator on a Ray cluster. A `Target` can be pickled.
 
-    The first accumulator with a given `shared_name` creates the Ray actors. One actor, the *coordinator*, accepts
-    gradients and answers `take_grad` calls. The others, the *shards*, hold the gradients' rows. Later accumulators with
-    that name in the same Ray namespace attach to these actors. They ignore their own `Target` options, except
-    `start_timeout`.
+    An accumulator runs on Ray actors. One actor, the *coordinator*, accepts gradients and answers `take_grad` calls.
+    The others, the *shards*, hold the gradients' rows.
+
+    Accumulator objects in one Ray namespace share their actors if they were given the same `shared_name` argument. The
+    first object creates the actors. Later objects attach to them, and ignore every `Target` option but `start_timeout`.
 
     Args:
         num_shards: the number of shards, across which the row ids are partitioned.
         resources: the resources that each shard requires, as for `ray.remote`: ``{"num_cpus": 1, "memory": 2**30}``.
             Other names are custom resources. With None, a shard requires no resources.
-        lifetime: with None, the accumulator closes when no process that used it is left. With ``"detached"``, it stays
-            open until ``close(for_all=True)``.
+        lifetime: with None, the accumulator closes once every process that uses it has closed it or died. With
+            ``"detached"``, it stays open until ``close(for_all=True)``.
         durability: with None, an actor's death can lose the gradients that `take_grad` has not returned yet. With
             ``"checkpoint"``, no gradient is lost. Every call that changes the accumulator then waits until the whole
             state is written to a file, so the cost of a call grows with the state.
@@ -40,30 +41,33 @@ class Target:
         InvalidArgumentError: an argument is invalid.
 
     Lifetime:
-        If the folder is unusable, Ray rejects the resources, or an actor fails to start, the error is raised without
-        waiting for `start_timeout`. A start that fails or is interrupted removes its actors and frees the name, unless
-        another process is using or waiting for the accumulator. A new accumulator never reuses the actors of an earlier
-        one.
+        Three errors are raised without waiting for `start_timeout`: an unusable folder, resources that Ray rejects, and
+        an actor that fails to start. If creating an accumulator fails or is interrupted, its actors are removed and its
+        name is freed, unless another process is using or waiting for the accumulator. A new accumulator never reuses
+        the actors of an earlier one.
 
-        The shards can also store a model's weights, for `gradquorum.Parameters`, our parameter server. The shards then
-        stay alive, so that the weights can still be saved, until the process that created the `Parameters` object
-        closes that object or dies.
+        The shards can also store a model's weights, for `gradquorum.Parameters`, our parameter server. Such shards
+        outlive the accumulator, so that the weights can still be saved. They exit when the process that created the
+        `Parameters` object closes that object or dies.
 
     Limits:
-        * Ctrl-C cancels an `apply_grad` call. If the cancellation came too late, or may have, a note on the
+        * Ctrl-C cancels an `apply_grad` call. If the gradient may have been accepted anyway, a note on the
           `KeyboardInterrupt` says so.
         * If a `take_grad` call is interrupted or canceled after it has received its result, the next `take_grad` call
-          returns that result. If an actor has died meanwhile, or the same process has started another `take_grad` call,
-          then only the same accumulator object can return the result.
+          returns that result. Normally, any process can make that next call. In two cases, only the accumulator object
+          of the interrupted call can get the result: if an actor has died meanwhile, or if the interrupted process has
+          started another `take_grad` call.
         * `take_grad_async` blocks its event loop for one call to the coordinator when it starts, and for another if it
           fails or is canceled. While an actor restarts, such a call takes seconds.
-        * A ``__del__`` method may run in the thread in which Ray delivers replies. On Linux, such a method may call the
-          accumulator's `close` or a worker handle's `leave`. The call then finishes in the background, and `close`
-          reports 0 discarded gradients. Any other call could block forever, as `ray.get` would.
+        * Using an accumulator in a ``__del__`` method can block forever, because the method may run in the thread that
+          delivers Ray's replies. On Linux, two calls are safe: the accumulator's `close` and a worker's `leave`. In
+          that thread, they return at once and finish in the background. `close` then returns 0 instead of the number of
+          discarded gradients.
         * When Ray unpickles an accumulator, it waits up to two seconds for the accumulator to attach to its actors. If
           attaching takes longer, the accumulator's first method call waits, and raises if attaching has failed.
-        * Pass an accumulator as an argument, or get it with `ray.get` or `gradquorum.attach`. Receiving it through
-          ``await reference`` or ``reference.future()`` blocks all of Ray's replies to that process for two seconds.
+        * Pass an accumulator as an argument of a Ray task or actor, or get it with `ray.get` or `gradquorum.attach`.
+          Receiving it through ``await object_ref`` or ``object_ref.future()`` blocks all of Ray's replies to the
+          receiving process for two seconds.
     """
 
     __slots__ = ("bounds", "durability", "folder", "lifetime", "num_shards", "resources", "start_timeout")

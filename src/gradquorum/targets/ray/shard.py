@@ -48,10 +48,10 @@ class Shard:
     """The shard actor. Its methods run in one event loop, and use threads for merging.
 
     Gradient rows stay in Ray's shared memory while the shard holds them. Each new incarnation drops them all. If the
-    user creates `Parameters`, our parameter server, the shard also stores and updates its part of their tables.
+    user creates `gq.Parameters`, the shard also acts as a parameter server: it stores and updates part of each table.
 
-    `owner` holds the accumulator's `shared_name` and the coordinator's actor id. The shard exits when the coordinator
-    is permanently dead and no `Parameters` need the shard any more.
+    `owner` holds the name by which to look up the coordinator, and the coordinator's actor id. The shard exits when the
+    coordinator is permanently dead and no `Parameters` need the shard anymore.
     """
 
     def __init__(self, spec: RoundSpec, index: int, num_shards: int, owner: tuple[str, str] | None = None) -> None:
@@ -69,19 +69,24 @@ class Shard:
         self._recorded: RollbackPoint | None = None
         """The state that the accumulator would roll back to. The shards store it in case the coordinator dies."""
         self._held: dict[Key, dict[int, Any]] = {}
-        """The data by gradient key and member. `put` stores raw `Rows`; `compact` and `hold` store blocks."""
+        """The stored data, by gradient and member. `put` stores raw `Rows`; `compact` and `hold` store blocks.
+
+        A gradient's `Key` is a pair: the session id of the client process that sent it, and a number.
+        """
         self._ended_sessions: set[bytes] = set()
-        """The session ids of the client processes that have died. A `Key` starts with its sender's session id."""
+        """The session ids of the client processes that have died."""
         self._tables = ShardTables(spec, index)
         self._ending = None if owner is None else asyncio.ensure_future(_exit_when_unneeded(*owner, self._tables))
 
     # Recovery
 
     async def keepalive(self) -> None:
-        """Never return. Awaiting this call's `ObjectRef` raises once the shard or the caller has died.
+        """Never return, so that a pending call can be used to detect a process's death.
 
-        The coordinator detects the shard's death this way. A process that creates `Parameters` passes its own call's
-        `ObjectRef` to `ShardTables.join`, so that the shard can detect that process's death.
+        Ray fails the call's `ObjectRef` if the shard dies. The coordinator awaits its own call to watch the shard.
+
+        Ray also fails the `ObjectRef` if the caller dies. So a process that creates `Parameters` makes a call and sends
+        the `ObjectRef` to the shard, which awaits it to watch that process.
         """
         await asyncio.Event().wait()
 
@@ -136,7 +141,7 @@ class Shard:
     async def lookup(
         self, request: tuple[Any, ...], stamp: Stamp, timeout: float | None, waits_for_chief: bool
     ) -> tuple[Version, Any] | Failure:
-        """Read from the tables, after the update whose id is `stamp`.
+        """Wait for the update whose id is `stamp`, and then read from the tables.
 
         With `waits_for_chief`, also wait until the process that created the `Parameters` has loaded the tables.
         """
@@ -157,7 +162,10 @@ class Shard:
         return None
 
     async def reserve(self, incarnation: int, plans: Sequence[Plan]) -> Failure | Aborted | None:
-        """Reserve the memory that keyed tables may need for an update, before any shard writes a row."""
+        """Reserve the memory that keyed tables may need for an update.
+
+        All shards do this before any shard writes a row, so that a table that cannot grow causes no partial update.
+        """
         if incarnation != self._incarnation:
             return Aborted("a shard was restarted")
         counts = {}
@@ -189,7 +197,7 @@ class Shard:
     # Arithmetic
 
     async def merge(self, incarnation: int, plans: Sequence[Plan]) -> list[Any] | Failure | Aborted:
-        """Merge the plans, and return a result for each member. A dense member on another shard gets None."""
+        """Return the merged gradient of each plan's member, or None for a dense member on another shard."""
         names = [self._names[plan.member] for plan in plans]
         return await self._run_on_blocks(
             incarnation, plans, lambda logs: list(map(dict(self._merged(logs)).get, names))
@@ -211,12 +219,11 @@ class Shard:
             incarnation: the coordinator's incarnation.
             plans: one plan for each member, packed by `pack_plans`.
             key: the key for the new blocks.
-            growth: compact only if the blocks are more than this many times as large as their distinct rows. None
-                always compacts.
+            growth: compact only if ``num_bytes > growth * distinct``. `num_bytes` is the blocks' total size, and
+                `distinct` is their size with only one row per id. None always compacts.
 
         Returns:
-            The total bytes of the distinct rows, and a list with the bytes of each member's new block. The list is
-            None if nothing was compacted.
+            `distinct`, and a list with the bytes of each member's new block. The list is None if nothing was compacted.
         """
 
         def compact(logs: Logs) -> tuple[int, list[Any] | None]:
@@ -239,7 +246,7 @@ class Shard:
         return distinct, [0 if block is None else block.num_bytes for block in blocks]
 
     async def export(self, incarnation: int, plan: Plan) -> list[SparseParts | DenseParts | None] | Failure | Aborted:
-        """Return the content of a plan's single block, or None if another shard holds it."""
+        """Return a plan's single block in the form that `hold` accepts, or None if another shard holds it."""
 
         def export(logs: Logs) -> list[SparseParts | DenseParts | None]:
             return [
@@ -252,7 +259,7 @@ class Shard:
     async def hold(
         self, incarnation: int, key: Key, member: int, parts: SparseParts | DenseParts, num_gradients: int
     ) -> list[int] | Failure | Aborted:
-        """Store a block with the given content under `key`, and return its size in bytes."""
+        """Build a block from the arrays in `parts`, store it under `key`, and return its size in bytes."""
         if incarnation != self._incarnation:
             return Aborted("a shard was restarted")
         try:
@@ -279,7 +286,8 @@ class Shard:
         return await asyncio.get_running_loop().run_in_executor(None, work)
 
     def _logs(self, plans: Sequence[Plan]) -> Logs:
-        """Pair each plan with its blocks, lazily. The rows are looked up now, so a later `free` cannot remove them."""
+        """Return an iterator that builds each plan's blocks, and yields the plan with its blocks."""
+        # Take references to the rows before the iteration starts, because `free` may remove them from `_held`.
         held = [[self._find(plan.member, entry) for entry in plan.entries] for plan in plans]
         return (
             (plan, [self._block(plan, *one) for one in zip(plan.entries, found, strict=True)])
@@ -293,17 +301,21 @@ class Shard:
         return self._held[entry.key][member]  # A KeyError here is a bug.
 
     def _block(self, plan: Plan, entry: Entry, found: Any) -> Any:
-        """Return a plan's entry as a block. Even an empty block is needed, as its weight can count in the mean."""
+        """Return a plan's entry as a block.
+
+        An entry with no rows on this shard still needs an empty block. The block carries the gradient's weight in a
+        weighted mean, and the mean may divide by the total weight of all gradients.
+        """
         reducer, spec = self._reducers[plan.member], self._specs[plan.member]
         if not isinstance(spec, SparseSpec):
             if found is None or isinstance(found, Rows):
-                return reducer.block(None if found is None else found.values, weight=entry.weight, lend=True)
+                return reducer.block(None if found is None else found.values, weight=entry.weight, zero_copy=True)
             return found
         if found is None:
             nothing = np.empty(0, np.int64), np.empty((0, *plan.shape), spec.dtype)
-            return reducer.block(*nothing, weight=entry.weight, lend=True)
+            return reducer.block(*nothing, weight=entry.weight, zero_copy=True)
         if isinstance(found, Rows):
-            return reducer.block(found.indices, found.values, weight=entry.weight, lend=True)
+            return reducer.block(found.indices, found.values, weight=entry.weight, zero_copy=True)
         return found
 
     def _merged(self, logs: Logs) -> Iterator[tuple[str, Any]]:

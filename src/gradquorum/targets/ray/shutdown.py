@@ -38,9 +38,10 @@ def shut_down_error() -> UnavailableError:
 
 
 def while_connected(function: Callable[P, T]) -> Callable[P, T]:
-    """Wrap a function that uses Ray briefly.
+    """Wrap a short-running function that uses Ray, so that it is safe during a shutdown.
 
-    A shutdown waits up to `_WAIT_SECONDS` for running calls of the function. Later calls raise `UnavailableError`.
+    A shutdown waits up to `_WAIT_SECONDS` for running calls of the function. Once the shutdown has begun, new calls
+    raise `UnavailableError`.
     """
     function = without_init(function)
     if sys.version_info >= (3, 14):

@@ -1,8 +1,9 @@
 """The table rows and optimizer state that one shard stores.
 
 `Parameters` is our parameter server. On Ray, it divides each table's rows among actors called *shards*. Workers look up
-rows in the shards. The *coordinator* is the actor that counts the gradients and tells the shards when to update. A
-*chief* is a process that has created the `Parameters`. Chiefs initialize, save and load the tables.
+rows in the shards. The *coordinator* is the actor that counts the gradients and tells the shards when to update. Any
+process that has created a `Parameters` object for these tables is a *chief*, so there can be several. Chiefs
+initialize, save and load the tables.
 
 After an actor failure, the tables may be *lost*: they are unusable until a chief fills them again.
 """
@@ -40,8 +41,8 @@ class ShardTables:
 
     Attributes:
         status: what the coordinator needs to know after a failure. `status.version` includes the tables' step, and is
-            None while they are unusable. `status.is_bound` is True from their creation until they are closed, even
-            after a loss.
+            None while the tables are unusable. `status.is_bound` says whether the tables have been created and not yet
+            closed. It stays True if they are lost.
     """
 
     def __init__(self, spec: RoundSpec, index: int) -> None:
@@ -57,7 +58,7 @@ class ShardTables:
         """An event that is set and replaced whenever waiters should recheck their condition."""
         self._working = asyncio.Lock()
         self._parts: Iterator[Part] = iter(())
-        """The remaining batches of rows of the table that a chief is reading."""
+        """Yields the rows that `read_part` has yet to return, one batch at a time."""
 
     def _set(self, **fields: Any) -> None:
         """Change the status, and wake all waiters."""
@@ -90,8 +91,11 @@ class ShardTables:
     ) -> tuple[Version, Any]:
         """Wait for the update whose id is `stamp`, and then run `request`.
 
-        `request` is a read-only `TableSet` method, followed by its arguments. With `waits_for_chief`, also wait until a
-        chief has finished loading the tables, or has restored lost tables. Tables that are lost for good raise at once.
+        `request` is a tuple `(function, *arguments)`. The result is the tables' version and the value of
+        `function(tables, *arguments)`. The function must only read the tables.
+
+        With `waits_for_chief`, also wait until a chief has loaded or restored the tables. If the tables are lost and
+        the chief has no checkpoint to restore them from, raise at once.
         """
         if self._must_wait(stamp, waits_for_chief):
             try:
@@ -165,7 +169,10 @@ class ShardTables:
         self._set(is_bound=True, is_closed=False, is_recoverable=is_recoverable, version=None)
 
     async def wait_for_chiefs(self) -> None:
-        """Wait until no chief is left. Chiefs may still read and save the tables after the coordinator is gone."""
+        """Record that the coordinator is gone, and wait until all chiefs have left.
+
+        The shard exits afterward. Until then, a chief can still read or save the tables.
+        """
         self._is_coordinator_gone = True
         self._set()
         while self._chiefs:
@@ -180,8 +187,8 @@ class ShardTables:
     async def join(self, chief: bytes, keepalive: list[Any], layout: Layout, is_recoverable: bool) -> None:
         """Register a chief and its settings. If the tables are not valid, allocate zeroed tables for the chief to fill.
 
-        `keepalive` holds the Ray reference to one of the chief's calls. That call never returns, but awaiting the
-        reference raises when the chief dies. `is_recoverable` says whether the chief has a checkpoint to roll back to.
+        `keepalive` holds an `ObjectRef` that the chief owns and that never gets a value. Awaiting it raises when the
+        chief dies. `is_recoverable` says whether the chief has a checkpoint to roll back to.
         """
         if self.status.version is None:
             self._tables = None
@@ -274,6 +281,7 @@ class ShardTables:
         version = self._valid_version()
         saved = await self.work(checkpoint.write_tables, folder)
         if self._valid_version() != version:
-            # A restarted coordinator has forgotten the pause and sent an update. This error makes the chief retry.
+            # The chief paused updates for this save, but a restarted coordinator has forgotten that and sent an update.
+            # This error makes the chief retry.
             raise parameters_lost()
         return version, saved

@@ -49,7 +49,7 @@ def deliver(
 ) -> list[tf.Tensor]:
     """Record that a `take_grad` result has reached the graph, and return the result's tensors.
 
-    Setting the flag does not call Python, so the operations that use the result never wait for Python again.
+    A built-in operation sets the token's flag. A Python function would make the rest of the graph wait for the GIL.
 
     Args:
         token: the run token. Its flag is set if the run is still alive.

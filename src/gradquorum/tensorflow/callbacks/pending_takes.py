@@ -54,7 +54,7 @@ class AbstractListener(ABC):
 
     @abstractmethod
     def gone(self, number: int) -> None:
-        """Forget a take after both the take and its run have ended. Its number is not used again."""
+        """Forget a take, because the accumulator and the run are both done with it. Its number is not used again."""
 
 
 class _Take:
@@ -89,7 +89,9 @@ class _Take:
             self._announce()
 
     def offer(self, result: Any) -> None:
-        """Store the result for `read`, and wait until the run has received it. Runs in a background thread.
+        """Store the result for `read`, and wait until the run has received it.
+
+        The accumulator calls this in a background thread. It rolls the take back if this method raises.
 
         Raises:
             _Undelivered: the run ended first.
@@ -119,21 +121,22 @@ def _wait(takes: Iterable[_Take]) -> None:
 
 @atexit.register
 def _finish() -> None:
-    """Wait until the accumulators know which results were delivered, so that they do not deliver them again."""
+    """Wait until the accumulators know which results were received. Otherwise they could return those results again."""
     _wait([take for take in tuple(_open) if take.is_marked()])
 
 
 class PendingTakes:
     """The pending takes of one accumulator, by number. A take joins the accumulator's queue as soon as it begins.
 
-    One TensorFlow operation queues the take, and a later one reads its result. The run token is passed from the first
-    operation to the last. If TensorFlow frees an unmarked token, the run has ended early. The take is then withdrawn
-    from the queue, or rolled back if it has a result. So such a run neither loses gradients nor blocks other takes.
+    One TensorFlow operation queues the take and returns the run token. Later operations read the result and mark the
+    token. If TensorFlow frees an unmarked token, the run has ended early. The take is then withdrawn from the queue, or
+    rolled back if it has a result. A run that ends early therefore neither loses gradients nor blocks other takes.
 
-    A weak reference detects that the token is freed. Python would swallow a KeyboardInterrupt in the weak reference's
-    callback, so the cleanup runs in background threads instead. The next call on the accumulator waits for the cleanup.
+    A weak reference detects that the token is freed. Its callback does not run the cleanup, because Python would
+    swallow a KeyboardInterrupt there. Background threads run the cleanup, and the next call on the accumulator waits
+    for them.
 
-    Takes can end in any thread at any time, so this class has no lock. Each change to a set or dict is one atomic call.
+    Takes can end in any thread at any time. No lock is needed, because each change to a set or dict is one atomic call.
     """
 
     def __init__(self, accumulator: Any, listener: AbstractListener) -> None:
@@ -177,12 +180,13 @@ class PendingTakes:
             if take.is_marked():
                 if take.future.exception() is not None:
                     _logger.warning(
-                        "take_grad: a result was delivered, but its receipt could not be confirmed to the accumulator; "
-                        "a later call may return the same gradients again"
+                        "take_grad: a result was delivered, but its delivery could not be confirmed to the "
+                        "accumulator; a later call may return the same gradients again"
                     )
                 self._listener.delivered(number)
         finally:
-            # This lets the process exit (see `_finish`), so do it only after the listener has stopped using TensorFlow.
+            # The next two lines let the process exit (see `_finish`). They must come after the listener's calls, which
+            # may use TensorFlow.
             _open.discard(take)
             take.resolved.set()
         take.is_done = True
@@ -200,6 +204,5 @@ class PendingTakes:
 
     def _forget(self, number: int, take: _Take) -> None:
         """Forget a take if it is done and its run has ended."""
-        # `is_open` is the equivalent of `threading.Event.is_set`.
-        if take.is_done and take.run_ended.is_open and self._takes.pop(number, None) is not None:
+        if take.is_done and take.run_ended.is_set and self._takes.pop(number, None) is not None:
             self._listener.gone(number)

@@ -23,7 +23,7 @@ from gradquorum.core.system.locks import new_lock
 from gradquorum.core.system.threads import Daemon
 
 _ALIGNMENT = 64
-"""TensorFlow uses memory with this alignment without a copy, and copies all other memory."""
+"""TensorFlow copies an array unless its memory is aligned to this many bytes."""
 _UNMARKED, _MARKED = 1, 2
 
 
@@ -48,8 +48,9 @@ class _FinalizerThread:
 
     TensorFlow releases tokens in any thread, including the main thread when a session's `run` ends. If the user has
     pressed Ctrl-C, the next Python code in the main thread raises KeyboardInterrupt. Python ignores exceptions in a
-    weak reference's callback, so a callback written in Python would lose both the interrupt and the cleanup. So the
-    callback is a C function, `SimpleQueue.put`, which only passes the finalizer to the dedicated thread.
+    function that a weak reference calls. If the weak reference called the token's callback directly, both the interrupt
+    and the cleanup would be lost. So the weak reference calls a C function, `SimpleQueue.put`, which only queues the
+    `_Finalizer` for the dedicated thread.
     """
 
     def __init__(self) -> None:
@@ -62,7 +63,7 @@ class _FinalizerThread:
         """The pending finalizers by id. This dict keeps them alive, because a collected weak reference never fires."""
         self._lock = new_lock()
         self._is_running = False
-        """Whether the thread has started. Guarded by _lock. The thread sets it, so a failed start leaves it False."""
+        """Whether the thread runs. The thread sets this itself, so a failed start is retried. Guarded by _lock."""
 
     def watch(self, array: NDArray[Any], callback: Callable[[], object]) -> None:
         """Call `callback` after `array` is freed."""
@@ -96,9 +97,9 @@ def run_token(callback: Callable[[bool], object]) -> RunToken:
     After TensorFlow releases the array, the finalizer thread calls `callback(is_marked)`. A run that ends early also
     releases the array.
 
-    The time of the release depends on how TensorFlow received the array. If `as_tensor` has wrapped the array (with
-    DLPack), TensorFlow releases it right after its last use. If a `tf.numpy_function` has returned the array,
-    TensorFlow keeps it until the session's `run` returns, or until the next call into TensorFlow.
+    The time of the release depends on how TensorFlow received the array. If the array was converted to a tensor
+    through DLPack, TensorFlow releases it right after its last use. If a `tf.numpy_function` returned the array, the
+    release waits for the end of the session's `run` or for the next call into TensorFlow, whichever comes first.
     """
     memory = np.zeros(_ALIGNMENT + 8, np.uint8)
     start = -memory.ctypes.data % _ALIGNMENT
@@ -123,7 +124,8 @@ def mark(token: tf.Tensor) -> tf.Operation:
     """Return an operation that marks a run token in place, without calling Python.
 
     Args:
-        token: the direct output of a `tf.numpy_function`. The token's memory is on that operation's device.
+        token: the direct output of a `tf.numpy_function`. The mark is written on that function's device, because
+            another device would get a copy of the token.
     """
     with tf.compat.v1.get_default_graph().colocate_with(token.op):
         token = tf.reshape(token, [1])

@@ -1,4 +1,4 @@
-"""The backends that implement our TensorFlow accumulators on a cluster with parameter servers.
+"""The classes to which our TensorFlow accumulators delegate on a cluster with parameter servers.
 
 The state is in a stock TensorFlow accumulator, the *kernel*. The kernel's means are correct only if the ids are sorted
 and unique. So each gradient is validated and coalesced on the device that computed it, and is then submitted to the
@@ -23,7 +23,10 @@ from gradquorum.tensorflow.placement import host_of, on_device
 
 _DTYPES = ("float16", "bfloat16", "float32", "float64")
 _BY_COUNT = ("MEAN_BY_COUNT", "MEAN_BY_WEIGHT")
-"""The reductions that divide all rows by the number of gradients. These backends give each gradient the weight 1."""
+"""The reductions that divide all rows by the number of gradients.
+
+``"MEAN_BY_WEIGHT"`` is a weighted mean of the gradients. It belongs here because these classes weight them equally.
+"""
 _COUNTER_ID = -1
 """The id of an extra row of ones that is added to each gradient for `_BY_COUNT`. Its sum counts the gradients."""
 
@@ -33,7 +36,7 @@ class AbstractClusterBackend(AbstractBackend):
 
     Args:
         kernel: TensorFlow's accumulator.
-        shared_name: the kernel's shared name, or None.
+        shared_name: the name under which several workers share the kernel, or None.
         spec: a string that describes the accumulator's arguments. All users of the shared name must pass the same
             string.
     """
@@ -118,7 +121,7 @@ class ClusterSparseBackend(AbstractClusterBackend):
         return ids, values, tf.where(has_declared_rows(values, self._declared), step, NEVER_STALE)
 
     def _shaped_if_empty(self, values: tf.Tensor) -> tf.Tensor:
-        """Reshape values of shape `[0]` to `[0, *row]`, if the row shape is declared."""
+        """Reshape values of shape `[0]` to `[0, *row]`, if the accumulator's `shape` fully specifies `row`."""
         row = self._declared[1:]
         if not row or UNKNOWN in row:
             return values
@@ -137,7 +140,7 @@ class ClusterDenseBackend(AbstractClusterBackend):
     ) -> None:
         self._dtype = tf.as_dtype(dtype).base_dtype
         _check_supported(self._dtype, reduction_type)
-        if reduction_type in _BY_COUNT:  # A dense gradient touches every row, so all means are equal.
+        if reduction_type in _BY_COUNT:  # A dense gradient touches every row, so these reductions equal MEAN.
             reduction_type = "MEAN"
         wide = accumulate_dtype(self._dtype)
         kernel = DenseKernel(wide, shape, shared_name, name, reduction_type)

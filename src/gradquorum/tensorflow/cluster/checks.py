@@ -1,7 +1,7 @@
 """Input checks that run in a graph and raise `tf.errors.InvalidArgumentError`.
 
-TensorFlow's accumulator kernels accept some invalid input, and crash the process on other input, so these checks run
-first. docs/guarantees.md lists all checks and their order under "Checks".
+Given invalid input, TensorFlow's accumulator kernels may accept it or crash the process, so these checks run first.
+docs/guarantees.md lists all checks and their order under "Checks".
 """
 
 from __future__ import annotations
@@ -69,8 +69,8 @@ class Checks:
         """Add the checks of a sparse gradient. `declared` is the table shape that the accumulator was given.
 
         The gradient may have a table shape of its own, `gradient.shape`, which the user passes as `grad_shape`.
-        We compare the rows' shape only with `grad_shape`. TensorFlow's kernel compares it with `declared` and with the
-        gradients accumulated so far.
+        These checks report rows that do not fit `grad_shape`. TensorFlow's kernel reports rows that do not fit
+        `declared` or the gradients accumulated so far.
         """
         ids = tf.reshape(gradient.indices, [-1])
         dims = tf.shape(gradient.values, tf.int64)
@@ -92,7 +92,7 @@ class Checks:
         expected = _resized(tf.concat([[UNKNOWN], given[1:]], 0), tf.size(dims))
         # If the rows do not fit the declared shape, leave the error to the kernel.
         is_wrong = _differ(expected, dims) & has_declared_rows(gradient.values, declared)
-        # Only a wrong size is an error. But if the ranks also differ, report the ranks, which are the likely cause.
+        # A rank mismatch alone is accepted. If a size is wrong too, report the rank mismatch as the likely cause.
         ranks = tf.size(given), tf.size(dims)
         self.require(
             tf.equal(*ranks) | ~tf.reduce_any(is_wrong), "Shape mismatch: expected values rank {}, got {}", *ranks
@@ -119,7 +119,7 @@ class Checks:
         """
         place = tf.where(is_wrong)[:1, 0]
         figures = [place, *(tf.gather(vector, place) for vector in vectors)]
-        # Each of these tensors has one element or none, so its sum is a scalar either way.
+        # Each figure has one element, or none if the check passes. `reduce_sum` makes it a scalar in both cases.
         self.require(tf.equal(tf.size(place), 0), message, *map(tf.reduce_sum, figures))
 
 

@@ -52,12 +52,13 @@ class _Operations(NamedTuple):
     heartbeat: tf.Operation
     ping: list[tf.Tensor]
     replace_tokens: tf.Operation
-    """Adds tokens until the queue holds one for each gradient that the round still needs."""
+    """Refills the token queue until it holds one token for each gradient that the round still needs."""
     release: tf.Operation
     """Refills the token queue, so that waiting training steps return."""
     interrupt: tf.Operation
     """Makes a waiting `update` raise `tf.errors.OutOfRangeError`."""
     end: tf.Operation
+    """Ends the training. Steps that wait for a token then raise `tf.errors.OutOfRangeError`."""
 
 
 class _Updater(NamedTuple):
@@ -68,10 +69,10 @@ class _Updater(NamedTuple):
 
 
 class ChiefRunner(tf.compat.v1.train.QueueRunner):  # type: ignore[misc]
-    """The queue runner of a cluster's updates. The training ends when its coordinator stops without an error.
+    """The queue runner of a cluster's updates. Stopping the coordinator without an error ends the training.
 
     Args:
-        round_: builds the operations.
+        round_: builds the threads' operations, except for `update` and `ping`.
         update: waits for a full round, updates the variables and enqueues tokens.
         ping: operations that fail if a parameter server is lost.
 
@@ -160,7 +161,7 @@ class ChiefRunner(tf.compat.v1.train.QueueRunner):  # type: ignore[misc]
     def _supervise(
         self, session: tf.compat.v1.Session, coord: tf.train.Coordinator, ends_at_stop: bool, main_thread: int
     ) -> None:
-        """Run `_watch` until the coordinator stops. Then stop the updates, and end the training or record the error."""
+        """Run `_watch` until the coordinator stops. Then stop the updates, and report the end or error to workers."""
         with _reporting_errors(coord):
             self._watch(session, coord)
         has_ended = self._started[session].is_stopping.is_set()
@@ -168,7 +169,8 @@ class ChiefRunner(tf.compat.v1.train.QueueRunner):  # type: ignore[misc]
         # Ignore a lost parameter server or a closed session. In both cases, no operation is left to unblock.
         with contextlib.suppress(tf.errors.OpError, RuntimeError):
             if isinstance(error, _ReplacedError):
-                # Do not interrupt: that could hit the new chief. Our updater stops after its next round.
+                # Do not call `_stop_updates`, which might interrupt the new chief's updater thread instead of ours.
+                # Our thread will see this flag after its next round.
                 self._started[session].is_stopping.set()
             else:
                 self._stop_updates(session)
@@ -178,7 +180,8 @@ class ChiefRunner(tf.compat.v1.train.QueueRunner):  # type: ignore[misc]
                 session.run(self._operations.ping, options=_NO_TIMEOUT)  # If a server is lost, raise and skip `end`.
                 self.end(session)
                 return
-            # A `MonitoredSession` does not report errors in its `with` block, so also check the main thread.
+            # If the user's code raises inside a `MonitoredSession`'s `with` block, the coordinator is stopped without
+            # that error. So also look for an exception in the main thread.
             cause = error or _exception_handled_by(main_thread)
             if cause is not None and not has_ended and not isinstance(cause, _ReplacedError):
                 message = f"The chief has failed with {type(cause).__name__}: {cause}"

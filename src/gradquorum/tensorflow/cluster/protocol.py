@@ -9,22 +9,22 @@ parameter servers. A worker's step goes like this:
 3. It dequeues a *token*, `[round, global step]`, which says which round its next gradients belong to.
 
 The chief takes tickets from the gate, updates the variables with those tickets' gradients, and enqueues tokens. Nobody
-holds a lock. Rounds are numbered separately from the global step, because restoring a checkpoint can lower the global
-step, and two optimizers may share it.
+holds a lock. The global step cannot serve as the round number: restoring a checkpoint can lower it, and two optimizers
+may share one global step.
 
 Failures are handled as follows:
 
 * A worker dies before step 2. Its ticket is never taken, and the next update frees what it staged.
-* A worker dies after step 2. Its gradients are complete, and still count. Its token is lost. If there are more
-  workers than a round needs, there are also spare tokens.
+* A worker dies after step 2. Its gradients are complete, and still count. The token that it waited for is lost. Each
+  update enqueues at least one token per worker, so training continues as long as the other workers make a quorum.
 * A worker starts. It reads the current round number without dequeuing a token.
-* A worker exits normally. It enqueues a token, to replace the one that it will not use.
+* A worker exits normally. It enqueues a token, to replace the last one that it dequeued and did not use.
 * A new chief starts. It skips to a new round, empties the gate and refills the token queue. Tokens that the old chief
   left in the queue count as tokens for the new round.
 * A server dies while the chief waits. The chief pings each server every second, and passes the error to the
   session's `tf.train.Coordinator`.
-* The chief fails. It records its error on the server if it can, and its heartbeat stops. Workers log the error or the
-  missing heartbeat.
+* The chief fails. It records its error on the global step's server if it can, and its heartbeat stops. Workers log
+  the error or the missing heartbeat.
 * The training ends. The chief enqueues special end tokens, and a worker that gets one puts it back and raises. The
   token queue is never closed, because a later chief could not reopen it.
 """
@@ -51,7 +51,7 @@ _RANDOM_BITS = 48
 _END = -1
 """The round number in the tokens that end the training."""
 _END_QUEUE = "the_chief_has_ended_the_training"
-"""The name of a queue, which TensorFlow quotes in the error that ends the training."""
+"""A queue name that doubles as a message. TensorFlow quotes the name in the error that ends the training."""
 _COLLECTION = ("gradquorum/cluster rounds",)  # Graph exports skip a collection whose key is not a string.
 
 
@@ -125,8 +125,8 @@ class ClusterRound:
             current_round = tf.stack(self._read(_Field.ROUND))
         with on_device(self._worker), tf.compat.v1.name_scope(""):
             self.local_step = local_variable("sync_rep_local_step", 0, global_step.dtype.base_dtype)
-            # The tf_slim library runs this variable's initializer concurrently with `join`. So the initializer must
-            # assign the same value as `join`.
+            # The tf_slim library runs this variable's initializer concurrently with the operation from `self.join`.
+            # So the two must assign the same value.
             self._local_round = local_variable("sync_rep_local_round", current_round, tf.int64)
 
     # Workers
@@ -146,8 +146,8 @@ class ClusterRound:
             round_ = self._local_round.read_value()[0]
         with on_device(host_of(worker)):
             header = tf.stack([_new_ticket(worker), round_])
-        # Each graph edge to a server costs a network message. So the ticket and the round travel as one tensor, and
-        # only that tensor has the caller's control dependencies.
+        # Each graph edge to a server costs a network message, so the ticket and the round travel together in `header`.
+        # Control dependencies are edges too. `header` already waits for the caller's dependencies, so clear them here.
         with tf.control_dependencies(None):
             staged = [area.put(header, pairs) for area in self._areas]
             with on_device(self._server):
@@ -224,7 +224,7 @@ class ClusterRound:
     def interrupt(self) -> tf.Operation:
         """Build an operation that makes `chosen` raise `tf.errors.OutOfRangeError`, by submitting dummy tickets.
 
-        Only `begin` resets the gate afterwards.
+        The dummy tickets disturb the gate, so training can resume only after `begin` has reset it.
         """
         with on_device(self._server), tf.control_dependencies([self._end.close(cancel_pending_enqueues=True)]):
             return tf.group([self._submit(_NO_TICKET, NEVER_STALE) for _ in range(self.num_required)])
@@ -246,6 +246,7 @@ class ClusterRound:
         """Drop the gradients that were submitted to an earlier chief, and unblock the workers that waited for it."""
         (round_,) = self._read(_Field.ROUND)
         # If the earlier chief's machine vanished, its `take_grad` still waits, and would be served before ours.
+        # `interrupt` ends that wait.
         with tf.control_dependencies([self.interrupt()]):
             closed = self._gate.set_global_step(round_ + 1)
         with tf.control_dependencies([closed]):
@@ -262,7 +263,8 @@ class ClusterRound:
             return self.top_up(self.num_tokens)
 
     def _wait_for_quorum(self) -> tf.Tensor:
-        # The gate sorts the tickets, so `_NO_TICKET` (-1) is in this slice only if there are too few real tickets.
+        # A ticket is the index of a dummy sparse gradient, and the gate returns the indices sorted. So `_NO_TICKET`
+        # (-1) comes first, and is in this slice only if there are too few real tickets.
         tickets = self._gate.take_grad(self.num_required).indices[-self.num_required :]
         with tf.control_dependencies([only_if(tf.equal(tickets[0], _NO_TICKET), self._end.dequeue)]):
             return tf.ensure_shape(tickets, [self.num_required])

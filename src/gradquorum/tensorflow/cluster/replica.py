@@ -1,8 +1,8 @@
 """One *replica* (worker) of a `SyncReplicasOptimizer` in a cluster, where each worker has its own session.
 
-Each step submits the worker's gradients, and then waits for a *token* from a shared queue. One worker, the *chief*,
-updates the variables once enough gradients have arrived, and then enqueues new tokens. The gradients of one update are
-a *round*.
+Each step submits the worker's gradients, and then waits for a *token* from a shared queue. A token lets the worker
+start its next step. One worker, the *chief*, updates the variables once enough gradients have arrived, and then
+enqueues new tokens. The gradients of one update are a *round*.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from gradquorum.tensorflow.placement import current_device, on_device
 
 
 class ClusterReplica(AbstractReplica):
-    """A replica that shares only the parameter servers with the other replicas."""
+    """A replica that communicates with the other replicas only through the parameter servers."""
 
     runner: ChiefRunner
 
@@ -37,7 +37,8 @@ class ClusterReplica(AbstractReplica):
             self._monitor = ChiefMonitor(self._round, spec.chief_timeout)
             means = self._round.take()
         with tf.device(spec.global_step.device):
-            update = spec.build_update(means, self._round.chosen)  # Evaluating `chosen` waits for a full round.
+            # `chosen` identifies the gradients that the update uses. Evaluating it waits until enough have arrived.
+            update = spec.build_update(means, self._round.chosen)
         with spec.own_scope():
             with tf.control_dependencies([update]):
                 published = self._round.publish()
@@ -52,8 +53,9 @@ class ClusterReplica(AbstractReplica):
         """Do nothing. No other worker sees this graph, so there is no need to record that this replica is the chief."""
 
     def first_tokens(self, number: int) -> tf.Operation:
-        # `replaces_tokens` lets the chief add tokens when a round stalls. One worker may then contribute several
-        # gradients to that round. Allow this only if the program asks for initial tokens, which have the same effect.
+        # Tokens that are enqueued before the first update let one worker contribute several gradients to a round.
+        # `replaces_tokens`, which lets the chief add tokens when a round stalls, has the same effect. So enable it only
+        # if the program has asked for such initial tokens.
         self.runner.replaces_tokens = number > 0
         with self._spec.own_scope():
             return self._round.add_tokens(number)
@@ -70,8 +72,8 @@ class ClusterReplica(AbstractReplica):
 def _ping_servers(trained: list[tf.Variable], worker: str) -> list[tf.Tensor]:
     """Build a cheap operation on each parameter server. It fails if that server is down or has been restarted.
 
-    A failed ping stops the chief, but the chief should survive the loss of a worker. So a worker is pinged only if it
-    holds a variable in `trained`, and not if it holds only other global variables.
+    A failed ping stops the chief. The chief should survive the death of a worker, so workers are not pinged unless
+    they hold one of the `trained` variables, which are the global step and the variables that the optimizer updates.
     """
     jobs = {_job_of(variable.device) for variable in trained} - {_job_of(worker)}
     others = [variable for variable in tf.compat.v1.global_variables() if _job_of(variable.device) in jobs]
@@ -103,7 +105,7 @@ class _ChiefHook(tf.compat.v1.train.SessionRunHook):  # type: ignore[misc]
 
 
 class _WorkerHook(tf.compat.v1.train.SessionRunHook):  # type: ignore[misc]
-    """Enqueues a token when a worker leaves, so that another worker computes the gradient in its place."""
+    """Enqueues a token when a worker's session ends, to replace the token that this worker took but will not use."""
 
     def __init__(self, leave: tf.Operation) -> None:
         self._leave = leave

@@ -1,7 +1,8 @@
 """Holds the gradients of a `SyncReplicasOptimizer` on their variables' parameter servers until the update.
 
-For each batch, a worker draws a unique id, a *ticket*, and *stages* (stores) the batch's gradients under that id. One
-worker runs the update. It gets the tickets that arrived in time (see `protocol.py`), and averages their gradients.
+For each batch, a worker generates a unique id, called a *ticket*. The worker *stages* (stores) the batch's gradients
+under that ticket. It then submits only the ticket to an accumulator, which drops stale tickets (see `protocol.py`). The
+chief takes the accepted tickets, averages their gradients, and runs the update.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ class StagingArea:
         self._map = {"dtypes": dtypes, "shared_name": shared_name}
 
     def put(self, header: tf.Tensor, pairs: Pairs) -> tf.Operation:
-        """Build the operation that stages the gradients of this server's variables. The ticket is `header[0]`."""
+        """Build the operation that stages the gradients of this server's variables under the ticket `header[0]`."""
         gradients = {variable.name: gradient for gradient, variable in pairs}
         tensors = tf.nest.flatten([_prepare(gradients[variable.name], variable) for _, variable in self._pairs])
         with on_device(self._device):

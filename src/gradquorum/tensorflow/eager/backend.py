@@ -1,7 +1,8 @@
 """The implementation of a TensorFlow accumulator that was created in eager mode. It also works in `tf.function`.
 
-If a `tf.function` is aborted, its `take_grad` calls are rolled back. Eager calls must wait for that rollback. So they
-get the underlying gradquorum accumulator from `OperationsBackend.after_cleanup`, which waits.
+If a `tf.function` is aborted during `take_grad`, a cleanup puts the gradients back into the accumulator. Eager calls
+must not run ahead of that cleanup. So they call `OperationsBackend.after_cleanup`, which waits for the cleanup and then
+returns the underlying gradquorum accumulator.
 """
 
 from __future__ import annotations

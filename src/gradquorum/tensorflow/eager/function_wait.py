@@ -1,8 +1,8 @@
 """Lets `take_grad` wait for gradients inside a `tf.function`.
 
-A *take* is one `take_grad` request, identified by a number. Each take has a *run token*, a small array that TensorFlow
-holds while the function call needs the take. Python is notified when TensorFlow releases the array (see
-`callbacks/run_finalizers.py`).
+A *take* is one `take_grad` request, identified by a number. If the `tf.function` call is aborted, its take must be
+canceled, but TensorFlow does not tell Python about the abort. So each take passes TensorFlow a small array, the *run
+token*. An aborted call releases the array, which triggers a Python callback (see `callbacks/run_finalizers.py`).
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from gradquorum.tensorflow.callbacks.pending_takes import PendingTakes
 _numbers = itertools.count()
 _names = itertools.count()
 _free_names: list[int] = []
-"""The names (numbers) of destroyed queues. We reuse them, because TensorFlow leaks about 35 kB per distinct name."""
+"""The names of destroyed queues, as numbers. We reuse them, because TensorFlow leaks about 35 kB per distinct name."""
 
 
 class FunctionWait(AbstractWait):
@@ -34,8 +34,9 @@ class FunctionWait(AbstractWait):
     A blocking `tf.py_function` would hold one of the few threads that run all operations, so a handful of waiting takes
     could block every `apply_grad`. Waiting on a queue holds no thread.
 
-    If the graph released the run token, notifying Python would delay the result. So the graph keeps the token alive by
-    putting it into the same queue. A background thread later destroys the queue, which releases the token.
+    A successful call would also release the run token, and the Python callback would delay the result. So the graph
+    keeps the token alive by putting it into the take's queue. A background thread later destroys the queue, which
+    releases the token.
     """
 
     def __init__(self) -> None:
@@ -70,10 +71,10 @@ class FunctionWait(AbstractWait):
         self._destroy_dead()
 
     def gone(self, number: int) -> None:
-        """Schedule the take's queue for destruction, because both the take and the function call have ended."""
+        """Schedule the take's queue for destruction, because the accumulator and the graph are done with the take."""
         found = self._queues.pop(number, None)
         if found is not None:
-            queue, _ = found  # the name is not reused, because a late wakeup may still refer to it
+            queue, _ = found  # do not reuse the name: a pending operation could still wait on or wake this queue
             self._dead.append((queue, None))
 
     # Called by operations
@@ -93,7 +94,7 @@ class FunctionWait(AbstractWait):
             raise
 
     def _read(self, takes: PendingTakes, empty: list[NDArray[Any]], number: np.int64) -> list[bool | NDArray[Any]]:
-        """Return whether the take was cancelled, and then its result. A cancelled take gets the `empty` arrays."""
+        """Return ``[is_cancelled, *result]``. The result of a canceled take is the `empty` arrays."""
         self._destroy_dead()
         try:
             return [False, *as_list(takes.read(int(number)))]

@@ -1,12 +1,13 @@
-"""Builds the wrapped optimizer's update for `SyncReplicasOptimizer`, delayed until enough gradients have arrived.
+"""Builds the update operation of `SyncReplicasOptimizer`, which must not run until enough gradients have arrived.
 
-The *chief* is the replica that runs the updates. It starts each update before the gradients have arrived. Some parts of
-an update need no gradient, such as the decay of Adam's moments, and these must not run early.
+The *chief* is the replica that runs the updates. It runs a graph that both waits for the gradients and applies them.
+Some parts of an update, such as the decay of Adam's moments, do not depend on a gradient. TensorFlow would run those
+parts immediately, but they must wait too.
 
 A control dependency around the wrapped optimizer would delay those parts. But it would also block everything else that
 the optimizer builds, such as the initializers of its variables, or a learning rate that the program fetches. So the
-optimizer builds its operations without the dependency. We then copy the update's operations, and add the dependency to
-the copy. The chief runs the copy.
+wrapped optimizer builds its operations without the dependency. We then copy only the operations that the update needs,
+and add the dependency to the copy. The chief runs the copy.
 """
 
 from __future__ import annotations
@@ -26,8 +27,10 @@ def build_delayed(build: Callable[[Means], tf.Operation | tf.Tensor], means: Mea
     """Call `build` to create the update, and return a copy of the update in which nothing runs before `is_full`.
 
     `is_full` is a tensor whose evaluation waits for a quorum of gradients. `means` are the mean gradients by variable
-    name, and evaluating them empties the accumulators. So `build` gets placeholders, and only the copy uses `means`. A
-    program that fetches an original operation then cannot consume the gradients that the chief is waiting for.
+    name.
+
+    Evaluating `means` empties the accumulators. If the operations from `build` used `means`, a program that fetched one
+    of them would consume the chief's gradients. So `build` gets placeholders, and only the copy uses `means`.
     """
     graph = is_full.graph
     replacements: dict[tf.Operation, tf.Tensor] = {}
@@ -44,7 +47,8 @@ def build_delayed(build: Callable[[Means], tf.Operation | tf.Tensor], means: Mea
         placeholders = tf.nest.map_structure(as_placeholder, means, expand_composites=True)
         num_old = len(graph.get_operations())
         update = tf.group(build(placeholders))
-        # An operation without inputs is a constant or a resource handle. It reads no state, and must not be copied.
+        # An operation without inputs is a constant or a resource handle. It reads no state, so it needs no delay.
+        # The copy uses such operations directly.
         copyable = {op for op in graph.get_operations()[num_old:] if _predecessors(op)}
         copies = _copy(ancestors([update], copyable), replacements, is_full)
         with tf.control_dependencies([is_full]):

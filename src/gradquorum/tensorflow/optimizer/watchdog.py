@@ -1,9 +1,11 @@
 """A thread that logs why a training step of `SyncReplicasOptimizer` is blocked.
 
-A step that waits for the next update is blocked on a queue inside `Session.run`, and TensorFlow's queues have no
-timeout. We cannot watch the step from the optimizer's session hook, because the most common reason for the wait is that
-the user forgot to install that hook. So the watchdog samples the stacks of all threads once a second, as a profiler
-does. Sampling adds no operation to the graph or to a step.
+A step runs inside `Session.run(fetches)`, which computes the graph nodes in `fetches`. While the step waits for the
+chief to update the model, it blocks on a queue inside that call. TensorFlow's queues have no timeout.
+
+We cannot watch the step from the optimizer's session hook (its callbacks around each run), because the most common
+reason for the wait is that the user forgot to install that hook. So the watchdog samples the stacks of all threads once
+a second, as a profiler does. Sampling adds no operation to the graph or to a step.
 
 A *replica* holds the graph operations that the optimizer built for one worker. The watchdog asks the replica for a
 *diagnosis*, the likely reason for the wait.
@@ -36,7 +38,8 @@ _EXIT_SECONDS = 2.0
 """The longest wait for a diagnosis when the interpreter exits."""
 _NO_ANSWER = "The server that holds the global step does not answer."
 
-# The keys of two graph collections. They are not strings, so that the collections stay out of exported graphs.
+# The keys of two collections, which are lists stored on a graph. The keys are not strings, so that the collections stay
+# out of exported graphs.
 _STEPS = ("gradquorum/steps",)  # Holds a (training step, replica) pair for each call of `watch`.
 _FETCHES = ("gradquorum/fetches",)  # Holds one dict, the cache of `_replicas_of`.
 _logger = logging.getLogger("gradquorum")
@@ -45,7 +48,8 @@ _logger = logging.getLogger("gradquorum")
 class _BlockedRun:
     """A running call of `Session.run`. It counts as blocked once it appears in two consecutive stack samples.
 
-    Each diagnosis runs in its own thread, because a hanging server can block the diagnosis despite the timeout.
+    A diagnosis queries TensorFlow's servers. If a server hangs, the query can block despite the timeout in
+    `QUERY_OPTIONS`. So each diagnosis runs in its own thread.
     """
 
     def __init__(self) -> None:
@@ -141,8 +145,8 @@ def watch(step: tf.Tensor, replica: AbstractReplica) -> None:
 def _paused_garbage_collection() -> Iterator[None]:
     """Make it safe to read the frames of other threads.
 
-    Reading a frame allocates objects, and in Python 3.11 any allocation can start a collection. If a finalizer then
-    releases the GIL, the other thread may return from the frame that is being read, and the interpreter crashes.
+    Reading a frame allocates objects, and in Python 3.11 any allocation can run the garbage collector. If a finalizer
+    then releases the GIL, the other thread may return from the frame that is being read, and the interpreter crashes.
     """
     must_pause = sys.version_info < (3, 12) and gc.isenabled()
     if must_pause:

@@ -1,7 +1,7 @@
 """The records that a sparse accumulator in a TensorFlow 1 graph keeps for each `Session`. `tickets.py` uses them.
 
-A *gate* is a small TensorFlow accumulator that counts gradients and drops stale ones. For each gradient, the gate
-receives only a unique id, the *ticket*. The gradient's values are held here.
+Each session has a *gate*, one of TensorFlow's own sparse accumulators. For each gradient, the gate receives a
+unique row id, the *ticket*. The gate drops stale tickets and waits for the quorum. The gradient itself is held here.
 
 A *take* is one `take_grad` call. Takes are numbered in the order in which they begin. The gate gives each take the
 tickets of one *round*, the gradients to average. The gate does not report which gradients it drops, so these records
@@ -31,13 +31,19 @@ class HeldGradient:
         """The gradient's sorted ids and rows."""
         self.row_shape = row_shape
         self.begun = gate.begun
-        """The value of `Gate.begun` when the ticket reached the gate or, until then, when it was submitted."""
+        """The value of `Gate.begun` when the gradient was submitted. It is updated when the ticket reaches the gate."""
         self.is_quiet = not gate.waiting
-        """Whether no take was waiting when this gradient was submitted."""
+        """Whether no take was waiting when this gradient was submitted.
+
+        We infer that the gate accepted a gradient if its count rose. A waiting take can reset that count at any moment.
+        """
         self.has_arrived = self.seems_counted = False
-        """Whether the gate has processed the ticket, and whether the gate's count rose at that time."""
+        """Whether the ticket has reached the gate, and whether the gate seems to have accepted it (its count rose)."""
         self.gone_after: int | None = None
-        """Free this gradient once every take with a lower number has stopped waiting. None if the gate may hold it."""
+        """A take number. The gradient is freed once all takes with a lower number have stopped waiting.
+
+        This is None while the gate may still hold the gradient's ticket.
+        """
 
 
 class Round:
@@ -58,13 +64,13 @@ class Gate:
         self.held: dict[int, HeldGradient] = {}
         """The stored gradients, by ticket."""
         self.begun = 0
-        """One more than the number of the latest take that has begun on this gate, or 0 before the first take."""
+        """The latest take's number plus 1, or 0 before the first take. All takes so far have a lower number."""
         self.waiting: set[int] = set()
-        """The numbers of the takes whose tickets have not reached Python yet. The gate may already have sent them."""
+        """The numbers of the takes that are waiting for tickets. `end_wait` removes a take from this set."""
         self.rounds: dict[int, Round | None] = {}
         """The round of each unfinished take, by the take's number. It is None while the take waits."""
         self.undelivered: list[Round] = []
-        """The rounds of interrupted takes, oldest first. Each later take gets one of them."""
+        """The rounds of interrupted takes, oldest first. The next take returns the first of these rounds."""
 
     def keep(self, round_: Round) -> None:
         """Keep a round for the next take."""
@@ -73,13 +79,13 @@ class Gate:
     def end_wait(self, number: int, *, is_served: bool) -> None:
         """Record that a take has stopped waiting, and free the gradients that no take can return anymore.
 
-        `is_served` is True if the take got tickets from the gate. Suppose that a gradient reached the gate before this
-        take began, but is not in this take's round. Either the gradient was stale, or the gate gave it to another take
-        that is still in `waiting`. That other take has already begun. So the gradient can be freed once all takes that
-        have begun by now have stopped waiting.
+        `is_served` is True if the take got tickets from the gate.
         """
         self.waiting.discard(number)
         if is_served:
+            # Serving a take empties the gate. So the gate no longer has the ticket of any gradient that arrived
+            # before this take began. If we still hold such a gradient, it was stale, or its ticket went to another take
+            # that is still in `waiting`. Free it once all takes that have begun so far have stopped waiting.
             for held in self.held.values():
                 if held.has_arrived and held.begun <= number and held.gone_after is None:
                     held.gone_after = self.begun

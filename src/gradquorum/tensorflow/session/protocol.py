@@ -1,7 +1,7 @@
 """The graph of a `SyncReplicasOptimizer` whose replicas are threads that share one session.
 
-A *replica* computes gradients. A *round* is the set of gradients for one update. Rounds are numbered from 0 in each
-session. A replica's step goes like this:
+A *replica* computes gradients. A *round* is the set of gradients for one update, and is full once it has
+`num_required` gradients. Rounds are numbered from 0 in each session. A replica's step goes like this:
 
 1. It reads its *local round*, the number of the round for which it computes gradients.
 2. It locks a mutex. If that round is not full yet, the replica applies its gradients to the accumulators, one for each
@@ -27,7 +27,7 @@ from gradquorum.tensorflow.optimizer.replica import Gradient, Means, Pairs, sign
 from gradquorum.tensorflow.session.dense import SessionDenseBackend
 from gradquorum.tensorflow.session.sparse import SessionSparseBackend
 
-_COLLECTION = ("gradquorum/replica rounds",)  # Graph exports skip a collection whose key is not a string.
+_COLLECTION = ("gradquorum/replica rounds",)  # The key is not a string, so graph exports skip this collection.
 
 
 class SessionRound:
@@ -37,11 +37,11 @@ class SessionRound:
 
     Attributes:
         key: `num_required` and a description of the variables. Replicas with equal keys share this object.
-        has_chief: whether the program has asked the optimizer for the chief's session hook or `QueueRunner`. Either one
-            runs the updates in a background thread.
+        has_chief: whether the program has requested the chief's session hook or `QueueRunner` from the
+            `SyncReplicasOptimizer`. The hook or the runner runs the updates in a background thread.
         sessions_with_chief: the sessions in which the chief's `QueueRunner` has been started.
         tokens: the queue of tokens. Each holds a round number and the *global step*, TensorFlow's count of updates.
-        initializer: resets the counters and the accumulators' steps.
+        initializer: resets the counts of gradients and updates, and each accumulator's round number, to 0.
     """
 
     def __init__(self, pairs: Pairs, num_required: int) -> None:
@@ -60,8 +60,8 @@ class SessionRound:
 
     def replica_step(self, pairs: Pairs, local_round: tf.Variable) -> tf.Tensor:
         """Build one step of a replica. Return the global step from the dequeued token."""
-        # Read the round without waiting for the gradients. Other threads may run this operation too, and advance
-        # `local_round` while the gradients are computed. A later read would make stale gradients look current.
+        # Read `local_round` without waiting for the gradients. Several threads may share one replica, so another thread
+        # may advance `local_round` during the backward pass. A later read would make stale gradients look current.
         with tf.control_dependencies(None):
             round_ = local_round.read_value()
         gradients = tf.nest.flatten([gradient for gradient, _ in pairs], expand_composites=True)
@@ -69,7 +69,8 @@ class SessionRound:
             submitted = self._locked(lambda: self._submit(pairs, round_))
         with tf.control_dependencies([submitted]):
             next_round, global_step = self.tokens.dequeue()
-        with tf.control_dependencies([next_round]):  # Threads arrive in any order, so keep the highest round.
+        with tf.control_dependencies([next_round]):
+            # Threads that share `local_round` write it in any order, so keep the highest round.
             advanced = self._locked(lambda: local_round.assign(tf.maximum(local_round.read_value(), next_round)))
         with tf.control_dependencies([advanced]):
             return tf.identity(global_step)
@@ -103,7 +104,7 @@ class SessionRound:
         return _Runner(self._arrivals, update, close, self.sessions_with_chief)
 
     def _submit(self, pairs: Pairs, round_: tf.Tensor) -> tf.Tensor:
-        """Build the operations that add a step's gradients to the round, unless they are stale."""
+        """Build the operations that add a step's gradients to round `round_`, unless that round is already full."""
 
         def add() -> tf.Operation:
             applies = [self._accumulators[variable.name].apply(gradient, round_) for gradient, variable in pairs]

@@ -1,8 +1,8 @@
 """Lets `take_grad` wait for gradients in a TensorFlow 1 session, when the accumulator is on a `gradquorum.Server`.
 
 A `Server` hosts accumulators that several processes share. A *take* is one `take_grad` request, identified by a number.
-`PendingTakes` tracks the takes. It calls `ended` when a take has a result, `delivered` when the graph has received the
-result, and `gone` when the take can be forgotten.
+`PendingTakes` tracks the takes. It calls `ServerWait.ended` when a take has a result, `ServerWait.delivered` when the
+graph has received the result, and `ServerWait.gone` when the take can be forgotten.
 """
 
 from __future__ import annotations
@@ -35,10 +35,10 @@ class ServerWait(AbstractWait):
 
     A `tf.numpy_function` cannot be cancelled, so the graph calls `_poll` in a loop, and each call waits only briefly. A
     poll blocks one of the session's threads, which `apply_grad` operations also need. A mutex therefore allows only one
-    poll per session at a time. The other takes block no thread while they wait for the mutex, and they stop waiting
-    when their `Session.run` call ends.
+    poll per session at a time. Waiting for the mutex blocks no thread, and is cancelled if the `Session.run` call ends.
 
-    A poll returns as soon as any take has a result. This releases the mutex, which the finished take needs.
+    A take can fetch its result only after its own poll, but another take's poll may be holding the mutex. To avoid that
+    delay, a poll returns and releases the mutex as soon as any take has a result.
     """
 
     def build(
@@ -46,7 +46,7 @@ class ServerWait(AbstractWait):
     ) -> list[tf.Tensor]:
         turn = tf.raw_ops.MutexV2(shared_name="gradquorum/turn")
         begin = functools.partial(self._begin, takes)
-        # `deliver` sets a flag in `token` to tell Python that the result has reached the graph.
+        # The tensor `token` holds a flag. `deliver` sets the flag to tell Python that the result has reached the graph.
         number, token = tf.numpy_function(begin, [num_required], [tf.int64, tf.int64])
 
         def try_to_fetch(*_: tf.Tensor) -> list[tf.Tensor]:

@@ -1,12 +1,13 @@
 """The implementation of sparse accumulators in TensorFlow 1 graphs.
 
-A Python function in a session cannot be cancelled, and cannot raise most of TensorFlow's errors. So a built-in
-TensorFlow accumulator, the *gate*, does the waiting and drops stale gradients. `apply_grad` stores the gradient in a
-Python `TicketStore`, and gives the gate only a unique row id, the *ticket*. `take_grad` gets the accepted tickets from
-the gate, and averages or sums their gradients in Python.
+Our Python code runs in `tf.numpy_function`, which cannot be canceled and cannot raise most of TensorFlow's errors. So a
+built-in TensorFlow accumulator, the *gate*, does the waiting and drops stale gradients. `apply_grad` stores the
+gradient in a Python `TicketStore`, and gives the gate a dummy row with a unique id, the *ticket*. `take_grad` gets the
+accepted tickets from the gate, and averages or sums their gradients in Python.
 
-A `Session.run` call may end between any two operations. To detect that, the operations pass along a small array, the
-*token*. When TensorFlow frees the token, a callback notifies the store (see `callbacks/run_finalizers.py`).
+An error or a timeout can end a `Session.run` call between any two operations. To detect that, the operations pass along
+a small array, the *token*. TensorFlow frees the token even if the call ends early. Freeing it triggers a callback,
+which tells the store to clean up (see `callbacks/run_finalizers.py`).
 """
 
 from __future__ import annotations
@@ -80,8 +81,8 @@ class SessionSparseBackend(AbstractBackend):
         with tf.compat.v1.name_scope(name or "SparseAccumulatorTakeGradient") as scope:
             begin = [self._gate, _as_number(num_required)]
             number, has_round, token = tf.numpy_function(self._begin_take, begin, [tf.int64, tf.bool, tf.int64])
-            # If `has_round`, this call returns the gradients that an interrupted `take_grad` left behind, and skips
-            # the gate. `Switch` and `Merge` are the low-level operations behind `tf.cond`.
+            # `has_round` is true if an interrupted `take_grad` left gradients behind. We then return those gradients,
+            # and skip the gate. `Switch` and `Merge` are the low-level operations behind `tf.cond`.
             waits, none = tf.raw_ops.Switch(data=tf.zeros([0], tf.int64), pred=tf.reshape(has_round, []))
             with tf.control_dependencies([tf.identity(waits)]):  # runs only if `has_round` is false
                 tickets, _, _ = tf.raw_ops.SparseAccumulatorTakeGradient(
@@ -128,7 +129,7 @@ class SessionSparseBackend(AbstractBackend):
 
 
 def _as_number(num_required: TensorLike) -> tf.Tensor:
-    """Convert `num_required` to int32, or return 0 if it is invalid. The gate gets the original value and raises."""
+    """Convert `num_required` to int32, or return 0 if it is invalid, leaving it to the gate to raise the error."""
     try:
         return tf.convert_to_tensor(num_required, tf.int32)
     except (TypeError, ValueError):

@@ -7,8 +7,8 @@ id, the *ticket*.
 A *take* is a `take_grad` call. Once the quorum is reached, the gate returns the tickets that it has counted. The
 gradients with those tickets form a *round*. The take returns their sum or mean.
 
-TensorFlow does not tell us when a `Session.run` call ends. So we give it a small array, the *run token*, and get a
-callback when TensorFlow frees that array (see `callbacks/run_finalizers.py`).
+An interrupted `Session.run` call needs cleanup, but TensorFlow does not tell us when a run ends. So we give TensorFlow
+a small array, the *run token*, and get a callback when it frees that array (see `callbacks/run_finalizers.py`).
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _tickets = itertools.count()
 _take_numbers = itertools.count()
 _stores: weakref.WeakKeyDictionary[tf.Graph, weakref.WeakValueDictionary[tuple[str, str], TicketStore]]
 _stores = weakref.WeakKeyDictionary()
-"""The stores with a shared name, by graph, container and name."""
+"""The `TicketStore` of each accumulator that has a `shared_name`, by graph and then by ``(container, shared_name)``."""
 _stores_lock = new_lock()
 
 
@@ -57,16 +57,17 @@ class StartedTake(NamedTuple):
     has_round: bool
     """Whether the take gets the round of an earlier, interrupted take. Otherwise it must wait on the gate."""
     token: NDArray[np.int64]
-    """The take's run token. The graph sets a flag in the token once the result has been delivered."""
+    """The take's run token. The graph sets a flag in the token once it has *delivered* the result to the caller."""
 
 
 class TicketStore(AbstractSessionObserver):
     """Stores the gradients of one accumulator by ticket.
 
-    Each session has a unique number. The methods take that number as their `gate` argument.
+    The `gate` argument of the methods is an integer that identifies a session, and thus that session's gate.
 
-    A `Session.run` call may end between any two operations. Another thread then runs the run token's callback, the
-    *finalizer*. A method that must know which runs have ended waits for pending finalizers before it acquires the lock.
+    A `Session.run` call may be interrupted between any two operations. The callback of its run token, the *finalizer*,
+    then cleans up in a background thread. Methods that depend on this cleanup first wait for pending finalizers. They
+    must wait before they acquire the lock, because the finalizers need the lock too.
 
     Guarded by ``_lock``: ``_gates`` and their contents.
     """
@@ -88,7 +89,7 @@ class TicketStore(AbstractSessionObserver):
 
     @property
     def num_waiting(self) -> int:
-        """The number of takes that have begun and whose tickets have not arrived."""
+        """The number of takes that are still waiting for tickets from the gate."""
         wait_for_finalizers()
         with self._lock:
             return sum(len(gate.waiting) for gate in self._gates.values())
@@ -103,20 +104,21 @@ class TicketStore(AbstractSessionObserver):
         That row is all zeros. The gate uses only its shape, to check that all rows of a round match.
 
         Raises:
-            InvalidArgumentError: the gradient fails a check that does not depend on the round (docs/guarantees.md).
+            InvalidArgumentError: the gradient is invalid. docs/guarantees.md lists the checks.
             MemoryError: the gradient could not be stored.
         """
         gradient, _ = check_sparse(self.spec, "", indices, values, shape, local_step)
         expected = self._row_shape_of_round(gate)
-        if gradient.late_error is not None:  # A shape error. Like TensorFlow, report a mismatch with the round first.
+        if gradient.shape_error is not None:
+            # The row shape is wrong. Like TensorFlow, first check for a mismatch with the accumulated gradients.
             assert gradient.row_shape is not None
             if expected is not None:
                 check_row_shape("", self.spec, expected, gradient.row_shape)
-            raise InvalidArgumentError(gradient.late_error)
+            raise InvalidArgumentError(gradient.shape_error)
         row_shape = gradient.row_shape
         seen = self._row_shape_of_empty(expected) if row_shape is None else row_shape
-        # `lend` allows the stored gradient to share `values`. The caller's own (`borrowed`) memory must be copied.
-        block = self._reducer.block(gradient.indices, gradient.values, lend=not gradient.borrowed)
+        # `borrowed` means that the values are in the caller's memory, which may change later, so they must be copied.
+        block = self._reducer.block(gradient.indices, gradient.values, zero_copy=not gradient.borrowed)
         ticket = next(_tickets)
         token = self._run_token(TicketStore._finalize_apply, gate, ticket)
         with self._lock:
@@ -138,8 +140,9 @@ class TicketStore(AbstractSessionObserver):
             held = state.held.get(ticket)
             if held is None or held.has_arrived:
                 return
-            # If the count did not rise and no take can have lowered it, the gate has dropped the gradient. `is_quiet`
-            # means that no take was waiting during `offer`. An unchanged `begun` means that none has begun since.
+            # If the count did not rise, either the gate dropped the gradient or a take lowered the count. So free the
+            # gradient only if no take has run since `offer`. `is_quiet` means that no take was waiting during `offer`,
+            # and `begun` changes whenever a take begins.
             if not seems_counted and held.is_quiet and held.begun == state.begun:
                 del state.held[ticket]
                 return
@@ -159,8 +162,8 @@ class TicketStore(AbstractSessionObserver):
 
         Args:
             gate: the session's number.
-            num_required: the number of gradients to wait for. A value below 1 is invalid. Such a take always goes to
-                the gate, which raises the error.
+            num_required: the number of gradients to wait for. A value below 1 is always passed on to the gate, which
+                rejects it.
         """
         wait_for_finalizers()
         with self._lock:
@@ -259,7 +262,7 @@ class TicketStore(AbstractSessionObserver):
 def open_store(spec: SparseSpec, graph: tf.Graph, container: str, shared_name: str | None) -> TicketStore:
     """Return a new store or, with a shared name, the store of that name in the graph and container.
 
-    A session has one graph, so accumulators of two graphs never share a gate.
+    Stores are not shared between graphs: a session has only one graph, so two graphs never share a gate.
 
     Raises:
         InvalidArgumentError: the existing store has a different dtype, shape or reduction.

@@ -42,8 +42,8 @@ def observe_sessions(observer: AbstractSessionObserver) -> None:
 def session_number(gate: tf.Tensor) -> tf.Tensor:
     """Return a tensor that evaluates to the number of the running session.
 
-    TensorFlow keeps a gate's state on the gate's device. The number identifies that state, so it is stored on the same
-    device. A session with gates on several devices therefore has one number per device.
+    A gate keeps its state on its own device, so the number is stored on the device of `gate` too. A session with gates
+    on several devices therefore has one number per device.
     """
     op = gate.op
     # The actual device is chosen at run time. It depends on `op.device` and on the operations colocated with the gate.
@@ -65,8 +65,8 @@ def _once_in_graph(what: str, build: Callable[[], tf.Tensor]) -> tf.Tensor:
 def _build_number(gate: tf.Operation) -> tf.Tensor:
     """Build operations on the gate's device that return the session's number. The first run assigns it, under a mutex.
 
-    The first run also stores a small array, a *run token*, in the session. TensorFlow frees that array when the session
-    is deleted, which triggers `_notify_observers`.
+    The first run also stores a small array, the *token*, in the session. TensorFlow frees the token when the session is
+    deleted, which triggers `_notify_observers`.
     """
     with tf.compat.v1.get_default_graph().colocate_with(gate, ignore_existing=True):
         key = tf.constant(0, tf.int64)
@@ -95,7 +95,7 @@ def _build_number(gate: tf.Operation) -> tf.Tensor:
 
 
 def _open(found: np.int64) -> tuple[np.int64, NDArray[np.int64]]:
-    """Return the session's number and a run token. `found` is the stored number, or 0 if one must be assigned."""
+    """Return the session's number and a token. `found` is the stored number, or 0 if one must be assigned."""
     if found:
         return found, np.zeros(1, np.int64)
     number = next(_numbers)

@@ -48,7 +48,7 @@ class AdoptedTables:
         self._compilers = _compat.compilers()
         self._weights: weakref.WeakValueDictionary[int, Tensor] = weakref.WeakValueDictionary()
         self._release_patches: Patches | None = None
-        """The patches that release tables. They are removed before compilation, so the compiler never traces them."""
+        """The patches that release tables. We remove the patches before compilation, so that they are never traced."""
         self._lock = new_rlock()
         """Guards all fields."""
         self._lasting: Patches | None = None
@@ -67,7 +67,7 @@ class AdoptedTables:
         """
         if self._lasting is None:
             with self._lock:
-                self._lasting = self._lasting or _make_lasting_patches()
+                self._lasting = self._lasting or _make_permanent_patches()
 
     def _make_release_patches(self) -> Patches:
         # Tell `gradquorum run` now that a table was sparsified, in case this process dies before its exit report.
@@ -129,15 +129,17 @@ class AdoptedTables:
     def pause(self, weight: SparsifiedWeight, *, is_dense: bool) -> None:
         """Release a table that gains nothing from being sparsified.
 
-        `pinned_by` is nonempty if `DistributedDataParallel` exchanges the table's rows. Such a table is released only
-        if its gradient is dense and `lockstep` is None, which means that the ranks have not agreed on a sparse update.
+        If the ranks of `DistributedDataParallel` send each other the table's touched rows, release it only when its
+        gradient is dense. Even then, keep it sparsified if the ranks have agreed that the next update is sparse.
         """
+        # `pinned_by` holds the DDP reducers that send the rows. `lockstep` records the agreement on a sparse update.
         if not weight.policy.pinned_by or (is_dense and weight.deferred.lockstep is None):
             self.release(weight)
 
     def _try_release(self, weight: SparsifiedWeight) -> None:
-        """Make a table plain if possible. Do not take `_lock`: callers may hold the table's lock, risking deadlock."""
-        # Changing the weight's class would lose the hooks of an `AccumulateGrad` node that the program holds.
+        """Make a table a plain parameter, if possible."""
+        # Taking `_lock` here could deadlock, because the caller may hold the table's own lock.
+        # If the program holds the weight's `AccumulateGrad` node, `make_plain` would lose that node's hooks.
         if not is_accumulator_kept(weight) and make_plain(weight):
             self._weights.pop(id(weight), None)
 
@@ -156,7 +158,7 @@ class AdoptedTables:
         return result
 
 
-def _make_lasting_patches() -> Patches:
+def _make_permanent_patches() -> Patches:
     patches = Patches()
     for method in "state_dict", "__getstate__":
         patches.wrap(Optimizer, method, _with_plain_state)

@@ -1,4 +1,4 @@
-"""Tracks which threads update each embedding table, so that a table that several threads train is not sparsified.
+"""Tracks which threads update each embedding table. We sparsify a table only if a single thread trains it.
 
 To *sparsify* a table is to keep its gradients sparse and defer the updates of its rows. Ordinary tensors tolerate
 unsynchronized (Hogwild) updates, but sparsified tables do not.
@@ -17,7 +17,10 @@ from torch.optim import Optimizer
 from gradquorum.core.system.locks import new_rlock
 
 _STEPS_ALONE = 8
-"""The number of steps before a non-main thread may sparsify a table. The delay lets other training threads start."""
+"""The number of steps before a non-main thread may sparsify a table.
+
+The delay gives other threads time to start updating the table, so that we notice them before sparsifying it.
+"""
 
 
 class _Claim:
@@ -62,7 +65,7 @@ class Claims:
                     claim.threads.intersection_update(threading.enumerate())
             return step()
 
-    def why_stay_plain(self, weight: Tensor) -> str | None:
+    def why_not_sparsify(self, weight: Tensor) -> str | None:
         """Return a reason not to sparsify a table yet, or None. Call this from the `step` function passed to `run`."""
         claim = self._by_id.get(id(weight))
         if claim is None or threading.active_count() == 1:

@@ -1,7 +1,7 @@
 """The report of what was sped up, which a training process writes to standard error at exit.
 
-Under ``gradquorum run``, each process also records its outcome in a shared status file (see `launcher/notes.py`). If no
-process has written a report, the command uses that file to explain why.
+Under ``gradquorum run``, the processes share a status file (see `launcher/notes.py`). Each process records there that
+it has reported, or why it sped up no table. If no process has reported, ``gradquorum run`` prints the reason.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from gradquorum.launcher import notes
 from gradquorum.torch.report import explain, ledger
 
 _reported_by: int | None = None
-"""The id of the process that has reported. A spawned child runs both of our exit hooks, but must report only once."""
+"""The id of the process that has reported. It prevents a second report if two exit hooks call `_report`."""
 
 
 @functools.cache
@@ -42,12 +42,14 @@ def _report() -> None:
     if _reported_by == os.getpid() or not (has_news or explanation.has_stepped):
         return
     _reported_by = os.getpid()
-    if ledger.is_reporting_rank is False:  # One rank reports for all ranks, and it may be on another host.
+    if ledger.is_reporting_rank is False:  # Under DDP, one rank reports for all ranks.
+        # The reporting rank may be on another host, which has a separate status file. Record the report in our file
+        # too, so that `gradquorum run` on this host does not say that the report is missing.
         if has_news:
             notes.add(notes.REPORTED)
-    elif has_news or not notes.is_kept():  # Without a status file, the command cannot report for this process.
+    elif has_news or not notes.is_writable():  # Without a status file, nobody else can print the explanation.
         notes.say(str(explanation))
         notes.add(notes.REPORTED)
     else:
-        # No table was sped up. The command prints the reason once at the end, unless another process handled tables.
+        # No table was sped up here. `gradquorum run` prints the reason, unless another process handled tables.
         notes.add(notes.NO_TABLE, str(explanation))

@@ -25,18 +25,22 @@ def call(
 ) -> object:
     """Run our version of a `DistributedDataParallel` (DDP) method.
 
-    `original` is PyTorch's version. `method` names our version: "init", "setstate" or "sync_final_model". The class
-    `Wrapping` implements all three. `adopted` tracks the tables whose tensor class we changed to defer their updates.
+    `original` is DDP's `__init__`, `__setstate__` or `_sync_final_model`. `method` names its replacement in the class
+    `Wrapping`: "init", "setstate" or "sync_final_model". `module` is the model that `ddp` wraps.
+
+    `adopted` tracks the tables that ``gradquorum run`` has sparsified. Adopting a table changes its weight to a tensor
+    subclass, and releasing the table makes the weight a plain parameter again.
     """
 
     def adopt(name: str, weight: Tensor) -> None:
         adopted.adopt(weight, TableLog(name))
 
-    # `init` and `setstate` create DDP's reducer. The reducer would miss a table's gradients if the table's tensor class
-    # changed later. So first turn the tables back into plain parameters.
+    # `init` and `setstate` create DDP's reducer, which misses a weight's gradients if the weight's class changes later.
+    # Releasing a table changes that class, so release all tables before the reducer exists. `Wrapping` can adopt them
+    # again once it has replaced the reducer with ours.
     if method != "sync_final_model":
         for parameter in module.parameters():
             adopted.release(parameter)
-    if isinstance(ddp, DistributedDataParallel):  # Our subclass of DDP calls `Wrapping` itself.
+    if isinstance(ddp, DistributedDataParallel):  # Our subclass of DDP already goes through `Wrapping`.
         return original(ddp, *args, **kwargs)
     return getattr(Wrapping(adopt, adopted.release, is_explicit=False), method)(original, ddp, *args, **kwargs)

@@ -1,4 +1,4 @@
-"""Finds the embedding tables among an optimizer's parameters, and their names.
+"""Finds out which of an optimizer's parameters are embedding tables, and what each table is called.
 
 An optimizer does not know its model, so the modules are found by scanning all live Python objects (a *heap scan*).
 """
@@ -52,7 +52,7 @@ class TableFinder:
         """Maps the shapes of an optimizer's parameters to their roles."""
 
     def find(self, optimizer: Optimizer, matrices: Sequence[Tensor], *, may_search: bool) -> dict[int, str | None]:
-        """Decide which of `matrices`, the parameters to examine, are tables. `may_search` allows a heap scan.
+        """Decide which of the parameters in `matrices` are tables. `may_search` allows a heap scan.
 
         The result maps `id(matrix)` to the matrix's name if it is a table, and to None if it is not. A matrix whose
         gradient is all zeros cannot be classified yet, so it is omitted.
@@ -77,7 +77,8 @@ class TableFinder:
     def _find_roles(self, parameters: list[Tensor], needed: Set[int], may_search: bool) -> list[_Role] | None:
         """Return the role of each parameter, or None if that needs a heap scan and `may_search` is false.
 
-        `needed` holds the `id` of each possible table. No scan is necessary if the known modules hold all of them.
+        `needed` holds the `id` of each possible table. No scan is necessary if all these parameters belong to modules
+        that the last scan found.
         """
         shapes = tuple(torch.Size() if nn.parameter.is_lazy(one) else one.shape for one in parameters)
         owners = self._known_owners()
@@ -115,7 +116,7 @@ def _may_be_table(weight: Tensor, touched_share: float) -> bool:
 
 def _is_table(weight: Tensor, touched_share: float, role: _Role | None) -> bool:
     if role is not None:
-        return role.is_embedding or not role.is_in_layer  # A bare parameter of a custom module counts too.
+        return role.is_embedding or not role.is_in_layer  # A custom module's own parameter can be a table too.
     is_sparse = weight.grad is not None and weight.grad.is_sparse
     return is_sparse or (touched_share < 0.5 and _is_tall(weight))
 
@@ -162,9 +163,11 @@ def _all_modules() -> list[nn.Module]:
     objects: list[Any] = []
     fill = map(objects.extend, map(gc.get_objects, [None]))
     pick = itertools.compress(objects, map(nn.Module.__subclasscheck__, map(type, objects)))
-    # `objects` contains itself. Unless it is cleared, that cycle keeps all tensors alive until a garbage collection.
+    # `gc.get_objects` also returns the list `objects`, which then contains itself. Clear the list, or that cycle would
+    # keep all tensors alive until a garbage collection.
     empty = map(list.clear, [objects])
-    # These lazy iterators run entirely in C, so no other thread runs while `objects` is full. `objects` may include
-    # a tuple that another thread is still building. Our extra reference would make that thread fail to resize it.
+    # No other thread may run while `objects` is full. The list may refer to a tuple that another thread is still
+    # building, and CPython cannot resize a tuple that has a second reference. These lazy iterators run entirely in C,
+    # so they keep the GIL.
     found = list(itertools.chain(fill, pick, empty))
     return [module for module in found if module is not None]

@@ -1,6 +1,7 @@
 """Caches which of an optimizer's parameters are CPU matrices, and so may be embedding tables.
 
-`gradquorum.torch.enable` speeds up PyTorch's optimizers. Once it is called, every optimizer step needs this list.
+Under `gradquorum run` or after `gradquorum.torch.enable()`, every optimizer step searches the parameters for tables to
+speed up. This cache keeps that search cheap.
 """
 
 from __future__ import annotations
@@ -24,8 +25,9 @@ class Matrices:
     Attributes:
         places: the positions, or an empty list if no matrix has at least `min_size` elements. Each rescan creates a new
             list, so callers can detect a rescan with `is`.
-        streak: a counter of unaccelerated steps for the report at exit, or None. The caller sets it if no matrix can be
-            sped up. `may_gain` then returns False until the next rescan, or until the report's counts are reset.
+        streak: a counter of the steps that are left to PyTorch, for the report at exit, or None. The caller sets this
+            attribute if no matrix can be sped up. `may_speed_up` then returns False until the next rescan, or until
+            the report is cleared.
     """
 
     def __init__(self) -> None:
@@ -34,7 +36,7 @@ class Matrices:
         self._ids: list[list[int]] = []
         self._steps_left = 0
 
-    def may_gain(self, optimizer: Optimizer, min_size: int) -> bool:
+    def may_speed_up(self, optimizer: Optimizer, min_size: int) -> bool:
         """Count a step, and return whether a matrix with at least `min_size` elements might be sped up."""
         ids = [[*map(id, group["params"])] for group in optimizer.param_groups]
         self._steps_left -= 1

@@ -39,9 +39,9 @@ if TYPE_CHECKING:
     from gradquorum.torch.steps.stepper import AbstractStepper
 
 LARGE = 1 << 15
-"""An optimizer without a table of at least this many elements runs PyTorch's code, with bitwise identical results."""
+"""The minimum number of elements in a large table. An optimizer with no large table runs PyTorch's code."""
 _ONLY_REPORTED = "ASGD", "Adadelta", "Adafactor", "Adamax", "NAdam", "RAdam", "RMSprop", "Rprop"
-"""The optimizers that we do not speed up. Their steps are patched only so that the report can name their tables."""
+"""The optimizers that we do not speed up. We patch their `step` only to list their tables in the report."""
 
 _logger = logging.getLogger("gradquorum")
 
@@ -69,8 +69,8 @@ class _Switch:
         ledger.is_enabled = defers is not None
         if defers is None:
             return
-        # Replace these functions now, before the program stores references to the originals. The wrappers just call the
-        # originals until a table is sparsified.
+        # `to_dlpack` and `swap_tensors` need wrappers to handle sparsified tables. Install the wrappers now, before the
+        # program stores references to the originals. Until a table is sparsified, the wrappers just call the originals.
         self._patches.rebind(TO_DLPACK, SWAP_TENSORS)
         for kind in Adam, AdamW, Adagrad, SGD, SparseAdam:
             if not self._wrap_step(kind):
@@ -115,7 +115,7 @@ class _Switch:
         return original(optimizer, closure)
 
     def find_tables(self, stepper: AbstractStepper) -> None:
-        """If `enable` is active, sparsify the tables of one of our own optimizers. `stepper` performs its step."""
+        """If `enable` is active, sparsify the tables of `stepper.optimizer`, which is one of our own optimizers."""
         if (
             self.defers is not None
             and (matrices := self._find_matrices(stepper.optimizer))
@@ -128,7 +128,7 @@ class _Switch:
         if type(optimizer).__hash__ is None or "param_groups" not in vars(optimizer):
             return None
         matrices = self._matrices.get(optimizer) or self._matrices.setdefault(optimizer, Matrices())
-        return matrices if matrices.may_gain(optimizer, LARGE) else None
+        return matrices if matrices.may_speed_up(optimizer, LARGE) else None
 
     def _load(self) -> Takeover | None:
         """Import and create `Takeover` on first use. If that fails, warn, disable, and return None."""
@@ -166,21 +166,22 @@ def enable(*, defer: bool = True, quiet: bool = False) -> AbstractContextManager
 
     This applies to `Adam`, `AdamW`, `Adagrad`, `SGD` and `SparseAdam` of `torch.optim`, including existing instances
     and those that libraries create. Large embedding tables are detected at their first step. Results are the same up to
-    rounding. They are bitwise identical for an optimizer that has no CPU table with at least 32,768 elements. A
-    `DistributedDataParallel` that is created afterward sends only the touched rows. `explain` reports what was sped up.
-    Calling `enable` again is harmless.
+    rounding. If all CPU tables of an optimizer have fewer than 32,768 elements, its results are bitwise identical.
+
+    A `DistributedDataParallel` that is created after this call sends only the touched rows. `explain` reports what was
+    sped up. Calling `enable` again is harmless.
 
     In rare cases, a program behaves differently under `enable` or ``gradquorum run``:
 
-    * While a table is being trained, its weight and its gradient are tensor subclasses, which `type` shows.
-    * `to_dlpack` can export out-of-date rows if you saved a reference to that function before calling `enable`. A
-      reference in a module's globals, as from an import, is safe.
+    * While a table is being trained, its weight and its gradient are tensor subclasses, so `type(weight)` changes.
+    * `enable` patches `to_dlpack` in the globals of every module, which covers imports. If you stored that function
+      elsewhere before calling `enable`, it can export out-of-date rows.
     * `torch.compile`, TorchScript or `disable` can raise while another thread uses a table. A second thread can also
       get an error when it starts to train a table that is already sped up.
     * Full-graph compilation needs to turn a table back into a plain parameter. That fails while a profiler, or a hook
       on the table's `AccumulateGrad` node, holds a reference to the table.
-    * In an autograd graph recorded before `disable`, `autograd.grad` and ``backward(inputs=...)`` do not reach the
-      table.
+    * If you call `disable` between the forward and the backward pass, `autograd.grad` and ``backward(inputs=...)`` do
+      not compute the table's gradient.
 
     Args:
         defer: whether updates of untouched rows may be deferred. Pass False if code reads a table's memory directly,
@@ -213,7 +214,7 @@ def enable(*, defer: bool = True, quiet: bool = False) -> AbstractContextManager
 
 
 def disable() -> None:
-    """Undo `enable`: remove its patches from PyTorch, and make its tables plain, up-to-date parameters.
+    """Undo `enable`: unpatch PyTorch, and turn the sped-up tables back into plain, up-to-date parameters.
 
     Existing optimizers keep working, and an explicit `sparsify` call stays in effect. Calling `disable` again is
     harmless.

@@ -25,7 +25,7 @@ from gradquorum.torch.tensors import SUPPORTED_DTYPES
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
 _FULL_UPDATES = 8
-"""A table is paused after more than this many consecutive full updates."""
+"""After more than this many consecutive full updates, a table is *paused*: it becomes a plain parameter again."""
 _PAUSE_STEPS = 256
 """A paused table is sparsified again after this many steps."""
 
@@ -33,8 +33,8 @@ _PAUSE_STEPS = 256
 class Table:
     """The update history of a table. All optimizers of the table share it.
 
-    A table whose gradient stays dense, for example because of a regularization term, is *paused*: it is a plain
-    parameter for a while, because `SparsifiedWeight` would only add overhead.
+    A table's gradient may stay dense, for example because of a regularization term. `SparsifiedWeight` then only adds
+    overhead, so the table is paused for a while.
 
     Attributes:
         log: holds the table's name, and counts its updates for the report.
@@ -58,7 +58,7 @@ class Table:
             if self._num_full > _FULL_UPDATES:
                 self.why_paused = reason
                 self._steps_left = _PAUSE_STEPS
-                # Each step now allocates tensors of the table's size, so let the allocator reuse freed memory.
+                # Each step now allocates tensors of the table's size. Zeroing new huge pages is slow, so reuse memory.
                 if notes.has_huge_pages():
                     pages.reuse_freed_blocks()
             return
@@ -109,7 +109,10 @@ class Tables:
         self._finder = TableFinder()
         self._classifications: weakref.WeakKeyDictionary[Optimizer, _Classification] = weakref.WeakKeyDictionary()
         self._by_id: weakref.WeakValueDictionary[int, Table] = weakref.WeakValueDictionary()
-        """Maps a weight's `id` to its history. We use `id` because a weight that has a weakref cannot be sparsified."""
+        """Maps a tensor's `id` to its history.
+
+        A `WeakKeyDictionary` would not work, because a weak reference to a tensor prevents sparsifying it.
+        """
 
     def of(self, optimizer: Optimizer, places: list[Place], can_help: Callable[[Group, Tensor], bool]) -> list[Entry]:
         """Return the tables among the matrices at `places`. `can_help` says whether we could speed up a given table."""
@@ -136,7 +139,7 @@ class Tables:
         ]
 
     def num_candidates(self, optimizer: Optimizer) -> int:
-        """Return how many matrices were tables, or were still unclassified, in the last call of `of`."""
+        """Return how many matrices were tables, or were still unclassified, when `Tables.of` last ran."""
         return len(self._classifications[optimizer].candidates)
 
     def _is_candidate(self, weight: Tensor) -> bool:
@@ -151,7 +154,9 @@ class Tables:
     ) -> dict[int, Table | None]:
         """Classify the matrices for which this step's gradients give enough information."""
         verdicts: dict[int, Table | None] = {}
-        new, may_search = [], False  # Searching for the matrices' modules is slow, so do it only if we can help.
+        # The finder can search for each matrix's `nn.Module`, to see whether it is an embedding. That search is slow,
+        # so allow it only if `can_help` is true for some matrix.
+        new, may_search = [], False
         for group, weight in unknown:
             if table := self._by_id.get(id(weight)):
                 verdicts[id(weight)] = table

@@ -1,10 +1,10 @@
 """Replaces the step of PyTorch's optimizers under `gradquorum run` or `gradquorum.torch.enable`.
 
-The step finds the optimizer's embedding tables, sparsifies them, and runs our kernels. To *sparsify* (or *adopt*) a
+Our step finds the optimizer's embedding tables, sparsifies them, and runs our kernels. To *sparsify* (or *adopt*) a
 table is to turn its weight into a `SparsifiedWeight`, which keeps its gradients sparse. A table that gains nothing from
 this is *paused*: it becomes a plain parameter for a while. A *stepper* is our implementation of one optimizer's step.
 
-Anything that a stepper would reject or cannot speed up falls back to PyTorch.
+If a stepper does not support a table or cannot speed it up, PyTorch updates that table.
 """
 
 from __future__ import annotations
@@ -42,9 +42,9 @@ _STEPPERS: dict[str, type[AbstractStepper]] = {
     "SparseAdam": SparseAdamStepper,
 }
 _NEEDS_SPARSE = {"Adam": False, "AdamW": False, "SparseAdam": True}
-"""Whether an optimizer requires sparse or dense gradients. On a mismatch, PyTorch runs the step and raises."""
+"""Whether gradients must be sparse (True) or dense (False). A mismatch is left to PyTorch, which raises its error."""
 _FEW_ROWS = 1024
-"""For a sparse gradient with fewer rows, PyTorch's SGD takes less time than our Python overhead."""
+"""If a sparse gradient has fewer rows than this, PyTorch's SGD takes less time than our Python overhead alone."""
 
 _SMALL = "it is too small for sparse updates to pay off"
 
@@ -88,14 +88,14 @@ class Takeover:
             self._choose(optimizer, matrices, lambda *_: reason)
             return False
         stepper = _STEPPERS[name](optimizer, lambda groups: original(with_groups(kind, optimizer, groups)))
-        entries = self._choose(optimizer, matrices, functools.partial(_why_no_gain, stepper))
+        entries = self._choose(optimizer, matrices, functools.partial(_why_no_speedup, stepper))
         if not entries or not _has_right_layouts(name, optimizer.param_groups):
             return False
         return self._run_exclusively(optimizer, entries, lambda: self._update(name, stepper, entries))
 
     def prepare_tables(self, stepper: AbstractStepper, matrices: Matrices) -> None:
         """Sparsify or pause the tables of a `gradquorum.torch.optim` optimizer, which then runs its own step."""
-        if entries := self._choose(stepper.optimizer, matrices, functools.partial(_why_no_gain, stepper)):
+        if entries := self._choose(stepper.optimizer, matrices, functools.partial(_why_no_speedup, stepper)):
             self._run_exclusively(stepper.optimizer, entries, lambda: self._prepare_all(stepper, entries))
 
     def _run_exclusively(self, optimizer: Optimizer, entries: list[Entry], use: Callable[[], bool]) -> bool:
@@ -116,15 +116,16 @@ class Takeover:
             else:
                 chosen.append(entry)
         if len(declined) == self._tables.num_candidates(optimizer):
-            # No table can gain. Setting `streak` sends the next steps straight to PyTorch. A `Streak` counts them.
+            # No table can be sped up, so skip our step for a while. As long as `matrices.streak` is set, steps go
+            # straight to PyTorch, and the `Streak` counts them for the report.
             matrices.streak = Streak()
             for log, reason in declined:
                 log.join(matrices.streak, reason)
         return chosen
 
     def _leave_to_pytorch(self, entry: Entry, reason: str) -> None:
-        """Count a step in which PyTorch updates the table. After several such steps, pause a sparsified table."""
-        _, weight, table = entry  # `table` holds the weight's update history.
+        """Record for the report that PyTorch updates the table. After several such steps, pause a sparsified table."""
+        _, weight, table = entry  # `weight` is the tensor. `table` is only a record of how it has been updated.
         if type(weight) is not SparsifiedWeight:
             table.log.count_full_update(weight.shape, reason, is_fused=False)
             return
@@ -138,7 +139,7 @@ class Takeover:
         if not self._prepare_all(stepper, entries):
             return False
         groups, others = stepper.optimizer.param_groups, list[Group]()
-        # Parameters other than the tables go to PyTorch. `AdamStepper` handles them itself, so it needs no split.
+        # Split off the parameters that are not tables, for PyTorch to update. `AdamStepper` accepts all parameters.
         if not isinstance(stepper, AdamStepper):
             groups, others = _split(groups, {id(entry.weight) for entry in entries})
         if kind == "SparseAdam":  # Our stepper reads `weight_decay`, which PyTorch's SparseAdam lacks.
@@ -159,7 +160,7 @@ class Takeover:
     def _prepare(self, stepper: AbstractStepper, entry: Entry) -> bool:
         """Sparsify or pause a table, based on its recent steps. Return whether our kernels support the table.
 
-        The update of a plain table is counted for the report here. A sparsified table counts its own updates.
+        If the table is not sparsified, also record its update for the report. A sparsified table records its own.
         """
         _, weight, table = entry
         grad = weight.grad
@@ -179,19 +180,19 @@ class Takeover:
         if grad is not None and grad.is_sparse and not isinstance(stepper, AdamStepper):
             table.log.count_rows(weight.shape, grad._indices(), may_repeat=True)
             return True
-        reason = _SMALL if is_small(weight) else table.why_paused or self._claims.why_stay_plain(weight)
+        reason = _SMALL if is_small(weight) else table.why_paused or self._claims.why_not_sparsify(weight)
         reason = reason or self.adopted.adopt(weight, table.log)
         if reason is None or table.why_paused:
-            table.note_full_update(reason or "it is evaluated after almost every step")
+            table.note_full_update(reason or "the model is evaluated after almost every step")
         if reason is not None:
             table.log.count_full_update(weight.shape, reason)
         return True
 
 
-def _why_no_gain(stepper: AbstractStepper, group: Group, weight: Tensor) -> str | None:
+def _why_no_speedup(stepper: AbstractStepper, group: Group, weight: Tensor) -> str | None:
     """Return why a table should be left to PyTorch's own update, or None."""
     if needs_pytorchs_update(weight):
-        return "it must stay bitwise identical to that of a rank with PyTorch's own update"
+        return "another rank uses PyTorch's own update, and all ranks must stay bitwise identical"
     grad = weight.grad
     if type(weight) is not SparsifiedWeight and grad is not None:
         if grad.is_sparse:

@@ -38,9 +38,10 @@ _logger = logging.getLogger("gradquorum")
 def backed_up(folder: str, model: nn.Module, optimizers: Sequence[Optimizer], states: object) -> Iterator[None]:
     """Restore a model, its optimizers and the tensors in `states` if the ``with`` block raises.
 
-    `states` holds the current state dicts of the model and the optimizers. A `WorkerPool` on Ray stores its tables in
-    Ray actors called *shards*. They write their backups in the checkpoint's `folder`, because it may be the only
-    folder that they can access.
+    `states` holds the current state dicts of the model and the optimizers.
+
+    A `WorkerPool` on Ray stores its tables in Ray actors called *shards*. The shards write their backups in the
+    checkpoint's `folder`, because it may be the only folder that they can access.
     """
     with contextlib.ExitStack() as files, contextlib.ExitStack() as undo:
         try:
@@ -73,7 +74,7 @@ class _Backup:
         self._saved_views: set[object] = set()
 
     def add(self, thing: object, *, with_values: bool) -> None:
-        """Back up the attributes of modules and optimizers, recursing into dicts, lists and tuples.
+        """Back up `thing`, recursing into dicts, lists, tuples, and the attributes of modules and optimizers.
 
         If `with_values` is False, keep a reference to each tensor instead of a copy. Keyed tables are always copied.
         """
@@ -104,7 +105,8 @@ class _Backup:
         """Back up a module's extra state, which may be stored in objects that `add` does not traverse."""
 
         def restore(state: object) -> None:
-            with contextlib.suppress(Exception):  # `set_extra_state` may be the method that raised.
+            # If `set_extra_state` made the load fail, it may raise again here.
+            with contextlib.suppress(Exception):
                 module.set_extra_state(state)
 
         # Skip the module if it does not define `get_extra_state`, or if `deepcopy` rejects a non-leaf tensor.
@@ -152,7 +154,7 @@ class _Backup:
                 tensor.data = memory
             for piece, read in pieces:
                 old = read()
-                # Skip unchanged pieces. A tensor in read-only memory never changes, and a write to it would crash.
+                # Write only the pieces that changed. This avoids writing to read-only memory, which would crash.
                 if not np.array_equal(old, bytes_of(piece)):
                     piece.copy_(torch.from_numpy(old).view(piece.dtype).view(piece.shape))
 

@@ -1,7 +1,7 @@
 """Detection of custom loading code in modules and optimizers, such as hooks and overridden methods.
 
-Such code may modify the loaded state or raise, so `load_checkpoint` cannot fully validate a checkpoint in advance. It
-therefore backs up the model and the optimizers first, in case loading fails halfway.
+Such code may modify the loaded state or raise, so `load_checkpoint` cannot fully validate a checkpoint in advance. If
+there is such code, `load_checkpoint` first backs up the model and the optimizers, in case loading fails halfway.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from gradquorum.torch import _compat
 from gradquorum.torch.nn.keyed import AbstractKeyedEmbedding, KeyedEmbedding, KeyedEmbeddingBag
 
 _STANDARD_MODULES = "torch.nn.modules.module", "torch.nn.modules.batchnorm", "torch.optim.", "gradquorum."
-"""The loading code in these Python modules accepts any state with the right names and shapes."""
+"""Loading code from these Python modules is not custom: it accepts any state with the right names and shapes."""
 
 
 def converts_state(module: nn.Module) -> bool:
@@ -28,7 +28,8 @@ def converts_state(module: nn.Module) -> bool:
 def may_accept_other_keys(module: nn.Module) -> bool:
     """Return whether a module may accept keys that differ from those of its own `state_dict`."""
     if isinstance(module, AbstractKeyedEmbedding) and type(module) not in (KeyedEmbedding, KeyedEmbeddingBag):
-        return True  # A user's subclass may add tensors, whose keys are missing in checkpoints up to gradquorum 0.4.0.
+        # This subclass of our keyed embeddings may add tensors. Checkpoints from gradquorum 0.4.0 or older lack them.
+        return True
     return converts_state(module) or bool(_compat.hooks_after_load(module))
 
 
@@ -38,11 +39,11 @@ def has_extra_state(module: nn.Module) -> bool:
 
 
 def supports_hooks(optimizer: Optimizer) -> bool:
-    """Return whether an optimizer supports hooks. Most wrappers do not, because they skip `Optimizer.__init__`."""
+    """Return whether an optimizer supports hooks. Most optimizer wrappers do not: they skip `Optimizer.__init__`."""
     return _compat.OPTIMIZER_LOAD_HOOKS[0] in vars(optimizer)
 
 
-def has_own_loading(optimizer: Optimizer) -> bool:
+def has_custom_loading(optimizer: Optimizer) -> bool:
     """Return whether an optimizer has methods or hooks for loading that are neither PyTorch's nor ours."""
     hooks = [hook for name in _compat.OPTIMIZER_LOAD_HOOKS for hook in vars(optimizer).get(name, {}).values()]
     return _any_custom([optimizer.load_state_dict, optimizer.__setstate__, *hooks])

@@ -1,7 +1,8 @@
 """`save_checkpoint` and `load_checkpoint`, for a model in this process or in a `WorkerPool` on Ray.
 
-On Ray, the embedding tables are spread over actors called *shards*. Sharded tables, keyed (hash) tables and most tables
-with sparse gradients get their own files in the checkpoint. The code calls these tables `members`. Everything else is
+On Ray, the embedding tables are spread over actors called *shards*. Sharded tables and keyed (hash) tables get their
+own files in the checkpoint. So does a table with sparse gradients, if no table is sharded and `LocalTable.of` supports
+its dtype, device and optimizer. In this module, `members` means the tables with their own files. Everything else is
 stored as `state_dict`s.
 """
 
@@ -100,8 +101,8 @@ def load_checkpoint(
 
     Args:
         folder: a checkpoint that was saved by a single process, or by a pool with any number of shards.
-        model: a model with the same structure as the saved one. If its tables exist only on the shards (device
-            ``meta``), its `WorkerPool` must be open.
+        model: a model with the same structure as the saved one. If its tables are on the ``meta`` device because only
+            the shards hold their values, the model's `WorkerPool` must be open.
         optimizer: optimizers that match the saved ones, or None to load only the model. On Ray, the optimizer state
             of the sharded tables is always loaded.
 
@@ -189,7 +190,10 @@ def _load(folder: str, model: nn.Module, optimizers: list[Optimizer]) -> object:
 
 @contextlib.contextmanager
 def _hidden_from_state_dict(members: Iterable[Tensor]) -> Iterator[None]:
-    """Make `state_dict` return ``meta`` tensors for keyed and sharded tables, instead of copying them or raising."""
+    """Make `state_dict` return ``meta`` tensors for keyed and sharded tables.
+
+    Otherwise `state_dict` would copy these tables, or raise an error.
+    """
     with contextlib.ExitStack() as undo:
         for weight in members:
             if isinstance(weight, (KeyedWeight, ShardedWeight)):
@@ -206,8 +210,8 @@ def _local_tables(usages: Iterable[Usage], optimizers: list[Optimizer]) -> dict[
 def _sharded_tables(usages: list[Usage]) -> list[ShardedWeight]:
     """Return the tables on a pool's shards.
 
-    Raise if another parameter cannot be saved or loaded, because it is on ``meta`` or is a placeholder (`MemberWeight`)
-    for a table in `gradquorum.Parameters`, a parameter store outside the model.
+    Raise if any other parameter has no values to save or load. That is the case for a parameter on ``meta``, and for a
+    placeholder (`MemberWeight`) whose table is stored outside the model, in `gradquorum.Parameters`.
     """
     sharded = {}
     for name, weight, _ in usages:

@@ -1,9 +1,11 @@
 """The model's part of `save_checkpoint` and `load_checkpoint`: its `state_dict`.
 
-Some embedding tables, the `members`, have separate files in the checkpoint. This module does not save or read them.
+Some embedding tables have their own files in the checkpoint. This module calls them *members*. The caller saves and
+loads the members.
 
 A load has two phases: `read` validates without changing the model, and `apply` changes it. Between the two,
-`Decoder.fill` loads the data of large tensors. To save memory, it overwrites the model's tensors in place if it can.
+the caller runs `Decoder.fill`, which loads the data of large tensors. To save memory, `fill` overwrites the model's
+tensors in place if it can.
 """
 
 from __future__ import annotations
@@ -51,9 +53,10 @@ class ModelState:
         return {"model": self._rest, "versions": versions}
 
     def tables(self, usages: Iterable[Usage]) -> dict[str, Tensor]:
-        """Return the float32 and float64 embedding weights that are not members, for `gradquorum.load_tables` to read.
+        """Return the float32 and float64 embedding weights that are not members.
 
-        Each item of `usages` is a parameter, with its name and the modules that hold it.
+        `gradquorum.load_tables` can later read these weights from the checkpoint. Each item of `usages` is a parameter,
+        with its name and the modules that hold it.
         """
         tables = {}
         for usage in usages:

@@ -57,9 +57,9 @@ def unshare_states(optimizers: Sequence[Optimizer], members: Iterable[Tensor]) -
             state = optimizer.state[parameter]
             if id(parameter) in skipped or type(state) is not dict:
                 continue
-            flush_moments(state)
-            # Replace each tensor with its `.data`, a new tensor on the same storage. The old tensor survives only if
-            # the program references it. `num_users` counts the tensors on a storage, and so detects that case.
+            flush_moments(state)  # Apply any deferred updates to Adam's moments.
+            # Clone only the tensors that the program still references. To find them, replace each tensor with an
+            # alias (`.data`), and check whether anything else uses its storage.
             large = {name: one.data for name, one in state.items() if _is_large(one)}
             if large:
                 state = optimizer.state[parameter] = state | large
@@ -71,10 +71,13 @@ def _is_large(value: object) -> bool:
 
 
 class OptimizerStates:
-    """Saves or loads optimizers. A wrapped optimizer is saved separately, so it can be loaded without its wrapper.
+    """Saves or loads the states of optimizers.
+
+    An inner optimizer is saved separately from its wrapper, so it can be loaded without the wrapper.
 
     Attributes:
-        current: the `state_dict`s from when this object was created, without the columns. The keys match the file's.
+        current: the `state_dict`s from when this object was created, without the columns. As in the checkpoint, the
+            keys are "optimizers" and "wrappers".
     """
 
     def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer], members: Iterable[Tensor]) -> None:
@@ -114,7 +117,7 @@ class OptimizerStates:
         return {**self.current, "wrappers": wrappers, "owners": self._owners()}
 
     def read(self, folder: str, decoder: Decoder) -> None:
-        """Read the saved states, and raise if they belong to different optimizers. Nothing is modified."""
+        """Read the saved states without loading them. Raise if they were saved from other optimizers than these."""
         if not self._inner:
             return
         if (owners := decoder.read(owners=None)["owners"]) != self._owners():
@@ -129,10 +132,13 @@ class OptimizerStates:
 
     def may_raise(self) -> bool:
         """Return whether `apply` may raise even though `read` succeeded."""
-        return bool(self._wrappers) or any(map(custom.has_own_loading, self._inner))
+        return bool(self._wrappers) or any(map(custom.has_custom_loading, self._inner))
 
     def apply(self, columns: Mapping[int, StateDict]) -> None:
-        """Load the states that `read` found. `columns` maps the `id` of each member's weight to its optimizer state."""
+        """Load the states that `read` found.
+
+        `columns` maps the Python `id` of each member's parameter to that parameter's optimizer state.
+        """
         wrappers = self._saved.get("wrappers") or {}
         with contextlib.ExitStack() as stack:
             for optimizer in _with_hooks(self._inner):
@@ -141,7 +147,7 @@ class OptimizerStates:
                 before = getattr(innermost_of(inner), "state", None)
                 if at in wrappers and at in self._wrappers:
                     self._wrappers[at].load_state_dict(wrappers[at])
-                # Loading replaces the `state` object. If it is still the same, no wrapper has loaded `inner`.
+                # The wrapper may have loaded `inner` already. If so, `state` is a new object.
                 if getattr(innermost_of(inner), "state", None) is before:
                     inner.load_state_dict(self._saved["optimizers"][at])
 
@@ -152,8 +158,8 @@ class OptimizerStates:
                 undo.enter_context(optimizer.register_state_dict_post_hook(self._drop_columns))
                 for weight in self._members.values():
                     if state := optimizer.state.get(weight):
-                        # A keyed table copies all its columns into a `state_dict` that contains this very `state`
-                        # object. To avoid that cost, temporarily replace `state` with a shallow copy.
+                        # `state_dict` recognizes a keyed table's state by identity, and copies its columns. A shallow
+                        # copy of the dict is not recognized, which avoids that cost.
                         undo.callback(optimizer.state.update, {weight: state})
                         optimizer.state[weight] = dict(state)
             yield
@@ -190,7 +196,7 @@ def _has_own_state(optimizer: Optimizer) -> bool:
 
 
 def _with_hooks(optimizers: Iterable[Optimizer]) -> list[Optimizer]:
-    """Return the given optimizers and all optimizers nested in them, except those that do not support hooks."""
+    """Return the given optimizers and all nested ones, except those that do not support `state_dict` hooks."""
     found = list(optimizers)
     for optimizer in found:
         found.extend(one for one in vars(optimizer).values() if isinstance(one, Optimizer) and one not in found)

@@ -87,7 +87,10 @@ class LocalTable:
         return saved
 
     def destination(self) -> checkpoint.Storable:
-        """Return the storage to load the rows and optimizer state into. This call changes no value that users see."""
+        """Return the storage to load the rows and optimizer state into.
+
+        This call may move a keyed table's optimizer state into or out of the table. It changes no value that users see.
+        """
         if isinstance(self.weight, KeyedWeight):
             self.weight.own.attach_optimizer_state(self._state(), self._rule)
             if not self._rule.state_names:
@@ -108,7 +111,7 @@ class LocalTable:
         return state_of(columns, loaded.num_updates, self._rule)
 
     def finish_load(self) -> None:
-        """Tell a keyed table that its optimizer has a new state dict, or tell autograd that a weight changed."""
+        """Link a keyed table to its optimizer's new state dict, or tell autograd that an ordinary weight changed."""
         if isinstance(self.weight, KeyedWeight):
             self.weight.own.set_state_owner(self._state())
         else:

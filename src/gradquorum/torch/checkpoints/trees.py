@@ -1,7 +1,8 @@
 """Serialization of nested values as arrays, without pickle. ``docs/formats.md`` describes the format.
 
 `save_checkpoint` uses this for `state_dict`s. The *tree* is a JSON document that stores the nesting, and refers to the
-arrays by name. A large array is *split* over several files, so that it can be loaded one file at a time.
+arrays by name. A large tensor (1 MiB or more) is stored as a *split* array. Such an array is divided among one or more
+files of its own, so that it can be loaded one file at a time.
 """
 
 from __future__ import annotations
@@ -155,7 +156,7 @@ class Decoder:
         self._tree = msgspec.json.decode(self._array("tree").tobytes())
         self._unfilled: list[tuple[checkpoint.SplitArray, Tensor]] = []
         self._tensors: defaultdict[str, list[Tensor]] = defaultdict(list)
-        """The tensors for each split array. Item `i` is returned for the array's `i`-th occurrence within a value."""
+        """The tensors that each split array is loaded into. Item `i` is for its `i`-th occurrence in a `state_dict`."""
         self._num_occurrences: Counter[str] = Counter()
         """How often each split array has occurred so far in the value that is being decoded."""
         self._reused_addresses: set[int] = set()
@@ -163,11 +164,12 @@ class Decoder:
     def read(self, **current: object) -> dict[str, Any]:
         """Return the saved values by name, with their tensors on the CPU. A name that was not saved gives None.
 
-        Each value is typically a `state_dict`. A tensor that was saved twice within one value is loaded as two tensors,
-        unless it is large and `current` also has the same tensor in both places, as with tied weights.
+        Each value is typically a `state_dict`. A small tensor that was saved twice is loaded as two tensors. For a
+        large tensor, the result depends on where it occurs:
 
-        A large tensor that was saved in two different values is loaded only once per call. This saves memory for an
-        optimizer wrapper, whose state repeats the state of its inner optimizer.
+        * Twice in one value: it is loaded as two tensors, unless the two entries are the same tensor in `current`.
+        * In two values that are read together: the values share one tensor. This saves memory for an optimizer wrapper,
+          whose state repeats the state of its inner optimizer.
 
         Args:
             current: the names to read, each with the value that the program has now, or None. `fill` may overwrite the
@@ -193,7 +195,7 @@ class Decoder:
             deque(checkpoint.read_split(self._folder, saved), maxlen=0)
 
     def fill(self) -> None:
-        """Load the values of the large tensors that `read` has returned."""
+        """Load the data of the large tensors that `read` has returned."""
         for saved, tensor in self._unfilled:
             whole = tensor.view(-1).view(vars(torch)[saved.dtype]).view(saved.shape)
             for at, rows in checkpoint.read_split(self._folder, saved):
@@ -206,7 +208,7 @@ class Decoder:
         return self._arrays.pop(name)
 
     def _memory_for(self, dtype: torch.dtype, shape: list[int], current: object) -> Tensor:
-        """Return a tensor to load into: `current` if it fits and is not reused yet, or else a new tensor."""
+        """Return a tensor to load into: `current` if it matches and is not already in use, or else a new tensor."""
         if type(current) is Tensor and has_plain_values(current) and current.is_cpu and not current.is_inference():
             fits = current.is_contiguous() and (current.dtype, list(current.shape)) == (dtype, shape)
             if fits and current.data_ptr() not in self._reused_addresses:
@@ -248,7 +250,7 @@ class Decoder:
         return node
 
     def _unfilled_tensor(self, name: str, dtype: torch.dtype, shape: list[int], current: object) -> Tensor:
-        """Return the tensor for the next occurrence of a split array. `fill` loads its values later."""
+        """Return the tensor for the next occurrence of a split array. `fill` loads its data later."""
         tensors, at = self._tensors[name], self._num_occurrences[name]
         self._num_occurrences[name] += 1
         if at == len(tensors):
@@ -260,7 +262,7 @@ class Decoder:
         return tensors[at]
 
     def _loaded_tensor(self, node: list[Any]) -> Tensor:
-        """Return a tensor whose values are loaded immediately, regardless of its size."""
+        """Return a tensor whose data is loaded immediately, regardless of its size."""
         _, name, dtype, shape = node
         tensor = torch.empty(shape, dtype=vars(torch)[dtype], device="cpu")
         tensor.view(-1).view(torch.uint8).copy_(torch.from_numpy(self._array(name)))

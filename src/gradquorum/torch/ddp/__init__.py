@@ -8,5 +8,5 @@ keyed.py       broadcasts keyed (hash) tables, which DDP cannot broadcast
 agreement.py   finds out whether all ranks run gradquorum and have the same tables
 readiness.py   detects when a backward pass has produced all gradients
 reducer.py     wraps DDP's reducer, which still averages the gradients of all other parameters
-wrapping.py    constructs a DDP wrapper, for our DDP subclass and for PyTorch's own class under `gradquorum run`
+wrapping.py    extends DDP's constructor; used by our DDP subclass, and by `gradquorum run` to patch PyTorch's class
 """

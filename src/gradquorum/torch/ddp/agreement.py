@@ -1,7 +1,8 @@
-"""The handshake that finds out whether all DDP ranks can exchange sparse rows. A rank on plain DDP never responds.
+"""The handshake that finds out whether all DDP ranks can exchange sparse rows.
 
 Before DDP's first collective, each rank that runs gradquorum writes an *offer* to the process group's store. The offer
-holds a protocol version and a hash of the names, shapes and dtypes of the rank's embedding tables.
+holds a protocol version and a hash of the names, shapes and dtypes of the rank's embedding tables. A rank that runs
+without gradquorum writes no offer.
 
 No rank finishes the collective before all ranks have entered it. So after the collective, every offer is in the store,
 and a missing offer is detected without a timeout.
@@ -46,7 +47,7 @@ class Offer:
         digest = hashlib.sha256("\n".join(table.describe() for table in tables).encode()).hexdigest()
         self._fields = [str(_num_offers[group]), str(PROTOCOL), digest]
         self._store.set(_key(group.rank()), " ".join(self._fields))
-        self._store.get(_key(group.rank()))  # `set` may return before the store has the value.
+        self._store.get(_key(group.rank()))  # Wait until the store has the value. `set` may return earlier.
 
     def first_rank(self) -> int:
         """Return the lowest rank that runs gradquorum."""
@@ -63,7 +64,8 @@ class Offer:
                 _unmatched_models[id(self._model)] = self._model
                 return reason
         _unmatched_models.pop(id(self._model), None)
-        # The all-reduce also keeps a rank from replacing its offer before all other ranks have read it.
+        # Count the ranks that cannot take part. The all-reduce is also a barrier: no rank can replace its offer before
+        # all other ranks have read it.
         num_declined = torch.tensor([own_reason is not None], dtype=torch.int64, device="cpu")
         self._group.allreduce([num_declined]).wait()
         return own_reason or ("another rank has other options" if num_declined else None)

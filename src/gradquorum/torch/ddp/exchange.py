@@ -5,7 +5,7 @@ alone determine the remaining collectives, so all ranks run the same ones. Each 
 one message, and averages all messages in rank order. A table is all-reduced instead if that sends fewer bytes.
 
 For each table, the header also says whether the rank can defer the optimizer's updates of untouched rows. Deferring
-changes the rounding, so either all ranks defer or none does.
+changes the rounding, and the ranks' tables must stay bitwise identical. So either all ranks defer or none does.
 """
 
 from __future__ import annotations
@@ -57,7 +57,8 @@ class Exchange:
         self._works: list[dist.Work] = []
         """The handles of the latest collectives.
 
-        Python aborts if a Gloo thread frees a collective's tensors at exit. Keeping the handles prevents that.
+        The handles keep the collectives' tensors alive. Otherwise a Gloo thread could free a tensor while Python is
+        exiting, which aborts the process.
         """
 
     def average(self, group: dist.ProcessGroup, *, include_joined: bool) -> None:
@@ -221,7 +222,8 @@ def _needs_all_reduce(table: Table, counts: Sequence[int]) -> bool:
     """Return True if the gradient is dense on some rank, or if an all-reduce sends fewer bytes than the rows would."""
     if _Count.DENSE in counts:
         return True
-    if table.layout is not Layout.DENSE:  # A sparse optimizer needs the touched ids, which an all-reduce would lose.
+    # If the program expects a sparse `.grad`, it needs the touched ids, which an all-reduce would lose.
+    if table.layout is not Layout.DENSE:
         return False
     num_rows = sum(count for count in counts if count > 0)
     return num_rows * (_ID_BYTES + table.row_bytes) > 2 * table.dense_bytes

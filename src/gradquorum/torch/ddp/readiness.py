@@ -17,7 +17,7 @@ from torch.utils.hooks import RemovableHandle
 from gradquorum.torch import _compat
 
 _Hook = tuple[Node, RemovableHandle]
-"""A parameter's `AccumulateGrad` node, and our hook on it. Without this reference, the node would be freed."""
+"""A parameter's `AccumulateGrad` node, and our hook on it. We keep the node alive: the parameter holds it weakly."""
 
 
 class Readiness:
@@ -28,8 +28,8 @@ class Readiness:
 
     Args:
         tables: the embedding tables, whose gradients the callback averages. A table has a hook only while its gradient
-            is expected. A permanent hook would keep gradquorum from changing the table's class in place, which is how
-            it turns sparse updates on and off.
+            is expected. gradquorum turns sparse updates on and off by swapping the table's C++ tensor. A swap would
+            lose the hooks on the table's `AccumulateGrad` node, so a hooked table cannot be swapped.
         others: the remaining parameters, whose gradients DDP's reducer averages.
         on_ready: the callback, a bound method. Its object is referenced weakly.
     """

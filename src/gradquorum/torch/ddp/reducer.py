@@ -1,10 +1,13 @@
-"""Proxies for the reducer and the logger of `DistributedDataParallel` (DDP). They add the exchange of table rows.
+"""Proxies for the reducer and the logger of `DistributedDataParallel` (DDP).
 
-The *exchange* averages the gradients of embedding tables by sending only the touched rows. DDP's *reducer* is the
-object that all-reduces gradients. DDP and libraries such as Lightning report every relevant event to it. So we can
-leave the DDP wrapper's class and methods unchanged. Its pickle is unchanged too, as it omits the reducer and logger.
+DDP's *reducer* is the object that all-reduces gradients. Our proxy averages the gradients of embedding tables by
+sending only the touched rows. We call this the *exchange*.
 
-The methods that DDP calls keep PyTorch's names, even with a leading underscore; `_compat.DDP_NAMES` lists them.
+The exchange must know of certain events, such as an upcoming backward pass. DDP and libraries such as Lightning report
+these events to the reducer or the logger. So we replace only those two objects, and the DDP wrapper keeps its class and
+methods. The wrapper's pickle is unchanged too, because it omits the reducer and the logger.
+
+Some methods here look private, but DDP calls them by name. `_compat.DDP_NAMES` lists the names that we rely on.
 """
 
 from __future__ import annotations
@@ -27,11 +30,11 @@ from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
 
 class SparseReducer:
-    """Replaces the reducer of a DDP wrapper. It exchanges the tables, and leaves other parameters to DDP.
+    """Replaces the reducer of a DDP wrapper. It averages the tables' gradients, and leaves the others to DDP.
 
     Args:
         ddp: a wrapper that has just been constructed.
-        tables: the parameters that the ranks have agreed to exchange.
+        tables: the embedding tables for which all ranks have agreed to use the exchange.
         release: a callback that receives each table's weight when `fall_back_to_ddp` returns the tables to DDP.
     """
 
@@ -49,8 +52,8 @@ class SparseReducer:
         # DDP's reducer needs at least one parameter. If the model has only tables, give it a dummy, the anchor.
         self._anchor = None if others else _tiny_parameter()
         anchors = [] if self._anchor is None else [_compat.Reduced("anchor", self._anchor, False)]
-        # DDP's reducer warns that `find_unused_parameters` is unnecessary if all its parameters are used. The tables
-        # may still need that option, so add a dummy parameter that is never used.
+        # If the reducer finds no unused parameter, it warns that `find_unused_parameters` is unnecessary. But a table
+        # may be unused, and the reducer no longer sees the tables. A dummy that is never used prevents the warning.
         unused = [_compat.Reduced("unused", _tiny_parameter(), False)] if ddp.find_unused_parameters else []
         _compat.rebuild_reducer(ddp, others + anchors + unused)
         self._reducer = ddp.reducer
@@ -79,7 +82,7 @@ class SparseReducer:
     def pin_tables(self) -> None:
         """Keep the tables' gradients sparse, so that the ranks need not send whole tables.
 
-        `gradquorum run` may switch an unpinned table back to dense gradients, for example during evaluation.
+        Without this call, `gradquorum run` may switch a table back to dense gradients, for example during evaluation.
         """
         for table in self._trained:
             if type(table.weight) is SparsifiedWeight:
@@ -128,7 +131,7 @@ class SparseReducer:
         getattr(ddp.reducer, _compat.SET_STATIC_GRAPH)()
 
     def fall_back_to_ddp(self, reason: str) -> None:
-        """Return all parameters to DDP's own reducer. Every rank must do so before the same step."""
+        """Switch all parameters back to DDP's own reducer. Every rank must call this before the same step."""
         reject_keyed(self._tables, reason)
         self._readiness.close()
         for table in self._trained:
@@ -138,7 +141,10 @@ class SparseReducer:
 
 
 class _Logger:
-    """Detects a communication hook. DDP notifies its logger just before it passes the hook to the reducer."""
+    """Falls back to DDP's own reducer when the user registers a communication hook.
+
+    DDP notifies its logger just before it registers the hook, so the hook goes to the restored reducer.
+    """
 
     def __init__(self, logger: object, reducer: SparseReducer) -> None:
         self._logger = logger

@@ -125,7 +125,10 @@ class Table:
 
 
 def find_tables(module: nn.Module) -> list[Table]:
-    """Return all keyed tables, and other trainable tables that gain from the exchange, unless DDP ignores them."""
+    """Return the tables to exchange: all keyed tables, and any other trainable table that gains from the exchange.
+
+    Parameters that DDP was told to ignore are left out.
+    """
     ignored = set(getattr(module, _compat.DDP_IGNORED, ()))
     tables = []
     for usage in survey(module):
@@ -136,7 +139,7 @@ def find_tables(module: nn.Module) -> list[Table]:
 
 def _layout_of(usage: Usage) -> Layout | None:
     weight = usage.weight
-    if type(weight) is KeyedWeight:  # Even a frozen keyed table counts, because DDP cannot broadcast its rows.
+    if type(weight) is KeyedWeight:  # Include it even if frozen: DDP cannot broadcast its initial rows, so we must.
         return Layout.KEYED
     if type(weight) not in (nn.Parameter, SparsifiedWeight) or not weight.requires_grad:
         return None

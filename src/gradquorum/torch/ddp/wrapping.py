@@ -1,7 +1,7 @@
 """Construction of a `DistributedDataParallel` (DDP) wrapper that sends only the touched rows of embedding tables.
 
-PyTorch's constructor runs exactly as in plain DDP. Before that, each rank writes an `Offer`, a summary of its tables,
-to the process group's store. If all offers match, a `SparseReducer` then replaces DDP's reducer.
+PyTorch's constructor runs exactly as in plain DDP. Before it runs, each rank writes an `Offer`, a summary of its
+tables, to the process group's store. If all offers match, a `SparseReducer` then replaces DDP's reducer.
 
 `Wrapping` implements these steps. Our DDP subclass uses it. So does `gradquorum.torch.enable`, the function with which
 ``gradquorum run`` patches PyTorch's own classes.
@@ -35,12 +35,15 @@ _logger = logging.getLogger("gradquorum")
 
 
 class Wrapping(NamedTuple):
-    """The three DDP methods that we extend. Each takes PyTorch's original method, followed by its arguments.
+    """Our versions of DDP's `__init__`, `__setstate__` and `_sync_final_model`.
+
+    Each method takes PyTorch's original method, followed by the original's arguments.
 
     Attributes:
         sparsify: called with a table's name and weight. If possible, it converts the table as
             `gradquorum.torch.sparsify` does, so that its gradients and updates cover only the touched rows.
-        release: called with a table's weight before the table falls back to DDP's all-reduce. It may undo `sparsify`.
+        release: called with a table's weight before the table falls back to DDP's all-reduce. It may undo the
+            conversion.
         is_explicit: whether the program uses our subclass, so that every rank can be expected to run gradquorum.
     """
 
@@ -60,11 +63,11 @@ class Wrapping(NamedTuple):
         self._wrap(ddp, arguments.get("module"), construct, _group_of(arguments) if waits_for_all else None)
 
     def setstate(self, original: Function, ddp: parallel.DistributedDataParallel, state: dict[str, Any]) -> None:
-        """Unpickle or copy a wrapper. A single rank may do that, so there is no collective."""
+        """Unpickle or copy a wrapper. Run no collective, because the other ranks may not be making this call."""
         self._wrap(ddp, state.get(_compat.CHILDREN, {}).get("module"), functools.partial(original, ddp, state), None)
 
     def sync_final_model(self, original: Function, ddp: parallel.DistributedDataParallel, *args: object) -> None:
-        """Broadcast the model of the rank that trained longest, at the end of `join`."""
+        """Broadcast the model of the rank that trained longest, at the end of DDP's `join()` context."""
         with stand_ins(ddp.module):  # Hide the keyed (hash) tables, which DDP cannot broadcast.
             original(ddp, *args)
         broadcast_keyed(find_tables(ddp.module), ddp.process_group, _compat.authoritative_rank(ddp))
@@ -87,8 +90,8 @@ class Wrapping(NamedTuple):
         tables = find_tables(module)
         reason = _compat.why_no_ddp_exchange()
         offer = None
-        # Make an offer even without tables, to learn whether some rank runs without gradquorum. In that case, all ranks
-        # must use PyTorch's optimizer step. Ours rounds differently, so mixing the two makes the ranks drift apart.
+        # Make an offer even if the model has no tables, to learn whether some rank runs without gradquorum. If so, all
+        # ranks must use PyTorch's optimizers. Ours have different rounding errors, so the ranks would drift apart.
         if reason is None and synchronizing_group is not None and _has_gloo(synchronizing_group):
             offer = Offer(synchronizing_group, module, tables)
         with stand_ins(module):
@@ -111,7 +114,8 @@ class Wrapping(NamedTuple):
         for table in tables:
             if table.layout is Layout.DENSE and type(table.weight) is not SparsifiedWeight:
                 self.sparsify(table.name, table.weight)
-        reducer.pin_tables()  # `gradquorum run` may otherwise undo `sparsify`, for example during evaluation.
+        # Otherwise `gradquorum run` may switch a table back to dense gradients, for example during evaluation.
+        reducer.pin_tables()
         ledger.expect_exchanges(ddp.process_group.size())
 
     def _decline(self, tables: Sequence[Table], reason: str) -> None:

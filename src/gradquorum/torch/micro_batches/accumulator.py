@@ -66,7 +66,7 @@ class MicroBatchAccumulator:
         scaler: the `torch.amp.GradScaler` that scales the losses, if any. The merged gradients stay scaled for
             `scaler.step`, while `max_norm` and `total_norm` refer to the unscaled gradients. With a scaler, no
             micro-batch is skipped: an overflow stays in the merged gradient, so that the scaler skips the step and
-            lowers its scale. Without a scaler, the gradients must be unscaled.
+            lowers its scale. If you scale the losses but pass no scaler, unscale the gradients before `step()`.
 
     Raises:
         InvalidArgumentError: an argument is invalid.
@@ -91,7 +91,7 @@ class MicroBatchAccumulator:
         (True, tensor([[2, 3]]))
 
     Note:
-        With `scaler=`, use PyTorch's usual loop. Make the same three calls after `flush` returns True::
+        With `scaler=`, use PyTorch's usual loop. If `flush()` returns True, also run the last three lines::
 
             scaler.scale(loss).backward()
             if micro_batches.step():
@@ -172,18 +172,19 @@ class MicroBatchAccumulator:
                 are NaN.
 
         Returns:
-            Whether merged gradients are in `.grad`. If not, each `.grad` is None. A parameter that got no gradient from
-            any micro-batch has None in either case. A parameter that got only empty sparse gradients gets an empty
-            sparse gradient.
+            True if the merged gradients are now in `.grad`. Otherwise False, and each `.grad` is None. The merged
+            gradient is None for a parameter that got no gradient from any micro-batch. It is an empty sparse tensor for
+            a parameter that got only empty sparse gradients.
 
         Raises:
             InvalidArgumentError: no parameter has a gradient; a `.grad` still holds the previous merged gradient (call
                 `zero_grad` after the optimizer's step); a parameter's shape or dtype has changed; `scaler.unscale_` has
-                already been called; or, with ``on_nonfinite="raise"``, a gradient is not finite. Nothing has changed.
-            InvalidDTypeError: a gradient does not have the dtype of its parameter (its `grad_dtype`). Nothing has
-                changed.
-            ResourceExhaustedError: memory ran out. If it ran out while accumulating the micro-batch, nothing has
-                changed. If it ran out during the merge, the micro-batch is kept, and `flush()` retries the merge.
+                already been called; or, with ``on_nonfinite="raise"``, a gradient is not finite. The call has no
+                effect.
+            InvalidDTypeError: a gradient does not have the dtype of its parameter (its `grad_dtype`). The call has
+                no effect.
+            ResourceExhaustedError: memory ran out. If it ran out while accumulating the micro-batch, the call has no
+                effect. If it ran out during the merge, the micro-batch is kept, and `flush()` retries the merge.
         """
         check_forms(self._parameters, self._forms)
         if not self._members:
@@ -211,10 +212,10 @@ class MicroBatchAccumulator:
 
         Raises:
             InvalidArgumentError: a `.grad` holds a gradient that has not been accumulated (call `step()` first), or the
-                shape or dtype of a parameter has changed. Nothing has changed.
+                shape or dtype of a parameter has changed. The call has no effect.
             ResourceExhaustedError: memory ran out. Nothing is lost; call `flush` again.
         """
-        # `num_undelivered` counts the merged results that the group has kept because a `take` call was interrupted.
+        # If a merge was interrupted, the group keeps its gradients for a retry, and `num_undelivered` is nonzero.
         if self._taken is None and not self._group.num_undelivered and not self._group.num_accumulated():
             return False
         check_forms(self._parameters, self._forms)
@@ -255,8 +256,8 @@ class MicroBatchAccumulator:
             return
         self._total_norm = scale_down(gradients, self._max_norm * scale) / scale
         if self._scale.enabled and not math.isfinite(self._total_norm):
-            # Clip the finite gradients anyway. The scaler skips only the optimizers that have an overflow, so other
-            # optimizers will still step.
+            # A gradient has overflowed, so the call above clipped nothing. The scaler skips that gradient's optimizer,
+            # but any other optimizer still steps. So clip the finite gradients.
             scale_down(list(filter(is_finite, gradients)), self._max_norm * scale)
 
     def _is_due(self) -> bool:
@@ -266,7 +267,7 @@ class MicroBatchAccumulator:
         )
 
     def _collect(self) -> dict[str, Any]:
-        """Return the gradients by member name, at the loss scale of the accumulated gradients."""
+        """Return each `.grad` by member name, rescaled to match the loss scale of the earlier micro-batches."""
         gradients = {}
         factor = self._scale.held / self._scale.current()  # Another optimizer's step may have updated the scaler.
         for i, parameter in enumerate(self._parameters):
@@ -310,7 +311,7 @@ class MicroBatchAccumulator:
         if _dense(i) in taken.untouched:
             if sparse is not None:
                 return as_sparse_grad(self._parameters[i], sparse.indices, sparse.values)
-            # The parameter may have had only gradients of weight 0.
+            # Return zeros if the parameter had dense gradients, but only from micro-batches of weight 0.
             return torch.zeros(size, dtype=dtype, device="cpu") if _dense(i) in self._members else None
         if sparse is None:
             return as_tensor(dense)

@@ -35,7 +35,8 @@ class HandedOut:
         reference = self._gradients[i] = weakref.ref(grad)
         if parameter.requires_grad:
             self._hooks.append(parameter.register_hook(_zero_check(i, reference, self._zeroed)))
-            # Adding a dense gradient to a sparse `.grad` creates a new tensor, which `reference` would not match.
+            # Adding a dense gradient to a sparse `.grad` replaces `.grad` with a new tensor. That tensor includes the
+            # merged gradient, but an identity check cannot detect this. So track the additions with more hooks.
             if grad.is_sparse:
                 self._hooks += _watch_additions(i, parameter, reference, self._added_to)
 
@@ -79,7 +80,10 @@ def _zero_check(i: int, reference: weakref.ref[Any], zeroed: set[int]) -> Callab
 
 
 def _watch_additions(i: int, parameter: Any, reference: weakref.ref[Any], added_to: set[int]) -> list[Any]:
-    """Register hooks that keep `i` in `added_to` while the parameter's `.grad` includes the merged gradient."""
+    """Register hooks that put `i` in `added_to` when a backward pass adds to a nonzero merged gradient.
+
+    The hooks remove `i` again if a later backward pass finds that `.grad` was zeroed.
+    """
     owner = weakref.ref(parameter)
     includes: bool | None = None  # Whether `.grad` includes the merged gradient, or None before any backward pass.
 
@@ -92,7 +96,7 @@ def _watch_additions(i: int, parameter: Any, reference: weakref.ref[Any], added_
         elif includes is None:
             includes = grad is reference()
 
-    def after(_: Any) -> None:  # `torch.autograd.grad` accumulates nothing, and does not call this hook.
+    def after(_: Any) -> None:  # Unlike `before`, this is not called by `torch.autograd.grad`, which adds nothing.
         if includes:
             added_to.add(i)
 

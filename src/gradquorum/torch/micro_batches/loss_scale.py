@@ -1,4 +1,4 @@
-"""The loss scale of the gradients that a `MicroBatchAccumulator` holds."""
+"""The loss scale of mixed-precision training, for gradients that are accumulated over micro-batches."""
 
 from __future__ import annotations
 
@@ -33,7 +33,8 @@ class LossScale:
 
         Raises:
             InvalidArgumentError: the training loop has already called `scaler.unscale_`. The scaler remembers only
-                whether its last `unscale_` found an overflow, so it would miss one in an earlier micro-batch.
+                whether its last `unscale_` found an overflow. If the loop unscaled each micro-batch, the scaler would
+                miss an overflow in any but the last.
         """
         if _compat.has_unscaled(self._scaler):
             raise InvalidArgumentError(

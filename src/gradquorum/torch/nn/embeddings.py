@@ -24,14 +24,16 @@ _logger = logging.getLogger("gradquorum")
 class AbstractEmbedding(torch.nn.Module):
     """Base class of our embeddings. The weight is a placeholder without values.
 
-    `state_dict` omits a table that is stored in `Parameters`. It includes a keyed table that the module owns.
+    `state_dict` omits the table, which is stored in `Parameters`. The subclasses in `keyed.py` override this, so that
+    `state_dict` includes a keyed table that the module owns.
     """
 
     _replaces: tuple[str, frozenset[str]] = "", frozenset()
-    """The replaced embedding's name in the model, and the names of its methods that this module lacks.
+    """Describes the user's embedding that this module replaces, if any.
 
-    `make_replica` copies a user's model, and replaces the copy's embeddings with ours. If the user's code then calls a
-    missing method, `__getattr__` raises a helpful error.
+    `make_replica` copies a user's model, and replaces the copy's embeddings with ours. It sets this attribute to
+    ``(path, methods)``. `path` is the original embedding's name in the model, and `methods` names the methods that our
+    module lacks. If the user's code calls one of these methods, `__getattr__` raises a helpful error.
     """
 
     def __init__(self, weight: AbstractTableWeight, padding_idx: int | None) -> None:
@@ -87,7 +89,7 @@ class Embedding(AbstractEmbedding):
     The module can be pickled whenever `params` can.
 
     Args:
-        params: the `Parameters`, or a worker's handle to them.
+        params: the `Parameters` object. A worker can pass the read-only handle that it gets by unpickling that object.
         name: the name of a table `[rows, dim]` in `params`.
         padding_idx: the index of a row that gets no gradient.
 
@@ -122,7 +124,7 @@ class EmbeddingBag(AbstractEmbedding):
     """A `torch.nn.EmbeddingBag` that stores no table. See `Embedding`.
 
     Args:
-        params: the `Parameters`, or a worker's handle to them.
+        params: the `Parameters` object. A worker can pass the read-only handle that it gets by unpickling that object.
         name: the name of a table `[rows, dim]` in `params`.
         mode: ``"sum"``, ``"mean"`` or ``"max"``.
         include_last_offset: whether `offsets` ends with the number of ids.

@@ -15,7 +15,7 @@ __all__ = ["FrozenEmbedding", "FrozenEmbeddingBag", "FrozenTable"]
 class FrozenEmbedding(KeyedEmbedding):
     """The inference copy of a `KeyedEmbedding`."""
 
-    _frozen_name = "frozen"  # The name of the attribute that holds the `FrozenTable`.
+    _frozen_name = "frozen"  # The name of the attribute that holds the rows, as a `FrozenTable`.
 
 
 class FrozenEmbeddingBag(KeyedEmbeddingBag):

@@ -42,7 +42,7 @@ class FrozenTable(nn.Module):
     """The original table's `(last, clock, evict_after)`, for `export_rows`. None in a pickle from gradquorum 0.4.0.
 
     `clock` is the table's number of updates, and `last` is the clock value at each row's last update. The original
-    table evicts an id that is absent from `evict_after` consecutive updates.
+    table evicts an id once the id has been absent from `evict_after` consecutive updates.
     """
     _has_warned = False
 
@@ -55,7 +55,7 @@ class FrozenTable(nn.Module):
         self.register_buffer("rows", torch.from_numpy(np.pad(found.rows, ((_NUM_RESERVED, 0), (0, 0)))))
 
     def forward(self, input: Tensor, padding_idx: int | None = None) -> Tensor:
-        """Return the index of each id in `rows`."""
+        """Map each id to the index of its row in `self.rows`."""
         ids = _as_integers(input).to(self.ids.device)
         places = self._last_at_most(ids)
         places = places.masked_fill(self.ids[places] != ids, _UNKNOWN)
@@ -72,7 +72,7 @@ class FrozenTable(nn.Module):
         return self.forward(ids) > _UNKNOWN
 
     def export_rows(self, since: int | None) -> KeyedRows:
-        """Return the ids and rows whose last update is at clock value `since` or later. None selects all rows."""
+        """Return the ids and rows last updated at clock value `since` or later. If `since` is None, return all."""
         last, clock, evict_after = self._ages or (np.zeros(self.num_rows, np.int64), 0, None)
         chosen = np.flatnonzero(last >= (since or 0))
         places = torch.from_numpy(chosen + _NUM_RESERVED)
@@ -154,8 +154,8 @@ class FrozenTable(nn.Module):
 
     def _pool(self, places: Tensor, starts: Tensor, factors: Tensor | None, mode: str) -> Tensor:
         """Compute `embedding_bag` with gather and scatter operations."""
-        # An id belongs to the last bag that starts at or before its position. `num_begun[i]` counts those bags.
-        # It has one extra element, because empty bags may start after the last id.
+        # `num_begun[i]` counts the bags that start at or before position i. The id at i belongs to the last of them.
+        # `num_begun` has one extra element, because empty bags may start after the last id.
         num_begun = places.new_zeros(places.shape[0] + 1).scatter_add(0, starts, torch.ones_like(starts)).cumsum(0)
         bags = num_begun[:-1] - 1
         is_padding = places == _PADDING

@@ -40,7 +40,9 @@ def fuse(model: M) -> M:
 
     These cases fall back to PyTorch: devices other than the CPU, dtypes other than float32 and float64, `max_norm`,
     `scale_grad_by_freq`, `per_sample_weights` that require a gradient, nested tensors, a subclass that overrides
-    `forward`, and code that is being compiled or traced. For TorchScript, load the `state_dict` into an unfused model.
+    `forward`, and code that is being compiled or traced.
+
+    `torch.jit.script` cannot compile a fused model, so load the `state_dict` into an unfused model and script that one.
 
     Args:
         model: any module. Fusing it again is harmless.
@@ -121,7 +123,8 @@ def _is_supported(module: Any, output: Any) -> bool:
         and module.sparse
         and module.max_norm is None
         and not module.scale_grad_by_freq
-        and type(output.grad_fn).__name__.startswith("EmbeddingBagBackward")  # A global hook can replace `output`.
+        # A global forward hook may have replaced the output, in which case our gradient would be wrong.
+        and type(output.grad_fn).__name__.startswith("EmbeddingBagBackward")
         and forward_ad.unpack_dual(output).tangent is None
     )
 
@@ -135,7 +138,8 @@ def _as_ids(tensor: Any) -> NDArray[np.int64]:
 class _Merged(torch.autograd.Function):
     """Gives the output of an `EmbeddingBag` a backward pass that produces a coalesced gradient.
 
-    The output is passed in a list. If it were a tensor argument, autograd would treat the result as a view of it.
+    The output is passed in a list. If it were a tensor argument, autograd would treat the result as a view, and
+    would forbid in-place operations on the result.
     """
 
     @staticmethod

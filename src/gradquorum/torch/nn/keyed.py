@@ -2,6 +2,8 @@
 
 `gradquorum.torch.freeze` copies a model for inference. In that copy, these modules are *frozen*: each has a read-only
 `FrozenTable` instead of a weight.
+
+`KeyedEmbedding` documents the options `admit_after` and `evict_after`, which control when an id gains or loses its row.
 """
 
 from __future__ import annotations
@@ -54,11 +56,11 @@ class AbstractKeyedEmbedding(AbstractEmbedding):
     """Base class of the modules with a keyed table.
 
     The weight is normally a `KeyedWeight`, whose `own` attribute holds the table. The weight has another type if the
-    table is stored elsewhere: in a worker's copy of the model (`make_replica`), or after a pool moves the table to Ray.
+    table is stored elsewhere, on a parameter server or in the Ray actors of a worker pool.
     """
 
     _frozen_name: str | None = None
-    """In a model from `freeze`, the name of the attribute that holds the `FrozenTable`. It replaces the weight."""
+    """The name of the attribute that holds the `FrozenTable`, or None if the module is not frozen."""
 
     @classmethod
     def from_pretrained(cls, ids: Any, rows: Any, *, freeze: bool = True, **options: Any) -> Self:
@@ -67,7 +69,7 @@ class AbstractKeyedEmbedding(AbstractEmbedding):
         Args:
             ids: integers `[n]`. If an id is repeated, its last row is used.
             rows: `[n, dim]`. A float64 tensor gives a float64 table. Anything else is cast to PyTorch's default dtype.
-            freeze: whether the table is excluded from training. The default is the same as for `torch.nn.Embedding`.
+            freeze: whether to turn off `requires_grad`, as in PyTorch. It is unrelated to `gradquorum.torch.freeze`.
             **options: constructor options, such as `dtype`.
 
         Raises:
@@ -125,8 +127,9 @@ class AbstractKeyedEmbedding(AbstractEmbedding):
         """Return the ids that have a row, with copies of their rows, as NumPy arrays.
 
         Args:
-            since: the `clock` attribute of the previous export, to get only the rows that were updated since then. None
-                exports all rows. Pass None for the first export after `load_state_dict`.
+            since: the `clock` attribute of an earlier export, to get only the rows that were updated after that export.
+                The clock counts the table's updates. None exports all rows. Pass None in the first call after
+                `load_state_dict`.
         """
         table = self._frozen_table() or self.weight
         return table.export_rows(None if since is None else as_integer("since", since))
@@ -190,7 +193,7 @@ class AbstractKeyedEmbedding(AbstractEmbedding):
 
     def _is_left_out(self) -> bool:
         """Return whether `state_dict` has only a ``meta`` tensor in place of the table."""
-        # `save_checkpoint`, for example, sets `passes_for_meta`, because it saves the table separately.
+        # `passes_for_meta` is set by callers that save the table separately, such as `save_checkpoint`.
         return self.weight.is_meta or getattr(self.weight, "passes_for_meta", False)
 
     def _save_to_state_dict(self, destination: Any, prefix: str, keep_vars: bool) -> None:
@@ -256,7 +259,7 @@ class KeyedEmbedding(AbstractKeyedEmbedding):
 
     The `state_dict` is a copy of the table in plain tensors, sorted by id. You can load it before or after the
     optimizer's state. Writing to the copy does not change the table, so the next use of the table warns about such a
-    write. Writes through `.data` or NumPy go undetected.
+    write. There is no warning for writes through `.data` or NumPy.
 
     ``len(module)`` is the number of ids that have a row, and ``id in module`` tells whether an id has one.
 

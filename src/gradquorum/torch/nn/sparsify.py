@@ -39,11 +39,14 @@ def sparsify(model: M, *, defer: bool = True, min_numel: int | None = None) -> M
     * Lookups with `nn.Embedding`, `nn.EmbeddingBag`, their functional forms, ``weight[ids]`` or `index_select`.
       Lookups with `scale_grad_by_freq` are the exception.
     * Evaluation. Once the lookups since the last step have read about as many rows as the table has, all deferred
-      updates are applied at once. Like any read of the whole table, this can change the rounding of later results.
+      updates are applied.
     * Assignments to rows, such as ``weight.data[0] = 0``.
     * On `.grad`: clipping, scaling, ``grad[ids] = 0``, `norm`, `sum`, `mean`, `min` and `max`.
 
     Any other operation on a weight works as before, but may cost a pass over the table.
+
+    A long evaluation or a read of the whole table applies deferred updates early. This can change the rounding of later
+    results.
 
     Only float32 and float64 tables on the CPU with at least `min_numel` elements are sparsified. A table with another
     dtype or device is skipped with a log message at level INFO. A deep copy of the model is sparsified too. A pickle or
@@ -95,7 +98,9 @@ def sparsify_table(name: str, weight: Tensor, *, defer: bool = True, min_numel: 
     if type(weight) is SparsifiedWeight:
         watch_pytorchs_adam()
         weight.policy.log.name = name
-        weight.policy.release_if_idle = None  # Never turn the table back into a plain parameter during evaluation.
+        # Under `gradquorum run`, this callback turns a table back into a plain parameter during evaluation. Clear it,
+        # because a table that the user has sparsified explicitly must stay sparsified.
+        weight.policy.release_if_idle = None
         weight.policy.defers = defer
         if not defer:
             weight.deferred.flush()
@@ -135,7 +140,10 @@ def unsparsify(model: M) -> M:
 
 
 def is_small(weight: Tensor) -> bool:
-    """Return whether a table is faster unmodified. This uses its size, not a timing, so runs are deterministic."""
+    """Return whether a table is too small to gain from `sparsify`.
+
+    The decision depends on the size and not on measured speed, so that runs are deterministic.
+    """
     return weight.numel() < SMALL_TABLE
 
 

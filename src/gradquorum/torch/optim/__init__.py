@@ -12,8 +12,8 @@ coalesced or not. All other parameters, and options such as momentum, fall back 
 A step raises if a gradient has an id outside its table, or if a loaded state has the wrong shape. No parameter is
 modified in that case.
 
-All optimizers except `Adam` and `AdamW` also support keyed (hash) tables, such as `gradquorum.torch.KeyedEmbedding`.
-The optimizer's `state_dict` then includes `ids`, which says which id each row of the state belongs to.
+`SGD`, `Adagrad`, `SparseAdam` and `RowWiseAdagrad` also support keyed (hash) tables, such as
+`gradquorum.torch.KeyedEmbedding`. The optimizer's `state_dict` then includes `ids`, the id of each row of the state.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ __all__ = ["SGD", "Adagrad", "Adam", "AdamW", "RowWiseAdagrad", "SparseAdam"]
 
 
 def __getattr__(name: str) -> Any:
-    """Look up a name that was added to `torch.optim` later. This hook also makes type checkers accept any name."""
+    """Look up a name added to `torch.optim` after this module was imported. Also make type checkers accept any name."""
     if name.startswith("_") or not hasattr(torch.optim, name):
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(torch.optim, name)
@@ -67,7 +67,8 @@ class GradQuorumAdagrad(FusedOptimizer, torch.optim.Adagrad):  # type: ignore[mi
 class _StandIn(type(Protocol)):  # type: ignore[misc]
     """A metaclass that makes `Adam` and `AdamW` compare and hash equal to PyTorch's classes.
 
-    Up to gradquorum 0.3.0, this module re-exported PyTorch's `Adam` and `AdamW`, so programs may expect equal classes.
+    Up to gradquorum 0.3.0, this module re-exported those two classes, so existing programs may rely on
+    ``optim.Adam == torch.optim.Adam``.
 
     A user's subclass may also inherit from `abc.ABC`, `typing.Protocol` or `typing_extensions.Protocol`. To avoid a
     metaclass conflict, this metaclass derives from the metaclasses of all three. It behaves like `ABCMeta`.
@@ -90,10 +91,11 @@ class _StandIn(type(Protocol)):  # type: ignore[misc]
 
 
 class GradQuorumAdam(FusedOptimizer, torch.optim.Adam, metaclass=_StandIn):  # type: ignore[misc]
-    """`torch.optim.Adam`, fused. After `gradquorum.torch.sparsify`, a step costs time only for the touched rows.
+    """`torch.optim.Adam`, fused, and extended to accept sparse gradients.
 
-    It also accepts sparse gradients. A sparse gradient is treated as the equivalent dense gradient, so every row is
-    updated.
+    A sparse gradient gives the same result as the equivalent dense gradient, so every row changes. After
+    `gradquorum.torch.sparsify`, the updates of untouched rows can be deferred, so that a step costs time only for the
+    touched rows.
 
     A subclass may also derive from abstract classes and protocols. If a subclass needs a custom metaclass, that
     metaclass must derive from ``type(Adam)``.
@@ -199,8 +201,8 @@ def _add_pytorchs_names() -> None:
 
 
 # LightningCLI rejects ``--optimizer SGD`` as ambiguous if two optimizer classes have import paths that end in `SGD`. So
-# our classes are defined with the prefix `GradQuorum`. Their `__name__` omits the prefix, because programs log that
-# name and branch on it.
+# our classes are defined with the prefix `GradQuorum`. The loop below removes the prefix from `__name__` only, because
+# programs log that name and branch on it.
 SGD = GradQuorumSGD
 Adagrad = GradQuorumAdagrad
 Adam = GradQuorumAdam

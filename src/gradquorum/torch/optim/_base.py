@@ -25,9 +25,10 @@ from gradquorum.torch.weights.sparsified import state_to_save
 class FusedOptimizer:
     """Base class of our optimizers. A subclass sets the stepper class, and has PyTorch's class as its second base.
 
-    This class must not derive from `Optimizer`. On import, the pykeen library collects the subclasses of `Optimizer`,
-    and fails if two have the same name, as our ``Adagrad`` and PyTorch's do. pykeen skips a class that is not in the
-    same package as its parent. So it skips our ``Adagrad`` only while no parent in our package is an `Optimizer`.
+    This class must not derive from `Optimizer`, or importing the pykeen library would fail. pykeen walks the subclasses
+    of `Optimizer` and requires unique names, so it must not find both our ``Adagrad`` and PyTorch's. Its walk skips any
+    subclass that is in a different package than its parent. That hides our ``Adagrad``, as long as the only path to it
+    leads through PyTorch's class.
     """
 
     param_groups: list[Group]
@@ -85,7 +86,7 @@ class FusedOptimizer:
         for action in stepper.prepare(self.param_groups):
             action()
 
-    # Saving and loading. The next two methods add hooks that run between the user's pre-hooks and post-hooks.
+    # Saving and loading. The next two methods do their work in hooks, so that the user's post-hooks see the result.
 
     def state_dict(self: Any) -> dict[str, Any]:
         """Return the state as PyTorch does. A keyed table's state is a copy, with its rows sorted by id."""
@@ -98,7 +99,10 @@ class FusedOptimizer:
             return super().state_dict()  # type: ignore[misc, no-any-return] # PyTorch's class defines it.
 
     def load_state_dict(self: Any, state_dict: dict[str, Any]) -> None:
-        """Load a state as PyTorch does, but do not cast ids or `RowWiseAdagrad`'s sums to the parameter's dtype.
+        """Load a state as PyTorch does, but preserve the dtype of some entries.
+
+        PyTorch casts the state to the parameter's dtype. We do not cast a keyed table's ids, or the per-row sums of our
+        `RowWiseAdagrad` optimizer.
 
         Raises:
             InvalidArgumentError: a keyed table's state is corrupt, or belongs to a different optimizer. Nothing has
@@ -143,7 +147,7 @@ class FusedOptimizer:
         return states
 
     def _saved_state(self, parameter: Tensor, state: dict[str, Any]) -> dict[str, Any]:
-        """Return a parameter's complete, up-to-date state in plain tensors."""
+        """Return a parameter's whole state in plain tensors, after applying any deferred updates."""
         if type(parameter) is KeyedWeight:
             return parameter.own.whole_state(state)
         return state_to_save(parameter, state)

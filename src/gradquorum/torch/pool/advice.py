@@ -37,7 +37,7 @@ Transferring and unpickling the attribute also take time, but the chief can meas
 _logger = logging.getLogger("gradquorum")
 
 _seeds = weakref.WeakKeyDictionary[Any, int]()
-"""For each model, the seed of the last pool that started at step 0."""
+"""For each model, the seed of its last pool that started at step 0. Reusing the seed repeats the random numbers."""
 
 
 class Advisor:
@@ -46,7 +46,7 @@ class Advisor:
     def __init__(self, model: Any, seed: int) -> None:
         self._model, self._seed, self._given = model, seed, set[str]()
         self._has_begun, self._with_gradient = False, set[int]()
-        """`_with_gradient` has the `id` of each parameter that got a gradient in this step and is not updated yet."""
+        """`_with_gradient` holds the `id` of each parameter whose new gradient the optimizer has not applied yet."""
         self._growths: dict[str, Growth] = {}
         """For each buffer or attribute, a detector that tells whether it changes like a running total."""
         self._sent_at: dict[str, float] = {}
@@ -79,7 +79,7 @@ class Advisor:
                     # Under `gradquorum run`, the gradient is dense only until the first optimizer step, so do not warn.
                     if ledger.is_enabled and is_first_step:
                         continue
-                    remedy = "make it with sparse=True, or on one machine call gq.torch.sparsify(model)"
+                    remedy = "create the embedding with sparse=True, or on one machine call gq.torch.sparsify(model)"
                     if module.sparse or (
                         type(weight) is SparsifiedWeight and type(weight.deferred) is ChiefDeferredUpdates
                     ):
@@ -99,11 +99,11 @@ class Advisor:
             if name not in self._growths:
                 self._growths[name] = Growth(module)
             if is_metric(module):
-                self._advise_of_total(name.rpartition(".")[0])
+                self._warn_of_total(name.rpartition(".")[0])
             elif self._growths[name].shows_total(state.get(key), change.value):
-                self._advise_of_total(name)
+                self._warn_of_total(name)
 
-    def _advise_of_total(self, name: str) -> None:
+    def _warn_of_total(self, name: str) -> None:
         self._advise(
             f"loss_of adds to {name}, a running total, but the pool keeps only the change made by the first batch "
             "of each step. To count all batches, write `return loss, values` in loss_of, and sum the values in the "
@@ -130,9 +130,9 @@ class Advisor:
             )
 
     def after_loop(self, state: ModelState) -> None:
-        """Warn about in-place changes to large buffers or attributes that were not sent to the workers.
+        """Warn if the pool missed an in-place change to a large buffer or attribute.
 
-        This is not an error, because the changes may have been made after the last step.
+        The workers never received such a change. We do not raise, because a change after the last step is harmless.
         """
         for name in state.unseen_changes():
             self._advise(

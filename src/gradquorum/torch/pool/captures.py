@@ -19,7 +19,7 @@ from gradquorum.core.errors import InvalidArgumentError
 
 
 class ForeignTensorError(InvalidArgumentError):
-    """Raised while pickling a trainable tensor outside the model.
+    """Raised if pickling reaches a trainable tensor that is not part of the model.
 
     `args[0]` is the tensor. The code that catches this error passes the tensor to `foreign_tensor`.
     """
@@ -52,7 +52,7 @@ def _parts(thing: Any) -> list[tuple[Any, Any]]:
     if isinstance(thing, torch.nn.Module):
         return [*thing.named_parameters(), *thing.named_children(), *vars(thing).items()]
     if isinstance(thing, types.FunctionType):
-        with contextlib.suppress(ValueError):  # An empty closure cell raises it.
+        with contextlib.suppress(ValueError):  # `getclosurevars` raises if a closure cell is empty.
             found = inspect.getclosurevars(thing)
             return [*found.nonlocals.items(), *found.globals.items(), *enumerate(thing.__defaults__ or ())]
     if isinstance(thing, types.MethodType):

@@ -1,8 +1,9 @@
 """The part of `WorkerPool.backward` that runs in the user's process, the *chief*.
 
-The chief sends the model to worker processes, and assigns their gradients to `.grad`. The model and the loss function
-are pickled once, as the *job*. Later changes to buffers, attributes and settings are pickled separately, as *parcels*.
-The *placement* is the object that keeps the parameters where workers can read them: in shared memory, or on Ray.
+The chief sends the model to worker processes, and assigns their gradients to `.grad`. The model and the user's loss
+function, `loss_of`, are pickled once, as the *job*. Later changes to buffers, attributes and PyTorch settings (such as
+autocast) are pickled separately, as *parcels*. The *placement* is the object that keeps the parameters where workers
+can read them: in shared memory, or on Ray.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import torch
 
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.pool.loop import AbstractWork
-from gradquorum.pool.pickling import Call, Dialect, Packer, reduce_generator, unpack
+from gradquorum.pool.pickling import Call, Packer, PicklingRules, reduce_generator, unpack
 from gradquorum.pool.worker import Parcel
 from gradquorum.torch import _compat
 from gradquorum.torch.pool.advice import Advisor
@@ -44,7 +45,7 @@ class BackwardStep(NamedTuple):
 
 
 def parts_of(root: Any) -> Model:
-    """Return a model with its modules and parameters. Raise if a lazy module has not been initialized."""
+    """Collect the modules and parameters of the model `root`. Raise if a lazy module has not been initialized."""
     model = Model.of(root)
     for name, parameter in model.parameters.items():
         if torch.nn.parameter.is_lazy(parameter):
@@ -87,7 +88,7 @@ class Backward(AbstractWork[BackwardStep]):
         if structure != self._structure:
             self.job = self._pack_job(model)
             self._model, self._structure = model, structure  # Holding the model keeps its parts' ids from being reused.
-            # `_known` lists the modules and parameters, which later pickles refer to instead of copying them.
+            # `_known` lists the modules and parameters. Parcels refer to them instead of containing copies.
             self._known, self._state = model.known(), ModelState(model.modules, list(model.parameters.values()))
             self._parcels: dict[Hashable, Parcel] = {}
             self._settings: Settings | None = None
@@ -115,7 +116,7 @@ class Backward(AbstractWork[BackwardStep]):
                 name = name_in(self._root if thing is model else thing, error.args[0])
                 raise foreign_tensor(f"{what}: {name}", error.args[0]) from None
         packer.add(Call(Job, (model, self._loss_of, link, self._num_threads)), "model")
-        return Parcel(packer.finish(), Dialect(model.known(), as_variable))
+        return Parcel(packer.finish(), PicklingRules(model.known(), as_variable))
 
     def pack(self, batch: Any, what: str) -> bytes:
         try:
@@ -135,10 +136,11 @@ class Backward(AbstractWork[BackwardStep]):
         settings = Settings.of(self._model.parameters.values())
         if settings != self._settings:
             self._settings, self._parcels[SETTINGS] = settings, Parcel(Packer().add(settings, "settings").finish())
-        # The usual check can miss a change to a large value. An occasional *audit* reads the whole value.
-        for key in self._state.changes(audits_all=self._is_last_step):
+        # `changes` usually compares only cheap fingerprints, which can miss a write to a large buffer or attribute.
+        # It verifies full checksums only in some steps. Force that in the last step, so a missed write is detected.
+        for key in self._state.changes(verify_all=self._is_last_step):
             with self._advisor.sending(self._state.name_of(key)):
-                self._state.begin_audits(key)
+                self._state.store_checksum(key)
                 self._pack_state(key)
         self._is_last_step = False
         return self._placement.begin()
@@ -173,11 +175,12 @@ class Backward(AbstractWork[BackwardStep]):
     def finish(self, number: int, results: list[bytes], weights: list[float]) -> BackwardStep:
         changes, answers = zip(*(unpack(result, self._known) for result in results), strict=True)
         losses, outputs, gradients, reports = zip(*answers, strict=True)
-        # The placement sums some gradients itself, using each batch's report. `gradients` holds the rest.
+        # Workers submit some gradients directly to the placement, and return the rest in `gradients`. `collect` returns
+        # the sums of the submitted gradients, for which it needs one report per batch.
         sums = _summed([self._placement.collect(reports), *gradients])
         if len(results) > 1:
             self._advisor.before_state_changes(self._state, changes[0])
-        # Autograd graphs cannot be sent, so the workers got None for these attributes. Make the chief's model match.
+        # A tensor with an autograd graph cannot be sent, so the workers got None instead. Make the chief's model match.
         for key in self._with_graph:
             self._state.set(key, None)
         # Batches may change buffers and attributes. Keep only the changes of the first batch.

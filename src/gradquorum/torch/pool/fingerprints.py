@@ -34,14 +34,17 @@ _SMALL_BYTES = 1 << 18
 A tensor's version counter is not enough, because it misses writes through `.data` and by `BatchNorm`.
 """
 _MAX_ITEMS = 64
-"""A fingerprint recurses into the items of containers up to this length."""
+"""A fingerprint recurses into a container's items only if there are at most this many."""
 _MAX_REFERENCES = 1 << 14
-"""A fingerprint detects a replaced item in containers up to this length."""
+"""A fingerprint detects that an item was replaced only if the container has at most this many items."""
 _DEEP = 3
 _MAX_DEEP_ITEMS = 128
 """A fingerprint visits at most this many items in total at depth `_DEEP` or more. This limit also breaks cycles."""
 _ROW_WORDS = 1021
-"""The row length of the grid in `_checksum`. It is prime, so that it is unlikely to match the data's row length."""
+"""The row length of the grid in `_checksum`.
+
+A reordering could go undetected if the grid's columns lined up with the data's columns. A prime makes that unlikely.
+"""
 _COMPRESSED = (torch.sparse_csr, torch.sparse_csc, torch.sparse_bsr, torch.sparse_bsc)
 
 

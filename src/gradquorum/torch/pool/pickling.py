@@ -1,7 +1,7 @@
 """Reducers that pickle tensors and modules for a *pool*, a set of worker processes that compute gradients.
 
 Like `__reduce__`, a reducer returns the recipe for rebuilding an object. `NotImplemented` selects default pickling.
-The caller passes a value and a reducer to our pickler, `Packer`, which applies the reducer to the objects in the value.
+Our pickler, `Packer`, takes a value and a reducer, and applies the reducer to the objects in that value.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _NUMPY_DTYPES = frozenset({torch.float32, torch.float64, torch.int64, torch.int3
 
 
 def by_value(thing: Any) -> Any:
-    """Pickle only a tensor's own elements, without its autograd graph or its `.grad`."""
+    """Pickle a tensor's elements, without the rest of its storage, its autograd graph or its `.grad`."""
     if not isinstance(thing, torch.Tensor):
         return NotImplemented
     if (
@@ -65,7 +65,7 @@ def has_graph(thing: Any) -> bool:
 
 
 def as_state(thing: Any) -> Any:
-    """Pickle module state. A tensor with an autograd graph becomes None, because graphs cannot span processes."""
+    """Pickle a model's state. A tensor with an autograd graph becomes None, because graphs cannot span processes."""
     if has_graph(thing):
         return _nothing, ()
     if type(thing) is weakref.ref:  # Recurrent layers hold weak references to their weights.
@@ -88,12 +88,16 @@ def _reference(target: Any) -> Any:
 
 
 def as_input(thing: Any) -> Any:
-    """Pickle a batch, or an object that the loss function captures. The caller handles the model's own parameters."""
+    """Pickle a batch, or an object that the loss function captures. Reject tensors that require a gradient.
+
+    The loss function may still capture the model's parameters, because a different reducer pickles those.
+    """
     if isinstance(thing, torch.Tensor) and thing.requires_grad:
         raise ForeignTensorError(thing)
     if type(thing) is torch.Tensor:
         return by_value(thing)
-    # A parametrized module rejects pickling, because its class is generated and cannot be imported.
+    # Bypass a parametrized module's `__getstate__`, which raises. PyTorch generates the module's class at run time, so
+    # `Packer` pickles that class by value.
     if isinstance(thing, torch.nn.Module) and is_parametrized(thing):
         return copyreg.__newobj__, (type(thing),), vars(thing), None, None, set_attributes  # type: ignore[attr-defined]
     # Default unpickling would trace a `GraphModule` again, which may change its code. Send its `forward` instead.
@@ -110,8 +114,11 @@ def _module_with(forward: Any) -> Any:
 
 
 def as_variable(thing: object) -> Any:
-    """Pickle a global variable of the user's code. The caller handles the model's own layers and parameters."""
-    # Omit the optimizer's state, which is as large as the model and may be stored on Ray.
+    """Pickle a global variable of the user's code.
+
+    This reducer never sees the model's layers and parameters. Both processes have them, so they are sent by reference.
+    """
+    # Omit the optimizer's state. It is as large as the model, and on Ray it may not even be in this process.
     if isinstance(thing, torch.optim.Optimizer):
         settings = {"defaults": thing.defaults, "param_groups": thing.param_groups}
         return object.__new__, (type(thing),), settings, None, None, set_attributes
@@ -127,8 +134,8 @@ def as_variable(thing: object) -> Any:
 
 def reduce_parameter(parameter: torch.Tensor) -> tuple[Any, ...]:
     """Pickle a parameter with its class and attributes, but without its hooks or its `.grad`."""
-    # A `SparsifiedWeight` defers the updates of unused rows. A pool on Ray cannot defer updates, so it gets a plain,
-    # up-to-date parameter. A pool on one machine uses a different reducer for `SparsifiedWeight`.
+    # A `SparsifiedWeight` defers the updates of unused rows. A pool on Ray cannot defer updates, so send a plain,
+    # up-to-date parameter instead. A pool on one machine pickles its sparsified weights with a different reducer.
     if type(parameter) is SparsifiedWeight:
         parameter = parameter.as_plain("a pool on Ray")
     arguments = type(parameter), parameter.detach().as_subclass(torch.Tensor), parameter.requires_grad

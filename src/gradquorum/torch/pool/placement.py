@@ -33,7 +33,7 @@ class AbstractLink(ABC):
 
     @abstractmethod
     def computing(self, parameters: Mapping[str, Any], trace_writes: bool) -> contextlib.AbstractContextManager[None]:
-        """Return a context manager around one batch. It raises `write_error` if it detects a write to a parameter.
+        """Return a context manager around one batch. It raises an error if it detects a write to a parameter.
 
         `trace_writes` enables a slower check for writes to parameters. It is set for a worker's first batch, for the
         retry of a batch whose worker died, and whenever the worker runs in the chief's own process.
@@ -41,9 +41,10 @@ class AbstractLink(ABC):
 
     @abstractmethod
     def submit(self, gradients: dict[str, Any], task: Task) -> Any:
-        """Submit the gradients that the placement sums itself, such as a table's, and remove them from `gradients`.
+        """Submit some of a batch's gradients to the placement, and remove them from `gradients`.
 
-        The worker then sends the remaining gradients to the chief. `task` describes the batch.
+        The link chooses which gradients to submit, for example those of tables, and the placement sums them. The worker
+        then sends the remaining gradients to the chief. `task` describes the batch.
 
         Returns:
             A report on this batch, which the chief passes to `AbstractPlacement.collect`.
@@ -72,10 +73,10 @@ class AbstractPlacement(ABC):
 
     @abstractmethod
     def reduce(self, thing: Any) -> Any:
-        """Return a `__reduce__` tuple that lets a worker access a parameter's values, which are then not pickled.
+        """Return a `__reduce__` tuple that pickles a parameter as a reference to its values, instead of a copy.
 
-        The job's pickler calls this for every object, including each parameter and its `detach()`. Return
-        `NotImplemented` to pickle the object by value.
+        The job's pickler calls this for every object. `thing` may thus be a parameter, a tensor from
+        `parameter.detach()`, or anything else. Return `NotImplemented` to pickle it by value.
         """
 
     @abstractmethod
@@ -95,7 +96,10 @@ class AbstractPlacement(ABC):
         """Abort a step, so that none of its gradients is ever counted."""
 
     def gathered(self, meta: bool) -> contextlib.AbstractContextManager[None]:
-        """Return a context manager inside which the chief holds the tables' values. See `WorkerPool.gathered`."""
+        """Return a context manager that moves any tables on Ray into the chief on entry, and back on exit.
+
+        Tables that were created on the ``meta`` device are moved only if `meta` is True.
+        """
         return contextlib.nullcontext()
 
     @abstractmethod

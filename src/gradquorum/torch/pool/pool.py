@@ -25,12 +25,12 @@ class WorkerPool(AbstractPool):
     """Runs ``loss_of(model, batch).backward()`` on several workers. Model, optimizer and loop stay in your process.
 
     Every batch counts exactly once, even if workers are slow or die: a slow batch is also sent to an idle worker, and a
-    dead worker is replaced. The result is bitwise identical for any number of workers (1 or more). ``docs/pool.md``
-    lists all guarantees, and says when a pool is faster than one process.
+    dead worker is replaced. With a fixed `batches_per_step`, the result is bitwise identical for any number of workers
+    (1 or more). ``docs/pool.md`` lists all guarantees, and says when a pool is faster than one process.
 
     Args:
         model: a model whose parameters are on the CPU. They stay in shared memory until the pool is closed.
-        num_workers: 0 or more. With 0, the workers' copy of the model runs in this process, which helps debugging.
+        num_workers: 0 or more. With 0, this process runs the batches on a copy of the model, which helps debugging.
         batches_per_step: the number of batches in a step; by default one per worker. It affects the training result.
         seed: 0 or more. For each batch, the seeds of PyTorch, NumPy and `random` are ``numpy.random.SeedSequence([seed,
             step, slot]).generate_state(3)``, where `slot` is the batch's index within its step. The random generators
@@ -38,7 +38,8 @@ class WorkerPool(AbstractPool):
         threads_per_worker: the number of PyTorch threads in each worker; on Ray also the worker's ``num_cpus``.
         target: None for this machine, a `gradquorum.ray.Target` for a cluster, or ``"ray"`` for a cluster with one
             shard. A shard is an actor that stores a part of each embedding table.
-        optimizer: on Ray, the optimizer that updates the sparse tables, or a list of them. Not needed on one machine.
+        optimizer: on Ray, the optimizer that updates the tables on the shards, or a list of optimizers. Not needed on
+            one machine.
         worker_options: options for the Ray actors, such as ``resources``.
 
     Raises:
@@ -60,32 +61,33 @@ class WorkerPool(AbstractPool):
 
     Note:
         **Changes to the model.** Assignments to attributes reach the workers in the next step. So do in-place changes
-        to tensors, arrays, lists, dicts and dataclasses. In-place changes to other types arrive only at the next call
-        of `backward`. An attribute that holds a tensor with an autograd graph becomes None, also in your own model.
+        to tensors, arrays, lists, dicts and dataclasses. In-place changes to other types reach the workers only at the
+        next call of `backward`. An autograd graph cannot be sent to a worker. So if an attribute holds a tensor with a
+        graph, the pool sets that attribute to None, in the workers and in your own model.
 
         **Large values.** The pool can miss two kinds of change: a write through `.data` or NumPy to an array of more
-        than 256 KiB, and a change inside an item of a container with more than 64 items. The pool checks for these
-        only occasionally, and reports any that it has missed. After such a change, assign a copy of the value to the
-        attribute, so that the pool notices.
+        than 256 KiB, and a change inside an item of a container with more than 64 items. After such a change, assign
+        a copy of the value to the attribute, so that the pool notices. The pool occasionally reads large values in
+        full, and raises or warns if it then finds a change that it had missed.
 
         **Your program.** Workers inherit `torch.compile`, the default dtype, CPU autocast, and the settings for
         determinism and anomaly detection. They also get the global variables of your own modules and of editable
-        installs, but not those of other installed packages. If a variable cannot be pickled, the pool notices only a
-        change of its type.
+        installs, but not those of other installed packages. A variable that cannot be pickled is not sent. The pool
+        warns if you have changed such a variable since import, but can miss a change that keeps the same type.
 
         **Memory.** On one machine, opening the pool moves the parameters to shared memory. A view of a parameter that
-        is kept outside the model, such as an entry of an earlier `state_dict`, then no longer sees updates. If a table
-        has no such view, moving it needs no memory for a second copy. A worker caches up to 256 MB of freed memory; set
-        ``MALLOC_TRIM_THRESHOLD_`` to change this limit.
+        is kept outside the model, such as an entry of an earlier `state_dict`, then no longer sees updates. Moving a
+        table needs memory for a second copy only if the table has such a view. A worker caches up to 256 MB of freed
+        memory; set ``MALLOC_TRIM_THRESHOLD_`` to change this limit.
 
         **Forked children.** A fork does not copy shared memory, so a child would see the parameters change as you
         train. The pool therefore gives the child a snapshot, unless that would take over half of the free memory.
-        Without a snapshot, using a parameter raises `ClosedError`. So does reading a keyed (hash) table that the parent
-        has changed since the fork. No forked child can read tables on Ray.
+        A child without a snapshot gets `ClosedError` when it uses a parameter. A child can read a keyed (hash) table
+        only until the parent changes the table, and then gets the same error. No forked child can read tables on Ray.
 
-        **DataLoader workers** get a snapshot only if the parameters take at most 16 MiB. Larger parameters and keyed
-        tables keep changing while these workers read them. For reproducible results, give the loader a `clone()` of the
-        parameter, or a keyed table's `export_rows()`.
+        **DataLoader workers** get a snapshot only if the parameters take at most 16 MiB. They get no `ClosedError` for
+        larger parameters or keyed tables on this machine, but see the values change as you train. For
+        reproducible results, give the loader a `clone()` of the parameter, or a keyed table's `export_rows()`.
 
         If `sparsify` has converted a table, DataLoader workers should use it only for row lookups. Any other use may
         give them a private copy that no longer receives updates. If DataLoader workers outlive the pool, closing the
@@ -117,7 +119,7 @@ class WorkerPool(AbstractPool):
         )
         modules = ["gradquorum.torch.pool.worker"]
         if target is None and any(type(one) is SparsifiedWeight for one in model.parameters()):
-            # This module imports PyTorch's compiler, which each worker would otherwise import separately.
+            # Preload `optim` once. It imports PyTorch's compiler, which each worker would otherwise import separately.
             modules.append("gradquorum.torch.optim")
         with contextlib.ExitStack() as undo:
             undo.callback(self._placement.close)
@@ -139,12 +141,14 @@ class WorkerPool(AbstractPool):
 
         The pool replaces `.grad`, so the loop needs no `zero_grad`. Changes that the loop's body makes to the model
         take effect in the next step. Each batch sees the model's buffers and attributes as they are in this process.
-        If `loss_of` changes them, only the changes from a step's first batch are kept. The last step may have fewer
-        batches than the others.
+        If `loss_of` changes a buffer or attribute, your model keeps only the changes from the step's first batch. The
+        last step may have fewer batches than the others.
 
-        On Ray, if batches are quick to compute, a worker receives up to eight at once and combines their calls to the
-        shards. Before replacing a worker that hangs, the pool waits at least ten seconds, and at least three times as
-        long as the slowest batch so far.
+        On Ray, if batches are quick to compute, a worker receives up to eight at once, so that it needs fewer calls to
+        the shards.
+
+        Before replacing a worker that hangs, the pool waits at least ten seconds, and at least three times as long as
+        the slowest batch so far.
 
         Args:
             loss_of: a function of the model and a batch that returns the loss, or ``(loss, anything)``. The variables
@@ -164,7 +168,8 @@ class WorkerPool(AbstractPool):
             DeadlineExceededError: a step timed out.
             UnavailableError: three workers died while computing the same batch.
             Exception: any exception from `loss_of`, with the worker's traceback as its cause. After any of these
-                errors, the model and `pool.step` are as they were before the failed step, and the pool remains usable.
+                errors, the model and the step counter `pool.step` are as they were before the failed step, and the
+                pool remains usable.
         """
         if not callable(loss_of):
             raise InvalidArgumentError(f"loss_of: expected a function of the model and a batch, got {loss_of!r}")

@@ -3,6 +3,9 @@
 Each buffer or attribute is an *entry*. A worker pool computes gradients in other processes. The user's process and each
 worker track their own copy of the model, and send the changed entries to the other side. A *check* is one search for
 changed entries.
+
+A check compares each entry's *fingerprint*, a cheap summary, with the previous one. A fingerprint can miss a write to a
+large entry, so some checks also read such an entry in full, and *verify* it against a checksum.
 """
 
 from __future__ import annotations
@@ -24,13 +27,14 @@ Key = tuple[int, bool, str]
 """Identifies a state entry: the index of its module, whether it is a buffer, and its name."""
 
 _OF_EVERY_MODULE = frozenset(vars(torch.nn.Module())) - {"training"}
-_AUDIT_AGES = frozenset({1, 2, 15})
-"""Read a large value in full (audit it) at the 1st, 2nd and 15th check after its last change.
+_VERIFY_AGES = frozenset({1, 2, 15})
+"""Verify the checksum of a large value at the 1st, 2nd and 15th check after its last change.
 
-Most training loops write to a value at every step or never, so a few early audits find most writes.
+Reading a large value in full is too slow for every check. Most training loops write to a value at every step or never,
+so a few early verifications find most writes.
 """
-_AUDIT_EVERY = 1024
-"""After those first audits, audit the value once per this many checks."""
+_VERIFY_EVERY = 1024
+"""After that, verify the checksum once per this many checks."""
 ASSIGN_A_COPY = "assign a copy to the attribute after such a write"
 
 
@@ -56,22 +60,21 @@ class _Seen:
     value: object
     fingerprint: Fingerprint
     digest: object = None
-    """The checksum of the whole value, set by `begin_audits`. It stays None if the fingerprint detects every write."""
+    """The checksum of the whole value, set by `store_checksum`. It is None if the fingerprint detects every write."""
     age: int = 0
     """The number of checks since the last change."""
-    audited_at: int = 0
-    """The value of `age` at the last audit."""
+    verified_at: int = 0
+    """The value of `age` when the checksum was last verified."""
 
 
 class ModelState:
     """Detects which buffers and attributes have changed since the previous check, without keeping copies of them.
 
-    Each check (a call of `changes`) computes a cheap `Fingerprint` of every entry. A fingerprint can miss a write to a
-    large entry, so such entries are occasionally *audited*: read in full.
+    Each call of `changes` is one check. If a checksum reveals a write that the fingerprint missed, there are two cases:
 
-    If an audit finds a write, `changes` normally raises: earlier checks may have missed it, so a batch may have used an
-    outdated value. But if the previous check also read the entry in full, no check can have missed the write. The entry
-    is then reported as changed, and is audited at every later check.
+    * The previous check also read the entry in full, so the write is new. The entry is reported as changed, and is
+      verified at every later check.
+    * Otherwise the write may be older, and a batch may have used an outdated value. `changes` raises an error.
     """
 
     def __init__(self, modules: Mapping[str, torch.nn.Module], parameters: Sequence[torch.Tensor]) -> None:
@@ -80,7 +83,7 @@ class ModelState:
         self._parameters = {id(parameter) for parameter in parameters}
         self._seen: dict[Key, _Seen] = {}
         self._watched: set[Key] = set()
-        """The entries that are audited at every check."""
+        """The entries that are verified at every check."""
         for key, _ in self._entries():
             self.accept(key)
         self.first = {key: seen.value for key, seen in self._seen.items() if seen.fingerprint.summary is not None}
@@ -132,16 +135,21 @@ class ModelState:
             self._seen.pop(key, None)
         else:
             self._seen[key] = _Seen(value, Fingerprint(value, self._parameters))
-            self.begin_audits(key)
+            self.store_checksum(key)
 
-    def begin_audits(self, key: Key) -> None:
-        """Store the checksum that later audits compare with. Call this when an entry is sent to the other process."""
+    def store_checksum(self, key: Key) -> None:
+        """Store the checksum for later verification. Call this when an entry is sent to the other process."""
         seen = self._seen.get(key)
         if seen is not None and seen.fingerprint.is_partial:
             seen.digest = digest(seen.value, self._parameters)
 
-    def changes(self, *, audits_all: bool = False) -> dict[Key, Change]:
-        """Return the changes since the last check. Call `accept` or `begin_audits` for each before the next check.
+    def changes(self, *, verify_all: bool = False) -> dict[Key, Change]:
+        """Return the changes since the last check.
+
+        A changed entry has no checksum yet. To give it one, do either of these before the next check:
+
+        * Send the entry to the other process, and call `store_checksum`.
+        * Reset the entry to the other process's value, and call `accept`.
 
         Raises:
             InvalidArgumentError: a large value was modified in a way that earlier checks may have missed.
@@ -164,24 +172,24 @@ class ModelState:
                 seen is None
                 or not is_in_place
                 or fingerprint.summary != seen.fingerprint.summary
-                or self._audit(key, seen, audits_all)
+                or self._verify_checksum(key, seen, verify_all)
             ):
                 seen = _Seen(value, fingerprint)
                 changes[key] = Change(value, is_in_place)
             self._seen[key] = seen
         return changes | dict.fromkeys(before, Change(ABSENT, False))
 
-    def _audit(self, key: Key, seen: _Seen, is_forced: bool) -> bool:
-        """Read an entry in full if an audit is due, and return whether it has changed."""
+    def _verify_checksum(self, key: Key, seen: _Seen, is_forced: bool) -> bool:
+        """Read an entry in full if its verification is due, and return whether it has changed."""
         if seen.digest is None:
             return False
         seen.age += 1
-        if not (is_forced or key in self._watched or seen.age in _AUDIT_AGES or seen.age % _AUDIT_EVERY == 0):
+        if not (is_forced or key in self._watched or seen.age in _VERIFY_AGES or seen.age % _VERIFY_EVERY == 0):
             return False
         if digest(seen.value, self._parameters) == seen.digest:
-            seen.audited_at = seen.age
+            seen.verified_at = seen.age
             return False
-        if seen.audited_at < seen.age - 1:
+        if seen.verified_at < seen.age - 1:
             raise InvalidArgumentError(
                 f"{self.name_of(key)}: this value was modified through .data or NumPy, or inside a long container. "
                 "It is too large for the pool to check completely in each step, so some batches may have used the old "
@@ -191,11 +199,11 @@ class ModelState:
         return True
 
     def unseen_changes(self) -> list[str]:
-        """Audit each entry that the last check did not audit. Return the names of those with a missed change."""
+        """Return the names of the entries whose change went undetected because the last check did not verify them."""
         return [
             self.name_of(key)
             for key, seen in self._seen.items()
-            if seen.audited_at < seen.age
+            if seen.verified_at < seen.age
             and self.get(key) is seen.value
             and Fingerprint(seen.value, self._parameters).summary == seen.fingerprint.summary
             and digest(seen.value, self._parameters) != seen.digest

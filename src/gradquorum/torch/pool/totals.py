@@ -15,9 +15,9 @@ from torch import Tensor, nn
 from gradquorum.torch.pool.fingerprints import is_dense
 
 _EQUAL_RISES = 3
-"""A value is a counter if it increases by the same amount in at least this many steps."""
+"""A value is a running total if it increases by the same amount in at least this many steps, like a counter."""
 _RISES = 8
-"""A value is a running sum if it increases in at least this many steps, and has doubled."""
+"""A value is also a running total if it increases in this many steps, and has doubled since the first increase."""
 
 
 def is_metric(module: nn.Module) -> bool:

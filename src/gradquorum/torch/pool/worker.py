@@ -1,9 +1,11 @@
 """A worker of a `WorkerPool`, which computes the gradient of one batch at a time on a copy of the model.
 
 The *chief* is the user's process. It sends a `Job` at the start of a training loop, and then a `Task` for each batch.
-It sends a new job if the model's structure changes. Other changes arrive as *parcels*, which are serialized values.
-The job's *link* gives access to the parameters, in shared memory or on Ray, and submits the large gradients for
-averaging. `loss_of` is the user's loss function.
+It sends a new job if the model's structure changes. If only a value changes, such as a buffer or a setting, the chief
+sends the serialized value as a *parcel*.
+
+The job's *link* gives access to the parameters, in shared memory or on Ray. It also submits large gradients, such as a
+table's, for averaging. The other gradients go back to the chief. `loss_of` is the user's loss function.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ from typing import Any, NamedTuple
 import torch
 
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.pool.pickling import Dialect, Known, Packer, unpack
+from gradquorum.pool.pickling import Known, Packer, PicklingRules, unpack
 from gradquorum.pool.worker import AbstractJob, Answer, Task, seeded
 from gradquorum.torch import _compat
 from gradquorum.torch.nn.fuse import fuse_bag
@@ -27,7 +29,10 @@ from gradquorum.torch.pool.state import Change, ModelState
 SETTINGS = 0
 """The key of the `Settings` parcel. A buffer or attribute has a tuple key, and the link's parcels have string keys."""
 LAST_STEP = 1
-"""The key of an empty parcel that announces the last step of the loop."""
+"""The key of an empty parcel that announces the loop's last step.
+
+In that step, the worker checks the model's buffers and attributes for changes more thoroughly than usual.
+"""
 
 
 class Settings(NamedTuple):
@@ -77,15 +82,15 @@ class Model(NamedTuple):
         return cls(root, dict(root.named_modules()), dict(root.named_parameters()))
 
     def known(self) -> Known:
-        """Return the modules and parameters. Outputs and state that refer to them are pickled by reference."""
+        """Return the modules and parameters, so that pickling can refer to them instead of copying them."""
         return Known([*self.modules.values(), *self.parameters.values()])
 
 
 class Job(AbstractJob):
     """Runs `loss_of` and the backward pass.
 
-    A task's result holds the changed buffers and attributes, the loss, the extra output of `loss_of`, and the gradients
-    that the link has not submitted.
+    A task's result holds the changed buffers and attributes, the loss, and the gradients that the link has not
+    submitted. If `loss_of` returns ``(loss, output)``, the result also holds `output`.
     """
 
     def __init__(self, model: Model, loss_of: Callable[..., Any], link: AbstractLink, num_threads: int | None) -> None:
@@ -114,8 +119,8 @@ class Job(AbstractJob):
             value.adopt(self._model.parameters.values())
             self._autocast_dtype = value.autocast_dtype
         else:
-            # `first` is the object that the buffer or attribute held when the job began. `loss_of` may refer to that
-            # object too, so update it if the chief modified the value in place.
+            # If the chief modified a buffer or attribute in place, do the same here, because `loss_of` may hold its own
+            # reference to the object. `first` is the object that the model held when the job began.
             first = self._state.first.get(key) if value.is_in_place else None
             if isinstance(first, torch.Tensor) and type(value.value) is torch.Tensor and not first.is_sparse:
                 # Set `.data` instead of calling `copy_`: the old memory may be the chief's, which is read-only here.
@@ -127,8 +132,10 @@ class Job(AbstractJob):
 
     @contextlib.contextmanager
     def together(self, tasks: Sequence[Task]) -> Iterator[int]:
+        """Unpickle the batches of `tasks`, and yield the number of tasks that can run."""
         self._batches = {tasks[0].slot: unpack(tasks[0].batch)[0]}
-        # Stop at a batch that fails to unpickle. The chief resends it, and the error is raised once it is `tasks[0]`.
+        # If a later batch fails to unpickle, run only the batches before it. The chief resends the rest, so the bad
+        # batch eventually comes first, and the line above raises its error.
         with contextlib.suppress(Exception):
             for task in tasks[1:]:
                 [self._batches[task.slot]] = unpack(task.batch)
@@ -138,7 +145,8 @@ class Job(AbstractJob):
     def run(self, task: Task) -> Answer:
         parameters, before = self._model.parameters, self._identities()
         batch = self._batches.pop(task.slot)
-        # Tracing is a slow check for writes to parameters. A task is suspect if a worker died on an earlier attempt.
+        # `loss_of` must not write to parameters. `trace_writes` enables an extra, slow check for such writes.
+        # Such a write can crash a worker, and `is_suspect` means that a worker has already died on this task.
         trace_writes = self._is_first or task.is_suspect or self._is_inline
         with self._link.computing(parameters, trace_writes), seeded(task, restores=self._is_inline):
             loss, output = self._backward(batch, task.weight)
@@ -153,7 +161,7 @@ class Job(AbstractJob):
             parameters[name].grad = None
         report = self._link.submit(gradients, task)
         gradients = {name: one.coalesce() if one.is_sparse else one for name, one in gradients.items()}
-        changes = self._state.changes(audits_all=self._is_last_step)
+        changes = self._state.changes(verify_all=self._is_last_step)
         self._is_last_step = False
         # The chief keeps only the changes that the step's first batch made to buffers and attributes.
         kept = {key: _without_graph(change) for key, change in changes.items()} if task.slot == 0 else {}
@@ -164,11 +172,11 @@ class Job(AbstractJob):
             list(changes),
         )
 
-    def dialect(self) -> Dialect:
-        return Dialect(self._known, as_variable)
+    def rules(self) -> PicklingRules:
+        return PicklingRules(self._known, as_variable)
 
     def reusable(self) -> object:
-        """Return tensors that keep the parameters' shared memory mapped, to spare the next job page faults."""
+        """Return tensors that keep the parameters' shared memory mapped, so that the next job avoids page faults."""
         return [one.detach() for one in self._model.parameters.values() if type(one) is torch.nn.Parameter]
 
     def _identities(self) -> dict[str, tuple[Any, ...]]:
@@ -183,7 +191,7 @@ class Job(AbstractJob):
     def _backward(self, batch: Any, share: float) -> tuple[Any, Any]:
         dtype = self._autocast_dtype
         with torch.enable_grad():
-            # Disable autocast's weight cache. With `num_workers=0` this may run inside the user's autocast context,
+            # Disable autocast's weight cache. A job in the chief's process may run inside the user's autocast context,
             # where the cache would keep outdated parameter values.
             with torch.autocast("cpu", dtype, enabled=dtype is not None, cache_enabled=False):
                 returned = self._loss_of(self._model.root, batch)
@@ -194,7 +202,8 @@ class Job(AbstractJob):
                     "loss_of computed gradients, but must only return the loss; remove its backward() call, "
                     "because the pool runs the backward pass"
                 )
-            if share > 0:  # Skip batches with weight 0, because the mean loss of an empty batch is NaN.
+            # `share` is the batch's weight in the step's mean. A batch with weight 0 may be empty and have a NaN loss.
+            if share > 0:
                 (loss * share).backward()
         return loss, output
 

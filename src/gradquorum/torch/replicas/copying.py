@@ -112,7 +112,8 @@ def stand_in(path: str, module: Any, weight: TableWeight) -> Any:
     """
     is_bag = isinstance(module, torch.nn.EmbeddingBag)
     hooks: list[Mapping[int, object]] = [*_compat.call_hooks(module)]
-    if not module.sparse:  # The weight's hooks expect a dense gradient, but the replacement's gradient is sparse.
+    # Hooks on the weight of a dense embedding expect a dense gradient, but the replacement's gradient is sparse.
+    if not module.sparse:
         hooks.append(_compat.gradient_hooks(module.weight)[0])
     is_plain = getattr(module.forward, "__func__", None) is EMBEDDINGS[is_bag].forward
     # Ignore the hooks that `gradquorum.torch.fuse` registers under HOOK_KEY, because they do not change results.

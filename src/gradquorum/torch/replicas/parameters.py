@@ -45,9 +45,9 @@ def make_parameters(
 ) -> tuple[AccumulatorGroup, Parameters]:
     """Return a new `AccumulatorGroup` for a model's gradients, and `Parameters` that start with the model's values.
 
-    The members are named after the model's parameters. The table of an `Embedding` or `EmbeddingBag` is a sparse
-    member, even if it is frozen or has ``sparse=False``, unless another kind of layer shares it. Other trainable
-    parameters are dense members, and a scalar gets the shape `[1]`. Buffers are not members.
+    The members are named after the model's parameters. A weight that only `Embedding` or `EmbeddingBag` layers use is a
+    sparse member, which has sparse gradients. This holds even if the weight is frozen or has ``sparse=False``. Other
+    trainable parameters are dense members, and a scalar gets the shape `[1]`. Buffers are not members.
 
     A keyed (hash) table stays keyed, and keeps its module's settings. If the table evicts idle rows, the idle time of
     every row restarts at zero.
@@ -56,21 +56,22 @@ def make_parameters(
         model: the model. It is not modified. Tables on the ``meta`` device are allocated and initialized only inside
             the `Parameters`.
         optimizer: one optimizer for all members, or a mapping by member name, as for `Parameters`.
-        num_workers: the number of workers, for synchronous training. It sets the group's
-            ``expected_workers``, and makes ``max_per_worker`` default to 1.
+        num_workers: the number of workers, for synchronous training. The group then expects this many workers to join
+            (``expected_workers``), and by default accepts one gradient per worker in each round (``max_per_worker``).
         reduction_type: the reduction of all members. The default gives the gradient of the workers' mean loss.
-        init: the distribution for the tables on ``meta``, by default PyTorch's ``Normal(0, 1)``. Their `padding_idx`
-            rows are zeros. `init` can also be a mapping by member name, as for `Parameters`, and may then include
-            members that are not on ``meta``.
+        init: the distribution for the tables on ``meta``, by default PyTorch's ``Normal(0, 1)``. A table's
+            `padding_idx` row is set to zeros. `init` can also be a mapping by member name, as for `Parameters`. The
+            mapping may include members that are not on ``meta``.
         seed: the seed of the initializers, as for `Parameters`.
         max_norm: the workers' combined gradient is clipped to this global norm, as for `Parameters`.
         checkpoint: a folder to resume from and save to, as for `Parameters`.
         checkpoint_every: the number of steps between two saves, as for `Parameters`.
-        **options: options of `AccumulatorGroup`, such as `target`.
+        **options: other options of `AccumulatorGroup`.
 
     Raises:
-        InvalidArgumentError: an argument is invalid, an embedding has `max_norm` or `scale_grad_by_freq`, or a dense
-            parameter on ``meta`` has no `init`. For other errors, see `Parameters`. No group is left open.
+        InvalidArgumentError: an argument is invalid, an embedding module sets its own `max_norm` or
+            `scale_grad_by_freq`, or a dense parameter on ``meta`` has no `init`. For other errors, see `Parameters`.
+            After an error, no group is left open.
 
     Example:
         >>> import torch, gradquorum as gq, gradquorum.torch as gqt
@@ -99,9 +100,9 @@ def make_parameters(
             padding_idx = tables[id(one)].padding_idx if id(one) in tables else None
             if padding_idx is not None and isinstance(inits[name], Initializer):
                 params.assign(name, [padding_idx], np.zeros((1, one.shape[1]), specs[name].dtype))
-                mark_initial(params)  # Initial values need no checkpoint.
+                mark_initial(params)  # This assignment is part of initialization, so it must not trigger a save.
             elif isinstance(one, KeyedWeight) and inits[name] is one.own.table.keying and one.num_rows():
-                # Unless `init` overrides this keyed table, copy the rows of the module's own table (`one.own`).
+                # `init` has no entry for this keyed table, so copy the rows that the model already has.
                 params.assign(name, *one.export_rows(None)[:2])
                 mark_initial(params)
     except BaseException:
@@ -141,10 +142,11 @@ def _choose_inits(members: dict[str, Any], tables: dict[int, Any], init: Any, se
 
 
 def load_parameters(model: torch.nn.Module, params: Parameters) -> None:
-    """Copy the values of `Parameters` into an ordinary model. Its parameters on ``meta`` move to the CPU.
+    """Copy the values of `Parameters` into an ordinary model. The model's weights on ``meta`` move to the CPU.
 
-    Buffers, such as the running statistics of `BatchNorm`, are not in `params`. Copy them from a replica first, with
-    ``model.load_state_dict(replica.state_dict(), strict=False)``.
+    Buffers, such as the running statistics of `BatchNorm`, are not in `params`. Copy them from a replica with
+    ``model.load_state_dict(replica.state_dict(), strict=False)``. Do that before calling this function, because
+    `load_state_dict` also overwrites the dense parameters.
 
     Raises:
         InvalidArgumentError: the model does not match the parameters. Nothing has changed. For other errors, see

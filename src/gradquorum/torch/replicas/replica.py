@@ -33,16 +33,21 @@ M = TypeVar("M", bound=torch.nn.Module)
 _ATTRIBUTE = "_gradquorum_dense"
 """The attribute in which a replica stores its `DenseLayers`, the object that fetches and caches its dense weights."""
 _ONE_READ = (torch.nn.Linear, torch.nn.LayerNorm, *EMBEDDINGS)
-"""Layers that read all their weights in one operation. Others get `HeldForward`, a wrapper that makes one lookup."""
+"""Layers that read all their weights in one operation, and so need only one lookup.
+
+In other layers, we wrap `forward` in `HeldForward`, which fetches all dense weights at once and caches them.
+"""
 
 
 def make_replica(model: M, params: Parameters, *, whole: Iterable[str] = ()) -> M:
     """Return a copy of a model, of the same class, that reads its current weights from `params`.
 
-    The replica's embeddings are this package's `Embedding` and `EmbeddingBag`, and no table is copied. Dense
-    parameters are fetched once per call of the replica, ``with fetch(...)`` block, or step of `SyncReplicas`, our
-    training loop. At any other time, each read fetches them again. Views such as ``weight.data`` keep their old values.
-    Modifying a parameter, even with `load_state_dict`, raises an error.
+    The replica's embeddings are gradquorum's `Embedding` and `EmbeddingBag`, and no table is copied. Modifying a
+    parameter, even with `load_state_dict`, raises an error.
+
+    Dense parameters are fetched once and cached during a forward pass of the replica. They are also cached during a
+    ``with fetch(...)`` block, and during a step of our training loop, `SyncReplicas`. At any other time, each read of a
+    dense parameter fetches it again. A fetch does not update views that you took earlier, such as ``weight.data``.
 
     Buffers are copied from the model, and so are frozen parameters that are not in `params`. Parameter hooks run in
     each replica, on that replica's gradient. A replica can be pickled if `params` and those hooks can be pickled.
@@ -50,11 +55,11 @@ def make_replica(model: M, params: Parameters, *, whole: Iterable[str] = ()) -> 
 
     Args:
         model: the model from which `params` was created, or one with the same structure. Its parameters may all be on
-            ``meta``. It is not modified, and may already contain modules of this package.
-        params: the `Parameters`, or a worker's handle to them.
-        whole: the names of embeddings that keep their class, and whose whole table is fetched like a dense layer. Use
-            this if the model computes with their `weight` directly. An embedding whose weight is tied to another
-            kind of layer is always treated this way.
+            ``meta``. It is not modified, and may already contain gradquorum's modules.
+        params: the `Parameters`, or the read-only object that a worker gets by unpickling them.
+        whole: the names of embeddings to treat as dense layers. They are not replaced, and their whole table is
+            fetched. Use this if the model computes with their `weight` directly. An embedding whose weight is tied to
+            another kind of layer is always treated this way.
 
     Raises:
         InvalidArgumentError: the model does not match the parameters, or has a part that cannot be copied.
@@ -126,11 +131,13 @@ def fetch(
     """Prefetch the rows of several embeddings and all dense parameters in one lookup, for a ``with`` block.
 
     Without `fetch`, each call of an embedding makes one lookup, and the dense parameters need another. A call that
-    needs rows that were not prefetched still looks them up. If a worker starts its steps with `worker.begin()`, enter
-    the block after that call, so that the values belong to the new step. `apply_grad` discards the prefetched values.
+    needs rows that were not prefetched still looks them up. `apply_grad` discards the prefetched values.
 
-    You can also call `fetch` in the loss function of a `WorkerPool`. On Ray, it prefetches rows from the tables that
-    are split across actors. It is a no-op in a pool on one machine, and for an ordinary model outside a pool.
+    If you submit gradients through ``worker = group.worker(name)``, call `worker.begin()` before you enter the block.
+    `begin` sets the step of the next gradient, and values that were fetched before it may be from an earlier step.
+
+    You can also call `fetch` in the loss function of a `WorkerPool` on Ray. It then prefetches rows from the tables
+    that are split across actors. For an ordinary model, including the model of a pool on one machine, it is a no-op.
 
     Args:
         replica: a replica from `make_replica`, or the model of a pool.
@@ -189,7 +196,7 @@ def _fetching(replica: torch.nn.Module, ids: Mapping[Any, Any] | Iterable[tuple[
 def _check_ids(ids: Any, weights: list[TableWeight], *, is_replica: bool) -> dict[str, NDArray[np.int64]]:
     """Validate the ids for `fetch`, and return them by member.
 
-    An embedding whose weight is not in `weights` is an error if `is_replica`, and is skipped if not.
+    If an embedding's weight is not in `weights`, raise an error for a replica, and skip the embedding for other models.
     """
     if isinstance(ids, torch.Tensor) or not isinstance(ids, Iterable):
         raise InvalidArgumentError(f"ids: expected a mapping of embeddings to ids, or pairs, got {type(ids).__name__}")

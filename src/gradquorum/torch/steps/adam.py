@@ -4,7 +4,7 @@ Small parameters go to PyTorch's fused kernel. Large parameters go to the *engin
 unsupported falls back to PyTorch's own step.
 
 An embedding table is *sparsified* if `sparsify` or ``gradquorum run`` has made its gradient sparse. For such a table,
-the engine can *defer* the updates of the rows that are not in the gradient until those rows are read. The table's
+the engine can *defer* updates: a row that is not in the gradient is updated only when it is next read. The table's
 `policy` decides at each step whether to defer. To *flush* is to run the deferred updates.
 """
 
@@ -42,14 +42,17 @@ from gradquorum.torch.weights.sparsified import MOMENTS, SparsifiedWeight, flush
 _SMALLEST_EPS = 1e-20
 """With a smaller eps, the result depends on underflow behavior, so the step falls back to PyTorch."""
 _SMALL = 1 << 18
-"""Parameters with fewer elements go to PyTorch's fused kernel, which updates all of them in one call.
+"""Parameters with fewer elements than this are updated together, in one call of PyTorch's fused kernel.
 
 This must not exceed `SMALL_TABLE` in ``nn/sparsify.py``, the default minimum size of a sparsified table. With a higher
 limit, a table could go to our kernels on a DDP rank that has sparsified it, and to PyTorch's kernel on a rank that has
 not. The ranks would then diverge.
 """
 _TABLES_AT_ONCE = 64
-"""The maximum number of tables in one engine call. It limits the recursion depth of `step_together`."""
+"""The maximum number of tables in one engine call.
+
+`DeferredUpdates.step_together` recurses once per table, so many more tables could exceed Python's recursion limit.
+"""
 _LARGE = 1 << 20
 """A log message suggests `sparsify` for an unsparsified table with at least this many elements."""
 
@@ -107,7 +110,7 @@ class AdamStepper(AbstractStepper):
     def _step_deferring(self, group: Group, weights: Sequence[SparsifiedWeight]) -> None:
         """Update tables that have deferred updates.
 
-        The tables that can defer again share one engine call. Each remaining table is updated separately.
+        All sparse updates, which write only the touched rows, share one engine call. Full updates run one by one.
         """
         coefficients: dict[float, AdamStep] = {}
         sparse, steps = [], []
@@ -280,7 +283,10 @@ def _is_contiguous(tensor: Tensor) -> bool:
 
 
 def _is_small_and_plain(parameter: Tensor, state: dict[str, Any]) -> bool:
-    """Return whether PyTorch's fused kernel should update a parameter. That kernel checks no shapes or strides."""
+    """Return whether PyTorch's fused kernel should update a parameter.
+
+    That kernel does not validate shapes or strides, so this function must.
+    """
     if type(parameter) is not torch.nn.Parameter or parameter.numel() >= _SMALL:
         return False
     if state and not _is_count(state.get("step")):

@@ -71,7 +71,7 @@ def gradient_of(
     Args:
         parameter: the parameter that has the gradient.
         negate: whether to negate the values.
-        as_rows: whether to return only the touched rows, if a `TableGradient` stores only those.
+        as_rows: whether to return only the touched rows of a `TableGradient`, if possible, instead of all rows.
         merges: whether the ids must be ascending and unique.
 
     Raises:
@@ -138,7 +138,7 @@ class KeyedStep(NamedTuple):
 
     @classmethod
     def of(cls, parameter: KeyedWeight, *, negate: bool) -> KeyedStep:
-        """Prepare the update of a `KeyedWeight`, and reserve memory for its new rows.
+        """Prepare the update of a keyed table, and reserve memory for its new rows.
 
         Raises:
             ResourceExhaustedError: there is no memory to grow the table.

@@ -1,8 +1,8 @@
 """The optimizer steps that update only the rows in the gradient.
 
 A *stepper* implements the `step` of one optimizer. It uses our fused kernels where it can, and PyTorch's operations
-(`_step_unfused`) elsewhere. The kernels cannot update a parameter group that sets one of the `unsupported_options`.
-A stepper's `rule` is a class that gives the names and shapes of the optimizer's state tensors.
+(`_step_unfused`) elsewhere. Each stepper's `unsupported_options` lists the parameter group options that the kernels do
+not support. Its `rule` is a class that gives the names and shapes of the optimizer's state tensors.
 """
 
 from __future__ import annotations
@@ -137,7 +137,7 @@ class SparseAdamStepper(AbstractRowStepper):
 
 
 class RowWiseAdagradStepper(AbstractRowStepper):
-    """The step of `RowWiseAdagrad`."""
+    """The step of `RowWiseAdagrad`, a variant of Adagrad that keeps one sum of squares per row."""
 
     rule = optimizers.RowWiseAdagrad
 

@@ -1,8 +1,8 @@
 """The base class of the *steppers*, each of which implements the `step` of one optimizer.
 
 A stepper validates the parameters, and divides them between our fused C++ kernels and PyTorch's own code. Our
-optimizers create a stepper for each step. `gradquorum.torch.enable`, the function behind ``gradquorum run``, does the
-same for PyTorch's optimizers.
+optimizers create a stepper for each step. `gradquorum.torch.enable`, the function behind ``gradquorum run``, creates
+steppers for PyTorch's optimizers.
 """
 
 from __future__ import annotations
@@ -49,8 +49,8 @@ class AbstractStepper(ABC):
     def prepare(self, groups: Sequence[Group], others: Sequence[Group] = ()) -> list[Action]:
         """Validate all parameters that have a gradient, and return the actions that update them.
 
-        No value changes until the actions run. The groups in `others` are not validated. One call of `fallback` updates
-        them, together with the parameters that the kernels do not support.
+        Parameters keep their values until the actions run. The groups in `others` are not validated, and always fall
+        back to PyTorch. A single call of `fallback` updates them and any parameters that the kernels do not support.
         """
         actions, unfused = [], list(others)
         for group in groups:
@@ -86,8 +86,8 @@ class AbstractStepper(ABC):
                 actions.append(action)
                 continue
             rest.append(parameter)
-            # The speedup report lists each sparsified table that falls back to PyTorch. If the group's options are the
-            # cause and `enable` is in effect, this fallback has been recorded already.
+            # A `SparsifiedWeight` is a table whose gradient we keep sparse. Record its fallback for the speedup report.
+            # Skip this if the group's options caused the fallback and `enable` is active: `enable` has recorded it.
             if type(parameter) is SparsifiedWeight and not (group_reason and ledger.is_enabled):
                 reason = group_reason or self._needs_pytorch("its state, its dtype or its device")
                 parameter.policy.count_full_update(parameter.shape, reason, is_fused=False)
@@ -107,7 +107,7 @@ class AbstractStepper(ABC):
     def _check_state(self, parameter: Tensor) -> None:
         """Reject a state with the wrong shape, which `load_state_dict` does not detect."""
         expected = self.state_shape(parameter)
-        if type(parameter) is KeyedWeight:  # The state of a hash embedding table has one row per entry of "ids".
+        if type(parameter) is KeyedWeight:  # A keyed table's state has one row for each id in `state["ids"]`.
             expected = len(self.state.get(parameter, {}).get("ids", ())), *expected[1:]
         for tensor in self._state_of(parameter):
             if tensor.shape != expected:

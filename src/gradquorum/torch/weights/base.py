@@ -1,7 +1,7 @@
-"""The base class of weights that are stored outside the model, and helpers for the tensor subclasses in this folder.
+"""Helpers for our tensor subclasses, and `MemberWeight`, a parameter whose values are stored outside the model.
 
 `Parameters` is our class that stores and updates parameters, like a parameter server. Each named tensor in it is a
-*member*. The context manager `unguarded` disables a subclass's `__torch_function__`.
+*member*. `unguarded`, imported below, is a context manager that disables a subclass's `__torch_function__`.
 """
 
 from __future__ import annotations
@@ -41,8 +41,8 @@ _State = tuple[dict[str, Any], list[Any], list[Any]]
 def name_of(function: Any) -> str:
     """Return the name of the function that was passed to `__torch_function__`.
 
-    Reading a view attribute such as ``.data`` gives ``"data"``, and setting it gives ``"data="``. Any other attribute
-    gives ``"attribute"``.
+    Attribute accesses also go through `__torch_function__`. For a view such as ``.data`` or ``.T``, a read is named
+    like ``"data"``, and a write like ``"data="``. All other attribute accesses are named ``"attribute"``.
     """
     name: str = getattr(function, "__name__", "")
     if name not in ("__get__", "__set__", "__delete__"):
@@ -89,7 +89,7 @@ def memory_of(tensor: torch.Tensor) -> torch.Tensor:
         return torch.Tensor.detach(tensor)
 
 
-class PosesAsTensor(type(torch.Tensor)):  # type: ignore[misc]
+class TransparentTensorMeta(type(torch.Tensor)):  # type: ignore[misc]
     """The metaclass of subclasses that replace a plain tensor transparently.
 
     Code such as `torch.testing.assert_close` checks ``isinstance(other, type(tensor))``. That check must accept any
@@ -101,7 +101,7 @@ class PosesAsTensor(type(torch.Tensor)):  # type: ignore[misc]
 
 
 def lost_write(member: str) -> InvalidArgumentError:
-    """Return the error for writing to a replica's parameter. A replica is a model that reads from `Parameters`."""
+    """Return the error for writing to a *replica*, a model that only reads its weights from a `Parameters` store."""
     return InvalidArgumentError(
         f"{member}: a replica's parameters are read-only; a write would be lost, because the values are stored in "
         "Parameters. Change them in the chief with Parameters.assign or load, or train the model itself with "
@@ -116,7 +116,7 @@ class MemberWeight(torch.nn.Parameter):
     hooks must run in that copy.
 
     Attributes:
-        OWN_ATTRIBUTES: the attributes that this package sets. A copy inherits all other attributes.
+        OWN_ATTRIBUTES: the attributes that gradquorum sets. All other attributes are the user's, and are copied too.
         member: the member's name. Error messages use it too.
     """
 
@@ -125,7 +125,7 @@ class MemberWeight(torch.nn.Parameter):
 
     @property
     def grad(self) -> Any:
-        """The gradient. Each step reads it several times, and a property is faster than `__torch_function__`."""
+        """The gradient. Each step reads it several times, so this override bypasses the slow `__torch_function__`."""
         with unguarded():
             return _GRAD.__get__(self)
 
@@ -143,13 +143,13 @@ class MemberWeight(torch.nn.Parameter):
         raise NotImplementedError
 
     def adopt(self, parameter: Any, memo: Any) -> None:
-        """Copy the attributes and hooks of `parameter`, as part of the `deepcopy` that uses this memo."""
+        """Copy the attributes and hooks of `parameter`. `memo` is the memo of the `deepcopy` call in progress."""
         self.__setstate__(copy.deepcopy(_state_of(parameter), memo))
 
     def __setstate__(self, state: _State) -> None:
         attributes, hooks, later_hooks = state
         self.__dict__.update(attributes)
-        requires_grad, self.requires_grad = self.requires_grad, True  # Registering a hook requires it.
+        requires_grad, self.requires_grad = self.requires_grad, True  # Hooks need `requires_grad=True`.
         for hook in hooks:
             self.register_hook(hook)
         for hook in later_hooks:
@@ -172,7 +172,7 @@ def _state_of(parameter: Any) -> _State:
     return attributes, list(hooks.values()), list(later_hooks.values())
 
 
-def users_line() -> str:
+def user_call_site() -> str:
     """Return the file and line of the innermost caller outside this package and PyTorch."""
     frame = sys._getframe()  # noqa: SLF001
     while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in ("gradquorum", "torch"):

@@ -1,11 +1,11 @@
 """Patches for the PyTorch functions that read tensor memory without `__torch_function__` or `__torch_dispatch__`.
 
-After `sparsify`, Adam may defer a table's row updates, so its memory may hold out-of-date rows. The table's tensor
-subclass, `Watched`, normally updates the rows before they are read. These patches update the rows for the functions
-that bypass the subclass.
+After `sparsify`, Adam may defer a table's row updates, so the table's memory may hold out-of-date rows. The table's
+tensor subclass, `Watched`, normally brings the rows up to date before they are read. A few functions bypass the
+subclass, so we patch them to do the same.
 
-The table's gradient is a `TableGradient`, a tensor subclass that stores only some rows. It is made dense when it is
-exported, or assigned to another tensor's `.data`.
+The table's gradient is a `TableGradient`, a tensor subclass that stores only some rows. The gradient is made dense when
+it is passed to an exporter such as `to_dlpack`, or assigned to another tensor's `.data`.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from gradquorum.torch.weights.watched import Watched
 _patches: Patches | None = None
 
 
-def close_bypasses() -> None:
+def patch_bypasses() -> None:
     """Install the patches, once.
 
     Call this only when a table is about to be sparsified, because it triggers the slow import of PyTorch's compiler.
@@ -33,7 +33,7 @@ def close_bypasses() -> None:
     global _patches
     if _patches is not None:
         return
-    _keep_compiler_out()
+    _exclude_from_compiler()
     with Patches() as patches:
         for owner, name in _compat.exporters():
             patches.wrap(owner, name, _export)
@@ -43,7 +43,7 @@ def close_bypasses() -> None:
         _patches = patches.pop_all()
 
 
-def reopen_bypasses() -> None:
+def unpatch_bypasses() -> None:
     """Remove the patches."""
     global _patches
     if _patches is not None:
@@ -52,8 +52,8 @@ def reopen_bypasses() -> None:
 
 
 @functools.cache
-def _keep_compiler_out() -> None:
-    """Exclude the handlers of our tensor subclasses from `torch.compile`."""
+def _exclude_from_compiler() -> None:
+    """Exclude the `__torch_function__` and `__torch_dispatch__` of our subclasses from `torch.compile`."""
     reason = (
         "lookups in a table from gradquorum.torch.sparsify run outside the graph; to compile a single graph, call "
         "gradquorum.torch.unsparsify(model) first"
@@ -68,7 +68,7 @@ def _keep_compiler_out() -> None:
 
 def _export(original: Function, /, *args: object, **kwargs: object) -> object:
     """Call an exporter such as `to_dlpack`, with plain, up-to-date tensors in place of our subclasses."""
-    # Some exporters take a TorchScript module or graph. It may use any table, so update them all.
+    # Some exporters take a TorchScript module or graph, which may use any table. So bring all tables up to date.
     if not (args and isinstance(args[0], Tensor)):
         use_all_tables("an export")
     args = replaced(Watched, lambda one: one.as_plain("an export"), args)

@@ -23,14 +23,14 @@ from gradquorum.core.engine.dense_adam import AdamStep, AdamTable, Backlog, Floa
 from gradquorum.core.system.forks import at_fork
 from gradquorum.core.system.locks import new_rlock
 from gradquorum.torch.report import FIRST_STEP
-from gradquorum.torch.weights.base import memory_of, users_line
+from gradquorum.torch.weights.base import memory_of, user_call_site
 from gradquorum.torch.weights.lockstep import Lockstep
 from gradquorum.torch.weights.reads import ReadCounter
 
 _ROWS_PER_STEP = 64
-"""The backlog has room for one step per this many rows.
+"""A table's backlog has room for ``num_rows // _ROWS_PER_STEP`` steps, within the bounds below.
 
-A full backlog forces a flush, which visits every row. Amortized, that costs about this many rows per step.
+A full backlog forces a flush, which visits every row. So on average, flushes visit about this many rows per step.
 """
 _MIN_STEPS, _MAX_STEPS = 16, 1024
 """The bounds on the backlog's length. The cost of a step grows with the number of steps in the backlog."""
@@ -46,10 +46,12 @@ class DeferredUpdates:
             Adam's moments switch their `__class__` to or from our tensor subclasses.
         table: the memory of the weight and its moments while updates are deferred, and None otherwise.
         backlog: the deferred steps.
-        current: an ordinary tensor that views the flushed weight, or None. It speeds up lookups during evaluation.
+        current: a plain tensor that shares the weight's memory after a flush, or None. It speeds up lookups while the
+            model is being evaluated.
         full_access: describes the first operation since the last step that used the whole table, or is None.
         reads: counts the reads since the last step.
-        lockstep: not None if the ranks of `DistributedDataParallel` have agreed that the next update is sparse.
+        lockstep: keeps the table identical on all `DistributedDataParallel` ranks if only this rank flushes. It is None
+            unless the ranks have agreed that the next step will defer updates.
     """
 
     owns_table = True
@@ -60,8 +62,8 @@ class DeferredUpdates:
         self.table: AdamTable | None = None
         self.backlog: Backlog | None = None
         self.current: Tensor | None = None
-        # While `full_access` is set, the next step updates all rows. Saving a checkpoint sets it. A resumed run must
-        # round like the run that saved the checkpoint, so a new object starts with `full_access` set too.
+        # Setting `full_access` makes the first step update all rows. This matters when resuming from a checkpoint: the
+        # original run updated all rows in the step after the save, and the resumed run must round the same way.
         self.full_access: str | None = FIRST_STEP
         self.reads = ReadCounter()
         self.lockstep: Lockstep | None = None
@@ -69,11 +71,14 @@ class DeferredUpdates:
 
     @property
     def is_private(self) -> bool:
-        """Whether no other process reads these rows, so a flush is safe at any time. Shared tables use subclasses."""
+        """Whether no other process reads these rows, so a flush is safe at any time.
+
+        A table that is shared between processes uses a subclass of `DeferredUpdates`.
+        """
         return type(self) is DeferredUpdates
 
     def make_backlog(self, weight: Floats) -> Backlog:
-        """Return an empty backlog. Reuse the previous one if its shape fits, because a worker pool may share it."""
+        """Return an empty backlog. Reuse the old one if its shape fits, because a pool's workers may refer to it."""
         new = Backlog.empty(weight, min(max(len(weight) // _ROWS_PER_STEP, _MIN_STEPS), _MAX_STEPS))
         if self.backlog is not None and [one.shape for one in self.backlog] == [one.shape for one in new]:
             return self.backlog
@@ -90,7 +95,8 @@ class DeferredUpdates:
     def record_reading_thread(self) -> None:
         """Record a read by the calling thread, unless that thread trains the table.
 
-        A long evaluation may turn the weight back into a plain parameter, but only if no such read has occurred.
+        While a model is being evaluated, gradquorum may turn the weight back into a plain parameter. A read by any
+        thread other than the training thread disables that optimization.
         """
         if self.reads.has_one_reader and not self.reads.is_trainer:
             with self.lock:
@@ -113,7 +119,7 @@ class DeferredUpdates:
             try:
                 if engine.defer_adam(step, table, backlog, ids, values, num_threads):
                     return True
-                engine.catch_up(table, backlog, num_threads)
+                engine.flush_deferred(table, backlog, num_threads)
                 return engine.defer_adam(step, table, backlog, ids, values, num_threads)
             finally:
                 self._flush_again_if_interrupted(table)
@@ -135,7 +141,7 @@ class DeferredUpdates:
                 return [False] * len(steps)
             tasks.append((step, table, backlog, ids, values))
         try:
-            return get_engine().defer_adams(tasks, torch.get_num_threads())
+            return get_engine().defer_adam_many(tasks, torch.get_num_threads())
         finally:
             for (rows, *_), task in zip(steps, tasks, strict=True):
                 rows._flush_again_if_interrupted(task[1])  # noqa: SLF001
@@ -143,15 +149,15 @@ class DeferredUpdates:
     def _flush_again_if_interrupted(self, table: AdamTable) -> None:
         """Flush again if a signal handler flushed the table just before the step's kernel ran.
 
-        A handler that saves the model, for example, may keep plain views of the table. The kernel has since deferred
-        another update, so those views would expose outdated rows.
+        Such a handler may save the model, for example, and keep plain tensors that share the table's memory. The kernel
+        then defers more updates. Plain tensors do not trigger a flush, so they would show out-of-date rows.
         """
         if self.table is None:
             self.table = table
             self.flush()
 
     def read(self, ids: NDArray[np.int64]) -> Floats | None:
-        """Return the current rows of some ids without writing anything, or None if all rows are up to date."""
+        """Return up-to-date copies of some rows, leaving the table unchanged. Return None if no update is deferred."""
         with self.lock:
             table, backlog = self.table, self.backlog
             if table is None or backlog is None:
@@ -159,13 +165,13 @@ class DeferredUpdates:
             return get_engine().current_rows(table, backlog, ids, torch.get_num_threads())
 
     def flush(self) -> None:
-        """Bring all rows up to date, and release the references to their memory."""
+        """Bring all rows up to date, and drop this object's references to the table's memory."""
         with self.lock:
             table, backlog = self.table, self.backlog
             if table is not None and backlog is not None:
                 if self.lockstep is not None:
                     self.lockstep.save(table, backlog)
-                get_engine().catch_up(table, backlog, torch.get_num_threads())
+                get_engine().flush_deferred(table, backlog, torch.get_num_threads())
             self.current = None
             self.table = None
 
@@ -175,13 +181,13 @@ class DeferredUpdates:
         self.flush()
 
     def use_rows(self, tensor: Tensor, ids: NDArray[np.int64]) -> None:
-        """Bring some rows of a tensor up to date, for a write to only those rows."""
+        """Bring the rows `ids` up to date before a write to them. If `tensor` is a moment, flush the whole table."""
         with self.lock:
             table, backlog = self.table, self.backlog
             if table is None or backlog is None:
                 return
             if is_weight_of(table, tensor):
-                get_engine().catch_up_some(table, backlog, ids)
+                get_engine().flush_deferred_rows(table, backlog, ids)
             else:
                 self.prepare_full_access(tensor, "a write to the optimizer's state")
 
@@ -189,7 +195,7 @@ class DeferredUpdates:
         """Record that the operation `what` has used the whole table. The next step then updates all rows."""
         self.record_reading_thread()
         if self.full_access is None:
-            self.full_access = f"{what} at {users_line()}"
+            self.full_access = f"{what} at {user_call_site()}"
 
 
 RowStep = tuple[DeferredUpdates, AdamStep, NDArray[np.int64], Floats]

@@ -36,12 +36,12 @@ class DenseLayers:
 
     * during the replica's forward pass;
     * in a ``with fetch(...)`` block, the user's explicit prefetch;
-    * during a *turn*, in which a worker of our synchronous training loop computes one gradient.
+    * during a *turn*, the period in which a worker of our synchronous training loop computes one gradient.
 
     Attributes:
         weights: the weights, by member name.
-        is_held: whether the values are held by `fetch` or by a forward pass.
-        is_plain: whether a compiled call is running. During that call, the weights' class is `torch.nn.Parameter`.
+        is_held: whether the values are held by `fetch` or by a forward pass. A turn does not set this flag.
+        is_plain: whether the weights' class is temporarily `torch.nn.Parameter`, for a call under `torch.compile`.
     """
 
     def __init__(self, params: Parameters) -> None:
@@ -51,7 +51,7 @@ class DenseLayers:
         self._versions: dict[str, tuple[int, int]] = {}
         """Each weight's version and address at the start of a compiled call. A change reveals a write."""
         self._turn: tuple[object, int] | None = None
-        """The cache key of the last lookup: its turn, and the number of `Parameters.assign` calls before it."""
+        """The turn and the count of `Parameters.assign` calls at the last lookup. If either changes, look up again."""
         self._submitted: set[str] = set()
         """The members that have not been looked up since a gradient was submitted."""
 
@@ -64,7 +64,10 @@ class DenseLayers:
             self.refresh(self.params.lookup(wanted))
 
     def refresh(self, arrays: Mapping[str, Any]) -> None:
-        """Install looked-up arrays as the weights' values, zero-copy if possible. During a turn, pass all members."""
+        """Install looked-up arrays as the weights' values, zero-copy if possible.
+
+        During a turn, `arrays` must contain all members, because all weights are then treated as cached.
+        """
         # Tensors created in inference mode cannot be trained. `unguarded` turns off `__torch_function__`.
         with torch.inference_mode(False), unguarded():
             for member in self.weights.keys() & arrays:
@@ -145,8 +148,8 @@ class HeldForward:
     def _call_compiled(self, args: Any, kwargs: Any) -> Any:
         """Call `forward` while the weights are plain parameters.
 
-        This is a separate function because the compiler falls back to eager mode for a whole function if it cannot
-        trace a ``try`` in it.
+        If the compiler cannot trace a ``try``, it runs the whole enclosing function in eager mode. This ``try``
+        therefore has its own function.
         """
         try:
             self._layers.make_weights_plain()
@@ -164,7 +167,7 @@ class _Guarded(torch.Tensor):
     @classmethod
     def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
-        if is_compiling():  # We are outside the replica's `forward`. Inside it, the weights are plain parameters.
+        if is_compiling():  # Inside the replica's `forward`, the weights are plain, so this call is outside it.
             return torch.compiler.disable(_call)(function, args, kwargs)
         if name_of(function) not in NEED_NO_VALUES:
             if len(types) > 1 and any(
@@ -214,7 +217,7 @@ def _write(function: Any, args: Any, kwargs: dict[str, Any], written: list[Any])
 
 
 def has_values(tensor: Any, values: Any) -> bool:
-    """Return whether `tensor` equals `values` after conversion to the tensor's dtype and device."""
+    """Convert `values` to the dtype and device of `tensor`, and return whether the two are equal."""
     return tensor.shape == values.shape and bool(torch.isclose(tensor, values.to(tensor), 0, 0, equal_nan=True).all())
 
 
@@ -233,7 +236,7 @@ def _guard(result: Any, source: Any) -> Any:
 
 
 class _View(_Guarded):
-    """A read-only view of a dense weight, such as ``.data``. It is never refreshed, and its copies are plain."""
+    """A read-only view of a dense weight, such as ``.data``. It is never refreshed. Copies are ordinary tensors."""
 
     def _plain(self) -> Any:
         with unguarded():

@@ -19,7 +19,7 @@ from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
 from gradquorum.torch.bags import merged
 from gradquorum.torch.tensors import SUPPORTED_DTYPES
-from gradquorum.torch.weights.base import READ_MEMORY, PosesAsTensor, find, name_of, replaced, users_line
+from gradquorum.torch.weights.base import READ_MEMORY, TransparentTensorMeta, find, name_of, replaced, user_call_site
 
 USE_OURS = "update a keyed table with SGD, Adagrad, RowWiseAdagrad or SparseAdam from gradquorum.torch.optim"
 """The advice in errors about updating a keyed table."""
@@ -151,9 +151,9 @@ def _sum(first: RowGradient, second: RowGradient, alpha: float = 1) -> tuple[NDA
 
 
 class KeyedGradient(RowGradient):
-    """The `.grad` of a keyed table. Its shape is `[0, dim]`, like that of the table's placeholder weight.
+    """The `.grad` of a keyed table. Its shape is `[0, dim]`, because the table's `weight` is an empty placeholder.
 
-    A sparse tensor cannot hold this gradient, because its indices must be non-negative and below a fixed size.
+    The ids can be any 64-bit integers, so they are not valid as the indices of a sparse tensor.
     """
 
     # With these attributes, PyTorch's Python code treats the gradient as sparse, and reads it through `_values`.
@@ -194,7 +194,7 @@ class KeyedGradient(RowGradient):
         return f"<gradient of a keyed table: {len(self.ids)} ids>"
 
 
-class TableGradient(RowGradient, metaclass=PosesAsTensor):
+class TableGradient(RowGradient, metaclass=TransparentTensorMeta):
     """The `.grad` of a sparsified table. It behaves like a dense tensor, but builds dense values only on demand."""
 
     @classmethod
@@ -216,7 +216,7 @@ class TableGradient(RowGradient, metaclass=PosesAsTensor):
             if content.dense is None:
                 content.dense = self.rows.new_zeros(self.shape).index_copy_(0, torch.from_numpy(self.ids), self.rows)
                 content.ids, content.rows = self.ids[:0], self.rows[:0].clone()
-                content.needed_at = users_line()
+                content.needed_at = user_call_site()
             return content.dense.detach()
 
     @property
@@ -234,7 +234,7 @@ class TableGradient(RowGradient, metaclass=PosesAsTensor):
         self.expose_memory()
 
     def __setitem__(self, index: Any, value: Any) -> None:
-        """Set elements. Programs freeze rows by zeroing their gradient, so keep the gradient sparse in that case."""
+        """Set elements. ``grad[rows] = 0``, a common way to freeze rows, keeps the gradient sparse."""
         picks_rows = type(index) in (int, slice) or (type(index) is Tensor and index.ndim == 1)
         if has_rows(self) and picks_rows and type(value) in (int, float) and value == 0:
             is_picked = torch.from_numpy(np.zeros(len(self), bool))
@@ -244,7 +244,7 @@ class TableGradient(RowGradient, metaclass=PosesAsTensor):
             super().__setitem__(index, value)
 
     def expose_memory(self) -> None:
-        """Materialize the gradient in the tensor's own storage, for PyTorch code that bypasses the subclass."""
+        """Make the dense values the storage of `self`, so that code that bypasses `__torch_dispatch__` sees them."""
         _DATA.__set__(self, self.dense())
 
     def _ignores_other_rows(self, operator: Any, others: list[Any], kwargs: dict[str, Any]) -> bool:

@@ -24,17 +24,20 @@ OPTIMIZERS: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 class KeyedWeight(AbstractTableWeight):
-    """An empty tensor `[0, dim]` that represents a keyed table in `parameters()`. Its `.grad` is a `KeyedGradient`.
+    """An empty tensor `[0, dim]` that represents a keyed table in `parameters()`.
+
+    Its `.grad` is a `KeyedGradient`, a tensor subclass that holds the touched ids and their gradient rows.
 
     Attributes:
-        own: a wrapper around the keyed table, which is `own.table`. Loading or a dtype change replaces `own.table`.
+        own: the `ModuleTable` that stores the rows. Loading a state dict or changing the dtype replaces `own.table`.
         member: the table's name in error messages.
-        fetched: the prefetched rows inside ``with fetch(...)``, or None.
+        fetched: the rows that `gradquorum.torch.fetch` has prefetched, or None outside its ``with`` block.
         passes_for_meta: whether `state_dict` returns a ``meta`` tensor instead of the table. `save_checkpoint` uses
             this, because it saves the table separately.
     """
 
-    OWN_ATTRIBUTES = "own", "fetched", "passes_for_meta"  # Unlike a user's attributes, these are not pickled as state.
+    # gradquorum sets these attributes. Pickling treats all other attributes as the user's, and keeps them.
+    OWN_ATTRIBUTES = "own", "fetched", "passes_for_meta"
 
     own: ModuleTable
     member = "keyed table"
@@ -59,7 +62,8 @@ class KeyedWeight(AbstractTableWeight):
 
     def read_rows(self, ids: NDArray[np.int64], initialize_missing: bool) -> NDArray[Any]:
         """Return copies of the rows. An unknown id gets zeros, or its initial values if `initialize_missing` is set."""
-        self.own.copies.warn_if_written()  # `state_dict` returns copies, so writes to them do not reach the table.
+        # A `state_dict` holds a copy of the table. Warn if the user wrote to it, expecting to change the table.
+        self.own.copies.warn_if_written()
         return self.own.table.lookup(ids, initialize_missing)
 
     def num_rows(self) -> int:
@@ -100,7 +104,7 @@ class KeyedWeight(AbstractTableWeight):
     def reduce_for_worker(self) -> tuple[object, ...]:
         """Return a `__reduce__` tuple that sends this weight, without its hooks, to a worker process on this machine.
 
-        The table is not copied. Its `handle` identifies its shared memory, of which the worker gets a read-only view.
+        The table is not copied. The worker gets a read-only view of the table's shared memory.
         """
         attributes = {name: value for name, value in vars(self).items() if name not in self.OWN_ATTRIBUTES}
         return _reading, (self.table, self.own.table.handle, self.requires_grad, self.dtype), (attributes, [], [])
@@ -134,5 +138,5 @@ def _watch_pytorchs_optimizers() -> None:
 
 
 def is_keyed(parameter: Any) -> bool:
-    """Return whether a parameter represents a keyed table. The table need not be owned by a module."""
+    """Return whether a parameter represents a keyed table, stored either in a module or in `gq.Parameters`."""
     return issubclass(type(parameter), AbstractTableWeight) and bool(parameter.table.is_keyed)

@@ -67,29 +67,29 @@ class Lockstep:
             if np.count_nonzero(dense) != np.count_nonzero(values):
                 return False
         if self._saved is not None:
-            stale, backlog = self._saved
-            if not _is_flushed_to(stale, backlog, table):
+            unflushed, backlog = self._saved
+            if not _is_flushed_to(unflushed, backlog, table):
                 return False
-            for array, saved in zip(table, stale, strict=True):
+            for array, saved in zip(table, unflushed, strict=True):
                 array[:] = saved
         engine, num_threads = get_engine(), torch.get_num_threads()
         is_done = engine.defer_adam(step, table, backlog, ids, values, num_threads)
-        engine.catch_up(table, backlog, num_threads)  # This flushes the table.
-        if not is_done:  # The backlog was full. The other ranks also flush and retry in this case.
+        engine.flush_deferred(table, backlog, num_threads)
+        if not is_done:  # The backlog had no room for another step. The other ranks also flush and retry in this case.
             is_done = engine.defer_adam(step, table, backlog, ids, values, num_threads)
-            engine.catch_up(table, backlog, num_threads)
+            engine.flush_deferred(table, backlog, num_threads)
         return is_done
 
 
-def _is_flushed_to(stale: AdamTable, backlog: Backlog, table: AdamTable) -> bool:
-    """Return whether bringing `stale` up to date gives exactly `table`."""
-    if stale.weight.shape != table.weight.shape or stale.weight.dtype != table.weight.dtype:
+def _is_flushed_to(unflushed: AdamTable, backlog: Backlog, table: AdamTable) -> bool:
+    """Return whether applying `backlog` to the saved copy `unflushed` gives exactly `table`."""
+    if unflushed.weight.shape != table.weight.shape or unflushed.weight.dtype != table.weight.dtype:
         return False
-    for start in range(0, len(stale.weight), _ROWS_AT_ONCE):
-        rows = slice(start, min(start + _ROWS_AT_ONCE, len(stale.weight)))
-        piece = AdamTable(*(array[rows].copy() for array in stale))
-        # `backlog.last` has one step count per row, followed by the total number of steps.
-        get_engine().catch_up(piece, Backlog(np.append(backlog.last[rows], backlog.last[-1]), backlog.plans), 1)
+    for start in range(0, len(unflushed.weight), _ROWS_AT_ONCE):
+        rows = slice(start, min(start + _ROWS_AT_ONCE, len(unflushed.weight)))
+        piece = AdamTable(*(array[rows].copy() for array in unflushed))
+        # `backlog.last` counts the steps already applied to each row. Its final entry is the total number of steps.
+        get_engine().flush_deferred(piece, Backlog(np.append(backlog.last[rows], backlog.last[-1]), backlog.plans), 1)
         if not all(np.array_equal(one, array[rows], equal_nan=True) for one, array in zip(piece, table, strict=True)):
             return False
     return True

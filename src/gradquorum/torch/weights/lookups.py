@@ -1,8 +1,9 @@
 """The forward passes of `Embedding` and `EmbeddingBag` for tables whose rows are not stored in the weight.
 
-The weight is then a placeholder without values. The rows are in a keyed (hash) table, on Ray actors, or in
-`Parameters`, our parameter server class. A forward pass reads the rows of the unique ids, and builds its output from
-them. If an id is not in a keyed table, the lookup returns the row's initial value in training, and zeros otherwise.
+The weight is then a placeholder without values. The rows are in one of three places: a keyed table, Ray actors, or
+`Parameters`. A forward pass reads the rows of the unique ids, and builds its output from
+them. If a keyed table has no row for an id, the lookup returns a new row's initial value in training, and zeros in
+evaluation.
 
 ``factors`` is short for ``per_sample_weights``. ``member`` is the table's name, for error messages.
 """
@@ -41,7 +42,8 @@ def embed(weight: AbstractTableWeight, input: Any, padding_idx: int | None, is_t
         return torch.nested.nested_tensor_from_jagged(values, input.offsets(), input.lengths())
     given = weight.check_ids(input)
     groups, rows = weight.look_up(given, padding_idx, initialize_missing=is_training)
-    picks = Bags(groups.places, None)  # One bag per id. `places` holds each id's index into `rows`.
+    # `groups.places` maps each id to its row in `rows`. A lookup is a sum over bags of one id each.
+    picks = Bags(groups.places, None)
     return sum_bags(rows, picks, picks.transposed(groups), given.shape).to(weight.device, weight.dtype)
 
 
@@ -81,7 +83,7 @@ def _is_jagged(thing: object) -> bool:
 def flatten_jagged(
     member: str, bags: Any, offsets: object, factors: Any
 ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor | None]:
-    """Return the ids of a nested tensor, its offsets including the last one, and its flat per-sample weights."""
+    """Flatten a nested tensor to `(ids, offsets, factors)`. The offsets are as with `include_last_offset=True`."""
     if offsets is not None:
         raise InvalidArgumentError(
             f"{member}: offsets: expected None, because a nested tensor has its own offsets, got {offsets}"
@@ -113,8 +115,8 @@ def pool_rows(
     else:
         bags = Bags(groups.places, bounds, None if factors is None else factors.to(rows.dtype).numpy().copy())
         kept = bags.without(padding)
-        # The backward pass uses `transposed`, which lists the bags of each id. It can include the padding id, because
-        # the weight discards that row's gradient.
+        # `transposed` lists the bags that contain each unique id, for the backward pass. It may include the padding id,
+        # because the backward pass of `look_up` discards that row's gradient.
         pooled = sum_bags(rows, kept, bags.transposed(groups))
         if mode == "mean":
             pooled = pooled / kept.divisors(pooled)

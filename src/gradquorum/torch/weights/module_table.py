@@ -39,14 +39,15 @@ _KINDS: list[Any] = [kind and kind.__name__ for kind in DISTRIBUTIONS]
 
 
 class ModuleTable:
-    """Holds a keyed table. Loading a state or changing the dtype replaces the whole table.
+    """Holds a keyed table. Loading a `state_dict` or changing the dtype replaces the whole table.
 
-    The optimizer's state for the table is a dict like PyTorch's, with an additional entry ``ids``. A step needs the
-    state inside the table. To *attach* the state is to move its tensors there, which leaves empty tensors in the dict.
-    The table stores the weight and each state tensor as a *column*, an array with one row per id.
+    The optimizer's state for the table is a dict like PyTorch's, with an additional entry ``ids``. Before an optimizer
+    step, the state must be *attached*: its tensors move into the table, and the dict keeps only empty tensors. The
+    table stores the weight and each state tensor as a *column*, an array with one row per id.
 
-    The state moves back into the dict before the table is replaced, and before another optimizer attaches its state. So
-    the module and the optimizer can be loaded in either order, and a new optimizer starts with a fresh state.
+    The state moves back into the dict before the table is replaced. So loading the module keeps the optimizer's state,
+    and the module and the optimizer can be loaded in either order. The state also moves back before another optimizer
+    attaches its own, so a new optimizer never inherits it.
     """
 
     def __init__(self, table: KeyedTable) -> None:
@@ -58,7 +59,7 @@ class ModuleTable:
 
     @classmethod
     def of(cls, spec: TableSpec, keying: Keying, clock: int = 0, parts: Iterable[Part] = ()) -> ModuleTable:
-        """Create a table with the shape and dtype of `spec`. Fill it from `parts`, dicts of ids and their data."""
+        """Create a table with the shape and dtype of `spec`. Each of `parts` is a dict of ids and data to load."""
         table = KeyedTable(TableLayout(spec, keying=keying), get_engine())
         table.clear(keying, clock)
         for part in parts:
@@ -158,12 +159,12 @@ class ModuleTable:
         numbers = np.int64(self.table.clock), np.int64(keying.seed), init
         arrays = *self._rows().values(), pending["ids"], pending["counts"], pending["last"], *map(np.array, numbers)
         with torch.inference_mode(False):  # `copies` detects writes by `_version`, which inference tensors lack.
-            state = dict(zip(STATE_KEYS, map(_with_own_address, arrays), strict=True))
+            state = dict(zip(STATE_KEYS, map(_with_unique_address, arrays), strict=True))
             self.copies.add(state["weight"], arrays[STATE_KEYS.index("weight")])
         return state
 
     def completed(self, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Return `state` with any missing empty tensors restored, because some serializers drop empty tensors.
+        """Return a copy of `state`, and restore the empty tensors that some serializers drop.
 
         A tensor is restored only if the other entries show that it was empty.
         """
@@ -199,7 +200,7 @@ class ModuleTable:
 
 
 def remove_from_state(state: dict[str, Any], ids: NDArray[np.int64]) -> None:
-    """Drop ids from an optimizer's state dict. An attached state is stored in the table, so it is skipped here."""
+    """Drop ids from an optimizer's state dict. Do nothing if the state is attached, that is, stored in the table."""
     if "ids" in state:
         is_kept = torch.from_numpy(np.isin(state["ids"].cpu().numpy(), ids, invert=True))
         state.update({name: one[is_kept] for name, one in state.items() if isinstance(one, Tensor) and one.ndim})
@@ -232,7 +233,7 @@ def _check_distinct(where: str, ids: NDArray[np.int64]) -> None:
         raise InvalidArgumentError(f"{where}: expected each id once, got {repeated[0]} twice")
 
 
-def _with_own_address(array: NDArray[Any]) -> Tensor:
+def _with_unique_address(array: NDArray[Any]) -> Tensor:
     """Return an array as a tensor with a unique address.
 
     Serializers treat tensors with the same address as one tensor, even if they are empty.

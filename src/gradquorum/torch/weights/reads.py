@@ -1,8 +1,8 @@
 """A heuristic that detects when a program has switched from training a table to evaluating it.
 
 After `sparsify`, Adam may defer a row's update until the row is needed, so each read of the table has some overhead.
-Applying all deferred updates takes one pass over the table, and makes further reads cheap. The table makes that
-pass once the reads since the last step have cost as much as the pass would.
+Applying all deferred updates takes one pass over the table, and makes further reads cheap. We make that pass
+once the reads since the last optimizer step have cost as much as the pass would.
 
 Costs are in units of the time that the pass spends on one element.
 """
@@ -14,19 +14,22 @@ import threading
 LOOKUP_COST = 1 << 14
 """The Python overhead of one lookup."""
 OPERATION_COST = 1 << 15
-"""The Python overhead of any other operation."""
+"""The Python overhead of an operation on the table other than a lookup."""
 _MIN_BUDGET = 1 << 20
-"""The lowest cost that triggers a pass. Making the table a plain parameter again after a pass costs about this much."""
+"""The lowest cost that triggers a pass, even for a small table.
+
+After a pass, a table that was sparsified automatically may become a plain parameter again. That costs about this much.
+"""
 _FIRST_ALLOWANCE = LOOKUP_COST << 16
-"""The allowance (see `ReadCounter`) until we know how much a training step reads."""
+"""The cost of reads that we attribute to one training step, until we have measured a step. See `ReadCounter`."""
 
 
 class ReadCounter:
     """Sums the overhead of the reads since a table's last update. It uses no clock, so runs are deterministic.
 
-    A read that autograd records usually belongs to the next training step, so it is ignored at first. But some programs
-    evaluate without `no_grad`. So recorded reads start to count once their total cost exceeds an allowance. The
-    allowance is twice the highest such total of any earlier step.
+    A read that autograd records is usually part of training, but some programs also evaluate without `no_grad`. So
+    recorded reads are ignored only until their total cost exceeds an *allowance*. The allowance is twice the cost of
+    the recorded reads in the most expensive step so far.
 
     Attributes:
         trainer: the thread that last updated the table, or that created it.

@@ -43,7 +43,8 @@ def _ids_for(weight: Tensor, ids: object, *, wraps: bool = False) -> NDArray[np.
 
 def _is_table(weight: Any) -> bool:
     """Return whether the weight is a matrix that our kernels support."""
-    # `deferred.table` is set while updates are deferred. The shape, dtype and layout cannot change during that time.
+    # `deferred.table` is set while updates are deferred. The shape, dtype and layout cannot change during that time, so
+    # they need no new check.
     if weight.deferred.table is not None and weight.requires_grad:
         return True
     is_matrix = weight.ndim == 2 and weight.numel() and weight.is_contiguous()
@@ -158,7 +159,7 @@ def _getitem(weight: Tensor, index: object) -> Tensor | None:
 
 
 def written_ids(weight: Tensor, index: object, value: object) -> NDArray[np.int64] | None:
-    """Return the ids of the rows that ``weight[index] = value`` writes, or None if it may access other rows."""
+    """Return the ids of the rows that ``weight[index] = value`` writes, or None if other rows may be accessed."""
     if type(value) not in (int, float, Tensor):
         return None
     ids = _indexed_ids(weight, index)
@@ -222,7 +223,7 @@ class _Lookup(NamedTuple):
         """Return the rows, `[*ids.shape, dim]`."""
         if _needs_gradient(weight):
             return _record_rows(weight, self)
-        return self.read(weight).clone()  # A tensor that shares NumPy's memory could not be resized by the user.
+        return self.read(weight).clone()  # Clone, because users cannot resize a tensor that shares NumPy's memory.
 
     def read(self, weight: Any) -> Tensor:
         """Return the rows without recording a graph."""

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from gradquorum.core.engine import engine_name
 from gradquorum.torch import _compat
-from gradquorum.torch.weights.bypasses import close_bypasses
+from gradquorum.torch.weights.bypasses import patch_bypasses
 from gradquorum.torch.weights.gradients import has_rows
 from gradquorum.torch.weights.sparsified import SparsifiedWeight, make_plain, make_sparsified
 from gradquorum.torch.weights.swapping import is_held_by_pytorch
@@ -38,7 +38,7 @@ def find_fault() -> str | None:
         return "gradquorum has no native engine; install it again, with a C++ compiler"
     causes: list[str | None] = []
     try:
-        close_bypasses()  # Patch the PyTorch functions that read a tensor without `__torch_function__`.
+        patch_bypasses()  # Patch the PyTorch functions that read a tensor without `__torch_function__`.
         # Test in a new thread, which has none of the caller's modes, such as `no_grad` or a default device. Do not use
         # a `ThreadPoolExecutor`: it accepts no work after the main thread has exited.
         thread = threading.Thread(target=lambda: causes.append(_first_wrong_assumption()))

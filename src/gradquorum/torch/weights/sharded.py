@@ -44,14 +44,15 @@ class _Round(Protocol):
 
 
 class ShardedWeight(TableWeight):
-    """Serves the lookups of `torch.nn.Embedding` and `EmbeddingBag`, and raises for any other use of its values.
+    """An embedding weight whose values are on the shards. Any use of the values other than a lookup raises.
 
     Attributes:
         table_round: in the chief, the object that tracks the gradient that the workers have sent to the shards.
             It is None in a worker.
         passes_for_meta: whether `state_dict` returns a ``meta`` tensor for this weight, instead of raising.
-        find_ahead: in a worker, a function from a table's name and ids to ``(groups, rows)``. `groups` is like the
-            result of `torch.unique` with `return_inverse`. `rows` has the unique ids' prefetched rows, or is None.
+        find_ahead: in a worker, a function that looks up prefetched rows. It takes a table's name and ids, and returns
+            ``(groups, rows)``. `groups` holds the unique ids and their positions in the input. `rows` has one row per
+            unique id, or is None if the rows were not prefetched.
     """
 
     OWN_ATTRIBUTES = (*TableWeight.OWN_ATTRIBUTES, "table_round", "passes_for_meta", "find_ahead")
@@ -62,7 +63,10 @@ class ShardedWeight(TableWeight):
 
     @property
     def grad(self) -> Any:
-        """A placeholder while the whole gradient is on the shards, and otherwise an ordinary gradient or None."""
+        """The gradient, or None. While the gradient is on the shards, this is a `ShardedGradient` placeholder.
+
+        If the chief has also computed a gradient for this weight, this property returns the sum of both gradients.
+        """
         if self.table_round is not None and self.member in self.table_round.pending:
             if _OWN_GRAD.fget(self) is None:
                 return self.table_round.pending[self.member]
@@ -79,7 +83,7 @@ class ShardedWeight(TableWeight):
 
     @contextlib.contextmanager
     def current(self) -> Iterator[Parameters]:
-        """Apply any updates that `optimizer.step()` has queued, and yield the object that accesses the shards."""
+        """Apply any updates that `optimizer.step()` has queued, then yield a handle to the tables on the shards."""
         if self.table_round is not None:
             self.table_round.make_steps()
         with reporting_deaths():
@@ -94,7 +98,7 @@ class ShardedWeight(TableWeight):
         return groups, rows
 
     def check_may_be_left_out(self, what: str) -> None:
-        self.refuse(what)
+        self.raise_no_values(what)
 
     @classmethod
     def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -115,13 +119,13 @@ class ShardedWeight(TableWeight):
         elif name == "copy_" and weight.passes_for_meta and args[1].is_meta:
             return weight
         elif name in _HOOKS:
-            raise hooks_refused(weight.member)
-        return weight.refuse(name)
+            raise hooks_error(weight.member)
+        return weight.raise_no_values(name)
 
     def embed(self, function: Any, ids: Any, options: dict[str, Any]) -> Any:
-        """Implement `functional.embedding` or `functional.embedding_bag`. Both pass all options by keyword."""
+        """Implement `functional.embedding` or `functional.embedding_bag`. `options` has their keyword arguments."""
         if options["max_norm"] is not None or options["scale_grad_by_freq"]:
-            raise options_refused(self.member)
+            raise options_error(self.member)
         padding_idx = options["padding_idx"]
         if padding_idx is not None and padding_idx < 0:
             padding_idx += self.table.shape[0]
@@ -131,7 +135,7 @@ class ShardedWeight(TableWeight):
         offsets, factors, mode, include_last_offset = (options[name] for name in names)
         return embed_bags(self, ids, offsets, factors, mode, include_last_offset, padding_idx)
 
-    def refuse(self, what: str) -> NoReturn:
+    def raise_no_values(self, what: str) -> NoReturn:
         """Raise the error for an operation that needs the table's values."""
         cure = (
             "call its module with ids in loss_of, or create it with sparse=False, so that it stays in the chief"
@@ -143,14 +147,17 @@ class ShardedWeight(TableWeight):
         )
 
     def reduce_for_worker(self) -> tuple[object, ...]:
-        """Return a `__reduce__` tuple for a worker. Ordinary pickling raises, because the values would be missing."""
+        """Return a `__reduce__` tuple that sends this weight to a worker, without the table's values.
+
+        The worker reads rows from the shards. Ordinary pickling raises instead, so that no checkpoint omits the values.
+        """
         return super().__reduce_ex__(5)
 
     def __reduce_ex__(self, protocol: Any) -> NoReturn:
-        self.refuse("pickling")
+        self.raise_no_values("pickling")
 
     def __deepcopy__(self, memo: Any) -> NoReturn:
-        self.refuse("deepcopy")
+        self.raise_no_values("deepcopy")
 
     def __repr__(self) -> str:
         return f"<weight {self.member!r} of shape {list(self.table.shape)}, on the shards>"
@@ -218,7 +225,7 @@ class ShardedGradient(torch.Tensor):
         return f"<gradient of {self.weight.member!r}, on the shards>"
 
 
-def hooks_refused(name: str) -> InvalidArgumentError:
+def hooks_error(name: str) -> InvalidArgumentError:
     """Return the error for a hook on a table."""
     return InvalidArgumentError(
         f"{name}: hooks cannot run on a sharded table; register the hook on the embedding's output, or create the "
@@ -226,7 +233,7 @@ def hooks_refused(name: str) -> InvalidArgumentError:
     )
 
 
-def options_refused(name: str) -> InvalidArgumentError:
+def options_error(name: str) -> InvalidArgumentError:
     """Return the error for embedding options that the shards do not support."""
     return InvalidArgumentError(
         f"{name}: a sharded table does not support max_norm or scale_grad_by_freq; scale the embedding's output instead"

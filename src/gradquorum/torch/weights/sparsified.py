@@ -3,7 +3,8 @@
 A *sparse update* writes only the rows in the gradient, and defers Adam's updates of the other rows. A *full update*
 writes every row. A *flush* applies all deferred updates. The *backlog* records the steps that some rows have missed.
 
-A table is sparsified either by the user's call of `sparsify`, or automatically by `enable`, as under `gradquorum run`.
+A table is *sparsified* when its weight becomes a `SparsifiedWeight`. Either the user calls `sparsify`, or
+`gradquorum.torch.enable` finds the table automatically. `gradquorum run` calls `enable`.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from gradquorum.torch import _compat
 from gradquorum.torch.report import FIRST_STEP, TableLog, ledger
 from gradquorum.torch.tensors import as_array
 from gradquorum.torch.weights.base import MemberWeight, memory_of
-from gradquorum.torch.weights.bypasses import close_bypasses, reopen_bypasses
+from gradquorum.torch.weights.bypasses import patch_bypasses, unpatch_bypasses
 from gradquorum.torch.weights.deferred import DeferredUpdates
 from gradquorum.torch.weights.gradients import TableGradient, has_rows
 from gradquorum.torch.weights.lockstep import Deferral, Lockstep
@@ -70,16 +71,20 @@ class SparsifiedWeight(Watched, torch.nn.Parameter):
     @classmethod
     def on(cls, data: Tensor, requires_grad: bool = True) -> Self:
         """Create a sparsified weight that shares a tensor's memory, like `torch.nn.Parameter`."""
-        close_bypasses()
+        patch_bypasses()
         self = cls._watching(data, requires_grad, DeferredUpdates())
         self.policy = DeferralPolicy()
         _in_use.add(self.policy)
         return self
 
     def count_read(self, cost: int, num_elements: int = 0) -> None:
-        """Count a read. Once the reads cost as much as a flush, assume that the model is being evaluated, and flush.
+        """Count a read, and flush if the model seems to be under evaluation.
 
-        `cost` is the read's Python overhead. `num_elements` is the size of a lookup, or 0 for any other read.
+        Evaluation reads a table many times without a step, and reads are cheaper after a flush. So flush as soon as
+        the overhead of the reads since the last step reaches the cost of a flush.
+
+        `cost` is the Python overhead of this read. One unit is the time that a flush spends on one element.
+        `num_elements` is the size of an embedding lookup, or 0 for any other read.
         """
         if _compat.is_transformed():  # The read is being traced, or is inside a `torch.func` transform.
             return
@@ -104,7 +109,8 @@ class SparsifiedWeight(Watched, torch.nn.Parameter):
                 and deferred.reads.has_one_reader
             ):
                 policy.release_if_idle(self)
-            # Cache a plain tensor for later lookups. Skip this for other reads, which might replace the memory.
+            # Cache a plain tensor to speed up later lookups. Do so only if this read is itself a lookup. Any other
+            # operation might be about to replace the weight's memory, which would invalidate the cached tensor.
             if num_elements and type(self) is SparsifiedWeight:
                 deferred.current = self.memory()
 
@@ -134,8 +140,8 @@ def make_plain(weight: SparsifiedWeight) -> bool:
     with deferred.lock:
         deferred.flush()
         policy.unwatch_moments()
-        # If `enable` sparsified the table, only views and autograd graphs can hold it. Both keep working after `become`
-        # changes the weight's class in place, so such a table needs no check.
+        # A table that `enable` sparsified needs no `is_held_by_pytorch` check. Its only possible holders are views and
+        # autograd graphs, which keep working after `become` changes the weight's class in place.
         if not policy.is_automatic and is_held_by_pytorch(weight):
             return False
         grad = weight.grad
@@ -148,9 +154,9 @@ def make_plain(weight: SparsifiedWeight) -> bool:
 
 
 def unpatch_if_unused() -> None:
-    """Remove our patches from PyTorch, unless a table is still sparsified."""
+    """Remove the monkey patches that intercept reads of table memory, unless a table is still sparsified."""
     if not _in_use:
-        reopen_bypasses()
+        unpatch_bypasses()
 
 
 class Sharing(Protocol):
@@ -170,7 +176,7 @@ class DeferralPolicy:
         log: holds the table's name, and counts its updates for the report of what was sped up.
         defers: whether updates may be deferred at all. This is the `defer` argument of `sparsify`.
         release_if_idle: a callback that makes the table a plain parameter during an evaluation. Only `enable` sets it.
-        pinned_by: the DDP reducers that exchange the table's rows. They prevent calls of `release_if_idle`.
+        pinned_by: the DDP reducers that exchange the table's rows. While any exists, `release_if_idle` is not called.
         sharing: the worker pool whose shared memory holds the table, or None. The pool may already be closed.
     """
 
@@ -224,9 +230,9 @@ class DeferralPolicy:
             if reason is None and deferred.table is None:
                 reason = self._begin(weight, state)
             lockstep = deferred.lockstep
-            # `lockstep` is set if the DDP ranks have agreed on a sparse update. If this rank alone can no longer defer,
-            # `lockstep.step` reproduces the other ranks' result. A second optimizer or an L2 penalty causes a full
-            # update on every rank, so neither needs `lockstep`.
+            # `lockstep` is set if the DDP ranks have agreed on a sparse update. It reproduces their result on a rank
+            # that can no longer defer. It is not needed if this rank can defer (`reason` is None). Nor is it needed
+            # with a second optimizer or an L2 penalty, because then no rank can defer.
             if reason is None or other_optimizer or step.penalty:
                 lockstep = deferred.lockstep = None
             if lockstep is not None:
@@ -266,7 +272,7 @@ class DeferralPolicy:
         if self._moments and self._has_moments_of(state):
             return None
         earlier = self._moments
-        # Flush when the optimizer drops its moments, because the deferred updates would keep that memory alive.
+        # These callbacks flush when the optimizer drops its moments, which `deferred.table` would otherwise keep alive.
         self._moments = [weakref.ref(state[name], functools.partial(_flush_if_private, deferred)) for name in MOMENTS]
         if not earlier:
             return None
@@ -277,7 +283,7 @@ class DeferralPolicy:
         if not self.defers:
             return _NOT_DEFERRED
         if step.penalty:  # This is Adam's `weight_decay`, an L2 penalty.
-            return "Adam's weight_decay gives every row a gradient\nAdamW's does not, but it trains another model."
+            return "Adam's weight_decay gives every row a gradient\nAdamW's does not, but it gives different results."
         if ids is None:
             return why_dense(weight)
         if use := weight.deferred.full_access:
@@ -294,7 +300,8 @@ class DeferralPolicy:
             return "other processes share its memory" if weight.is_shared() else _FOREIGN_MEMORY
         deferred, moments = weight.deferred, [state[name] for name in MOMENTS]
         for name, moment in zip(MOMENTS, moments, strict=True):
-            # The class changes in place, because the program may hold the tensor, for example in a loaded checkpoint.
+            # Change the moment's class in place, so that reads through existing references are intercepted too. For
+            # example, a loaded checkpoint may refer to the same tensor.
             if not become(moment, Alias(moment.data, deferred), None):
                 return f"a profiler holds its {name}"
             if _compat.num_users(moment) > 1 or moment.is_shared():
@@ -303,8 +310,8 @@ class DeferralPolicy:
         if self.sharing:
             backlog = self.sharing.share(weight, moments, backlog)
         deferred.begin(AdamTable(*(as_array(memory_of(one)) for one in (weight, *moments))), backlog)
-        # Check again, because a signal handler may have called `state_dict` since the checks above. Any later
-        # `state_dict` call is safe, because it flushes.
+        # A signal handler may have called `state_dict` since the checks above, and kept tensors that share the table's
+        # memory. So check again. Any later `state_dict` call is safe, because it flushes.
         if _is_held(weight) or {type(one) for one in moments} != {Alias}:
             return _HELD
         return None
@@ -316,16 +323,18 @@ class DeferralPolicy:
         memory = weight.memory()
         if _compat.is_allocated_by_pytorch(memory):
             return True
-        # Cache the result: the check takes a millisecond, and the file may be deleted later.
+        # Memory that is mapped from a checkpoint file is private too. Cache this check: it takes a millisecond, and it
+        # reads the file, which may be deleted later.
         if self._checked_address != memory.data_ptr():
             self._is_loaded = is_loaded_checkpoint(memory.data_ptr())
             self._checked_address = memory.data_ptr()
         return self._is_loaded
 
     def count_row_update(self, weight: SparsifiedWeight, ids: NDArray[np.int64] | None, skips_zero_rows: bool) -> None:
-        """Count a step of an optimizer that updates only the rows in its gradient.
+        """Count a step that defers nothing. It is a sparse update if the gradient has `ids`, and otherwise a full one.
 
-        `ids` is None for a dense gradient. `skips_zero_rows` says whether the step may omit the gradient's zero rows.
+        `ids` is None for a dense gradient. `skips_zero_rows` is True if the optimizer leaves a row unchanged when the
+        row's gradient is zero.
         """
         if ids is not None:
             self.count_sparse_update(weight.shape, ids, may_repeat=not has_rows(weight.grad))
@@ -341,7 +350,10 @@ class DeferralPolicy:
         self.log.count_rows(shape, ids, may_repeat=may_repeat)
 
     def count_full_update(self, shape: tuple[int, ...], reason: str, *, is_fused: bool = True) -> None:
-        """Count a full update, by our kernel if `is_fused` or else by PyTorch. If these are frequent, log why once."""
+        """Count a full update. If full updates are frequent, log the reason once.
+
+        `is_fused` is True if our kernel does the update, and False if PyTorch does.
+        """
         self.log.count_full_update(shape, reason, is_fused=is_fused)
         if self.is_automatic or reason is _NOT_DEFERRED:
             return
@@ -422,8 +434,9 @@ def flush_moments(state: dict[str, Tensor]) -> None:
 def state_to_save(parameter: object, state: dict[str, Tensor]) -> dict[str, Tensor]:
     """Return a parameter's optimizer state, with up-to-date values in plain tensors.
 
-    The result is `state` itself, as in PyTorch, unless another thread trains the table. That thread could change the
-    class of the moments while they are being saved, so the caller then gets new tensors that share their memory.
+    The result is normally `state` itself, as in PyTorch. But if another thread trains the table, that thread could turn
+    the moments back into our tensor subclass during the save. So the result then holds new plain tensors that share the
+    moments' memory.
     """
     deferred = getattr(parameter, "deferred", None)
     if not isinstance(deferred, DeferredUpdates) or "exp_avg" not in state:

@@ -27,8 +27,8 @@ _predecessors: weakref.WeakValueDictionary[tuple[int, int], Tensor] = weakref.We
 def is_held_by_pytorch(tensor: Tensor) -> bool:
     """Return whether C++ code holds a reference to a leaf tensor, and so would keep the old tensor after a swap.
 
-    The holder may be TorchScript, DistributedDataParallel, a view or a graph. A graph does not count if its only
-    reference is the `AccumulateGrad` node.
+    The holder may be TorchScript, DistributedDataParallel, a view or a graph. A graph does not count if it refers
+    to the tensor only through the tensor's `AccumulateGrad` node.
     """
     with _compat.unguarded(), _compat.undispatched():
         if not tensor.requires_grad:
@@ -50,7 +50,7 @@ def is_accumulator_kept(tensor: Tensor) -> bool:
 
 def _references_to_accumulator(tensor: Tensor) -> int:
     """Return Python's reference count of a leaf's `AccumulateGrad` node."""
-    # Build a graph that holds the node, so that the count is the same whether or not other graphs hold it too.
+    # The count is one higher if any graph holds the node. Build such a graph, so that other graphs make no difference.
     graph = tensor.view_as(tensor).grad_fn
     assert graph is not None
     accumulator = graph.next_functions[0][0]
@@ -84,11 +84,11 @@ def become(tensor: Tensor, content: Tensor, grad: Tensor | None) -> bool:
         content.grad = None
         _compat.renew_gradient_hooks(tensor)
         if content.requires_grad and _compat.num_holders(content) > 1:
-            _pass_gradients_on(content, tensor)
+            _forward_gradients(content, tensor)
     return True
 
 
-def _pass_gradients_on(old: Tensor, successor: Tensor) -> None:
+def _forward_gradients(old: Tensor, successor: Tensor) -> None:
     """Forward the gradients that earlier graphs accumulate into `old` to its successor."""
 
     def pass_on(leaf: Tensor) -> None:
@@ -96,12 +96,13 @@ def _pass_gradients_on(old: Tensor, successor: Tensor) -> None:
         if successor.requires_grad and grad is not None:
             successor.backward(grad)
 
-    # Registering these hooks displaces the user's hooks on `old`. The user's hooks must run only on the successor.
+    # The user's hooks must run only on the successor, but the C++ tensor of `old` still has them. Its new Python object
+    # has no hook dicts yet, so these two calls create new dicts, which replace the user's hooks.
     old.register_hook(lambda grad: grad)
     old.register_post_accumulate_grad_hook(pass_on)
     _predecessors[id(successor), id(old)] = old
-    # `old` needs only its shape, so stop it from sharing the successor's memory. The optimizer cannot defer row updates
-    # while that memory is shared. A program can keep `old` alive for a long time, for example in a list of losses.
+    # Drop the values of `old`, because earlier graphs need only its shape. Otherwise a stored graph would keep sharing
+    # the successor's memory, and our optimizers cannot defer row updates while another tensor shares that memory.
     if not is_held_by_pytorch(old):
         with _compat.undispatched():
             old.data = old.new_zeros(()).expand(old.shape)

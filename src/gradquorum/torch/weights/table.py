@@ -27,7 +27,7 @@ from gradquorum.torch.weights.base import NEED_NO_VALUES, MemberWeight, find, lo
 from gradquorum.torch.weights.gradients import KeyedGradient
 
 CONVERSIONS = frozenset({"to", "cpu", "cuda", "float", "double", "half", "bfloat16", "type", "type_as"})
-"""The tensor methods that convert a dtype or device. In ``x.to(other)``, they do not read the values of `other`."""
+"""The tensor methods that convert a dtype or device. They accept a placeholder as `self` or as an argument."""
 
 
 class Fetched(NamedTuple):
@@ -90,7 +90,7 @@ class AbstractTableWeight(MemberWeight):
         raise NotImplementedError
 
     def check_may_be_left_out(self, what: str) -> None:
-        """Raise if `state_dict` and `load_state_dict` must not skip this table. By default, they may."""
+        """Do nothing. `state_dict` and `load_state_dict` call this before skipping the table; a subclass may raise."""
 
     def check_ids(self, ids: Any) -> NDArray[np.int64]:
         """Validate ids of any shape against the table, and return a copy."""
@@ -149,7 +149,10 @@ class AbstractTableWeight(MemberWeight):
         raise cls._no_values_error(written[0] if written else weight, name, bool(written))
 
     def _without_values(self, empty: Any) -> Self:
-        """Turn the result of `to`, `detach`, etc. into a placeholder. A plain tensor would seem to hold zeros."""
+        """Turn `empty`, the result of a method such as `to` or `detach`, into another placeholder.
+
+        If it stayed a plain tensor, computing with it would raise no error, and the table would seem to hold zeros.
+        """
         other: Self = _compat.make_subclass(type(self), empty.detach(), False)
         other.__dict__.update({name: value for name, value in vars(self).items() if name in self.OWN_ATTRIBUTES})
         other.fetched = None
@@ -268,7 +271,7 @@ def empty_like_table(table: TableSpec) -> Any:
 
 
 def _dense_like(argument: Any) -> Any:
-    """Replace a table weight by a dense one-element view, so that functions such as `zeros_like` give dense results."""
+    """Replace a table weight by a scalar expanded to its shape, so that `zeros_like` etc. give dense results."""
     if not isinstance(argument, AbstractTableWeight):
         return argument
     return torch.empty((), dtype=argument.dtype, device=argument.device).expand(argument.shape)

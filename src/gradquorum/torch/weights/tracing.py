@@ -19,7 +19,7 @@ from gradquorum.torch.weights.table import AbstractTableWeight
 
 
 def record(lookup: Callable[..., Tensor], weight: AbstractTableWeight, ids: object, *options: object) -> Tensor:
-    """Return `lookup(weight, ids, *options)`, and make the trace repeat that call whenever it is run."""
+    """Return `lookup(weight, ids, *options)`, and record the call so that each run of the trace repeats it."""
     if _compat.is_in_onnx_export():
         FreezeTheModelToSaveThisLookup.symbolic()
     if not isinstance(ids, Tensor):
@@ -32,7 +32,11 @@ def record(lookup: Callable[..., Tensor], weight: AbstractTableWeight, ids: obje
 
 
 class FreezeTheModelToSaveThisLookup(torch.autograd.Function):
-    """A lookup in a trace. PyTorch's error on saving the trace shows this class's name, which tells users the fix."""
+    """A lookup in a trace.
+
+    If a user tries to save the trace, PyTorch's error shows this class's name. The name is a hint to call
+    `gq.torch.freeze`, which copies a model and turns its keyed tables into plain tensors.
+    """
 
     @staticmethod
     def forward(ctx: Any, lookup: Callable[..., Tensor], *arguments: object) -> Tensor:
@@ -57,7 +61,8 @@ class FreezeTheModelToSaveThisLookup(torch.autograd.Function):
         """Stop the ONNX exporter, which would otherwise export the rows for the example input as a constant."""
         raise InvalidArgumentError(
             "model: ONNX cannot export the lookups of a keyed table or a table in Parameters; export "
-            "gq.torch.freeze(model)"
+            "gq.torch.freeze(model). For a table in Parameters, first copy it into an ordinary model with "
+            "gq.torch.load_parameters"
         )
 
 

@@ -3,9 +3,8 @@
 While Adam's updates of a table are deferred, some rows in memory are out of date. The table's weight and Adam's two
 moments are then `Watched` tensors. A *flush* applies the deferred updates to all rows.
 
-A tensor's `deferred` attribute holds these updates. `deferred.prepare_full_access` flushes, and records the cause for
-the report that is printed at exit. `deferred.table` refers to the table's memory while updates are deferred. A flush
-sets it to None.
+A tensor's `deferred` attribute holds these updates. `deferred.prepare_full_access` flushes, and records which operation
+needed the flush, for the report at exit. `deferred.table` is None unless updates are being deferred.
 
 The code here reaches PyTorch's own implementations through two context managers: `unguarded` disables a subclass's
 `__torch_function__`, and `undispatched` disables its `__torch_dispatch__`.
@@ -33,7 +32,7 @@ from gradquorum.torch.tensors import as_array
 from gradquorum.torch.weights.base import (
     NEED_NO_VALUES,
     READ_MEMORY,
-    PosesAsTensor,
+    TransparentTensorMeta,
     find,
     memory_of,
     name_of,
@@ -46,7 +45,7 @@ from gradquorum.torch.weights.row_lookups import LOOKUPS, written_ids
 _NEED_NO_FLUSH = NEED_NO_VALUES | {"stride", "storage_offset", "is_pinned", "is_neg", "is_conj", "new_empty_strided"}
 """The functions that use only a tensor's metadata."""
 _MAY_DO_NOTHING = frozenset({"to", "cpu", "float", "double", "type", "type_as", "contiguous"})
-"""Conversions that are often no-ops, so they do not flush. If one reads values, `__torch_dispatch__` flushes."""
+"""Conversions that are often no-ops. They flush only if they reach `__torch_dispatch__`."""
 
 
 class Attributes(dict[str, object]):
@@ -77,8 +76,8 @@ def own_attribute(name: str) -> Any:
 class Watched(Tensor):
     """Base class of the tensors whose memory may have out-of-date rows.
 
-    A lookup computes the current values of its rows. An assignment to rows brings those rows up to date, and any other
-    operation flushes.
+    An embedding lookup computes the current values of its rows, but does not store them. An assignment to rows first
+    applies the deferred updates to those rows. Any other operation flushes.
 
     `__torch_function__` intercepts lookups before autograd sees them. It also intercepts methods such as `numpy`, which
     read memory directly. `__torch_dispatch__` intercepts code that bypasses `__torch_function__`, such as
@@ -104,8 +103,8 @@ class Watched(Tensor):
     def flushed_memory(self, what: str) -> Tensor:
         """Flush, and return a plain tensor that shares this tensor's memory. `what` names the cause in the report."""
         deferred = self.deferred
-        # Once the plain tensor exists, optimizer steps see that the memory is shared, and update every row. Until then,
-        # the lock keeps a step in another thread from making rows out of date again.
+        # Optimizer steps defer no updates while a plain tensor shares the memory. The lock keeps another thread from
+        # running a step after the flush but before the plain tensor exists.
         with deferred.lock:
             deferred.prepare_full_access(self, what)
             return memory_of(self)
@@ -124,11 +123,11 @@ class Watched(Tensor):
     def count_read(self, cost: int, num_elements: int = 0) -> None:
         """Count a read. This is a no-op, except in the subclass for weights, `SparsifiedWeight`.
 
-        Many reads without an optimizer step suggest that the model is being evaluated. The override then flushes, and
+        Many reads without an optimizer step suggest that the model is being evaluated. The subclass then flushes, and
         may turn this tensor into a plain parameter.
 
         Args:
-            cost: the read's Python overhead, `LOOKUP_COST` or `OPERATION_COST`.
+            cost: the read's Python overhead, `LOOKUP_COST` or `OPERATION_COST`. Costly reads cause a flush sooner.
             num_elements: the number of elements that a lookup has read.
         """
 
@@ -210,7 +209,7 @@ class Watched(Tensor):
         return repr(self.as_plain("repr"))
 
 
-class Alias(Watched, metaclass=PosesAsTensor):
+class Alias(Watched, metaclass=TransparentTensorMeta):
     """A weight's ``.data``, or one of Adam's moments, while updates are deferred. It has no autograd history."""
 
     def __new__(cls, memory: Tensor, deferred: DeferredUpdates | None = None) -> Self:
@@ -248,8 +247,8 @@ def _prepare_full_access(name: str, arguments: Sequence[object]) -> None:
     watched = find(Watched, arguments)
     for one in watched:
         one.deferred.prepare_full_access(one, name)
-    if watched and isinstance(watched[0], Watched):  # `count_read` may change the class, so call it last.
-        watched[0].count_read(OPERATION_COST)
+    if watched and isinstance(watched[0], Watched):
+        watched[0].count_read(OPERATION_COST)  # Call this last, because it may make the tensor a plain parameter.
 
 
 def _alias(function: Callable[[Tensor], Tensor], source: Watched) -> Tensor:
@@ -258,8 +257,8 @@ def _alias(function: Callable[[Tensor], Tensor], source: Watched) -> Tensor:
     If all rows are up to date, the result is a plain tensor. That tensor raises the memory's reference count, which
     keeps optimizer steps from deferring updates. Otherwise the result is an `Alias`.
 
-    A pool's worker or forked child gets an `Alias` even if all rows are up to date. Another process runs the optimizer,
-    and a plain tensor here would not keep that process from deferring updates.
+    A pool's workers and forked children always get an `Alias`. The optimizer runs in another process, so it would not
+    notice their plain tensors, and would keep deferring updates.
     """
     deferred = source.deferred
     source.count_read(LOOKUP_COST)

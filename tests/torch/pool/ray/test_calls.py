@@ -27,7 +27,7 @@ BATCHES = list(torch.randint(500, (12, 32, 8), generator=torch.Generator().manua
 @pytest.fixture(autouse=True)
 def like_an_actor(ray_pool, monkeypatch):
     monkeypatch.setattr(InlineBackend, "max_tasks", 8)
-    monkeypatch.setattr(schedule, "_JOINED_SECONDS", 1e6)
+    monkeypatch.setattr(schedule, "_MAX_REQUEST_SECONDS", 1e6)
     with ray_pool.used():
         yield
 

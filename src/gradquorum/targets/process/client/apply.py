@@ -29,7 +29,7 @@ from gradquorum.targets.codec import to_worker, unpack_receipt
 from gradquorum.targets.process.client.connection import Connection
 from gradquorum.targets.process.client.session import Client
 from gradquorum.targets.process.protocol import messages as m
-from gradquorum.targets.process.protocol.layout import gradient_parts, is_lent, write
+from gradquorum.targets.process.protocol.layout import gradient_parts, is_zero_copy, write
 
 INLINE_BYTES = 1 << 12
 """Gradients up to this size are sent inside the message."""
@@ -41,7 +41,7 @@ class Sender:
     def __init__(self, client: Client, handle: int, spec: RoundSpec) -> None:
         self._client = client
         self._handle = handle  # The number by which requests refer to the open accumulator.
-        # The workers share this machine's cores, so any extra thread would slow down another worker.
+        # Divide this machine's cores among the workers. Using more threads would slow down another worker.
         share = num_cores() // (spec.options.expected_workers or 1)
         self._mergers = make_mergers(spec, num_threads=max(share, 1))
         self._members = tuple(spec.members.values())
@@ -49,7 +49,7 @@ class Sender:
         self._only_sparse = only if len(self._members) == 1 and isinstance(only, SparseSpec) else None
         """The spec of the accumulator's only member, if that member is sparse. If None, `apply_plain` does nothing."""
         self._plain_block: Callable[..., Any] | None = None
-        """If set, validates and coalesces a gradient. Despite the name, its result is not in shared memory."""
+        """A function that validates and coalesces a gradient, or None. `_pack` serializes the coalesced gradient."""
         if self._only_sparse is not None and self._mergers[0] is not None:
             self._plain_block, self._row_shape, self._num_table_rows = fast_path(spec, self._mergers[0])
             self._pack = self._mergers[0].pack
@@ -61,7 +61,7 @@ class Sender:
             GradQuorumError: any error that an in-process accumulator would raise.
             UnavailableError: the server is gone.
         """
-        copied = not is_lent(self._members, gradient_parts(gradients)[0])
+        copied = not is_zero_copy(self._members, gradient_parts(gradients)[0])
         try:
             pieces = [_piece(*one, copied) for one in zip(self._mergers, gradients, strict=True)]
         except MemoryError as error:
@@ -93,8 +93,9 @@ class Sender:
         if row_shape is None:
             row_shape = values.shape[1:]
         try:
-            # Increasing ids are validated in one pass, without copying the values. Other ids are sorted and coalesced.
-            # The last three arguments are `weight`, `lend` (allow zero-copy) and `check_finite`.
+            # If the ids are strictly increasing, this call only validates them. Otherwise it also coalesces the rows.
+            # The last three arguments are `weight`, `zero_copy` and `check_finite`.
+            # Despite its name, `block` is the coalesced gradient, not a buffer of shared memory.
             block = self._plain_block(indices, values, row_shape, self._num_table_rows, 1.0, True, False)
         except MemoryError as error:
             raise no_memory(error) from error
@@ -131,10 +132,11 @@ class Sender:
             if isinstance(block, m.Failure):
                 return block
             write_to(connection.free[block])
-            connection.lent[block] = connection.free.pop(block)
+            connection.in_use[block] = connection.free.pop(block)
             reply = self._offer(connection, options, parts, block, None)
-            # `Reclaimed` means that the server has released the block's memory meanwhile. The loop retries at most
-            # once, because the server never releases a new block before its first use.
+            # `Reclaimed` means that the server has meanwhile released this connection's free blocks, including this
+            # one. The retry allocates a new block. The server never releases a block before its first use, so one retry
+            # is enough.
             if type(reply) is not m.Reclaimed:
                 return reply
 
@@ -169,7 +171,7 @@ class Sender:
     def block(self, connection: Connection, num_bytes: int, options: ApplyOptions) -> Any:
         """Return the number of the smallest free block that fits. If none fits, request a new block.
 
-        If the server refuses the request, return its `Failure`.
+        If the server rejects the request, return its `Failure`.
         """
         free = connection.free
         best: int | None = None
@@ -183,7 +185,7 @@ class Sender:
         worker = None if options.worker is None else to_worker(options.worker)
         identity = options.local_step, worker, options.sequence
         reply = self._client.exchange(
-            connection, m.Lend(self._handle, _block_size_for(num_bytes), options.timeout, spare, *identity)
+            connection, m.Allocate(self._handle, _block_size_for(num_bytes), options.timeout, spare, *identity)
         )
         for number in spare:
             del free[number]
@@ -201,18 +203,20 @@ class _Piece(NamedTuple):
 
 
 def _piece(merger: Any, gradient: CheckedSparse | CheckedDense, copied: bool) -> _Piece:
-    """Prepare one member's gradient for writing. A sparse one is coalesced, so that the server need not copy it.
+    """Prepare one member's gradient for writing.
+
+    A sparse gradient is coalesced here, because the server can use rows in place only if the ids are sorted and unique.
 
     Args:
         merger: the object that sorts and sums the member's rows, or None to leave the gradient as it is.
         gradient: the member's sparse or dense gradient.
-        copied: whether the server will copy the gradient anyway, because it is small. The server then also sorts the
-            ids, so this function coalesces the gradient only if it has repeated ids.
+        copied: whether the gradient is so small that the server will copy it. The server sorts the ids as it copies, so
+            unsorted ids need no work here. Such a gradient is coalesced only if it has repeated ids.
     """
     if (
         merger is not None
         and isinstance(gradient, CheckedSparse)
-        and gradient.late_error is None  # A gradient with a shape error is sent on, and the server raises the error.
+        and gradient.shape_error is None  # A gradient with a shape error is sent as is, and the server raises.
         and gradient.row_shape is not None  # None means that this member's gradient is omitted or empty.
         and not (copied and (is_coalesced(gradient.indices) or is_coalesced(np.sort(gradient.indices))))
     ):

@@ -24,44 +24,47 @@ from gradquorum.targets.process.protocol.memory import as_bytes
 class Connection:
     """One connection with its blocks of shared memory. Only one request at a time may use it."""
 
-    __slots__ = ("channel", "free", "lent", "retract", "take")
+    __slots__ = ("channel", "free", "in_use", "retract", "take")
 
     def __init__(self, channel: Channel) -> None:
         self.channel = channel
         self.free: dict[int, NDArray[np.uint8]] = {}
         """The blocks that the client may write to, by number."""
-        self.lent: dict[int, NDArray[np.uint8]] = {}
+        self.in_use: dict[int, NDArray[np.uint8]] = {}
         """The blocks that the server still reads, by number."""
         self.take = 0
-        """The sequence number of the latest take."""
+        """The number of the latest take. Takes are numbered from 1 on each connection."""
         self.retract: Callable[[], Any] = _nothing
-        """Retracts the latest take, for example after Ctrl-C. It is one C call, so another Ctrl-C cannot stop it."""
+        """Retracts the latest take, for example after Ctrl-C.
+
+        It runs no Python code, so a second Ctrl-C cannot interrupt it.
+        """
 
     def begin_take(self) -> int:
-        """Return the sequence number for a new take, and make `retract` apply to that take."""
+        """Return the number of a new take, and make `retract` apply to that take."""
         self.take += 1
         self.retract = self.channel.sender(encode(m.Retract(self.take)))
         return self.take
 
     def give_back(self, freed: Sequence[int], reclaimed: Sequence[int] = ()) -> None:
-        """Make the `freed` blocks writable again, and unmap the `reclaimed` blocks, which the server has released."""
+        """Make the `freed` blocks writable again, and unmap the `reclaimed` blocks, which the server deallocated."""
         for number in reclaimed:
-            self.lent.pop(number, None)
+            self.in_use.pop(number, None)
             self.free.pop(number, None)
         for number in freed:
-            memory = self.lent.pop(number, None)
+            memory = self.in_use.pop(number, None)
             if memory is not None:
                 self.free[number] = memory
 
-    def add_block(self, lent: m.Lent) -> int:
-        """Map the new block that the server's message `lent` announces, and return the block's number."""
+    def add_block(self, reply: m.Allocated) -> int:
+        """Map the new block that the server's message `reply` announces, and return the block's number."""
         descriptor = self.channel.receive_descriptor()
         try:
-            self.free[lent.block] = as_bytes(map_shared(descriptor, lent.num_bytes))
+            self.free[reply.block] = as_bytes(map_shared(descriptor, reply.num_bytes))
         finally:
             os.close(descriptor)
-        self.give_back(lent.freed, lent.reclaimed)
-        return lent.block
+        self.give_back(reply.freed, reply.reclaimed)
+        return reply.block
 
 
 def _nothing() -> None:

@@ -35,9 +35,9 @@ from gradquorum.targets.process.protocol.address import (
     check_key,
     dial,
     find_key,
-    know_key,
     known_key,
     outlives_this_process,
+    remember_key,
 )
 from gradquorum.targets.process.protocol.channel import ANSWER_SECONDS, AUTHENTICATE_SECONDS, BrokenChannel, Channel
 from gradquorum.targets.process.protocol.codec import FROM_SERVER, encode, encode_request, from_overviews, to_error
@@ -88,11 +88,11 @@ def connect_to(address: str | os.PathLike[str], authkey: bytes | None) -> str:
     check_key(authkey)
     path = as_path(address)
     before = known_key(path)
-    know_key(path, authkey)
+    remember_key(path, authkey)
     try:
         client_of(path).verify_key()
     except BaseException:
-        know_key(path, before)
+        remember_key(path, before)
         raise
     return path
 
@@ -156,7 +156,7 @@ class Client:
         self.handovers: set[Any] = set()
         """The pending `take_async` calls, tracked so that they can be rolled back if their event loop closes."""
         self._dropped: deque[int] = deque()
-        """Garbage-collected handles, which are released before the next call."""
+        """The handles of garbage-collected accumulator objects. They are released before the next call."""
         self._anchor, self._token = self._connect(None)
         self._finalizer = util.Finalize(None, after_other_threads, (self._say_goodbye,), exitpriority=1)
 
@@ -311,7 +311,7 @@ class Client:
         return self.with_connection(self.exchange, message, outcome_known)
 
     def with_connection(self, talk: Callable[..., Any], *arguments: Any) -> Any:
-        """Return `talk(connection, *arguments)` for a pooled connection. Raise if the result is a `Failure`.
+        """Return `talk(connection, *arguments)` for a pooled connection. Raise if the result is an error reply.
 
         An exception closes the connection, which makes the server abort the request.
 
@@ -333,7 +333,7 @@ class Client:
         return reply
 
     def exchange(self, connection: Connection, message: Any, outcome_known: bool = True, *, ahead: bool = False) -> Any:
-        """Send a request over a connection and return the reply, which may be a `Failure`.
+        """Send a request over a connection and return the reply, which may be an error reply (`Failure`).
 
         Args:
             connection: a connection that the caller has checked out, and must close if this raises.
@@ -341,7 +341,8 @@ class Client:
             outcome_known: pass False if the request changes the accumulator. If the connection then breaks before the
                 reply arrives, the error says that the request may or may not have taken effect.
             ahead: whether to read the reply's length and content in one system call. That call may also consume data
-                that follows the reply. Do not set it if a file descriptor can follow, because it would be lost.
+                that follows the reply. A file descriptor sent after the reply would be lost, so pass False if one
+                may be sent.
 
         Raises:
             UnavailableError: the server is gone.
@@ -399,7 +400,8 @@ class Client:
             if on_progress is not None:
                 on_progress(type(reply))
         if type(reply) is m.Failure:
-            connection.give_back(reply.freed)  # These shared-memory buffers can be written again.
+            # Gradients are sent in shared-memory buffers. Reuse the buffers that the server no longer reads.
+            connection.give_back(reply.freed)
         return reply
 
     def give_up(self, connection: Connection) -> None:
@@ -420,17 +422,17 @@ class Client:
 
     def _wait(self, channel: Channel, wait: LongWait, log: Callable[[LongWait], None]) -> None:
         """Wait for data. Use short waits, because a signal that arrives just before a wait does not interrupt it."""
-        heard_at = monotonic()
+        last_reply_at = monotonic()
         most = _POLL_SECONDS if _in_main_thread() else ANSWER_SECONDS
         while not channel.readable(min(most, max(wait.log_at - monotonic(), 0.0))):
             if wait.is_due():
                 log(wait)
             # Poll once more, because the delay may be ours: another thread may have held the GIL.
-            if monotonic() - heard_at > ANSWER_SECONDS and not channel.is_patient and not channel.readable(0):
+            if monotonic() - last_reply_at > ANSWER_SECONDS and not channel.is_patient and not channel.readable(0):
                 raise BrokenChannel(f"no answer for {ANSWER_SECONDS:.0f} s")
 
     def drop(self, handle: int) -> None:
-        """Tell the server to release a garbage-collected handle. This never blocks, so finalizers can use it."""
+        """Tell the server to release an unused handle. This never blocks, so finalizers can use it."""
         # Send `Release` now, because this process may never make another call. That message may be lost or late, so
         # also queue the handle. The next call then releases it again before sending its own request.
         self._dropped.append(handle)
@@ -438,7 +440,7 @@ class Client:
             self._anchor.sender(encode(m.Release((handle,))))()
 
     def _pop_dropped(self) -> list[int]:
-        """Remove and return as many garbage-collected handles as fit in one message."""
+        """Remove and return as many handles from `_dropped` as fit in one message."""
         handles: list[int] = []
         while len(handles) < m.MAX_IDS and self._dropped:  # No other thread can run between this test and the pop.
             handles.append(self._dropped.popleft())

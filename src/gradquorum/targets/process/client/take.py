@@ -1,10 +1,11 @@
 """The client side of `submit_take` and `take_async`, the non-blocking forms of `take_grad`.
 
-A *take* is one such call. It waits in its own thread for a *round*, the mean or sum of one step's gradients. The thread
-then resolves a future or passes the round to a coroutine.
+A *take* is one such call. It joins a queue in the *server*, the process that holds the accumulator. A thread in the
+client waits for the *round*, the mean or sum of one step's gradients. The thread then resolves a future or passes the
+round to a coroutine.
 
 The server keeps the round until the client sends `Acknowledge`. If the take is canceled before that, the server *rolls
-it back*: the round goes to the next take, so nothing is lost.
+the take back*: the round goes to the next take, so nothing is lost.
 """
 
 from __future__ import annotations
@@ -55,8 +56,9 @@ class ThreadedTake:
                 such as a heartbeat, that arrives before the reply.
             on_reply: receives the reply, and takes ownership of the connection.
             on_error: receives the error if the take fails.
-            on_withdrawn: is called if the take was removed from the queue.
-            is_orphan: returns whether the caller is gone. The take then leaves the queue, so as not to block others.
+            on_withdrawn: is called if `withdraw` canceled the take while it was still in the server's queue.
+            is_orphan: returns whether nobody can receive the result, for example because the event loop is closed. The
+                take then leaves the queue, so that it does not block other takes.
         """
         self._client = client
         self._queue = queue
@@ -72,7 +74,7 @@ class ThreadedTake:
         self._claims = [None]
         """A token that decides who releases the connection.
 
-        Normally the thread takes the token. If `start` fails before that happens, `start` takes the token instead.
+        Normally the thread claims the token. If `start` fails first, `start` claims the token instead.
         """
 
     def start(self) -> None:
@@ -125,7 +127,11 @@ class ThreadedTake:
             self.done.set()
 
     def _on_progress(self, kind: type) -> None:
-        """Handle a progress message. `Detached` means that the take has its round. All others are heartbeats."""
+        """Handle a progress message.
+
+        `Detached` means that the server has assigned a round to this take, so it is too late to withdraw. All other
+        messages are heartbeats.
+        """
         if kind is m.Detached:
             self._mark_answered()
         elif self._is_orphan():
@@ -181,8 +187,8 @@ class Handover(Generic[T]):
         if self._accepted:
             # Wait until the server has handled the coroutine's `Acknowledge`. The server handles requests in order, so
             # send any read-only request, here `IsClosed`, and wait for its reply.
-            # The `Acknowledge` itself asks for no reply. If it did, and this process exited without reading that reply,
-            # the server would roll the take back, although the coroutine already has the result.
+            # Do not use `Acknowledge(reply=True)` instead. The server counts the round as delivered only once that
+            # reply is read. If this process exited before reading it, the round would be delivered a second time.
             self._client.exchange(connection, to_control(self._handle, IsClosed()))
         if not self._accepted:
             raise BrokenChannel("the caller is no longer waiting for the result")
@@ -205,13 +211,13 @@ class Handover(Generic[T]):
         """
         if self.job is None:
             return False
-        if not self._decided.is_open:  # `is_open` means that the event is set.
+        if not self._decided.is_set:
             if not self._loop.is_closed():
                 return False
             if not self.job.withdraw(_SYNC_SECONDS):
-                self.refuse()
+                self.reject()
         self.job.done.wait(_SYNC_SECONDS)
-        # Return True even if the wait timed out. The caller then forgets this handover, so it delays no later call.
+        # Return True even if the wait timed out. Otherwise every later `sync` could wait for this handover again.
         return True
 
     def accept(self) -> None:
@@ -219,7 +225,7 @@ class Handover(Generic[T]):
         self._accepted = True
         self._decided.set()
 
-    def refuse(self) -> None:
+    def reject(self) -> None:
         """Reject the result, whether or not it has arrived. Runs in the coroutine."""
         self._accepted = False
         self._decided.set()

@@ -72,8 +72,8 @@ def open_remote(address: str, shared_name: str, spec: RoundSpec | None, create: 
         if type(reply) is m.Failure:
             return reply
         target = ProcessTarget(client, shared_name, reply, spec or from_spec(reply.spec))
-        # Any further request confirms that the handle arrived, so send one that does nothing. The server closes an
-        # unconfirmed handle when this connection ends.
+        # If this connection ended before another request, the server would assume that its reply was lost, and would
+        # close the new handle. So send a request that does nothing.
         connection.channel.send(encode(m.Release(())))
         return target
 
@@ -115,9 +115,10 @@ class ProcessTarget(AbstractTarget):
     # Takes. With `exact`, a take uses only `num_required` gradients, even if more have arrived. `build` converts their
     # mean or sum to the caller's result.
     #
-    # `take` acknowledges the result, and waits for the server to confirm. The next take gets the same round if:
+    # So that no round is lost, `take` acknowledges the result, and the server confirms the acknowledgment. The server
+    # gives the same round to the next take if:
     # * this process dies before it has read the confirmation, or
-    # * an exception such as Ctrl-C interrupts `take`. `give_up` then retracts any acknowledgment.
+    # * an exception such as Ctrl-C interrupts `take`. `Client.give_up` then retracts any acknowledgment.
 
     def take(self, num_required: int, timeout: float | None, exact: bool, build: Callable[[Merged], T]) -> T:
         self._check_open()
@@ -154,7 +155,8 @@ class ProcessTarget(AbstractTarget):
     def _acknowledge(self, connection: Connection) -> None:
         """Acknowledge the round. If that fails, the server may keep the round for the next take."""
         try:
-            # Only the main thread handles signals such as Ctrl-C, so other threads never need to retract.
+            # `final` promises that the acknowledgment will not be retracted. The main thread cannot promise that,
+            # because Ctrl-C may still interrupt it.
             final = threading.current_thread() is not threading.main_thread()
             self._client.exchange(connection, m.Acknowledge(reply=True, final=final))
         except UnavailableError as error:
@@ -229,10 +231,10 @@ class ProcessTarget(AbstractTarget):
             handover.accept()
             return result
         except BaseException:
-            if job.withdraw(_CANCEL_SECONDS) or job.done.is_open:
+            if job.withdraw(_CANCEL_SECONDS) or job.done.is_set:
                 self._client.handovers.discard(handover)
             else:
-                handover.refuse()
+                handover.reject()
             raise
 
     def _new_threaded_take(
@@ -248,8 +250,8 @@ class ProcessTarget(AbstractTarget):
     ) -> ThreadedTake:
         """Return a `ThreadedTake` that has not been started.
 
-        One of the three `on_` callbacks runs in its thread. `on_result` must release the connection with `check_in`.
-        `is_orphan` returns whether the caller is gone, in which case the take is canceled.
+        The take runs in a separate thread, which calls one of the three `on_` callbacks. `on_result` must release the
+        connection with `Client.check_in`. `is_orphan` returns True if the caller is gone, which cancels the take.
         """
 
         def on_reply(connection: Connection, reply: Any) -> None:
@@ -306,7 +308,8 @@ class ProcessTarget(AbstractTarget):
         return bool(self._call_for_int(m.Join(self._handle, to_worker(worker))))
 
     def leave(self, worker: int | str) -> None:
-        # If the server is in this process, a finalizer can get here from inside server code. Waiting could deadlock.
+        # If the server runs in this process, our caller may be a finalizer that interrupted the server's code. Waiting
+        # for a reply could then deadlock.
         if is_inside(self._client.path):
             background.jobs.put(functools.partial(self.leave, worker))
             return
@@ -329,7 +332,8 @@ class ProcessTarget(AbstractTarget):
         if self._client.ended:
             self._closed = True
             return 0
-        # If the server is in this process, a finalizer can get here from inside server code. Waiting could deadlock.
+        # If the server runs in this process, our caller may be a finalizer that interrupted the server's code. Waiting
+        # for a reply could then deadlock.
         if is_inside(self._client.path):
             background.jobs.put(lambda: log_discarded(self._request_close(for_all)))
             self._closed = True

@@ -1,1 +1,1 @@
-"""The wire protocol between a server and its clients."""
+"""The wire protocol between the server that hosts accumulators and its client processes."""

@@ -69,7 +69,7 @@ _followed_routes: dict[str, Route] = {}
 
 
 def follow_routes(routes: Mapping[str, Route]) -> None:
-    """Use these routes for later connections. The calling process must not outlive the process of these servers."""
+    """Use these routes for later connections. The caller must not outlive the process that runs these servers."""
     for path in _followed_routes.keys() - routes.keys():
         del _followed_routes[path]
     _followed_routes.update(routes)
@@ -97,7 +97,7 @@ at_fork(after_in_child=_after_fork)
 
 
 def is_from_signal_handler(error: BaseException) -> bool:
-    """Return whether `error` is a TimeoutError from a signal handler. One from a system call has an errno."""
+    """Return whether `error` is a TimeoutError from a signal handler. Only a system call's timeout has an errno."""
     return isinstance(error, TimeoutError) and error.errno is None
 
 
@@ -112,7 +112,7 @@ def check_key(authkey: bytes | None) -> None:
         raise InvalidArgumentError(f"authkey: expected non-empty bytes or None; got {got}")
 
 
-def know_key(path: str, key: bytes | None) -> None:
+def remember_key(path: str, key: bytes | None) -> None:
     """Remember a server's key. None forgets it, so that the key file beside the socket is used."""
     if key is None:
         _keys.pop(path, None)
@@ -247,7 +247,7 @@ def _no_server_advice(path: str) -> str:
 class Address:
     """A server's socket and key file. A lock on the key file reserves the address for the server's lifetime.
 
-    If the parent folder is missing, it is created with access for this user only. It remains after the server ends.
+    A missing parent folder is created with access for this user only. That folder remains after the server ends.
     """
 
     def __init__(self, address: str | os.PathLike[str] | None, authkey: bytes | None) -> None:
@@ -272,7 +272,7 @@ class Address:
                 if authkey is None:
                     os.write(self._lock, self.key)
                 self.listener = self._listen()
-                know_key(self.path, authkey)
+                remember_key(self.path, authkey)
             except BaseException:
                 if _is_key(self._lock):
                     _unlink(self.path + _KEY_SUFFIX)
@@ -327,7 +327,7 @@ class Address:
             os.close(lock)  # A closing server has just removed the file, so create a new one.
 
     def _check_free(self) -> None:
-        """Raise if the socket's path or the key file is in use. Accept files that this user's dead server left.
+        """Raise if the socket's path or the key file is in use. Leftovers of this user's dead servers count as free.
 
         Call this before writing anything, so that unrelated files are never overwritten.
         """
@@ -339,11 +339,11 @@ class Address:
         with contextlib.suppress(FileNotFoundError):
             if not stat.S_ISSOCK(os.lstat(self.path).st_mode):
                 raise InvalidArgumentError(f"address: {self.path} already exists and is not a socket")
-            if _is_answered(self.path):  # A server keeps running even if its key file is removed.
+            if _is_answered(self.path):  # Our lock does not rule out a live server whose key file was removed.
                 raise InvalidArgumentError(f"address: another program listens at {self.path}; pass another path")
 
     def _listen(self) -> socket.socket:
-        _unlink(self.path)  # We hold the lock, so any socket here belongs to a dead server.
+        _unlink(self.path)  # `_check_free` found no listener, so any socket here belongs to a dead server.
         listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
             listener.bind(self.path)
@@ -364,14 +364,14 @@ class Address:
 
     @property
     def is_foreign(self) -> bool:
-        """Whether this is a forked child of the process that the address belongs to."""
+        """Whether the current process is a forked child of the server's process."""
         return os.getpid() != self._pid
 
     def remove(self) -> None:
         """Remove the socket and the key file, and release the address. This is a no-op in a forked child."""
         if self.is_foreign or self._lock < 0:
             return
-        know_key(self.path, None)
+        remember_key(self.path, None)
         self._close_route()
         if self._owns_files:
             _unlink(self.path)

@@ -6,7 +6,8 @@ here for speed. Nothing is ever pickled.
 Every write uses the flags `AT_ONCE`, so it neither blocks nor triggers SIGPIPE. Python ignores that signal by default,
 but SIGPIPE would kill a program that has changed this default.
 
-Timeouts use `poll`. A timeout set on the socket would restart after each signal, and so never expire under a profiler.
+Timeouts use `poll`. A timeout set on the socket would restart after each signal, so it would never expire under a
+profiler that sends frequent signals.
 """
 
 from __future__ import annotations
@@ -92,7 +93,7 @@ class Channel:
         self._lock = new_lock()
         """Held while sending a message, which may be slow, and while closing the descriptor."""
         self._open_lock = new_lock()
-        """Held while closing the descriptor or using it in a non-blocking call. Acquired after `_lock`."""
+        """Held by `close`, `at_end` and `shut_down`, never during a slow call. `close` acquires `_lock` first."""
         self._poll: select.poll | None = None
         self._ahead = b""
         """Bytes read beyond the last message. Only the receiving thread touches them."""
@@ -166,11 +167,12 @@ class Channel:
         suspended peer may still read the data later. Only the receiving thread may call this.
         """
         until, pause = monotonic() + ANSWER_SECONDS, _FIRST_PAUSE_SECONDS
-        while has_unread(self._descriptor) and monotonic() < until:  # `poll` cannot wait for the peer to read.
+        # Check repeatedly, because `poll` has no event for "the peer has read everything".
+        while has_unread(self._descriptor) and monotonic() < until:
             if self.readable(pause) and has_unread(self._descriptor):
                 time.sleep(pause)
             pause = min(2 * pause, _LONGEST_PAUSE_SECONDS)
-        # The loop also ends if Linux drops the unread data of a closed peer. Linux sets ECONNRESET before it does so.
+        # If the peer closes without reading, Linux sets ECONNRESET and then drops the unread data, which ends the loop.
         return self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == errno.ECONNRESET
 
     def sender(self, message: bytes) -> Callable[[], Any]:
@@ -218,10 +220,10 @@ class Channel:
         return data
 
     def _wait_for_data(self) -> None:
-        """Wait for data if a timeout is set.
+        """Wait for data with `poll` if the channel has a timeout. A client's channel always has one.
 
-        Waiting inside `read` would be wrong: a process that is killed there can still consume a message. The peer's
-        `is_left_unread` would then treat the lost message as received. `poll` consumes nothing.
+        A client must not block in `os.read`. If the client is killed during a read, the read can still consume a
+        message. The server's `is_left_unread` would then treat the lost message as received.
         """
         timeout = self._timeout
         # Poll again after a timeout, because data may have arrived while a slow signal handler was running.
@@ -316,9 +318,9 @@ class Channel:
             self.forget()
 
     def forget(self) -> None:
-        """Close the descriptor without locking. In a forked child, the locks may be held forever."""
+        """Close the descriptor without locking. This is safe in a forked child, where the locks may be held forever."""
         self._descriptor = -1
-        try:  # noqa: SIM105  # Our imports may already be cleared at interpreter shutdown.
+        try:  # noqa: SIM105  # `contextlib.suppress` may be unavailable at interpreter shutdown.
             self._socket.close()
         except OSError:
             pass

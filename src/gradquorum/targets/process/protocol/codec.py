@@ -18,17 +18,17 @@ from gradquorum.core import errors
 from gradquorum.core.engine import available_engines
 from gradquorum.core.errors import GradQuorumError, InvalidArgumentError, ResourceExhaustedError, describe_memory_error
 from gradquorum.core.inputs.specs import DenseSpec, Options, RoundSpec, SparseSpec
-from gradquorum.core.inputs.staleness import from_words, to_words
+from gradquorum.core.inputs.staleness import deserialize_policy, serialize_policy
 from gradquorum.targets.codec import from_text, from_worker, to_text, to_worker
 from gradquorum.targets.process.protocol import messages as m
-from gradquorum.targets.status import RoundStatus, Status
+from gradquorum.targets.status import AccumulatorStatus, Status
 
 FROM_CLIENT = msgspec.msgpack.Decoder(
     m.Hello
     | m.Open
     | m.Close
     | m.Release
-    | m.Lend
+    | m.Allocate
     | m.Apply
     | m.Take
     | m.Cancel
@@ -46,7 +46,7 @@ FROM_CLIENT = msgspec.msgpack.Decoder(
 FROM_SERVER = msgspec.msgpack.Decoder(
     m.Welcome
     | m.Opened
-    | m.Lent
+    | m.Allocated
     | m.ApplyReply
     | m.Taken
     | m.Withdrawn
@@ -73,7 +73,7 @@ _ERRORS: dict[str, type[GradQuorumError]] = {
 
 
 def encode_request(message: Struct) -> bytes:
-    """Encode a request and validate it, because the server disconnects a client that exceeds its limits.
+    """Encode a request and check its size, because the server disconnects a client whose request is too large.
 
     Raises:
         InvalidArgumentError: the request or one of its fields is too long.
@@ -126,8 +126,8 @@ def to_spec(spec: RoundSpec) -> m.Spec:
     """Encode an accumulator's spec.
 
     Raises:
-        InvalidArgumentError: the `staleness` option, the policy for stale gradients, calls a user's function. A
-            function cannot be sent.
+        InvalidArgumentError: the policy for stale gradients (`staleness`) calls a user's function, which cannot be
+            sent.
     """
     members = tuple(
         m.MemberSpec(
@@ -140,7 +140,7 @@ def to_spec(spec: RoundSpec) -> m.Spec:
         for name, member in spec.members.items()
     )
     options = spec.options._asdict()
-    staleness = to_words(options.pop("staleness"))
+    staleness = serialize_policy(options.pop("staleness"))
     words = {name: value.name if isinstance(value, np.dtype) else value for name, value in options.items()}
     return m.Spec(to_text(spec.kind), members, words, staleness)
 
@@ -161,11 +161,13 @@ def from_spec(spec: m.Spec) -> RoundSpec:
         kind: Any = functools.partial(SparseSpec, keyed=member.sparse == "keyed") if member.sparse else DenseSpec
         reduction: Any = from_text(member.reduction_type)
         members[from_text(member.name)] = kind(from_text(member.dtype), member.shape, reduction)
-    return RoundSpec(from_text(spec.kind), members, Options(staleness=from_words(spec.staleness), **spec.options))
+    return RoundSpec(
+        from_text(spec.kind), members, Options(staleness=deserialize_policy(spec.staleness), **spec.options)
+    )
 
 
 def to_json(spec: RoundSpec) -> str | None:
-    """Encode a spec for a checkpoint. Return None if its `staleness` option calls a user's function."""
+    """Encode a spec for a checkpoint. Return None if the policy for stale gradients calls a user's function."""
     try:
         return msgspec.json.encode(to_spec(spec)).decode()
     except InvalidArgumentError:
@@ -194,21 +196,25 @@ def from_json(text: str) -> RoundSpec:
 
 
 def to_overviews(status: Status) -> m.Overviews:
-    """Encode the status of a server."""
-    rounds = []
-    for name, (overview, recording, num_failed_saves, save_error) in status.rounds.items():
+    """Encode a server's status. The status contains an overview of each running accumulator."""
+    accumulators = []
+    for name, (overview, recording, num_failed_saves, save_error) in status.accumulators.items():
         workers, missing = tuple(map(to_worker, overview.workers)), tuple(map(to_worker, overview.missing))
         overview, error = overview._replace(workers=(), missing=()), None if save_error is None else to_text(save_error)
-        rounds.append(m.RoundOverview(to_text(name), overview, workers, missing, recording, num_failed_saves, error))
-    return m.Overviews(tuple(rounds), {to_text(name): to_text(why) for name, why in status.unavailable.items()})
+        accumulators.append(
+            m.AccumulatorOverview(to_text(name), overview, workers, missing, recording, num_failed_saves, error)
+        )
+    return m.Overviews(tuple(accumulators), {to_text(name): to_text(why) for name, why in status.unavailable.items()})
 
 
 def from_overviews(reply: m.Overviews) -> Status:
     """Decode the result of `to_overviews`."""
-    rounds = {}
-    for one in reply.rounds:
+    accumulators = {}
+    for one in reply.accumulators:
         workers, missing = tuple(map(from_worker, one.workers)), tuple(map(from_worker, one.missing))
         overview = one.overview._replace(workers=workers, missing=missing)
         error = None if one.save_error is None else from_text(one.save_error)
-        rounds[from_text(one.shared_name)] = RoundStatus(overview, one.recording, one.num_failed_saves, error)
-    return Status(rounds, {from_text(name): from_text(why) for name, why in reply.unavailable.items()})
+        accumulators[from_text(one.shared_name)] = AccumulatorStatus(
+            overview, one.recording, one.num_failed_saves, error
+        )
+    return Status(accumulators, {from_text(name): from_text(why) for name, why in reply.unavailable.items()})

@@ -2,7 +2,10 @@
 
 A control operation is a short, non-blocking call on an accumulator, such as reading its step. Each kind of operation is
 a class in `OPERATIONS`. A client sends the server the class's name and the field values, so a new class needs no code
-here. A worker's name may be sent as bytes, because msgpack rejects invalid Unicode and integers beyond 64 bits.
+here.
+
+A field can hold a worker's name, which is any string or integer. msgpack rejects invalid Unicode and integers beyond
+64 bits. So those integers, and all strings, are sent as bytes.
 """
 
 from __future__ import annotations

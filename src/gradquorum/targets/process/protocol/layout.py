@@ -1,15 +1,16 @@
 """Memory layout of gradients and results: aligned arrays, one after the other, in a fixed order.
 
-Client and server exchange these arrays in one buffer. An accumulator has one or more tensors, its *members*. A gradient
-consists of the ids and values of each sparse member, and the values of each dense member. A *result* is what
-`take_grad` returns. In a result, a sparse member also has *counts*: the number of gradients that touched each row.
+A server process hosts the accumulator, and exchanges these arrays with a client process in one buffer. An accumulator
+has one or more tensors, its *members*. A gradient consists of the ids and values of each sparse member, and the values
+of each dense member. A *result* is what `take_grad` returns. In a result, a sparse member also has *counts*: the number
+of gradients that touched each row.
 
 The message that goes with the buffer has one `Part` per member, which gives only the member's size. Client and server
-each compute the offsets from the parts. The layout of a sparse member must match `AbstractSparseReducer.pack`, which
-also writes gradients into such buffers.
+each compute the offsets from the parts. `AbstractSparseReducer.pack` in `core/engine/interface.py` also writes sparse
+gradients into such buffers, and must use the same layout.
 
 If a sparse member's rows or a dense member's array have the wrong shape, the client sends no arrays for that member.
-The client puts the error message in `Part.late_error`, and the server raises the error.
+The client puts the error message in `Part.shape_error`, and the server raises the error. `shape_error_of` explains why.
 """
 
 from __future__ import annotations
@@ -29,8 +30,11 @@ from gradquorum.targets.codec import from_text, to_text
 from gradquorum.targets.process.protocol.memory import make_memory
 from gradquorum.targets.process.protocol.messages import Part
 
-LEND_FROM_BYTES = 1 << 17
-"""The minimum size at which the server uses a gradient in place. It copies smaller ones, to free their buffer."""
+MIN_ZERO_COPY_BYTES = 1 << 17
+"""The minimum size of a gradient that the server accumulates zero-copy, directly from the buffer.
+
+The server copies a smaller gradient, so that the buffer can be reused.
+"""
 _INT64 = np.dtype(np.int64)
 
 Spec = SparseSpec | DenseSpec
@@ -50,7 +54,7 @@ def arrays_of(
         rows, shape = part.num_rows, part.shape
         if isinstance(spec, SparseSpec) is (rows is None):
             raise ValueError("a part and its member are not both sparse or both dense")
-        if shape is None or part.late_error is not None:  # An omitted or invalid member has no arrays.
+        if shape is None or part.shape_error is not None:  # An omitted or invalid member has no arrays.
             continue
         layouts: tuple[tuple[tuple[int, ...], Any], ...]
         if rows is None:
@@ -61,7 +65,7 @@ def arrays_of(
             layouts = (((rows,), _INT64), ((rows, *shape), spec.dtype))
         for array_shape, dtype in layouts:
             start = aligned(end)
-            end = start + math.prod(array_shape) * dtype.itemsize  # Python's integers do not overflow.
+            end = start + math.prod(array_shape) * dtype.itemsize  # Unlike `np.prod`, this cannot overflow.
             if end > room:
                 raise ValueError("the arrays do not fit into their memory")
             arrays.append(np.ndarray(array_shape, dtype, memory, start))
@@ -116,9 +120,9 @@ def gradient_parts(
     parts: list[Part] = []
     arrays: list[NDArray[Any]] = []
     for gradient in gradients:
-        row_shape, late = gradient.row_shape, gradient.late_error
-        there = row_shape is not None and late is None
-        words = None if late is None else to_text(late)
+        row_shape, shape_error = gradient.row_shape, gradient.shape_error
+        there = row_shape is not None and shape_error is None
+        words = None if shape_error is None else to_text(shape_error)
         if isinstance(gradient, CheckedSparse):
             parts.append(Part(len(gradient.indices), row_shape, words))
             if there:
@@ -130,27 +134,29 @@ def gradient_parts(
     return tuple(parts), arrays, num_bytes_of(arrays)
 
 
-def is_lent(specs: Sequence[Spec], parts: Sequence[Part]) -> bool:
+def is_zero_copy(specs: Sequence[Spec], parts: Sequence[Part]) -> bool:
     """Return whether a gradient is large enough for the server to accumulate it zero-copy."""
-    return num_gradient_bytes(specs, parts) >= LEND_FROM_BYTES
+    return num_gradient_bytes(specs, parts) >= MIN_ZERO_COPY_BYTES
 
 
 def num_gradient_bytes(specs: Sequence[Spec], parts: Sequence[Part], *, ids: bool = True) -> int:
-    """Return a gradient's size in bytes as the accumulator counts it: the values and, if `ids`, the indices."""
+    """Return a gradient's size in bytes, without padding. The ids count only if `ids` is true."""
     num_bytes, id_bytes = 0, _INT64.itemsize if ids else 0
     for spec, part in zip(specs, parts, strict=True):
-        if part.shape is not None and part.late_error is None:
-            row_bytes = math.prod(part.shape) * spec.dtype.itemsize  # Python's integers do not overflow.
+        if part.shape is not None and part.shape_error is None:
+            row_bytes = math.prod(part.shape) * spec.dtype.itemsize  # Unlike `np.prod`, this cannot overflow.
             num_bytes += row_bytes if part.num_rows is None else part.num_rows * (id_bytes + row_bytes)
     return num_bytes
 
 
-def late_error_of(part: Part) -> str | None:
+def shape_error_of(part: Part) -> str | None:
     """Return the message of the shape error that the client left for the server to raise, or None.
 
-    To match TensorFlow, we must first check the row shape against earlier gradients. Only the server can do that.
+    A shape can conflict with both the accumulator's declared shape and the shape of earlier gradients. Like TensorFlow,
+    we then report the conflict with the earlier gradients. Only the server knows those gradients, so the client cannot
+    tell which error to raise.
     """
-    return None if part.late_error is None else from_text(part.late_error)
+    return None if part.shape_error is None else from_text(part.shape_error)
 
 
 # Results

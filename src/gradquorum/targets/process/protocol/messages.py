@@ -16,9 +16,9 @@ In this table, a "descriptor" is the file descriptor of shared memory. These are
     2 Open              33 Opened
     3 Close             38 Result: the number of gradients discarded
     4 Release           none
-    5 Lend              34 Lent, and a descriptor
+    5 Allocate          34 Allocated, and a descriptor
     6 Apply             35 ApplyReply, or 47 Reclaimed
-    7 Take              if asked for, 43 Queued and 42 Detached; then 36 Taken or 37 Withdrawn
+    7 Take              36 Taken or 37 Withdrawn; with `announce`, 43 Queued and 42 Detached can come first
     8 Cancel            none; the canceled take is answered instead
     9 Acknowledge       Result, if asked for
     10 Retract          none
@@ -87,8 +87,8 @@ class Part(_Message):
     """The number of rows, or None for a dense member."""
     shape: Sizes | None
     """The shape of a row or of a dense array, or None if the member is omitted."""
-    late_error: Text | None = None
-    """A validation error that the client found. The server raises it, unless it first finds a wrong row shape."""
+    shape_error: Text | None = None
+    """The error message if the client found that this member has the wrong shape. The server raises the error."""
 
 
 Parts = Annotated[tuple[Part, ...], Meta(max_length=MAX_MEMBERS)]
@@ -101,7 +101,8 @@ class MemberSpec(_Message):
     sparse: bool | Literal["keyed"]
     """Whether the tensor is sparse, or "keyed" for a keyed (hash) table.
 
-    Checkpoints store this struct. Older releases would ignore a separate `keyed` field, and misread the checkpoint.
+    There is no separate `keyed` field, because checkpoints store this struct. Older releases would ignore the unknown
+    field, and misread the checkpoint.
     """
     dtype: Annotated[bytes, Meta(max_length=32)]
     shape: Annotated[tuple[Size | None, ...], Meta(max_length=64)]
@@ -131,7 +132,7 @@ class Hello(_Message, tag=1):
 
 
 class Open(_Message, tag=2):
-    """Create an accumulator, or attach to the existing one with the same shared name."""
+    """Create an accumulator, or attach to the existing one that is named `shared_name`."""
 
     shared_name: Text
     spec: Spec | None
@@ -153,7 +154,7 @@ class Release(_Message, tag=4):
     handles: Ids
 
 
-class Lend(_Message, tag=5):
+class Allocate(_Message, tag=5):
     """Ask for a block of shared memory to write a gradient to."""
 
     handle: Size
@@ -164,7 +165,10 @@ class Lend(_Message, tag=5):
     local_step: Int64 | None = None
     worker: Text | None = None
     sequence: Size | None = None
-    """The last three fields are as in `apply_grad`. With them, a stale or resent gradient need not wait for memory."""
+    """The last three fields are as in `apply_grad`.
+
+    They let the server recognize a stale or resent gradient early, so that the client need not wait for free memory.
+    """
 
 
 class Apply(_Message, tag=6):
@@ -186,7 +190,7 @@ class Take(_Message, tag=7):
 
     handle: Size
     number: Size
-    """The sequence number of the take on this connection."""
+    """A counter that identifies the take on this connection."""
     num_required: Int64
     timeout: Seconds
     exact: bool
@@ -202,7 +206,11 @@ class Acknowledge(_Message, tag=9):
     """Confirm that the result has arrived, so that the server does not give the round to another take."""
 
     reply: bool
-    """Whether the server sends a `Result`. If the client dies before reading that, the next take gets the round."""
+    """Whether to reply with a `Result`.
+
+    If set, the round counts as delivered only once the client has read the reply. If the client dies first, the next
+    take gets the round.
+    """
     final: bool
     """Whether the client guarantees that no `Retract` will follow."""
 
@@ -211,7 +219,7 @@ class Retract(_Message, tag=10):
     """Undo an `Acknowledge`, because the result never reached the caller. There is no reply."""
 
     number: Size
-    """The sequence number of the take. A `Retract` for any take but the latest is ignored."""
+    """The `number` of the `Take`. A `Retract` for any take but the latest is ignored."""
 
 
 class Control(_Message, tag=11):
@@ -288,8 +296,8 @@ class Opened(_Message, tag=33):
     """The number of workers that have joined and not left."""
 
 
-class Lent(_Message, tag=34):
-    """The reply to `Lend`: a new block, whose descriptor follows. `freed` and `reclaimed` are as in `ApplyReply`."""
+class Allocated(_Message, tag=34):
+    """The reply to `Allocate`: a new block, whose descriptor follows. For the other fields, see `ApplyReply`."""
 
     block: Size
     num_bytes: Size
@@ -374,21 +382,23 @@ class State(_Message, tag=46):
 
 
 class Reclaimed(_Message, tag=47):
-    """The request had no effect, because the server had released its block. The client retries with a new block."""
+    """The request was ignored, because it named a block that the server had released. Retry with a new block."""
 
     reclaimed: Ids
     """Blocks whose memory the server has released. The client must unmap them."""
 
 
-class RoundOverview(_Message):
-    """One accumulator's monitoring snapshot. The worker names in `overview` are moved to `workers` and `missing`."""
+class AccumulatorOverview(_Message):
+    """One accumulator's monitoring snapshot."""
 
     shared_name: Text
     overview: Overview
+    """The overview's own `workers` and `missing` are empty. The next two fields hold their values, encoded as bytes."""
     workers: tuple[Text, ...]
     missing: tuple[Text, ...]
     """The live workers that have no gradient in the current round."""
     recording: Recording
+    """The counters and timestamps from which statistics are computed."""
     num_failed_saves: Size
     save_error: bytes | None
 
@@ -396,7 +406,7 @@ class RoundOverview(_Message):
 class Overviews(_Message, tag=48):
     """Monitoring snapshots of all accumulators."""
 
-    rounds: tuple[RoundOverview, ...]
+    accumulators: tuple[AccumulatorOverview, ...]
     unavailable: dict[Text, bytes]
     """The accumulators that could not be restored from their checkpoints, with the reason."""
 

@@ -1,9 +1,9 @@
 """A deadlock guard for a process that runs an accumulator server and is also a client of that server.
 
-A finalizer or a signal handler can interrupt server code, either in a server thread or in any thread that is calling
-one of the server's accumulators. If the handler then calls the server over the socket, a second thread has to answer.
-The second thread may need a lock that the interrupted thread holds, so both would wait forever. Clients therefore use
-this module to detect that case before each call.
+Server code runs in the server's threads, and in any thread that calls one of the server's accumulators directly,
+without the socket. A finalizer or a signal handler can interrupt that code. If the handler then calls the server over
+the socket, a second thread has to answer. The second thread may need a lock that the interrupted thread holds, so both
+would wait forever. Clients therefore use this module to detect that case before each call.
 """
 
 from __future__ import annotations
@@ -57,7 +57,8 @@ def check_outside(path: str) -> None:
 def log_discarded(count: int) -> None:
     """Log how many gradients an accumulator's `close` discarded.
 
-    A `close` that would deadlock runs in a background thread instead, so it cannot return the count to its caller.
+    `close` normally returns this count. When `close` might deadlock, it leaves its work to a background thread. That
+    thread cannot return the count to the caller, so it calls this function.
     """
     if count:
         _logger.warning("%d gradients were discarded: a signal handler or finalizer closed their accumulator", count)

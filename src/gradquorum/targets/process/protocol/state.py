@@ -80,7 +80,9 @@ def unpack(memory: NDArray[np.uint8], table_bytes: int) -> dict[str, NDArray[Any
 
 
 def pack(state: Mapping[str, NDArray[Any]]) -> tuple[m.State, int]:
-    """Write a state to shared memory. Return the reply message with its sizes, and the memory's file descriptor.
+    """Write a state to shared memory. Return the server's reply message and the memory's file descriptor.
+
+    The message holds the total size and the table's size, in bytes.
 
     Raises:
         ResourceExhaustedError: there is no shared memory.

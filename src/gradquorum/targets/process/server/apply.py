@@ -1,6 +1,6 @@
 """Server side of `apply_grad`: allocates shared memory for a gradient, then validates and accumulates the gradient.
 
-A client sends `Lend` to get a *block*, a buffer of shared memory. It writes its gradient there, and sends `Apply`.
+A client sends `Allocate` to get a *block*, a buffer of shared memory. It writes its gradient there, and sends `Apply`.
 When the server is done with a block, a reply reports the block as *freed*, which means that the client may reuse it. If
 memory is short, the block is instead *reclaimed*: its memory is returned to the system.
 
@@ -20,7 +20,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradquorum.core.dtypes import round_weight
-from gradquorum.core.host.host import RoundHost
+from gradquorum.core.host.host import AccumulatorHost
 from gradquorum.core.inputs.specs import MAX_DIMS, SparseSpec
 from gradquorum.core.inputs.validation import (
     CheckedDense,
@@ -37,32 +37,32 @@ from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.targets.codec import pack_receipt
 from gradquorum.targets.process.protocol import messages as m
 from gradquorum.targets.process.protocol.layout import (
-    LEND_FROM_BYTES,
+    MIN_ZERO_COPY_BYTES,
     arrays_of,
-    is_lent,
-    late_error_of,
+    is_zero_copy,
     num_gradient_bytes,
+    shape_error_of,
 )
 from gradquorum.targets.process.server.context import ServerContext
 from gradquorum.targets.process.server.peer import Peer
-from gradquorum.targets.process.server.registry import HostedRound
+from gradquorum.targets.process.server.registry import HostedAccumulator
 from gradquorum.targets.process.server.waits import wait_while_connected
 
 
-def handle_lend(server: ServerContext, peer: Peer, message: m.Lend) -> tuple[m.Lent, int]:
-    """Allocate a block once it fits within the server's memory limit. Return the reply and the block's descriptor."""
+def handle_allocate(server: ServerContext, peer: Peer, message: m.Allocate) -> tuple[m.Allocated, int]:
+    """Allocate a block once it fits within the server's memory limit. Return the reply and a file descriptor."""
     hosted, handle = peer.session.get(message.handle)
     peer.buffers.drop(message.spare)
     m.check(message.num_bytes > 0, "expected a block of at least one byte")
     # A small gradient is copied, so it briefly needs twice its size.
-    needed = message.num_bytes if message.num_bytes >= LEND_FROM_BYTES else 2 * message.num_bytes
+    needed = message.num_bytes if message.num_bytes >= MIN_ZERO_COPY_BYTES else 2 * message.num_bytes
     deadline = Deadline(message.timeout)
     worker = None if message.worker is None else hosted.read_worker(message.worker)
     options = ApplyOptions(message.local_step, worker, message.sequence)
     server.budget.wait(peer, hosted, handle, needed, deadline, options)
     mapping, descriptor = server.budget.memory.make(message.num_bytes)
     peer.deadline = deadline
-    return m.Lent(
+    return m.Allocated(
         peer.buffers.add(mapping), message.num_bytes, peer.buffers.freed(), peer.buffers.reclaimed()
     ), descriptor
 
@@ -98,18 +98,19 @@ def _apply(server: ServerContext, peer: Peer, message: m.Apply) -> ApplyReceipt 
     for dtype in hosted.weight_dtypes:
         rounded = round_weight(message.weight, dtype)
         m.check(message.weight == 0 or (math.isfinite(rounded) and rounded > 0), "expected a finite weight, 0 or more")
-    if message.weight == 0:  # Rows would be divided by a total weight of 0.
+    if message.weight == 0:  # In a weighted mean, this gradient's rows could be divided by a total weight of 0.
         for spec, part in zip(hosted.members, message.parts, strict=False):
-            is_empty = part.shape is None or part.num_rows == 0 or part.late_error is not None
+            is_empty = part.shape is None or part.num_rows == 0 or part.shape_error is not None
             m.check(is_empty or spec.reduction_type != "MEAN_BY_WEIGHT", "expected no values with a weight of 0")
-    lend = False  # Whether the accumulator may use the values in place. Only large gradients qualify.
-    if message.block is not None and len(memory) >= LEND_FROM_BYTES and peer.buffers.admit_loan():
-        lend = is_lent(hosted.members, message.parts)
-        # Record the bytes used in place, so that the memory limit does not count them twice. The ids are always copied.
-        # If the accumulator copies the values after all, the record ends when `memory` is garbage-collected.
-        if lend:
-            peer.buffers.mark_lent(message.block, num_gradient_bytes(hosted.members, message.parts, ids=False))
-    options = ApplyOptions(message.local_step, worker, message.sequence, message.weight, lend, message.timeout)
+    zero_copy = False  # Whether the accumulator may use the values in place. Only large gradients qualify.
+    if message.block is not None and len(memory) >= MIN_ZERO_COPY_BYTES and peer.buffers.admit_zero_copy():
+        zero_copy = is_zero_copy(hosted.members, message.parts)
+        # Values used in place would count against the memory limit twice: as shared memory and as a gradient. Mark them
+        # so that they count once. The ids are always copied, so they are not marked. If the accumulator copies the
+        # values after all, `memory` is deleted when this function returns, and that removes the mark.
+        if zero_copy:
+            peer.buffers.mark_zero_copy(message.block, num_gradient_bytes(hosted.members, message.parts, ids=False))
+    options = ApplyOptions(message.local_step, worker, message.sequence, message.weight, zero_copy, message.timeout)
     if (
         hosted.is_plain
         and (message.block is not None or server.budget.max_bytes is None)
@@ -118,7 +119,7 @@ def _apply(server: ServerContext, peer: Peer, message: m.Apply) -> ApplyReceipt 
     ):
         # Fast path: there is nothing to wait for, so validate and apply in one call.
         part = message.parts[0]
-        is_sound = part.shape is not None and len(part.shape) < MAX_DIMS and part.late_error is None
+        is_sound = part.shape is not None and len(part.shape) < MAX_DIMS and part.shape_error is None
         if is_sound and part.num_rows is not None:
             plain: ApplyReceipt | None = hosted.host.apply_plain(handle, memory, part.num_rows, options, part.shape)
             if plain is not None:
@@ -130,7 +131,7 @@ def _apply(server: ServerContext, peer: Peer, message: m.Apply) -> ApplyReceipt 
         server.budget.wait(peer, hosted, handle, memory.nbytes, deadline, options)
     if worker is not None:
         peer.session.join(hosted, worker)
-    host: RoundHost = hosted.host
+    host: AccumulatorHost = hosted.host
     if hosted.spec.options.on_full != "block":
         return host.apply(handle, gradients, options)
     return wait_while_connected(peer.channel, deadline, lambda part: host.apply(handle, gradients, options, part))
@@ -140,29 +141,33 @@ def _read(server: ServerContext, peer: Peer, block: int) -> NDArray[np.uint8] | 
     """Return a block's memory, or None if the block was reclaimed, for example to stay within the memory limit."""
     budget = server.budget
     if budget.max_bytes is not None and not budget.has(peer.buffers.kept_bytes(block)):
-        # The client is reusing this block, and there is no room to copy the gradient out of it. Reclaim all blocks that
-        # the client keeps for reuse, including this one. For a new block, `handle_lend` has already checked for room.
+        # The client is reusing this block, so it skipped the memory check in `handle_allocate`. There is no room to
+        # copy the gradient out of the block. Reclaim all of the client's reusable blocks, including this one.
         peer.buffers.recall()
     return peer.buffers.read(block)
 
 
-def _gradients(hosted: HostedRound, views: list[Any], parts: tuple[m.Part, ...]) -> list[CheckedSparse | CheckedDense]:
+def _gradients(
+    hosted: HostedAccumulator, views: list[Any], parts: tuple[m.Part, ...]
+) -> list[CheckedSparse | CheckedDense]:
     """Return the gradient of each member, validated as `apply_grad` does within one process."""
     arrays = iter(views)
     gradients: list[CheckedSparse | CheckedDense] = []
     gradient: CheckedSparse | CheckedDense
     for name, spec, part in zip(hosted.names, hosted.members, parts, strict=True):
         where = f"{name}: " if name else ""
-        late = late_error_of(part)  # An error that the client found, and left for the server to raise.
+        # The client found this error but did not raise it. As in TensorFlow's accumulator, a mismatch
+        # with the shape of earlier gradients must be reported first, and only the server knows those gradients.
+        shape_error = shape_error_of(part)
         if isinstance(spec, SparseSpec):
-            if part.shape is None or late is not None:
-                gradient = empty_sparse(spec)._replace(row_shape=part.shape, late_error=late)
+            if part.shape is None or shape_error is not None:
+                gradient = empty_sparse(spec)._replace(row_shape=part.shape, shape_error=shape_error)
             else:
                 gradient = _sparse(spec, where, next(arrays), next(arrays))
         elif part.shape is None:
             gradient = CheckedDense(None)
-        elif late is not None:
-            gradient = CheckedDense(np.broadcast_to(spec.dtype.type(0), part.shape), False, late)
+        elif shape_error is not None:
+            gradient = CheckedDense(np.broadcast_to(spec.dtype.type(0), part.shape), False, shape_error)
         else:
             gradient = check_dense(spec, where, next(arrays))
         gradients.append(gradient)

@@ -1,16 +1,17 @@
 """The server-wide memory limit, `max_bytes`.
 
 An *apply* is a client's `apply_grad` call, and a *take* is a `take_grad` call. When the limit is reached, an apply
-waits until a take frees memory, or raises if no take can. The apply gets its shared memory buffer only after the wait,
-so a waiting apply holds no memory that others need.
+waits until a take frees memory. If no take can free enough, the apply raises. The apply gets its shared memory buffer
+only after the wait, so a waiting apply holds no memory that others need.
 
-A finished take is briefly *retractable*: its client can still undo it, so its gradients stay in memory.
+A finished take is briefly *retractable*: its client can still undo the take, for example if Ctrl-C keeps the result
+from reaching the caller. The take's gradients stay in memory during that time.
 """
 
 from __future__ import annotations
 
 from gradquorum.core.errors import CancelledError
-from gradquorum.core.rounds.budget import check_may_wait, why_refused
+from gradquorum.core.rounds.budget import check_may_wait, rejection_reason
 from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.clock import Deadline, monotonic
@@ -20,7 +21,7 @@ from gradquorum.targets.process.protocol.channel import BrokenChannel
 from gradquorum.targets.process.protocol.memory import SharedMemory
 from gradquorum.targets.process.server.buffers import BufferPool
 from gradquorum.targets.process.server.peer import Peer
-from gradquorum.targets.process.server.registry import HostedRound, RoundRegistry
+from gradquorum.targets.process.server.registry import AccumulatorRegistry, HostedAccumulator
 
 _POLL_SECONDS = 0.05
 _RETRACTABLE_POLL_SECONDS = 0.01
@@ -33,26 +34,28 @@ class MemoryBudget:
     Guarded by ``_peers_lock``: ``_orphaned`` and ``peers``. ``peers`` is immutable, so reading it needs no lock.
     Guarded by ``_poll_lock``: ``_known_full``.
 
-    Each blocked apply polls for free memory under ``_poll_lock``. An apply that finds room leaves ``waiting`` before it
-    releases the lock. The next apply therefore sees that a gradient is about to arrive. That gradient may let a take
-    finish, so the next apply keeps waiting and does not raise.
+    Each blocked apply polls for free memory under ``_poll_lock``. If another gradient is about to arrive, the apply
+    keeps waiting instead of raising, because that gradient may let a take finish and free memory.
     """
 
-    def __init__(self, rounds: RoundRegistry, max_bytes: int | None, server_ended: SignalSafeEvent) -> None:
+    def __init__(self, registry: AccumulatorRegistry, max_bytes: int | None, server_ended: SignalSafeEvent) -> None:
         self.max_bytes = max_bytes
         self.memory = SharedMemory()
         self.peers: frozenset[Peer] = frozenset()
         """The open connections."""
         self.waiting: dict[Peer, int] = {}
         """The bytes that each blocked apply needs. Setting or popping an entry needs no lock."""
-        self._rounds = rounds
+        self._registry = registry
         self._server_ended = server_ended
         self._peers_lock = new_rlock()
         self._orphaned: list[BufferPool] = []
         """The buffer pools of closed connections whose gradients are still in an accumulator."""
         self._poll_lock = new_lock()
         self._known_full = 0.0, 0
-        """The last failed poll, as `(expiry, bytes)`. Until expiry, a blocked apply at least as large does not poll."""
+        """The result of the last failed poll, as `(expiry, size)`.
+
+        Until `expiry`, blocked applies that need at least `size` bytes skip their polls.
+        """
 
     # Accounting
 
@@ -65,19 +68,19 @@ class MemoryBudget:
         """Remove a closed connection. Its buffers are still counted while accumulators hold them."""
         with self._peers_lock:
             self.peers -= {peer}
-            self._orphaned = [pool for pool in (*self._orphaned, peer.buffers) if pool.lent_bytes]
+            self._orphaned = [pool for pool in (*self._orphaned, peer.buffers) if pool.zero_copy_bytes]
 
     @property
     def held_bytes(self) -> int:
         """The bytes of shared memory, plus the bytes of gradients that accumulators hold outside shared memory."""
         gradients = sum(peer.take.retractable_bytes for peer in self.peers)
-        gradients += sum(hosted.round.held_bytes for hosted in self._rounds.all())
+        gradients += sum(hosted.state.held_bytes for hosted in self._registry.all())
         with self._peers_lock:
             pools = [*(peer.buffers for peer in self.peers), *self._orphaned]
-        # `lent` counts the gradient bytes that are in shared memory, so that they are not counted twice. Read it last,
-        # so that it includes a gradient that arrives meanwhile.
-        lent = sum(pool.lent_bytes for pool in pools)
-        return self.memory.num_bytes + max(gradients - lent, 0)
+        # Subtract the gradients that are in shared memory, so that they are not counted twice. Read `shared` after
+        # `gradients`, or a gradient that arrives between the two reads would be added but not subtracted.
+        shared = sum(pool.zero_copy_bytes for pool in pools)
+        return self.memory.num_bytes + max(gradients - shared, 0)
 
     @property
     def retractable_since(self) -> float:
@@ -101,23 +104,31 @@ class MemoryBudget:
     # Backpressure
 
     def wait(
-        self, peer: Peer, hosted: HostedRound, handle: Handle, num_bytes: int, deadline: Deadline, options: ApplyOptions
+        self,
+        peer: Peer,
+        hosted: HostedAccumulator,
+        handle: Handle,
+        num_bytes: int,
+        deadline: Deadline,
+        options: ApplyOptions,
     ) -> None:
-        """Wait until `num_bytes` more bytes fit, or until the accumulator `hosted` would drop the gradient anyway.
+        """Wait until `num_bytes` more bytes fit, or until the gradient would be dropped anyway, for example as stale.
+
+        `hosted` is the accumulator. Its option `on_full` says whether applies "block" or "raise" at the limit.
 
         Raises:
-            ResourceExhaustedError: the bytes do not fit, and `on_full` is not "block" or no take can free enough.
+            ResourceExhaustedError: the bytes do not fit and `on_full` is "raise", or no take can free enough memory.
             DeadlineExceededError: the deadline has passed.
             CancelledError: the client's accumulator object (`handle`) was closed during the wait.
             BrokenChannel: the client has disconnected.
         """
         if self.has(num_bytes):
             return
-        # A retractable take frees its memory soon. So even a non-blocking apply waits for the takes that finished
-        # before it arrived, but not for later takes.
+        # A retractable take frees its memory soon, so even an apply with on_full="raise" waits for that memory. To keep
+        # the wait short, such an apply ignores the takes that finish after `cutoff`.
         cutoff = float("inf") if hosted.spec.options.on_full == "block" else monotonic()
         try:
-            while not hosted.round.drops(options.local_step, options.worker, options.sequence):
+            while not hosted.state.drops(options.local_step, options.worker, options.sequence):
                 seconds = self._poll(peer, hosted, num_bytes, deadline, cutoff)
                 if seconds is None:
                     return
@@ -129,7 +140,9 @@ class MemoryBudget:
         finally:
             self.waiting.pop(peer, None)
 
-    def _poll(self, peer: Peer, hosted: HostedRound, num_bytes: int, deadline: Deadline, cutoff: float) -> float | None:
+    def _poll(
+        self, peer: Peer, hosted: HostedAccumulator, num_bytes: int, deadline: Deadline, cutoff: float
+    ) -> float | None:
         """Return None if the bytes fit, or else the seconds until the next poll. Raise as `wait` does."""
         limit = self.max_bytes
         assert limit is not None
@@ -139,7 +152,7 @@ class MemoryBudget:
                 return deadline.left(_POLL_SECONDS)
             self._known_full = 0.0, 0
             self.waiting[peer] = num_bytes
-            versions = self._rounds.versions
+            versions = self._registry.versions
             # Read `retractable_since` before `held_bytes`. In the other order, a take could free its memory between the
             # two reads. We would then count that memory as held, but would not expect it to be freed.
             frees_soon = num_bytes <= limit and not deadline.passed and self.retractable_since < cutoff
@@ -147,19 +160,21 @@ class MemoryBudget:
                 free()
                 held = self.held_bytes
                 if held + num_bytes <= limit:
+                    # Delete the entry before releasing the lock. Otherwise another apply could conclude that our
+                    # gradient is still blocked, and raise instead of waiting for it.
                     del self.waiting[peer]
                     return None
             if frees_soon:
                 self._known_full = monotonic() + _RETRACTABLE_POLL_SECONDS, num_bytes
                 return _RETRACTABLE_POLL_SECONDS
-            why = why_refused(num_bytes, limit, block=hosted.spec.options.on_full == "block")
+            why = rejection_reason(num_bytes, limit, block=hosted.spec.options.on_full == "block")
             if why is None and not self._expects_gradients(limit - held):
-                stuck = {other: other.round.why_stuck() for other in self._rounds.all() if other.round.held_bytes}
-                if versions != self._rounds.versions or held > self.held_bytes:
+                stuck = {other: other.state.why_stuck() for other in self._registry.all() if other.state.held_bytes}
+                if versions != self._registry.versions or held > self.held_bytes:
                     return 0.0  # The state changed between the reads, so poll again.
                 if stuck and None not in stuck.values():
                     reason = stuck.get(hosted) or next(iter(stuck.values()))
-                    why = why_refused(num_bytes, limit, block=True, stuck=reason)
+                    why = rejection_reason(num_bytes, limit, block=True, stuck=reason)
             if why is None:
                 self._known_full = monotonic() + _POLL_SECONDS, num_bytes
         usage = f"the server holds {held} of max_bytes={limit} bytes"
@@ -167,6 +182,6 @@ class MemoryBudget:
         return deadline.left(_POLL_SECONDS)
 
     def _expects_gradients(self, free_bytes: int) -> bool:
-        """Return whether a gradient is about to arrive. Ignore applies that wait for more than `free_bytes`."""
+        """Return whether a gradient is about to arrive. Ignore blocked applies that need more than `free_bytes`."""
         waiting = self.waiting.copy()
         return any(peer.is_applying and waiting.get(peer, free_bytes) <= free_bytes for peer in self.peers)

@@ -1,7 +1,8 @@
 """The server's pool of *blocks* for one connection: numbered buffers of shared memory that the client writes to.
 
-The server is the process that holds the accumulators. It copies the gradient out of a *small* block, one below
-`LEND_FROM_BYTES`. A larger block can instead be *lent*: an accumulator then uses the gradient in place.
+The server is the process that holds the accumulators. The client sends a gradient by writing it to a block. If the
+block is *small* (below `MIN_ZERO_COPY_BYTES`), the server copies the gradient out. A large block can instead be
+*zero-copy*: an accumulator uses the gradient in place.
 
 When the server is done with a block, a reply reports the block as either *freed* or *reclaimed*. The client may write
 to a freed block again. A reclaimed block's memory has been returned to the system.
@@ -19,11 +20,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradquorum.core.system.locks import new_rlock
-from gradquorum.targets.process.protocol.layout import LEND_FROM_BYTES
+from gradquorum.targets.process.protocol.layout import MIN_ZERO_COPY_BYTES
 from gradquorum.targets.process.protocol.memory import as_bytes
 
-_INITIAL_LENT_BLOCKS, _MAX_LENT_BLOCKS = 4, 8
-"""The limit on a connection's lent blocks starts at the first number, and can grow to the second. See `admit_loan`."""
+_INITIAL_ZERO_COPY_BLOCKS, _MAX_ZERO_COPY_BLOCKS = 4, 8
+"""The initial and the largest limit on a connection's zero-copy blocks. See `admit_zero_copy`."""
 _COPIES_PER_BLOCK = 16
 """Allocating a block takes about as long as copying its gradient this many times."""
 
@@ -31,19 +32,20 @@ _COPIES_PER_BLOCK = 16
 class _Reader(weakref.ref[Any]):
     """A block's *reader*: a weak reference to the array through which the block is read."""
 
-    __slots__ = ("lent_bytes", "number")
+    __slots__ = ("number", "zero_copy_bytes")
     number: int
-    lent_bytes: int
-    """The number of the block's bytes that an accumulator uses in place."""
+    zero_copy_bytes: int
+    """How many bytes of the block an accumulator uses in place."""
 
 
 class BufferPool:
     """The blocks of one connection.
 
-    One thread serves the connection. Other threads may only use `lent_bytes`, `is_awaited`, `reclaim` and `recall`.
+    One thread serves the connection. Other threads may only use `zero_copy_bytes`, `is_awaited`, `reclaim` and
+    `recall`.
 
     Guarded by ``_lock``: everything except ``_dead``, ``_copied`` and ``_num_copied``. Only the connection's thread
-    changes the last two.
+    changes ``_copied`` and ``_num_copied``.
     """
 
     def __init__(self) -> None:
@@ -61,7 +63,7 @@ class BufferPool:
         self._copied: tuple[int, ...] = ()
         """The small block from which a gradient is being copied. It is reusable once the request is answered."""
         self._num_copied = 0
-        """The number of gradients that were copied because too many blocks were lent."""
+        """The number of gradients that were copied because too many blocks were in use."""
 
     def add(self, mapping: mmap.mmap) -> int:
         """Add a block that the client is about to write to, and return its number."""
@@ -80,13 +82,15 @@ class BufferPool:
                     self._awaited.discard(number)
 
     def kept_bytes(self, number: int) -> int:
-        """Return the size of the copy of a block's gradient, to be checked against the server's memory limit.
+        """Return how many bytes must be free under the server's memory limit before this block is read.
 
-        Only a small, reused block counts. Return 0 for a large block, and for a new one, which was checked on creation.
+        A small block that the client reuses needs its own size, because its gradient will be copied. A large block
+        needs 0, because it is normally used in place. A new block also needs 0, because the limit was checked when the
+        block was allocated.
         """
         with self._lock:
             num_bytes = 0 if number in self._awaited or number not in self._blocks else len(self._blocks[number])
-        return num_bytes if num_bytes < LEND_FROM_BYTES else 0
+        return num_bytes if num_bytes < MIN_ZERO_COPY_BYTES else 0
 
     def read(self, number: int) -> NDArray[np.uint8] | None:
         """Return a block's memory, or None if the block has been reclaimed.
@@ -102,11 +106,11 @@ class BufferPool:
             if mapping is None:
                 return None
             memory = as_bytes(mapping)
-            if len(mapping) < LEND_FROM_BYTES:
+            if len(mapping) < MIN_ZERO_COPY_BYTES:
                 self._copied = (number,)
             else:
                 reader = _Reader(memory, self._dead.append)
-                reader.number, reader.lent_bytes = number, 0
+                reader.number, reader.zero_copy_bytes = number, 0
                 self._readers[number] = reader
             self._awaited.discard(number)
             return memory
@@ -120,22 +124,24 @@ class BufferPool:
             raise ValueError("the block does not exist or is in use")
         return mapping
 
-    def admit_loan(self) -> bool:
-        """Return whether the block that was just read may be lent. Lending makes the client need an extra block.
+    def admit_zero_copy(self) -> bool:
+        """Return whether the block that was just read may be used in place.
 
-        The number of lent blocks is limited, and further gradients are copied. The limit grows by one whenever copying
-        has cost as much as allocating a block. A worker that only occasionally exceeds the limit therefore does not
-        get extra blocks, which it would rarely use.
+        While a block is used in place, the client needs another block for its next gradient. So the number of zero-copy
+        blocks is limited, and gradients beyond the limit are copied. The limit grows by one whenever those copies have
+        cost as much as allocating a block. This avoids allocating blocks for a client that rarely exceeds the limit.
         """
-        admits = self.num_in_use <= min(_INITIAL_LENT_BLOCKS + self._num_copied // _COPIES_PER_BLOCK, _MAX_LENT_BLOCKS)
+        admits = self.num_in_use <= min(
+            _INITIAL_ZERO_COPY_BLOCKS + self._num_copied // _COPIES_PER_BLOCK, _MAX_ZERO_COPY_BLOCKS
+        )
         self._num_copied += not admits
         return admits
 
-    def mark_lent(self, number: int, num_bytes: int) -> None:
+    def mark_zero_copy(self, number: int, num_bytes: int) -> None:
         """Record that an accumulator uses `num_bytes` of a block in place, while the array from `read` lives."""
         with self._lock:
             if number in self._readers:
-                self._readers[number].lent_bytes = num_bytes
+                self._readers[number].zero_copy_bytes = num_bytes
 
     def take_back(self, number: int) -> NDArray[np.uint8] | None:
         """Remove a block from the pool and return a private copy of it. Return None if it was reclaimed.
@@ -159,7 +165,7 @@ class BufferPool:
             self._reclaimed += reclaimed
 
     def end(self) -> None:
-        """Drop the blocks after the connection has closed. Blocks that accumulators hold stay alive."""
+        """Drop the blocks after the connection has closed. A block stays alive while an accumulator uses it."""
         with self._lock:
             self._blocks.clear()
             self._awaited.clear()
@@ -170,7 +176,7 @@ class BufferPool:
         return numbers + self._pop_unused() if self._dead else numbers
 
     def _pop_unused(self) -> tuple[int, ...]:
-        """Return the blocks whose readers have been garbage-collected. Each block is reported once."""
+        """Return the blocks whose arrays have been garbage-collected. Each block is reported once."""
         numbers = []
         with self._lock:
             while self._dead:
@@ -219,7 +225,7 @@ class BufferPool:
         return len(self._readers) - len(self._dead)
 
     @property
-    def lent_bytes(self) -> int:
+    def zero_copy_bytes(self) -> int:
         """The total number of bytes in the blocks that accumulators use in place."""
         with self._lock:
-            return sum(reader.lent_bytes for reader in self._readers.values() if reader() is not None)
+            return sum(reader.zero_copy_bytes for reader in self._readers.values() if reader() is not None)

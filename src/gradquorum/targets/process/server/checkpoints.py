@@ -1,20 +1,25 @@
 """A server's checkpoint folder, which holds a snapshot and possibly a journal for each accumulator.
 
-A *snapshot* is an accumulator's whole state. A server that saves every change (``--every 0``) appends the changes to a
-*journal* beside the snapshot. A *spec* describes an accumulator's tensors and options. A *round* is the gradients of
-one step.
+A *snapshot* is an accumulator's whole state. With ``checkpoint_every=0``, the server saves every change by appending it
+to a *journal* beside the snapshot. A *spec* describes an accumulator's tensors and options. A round is *delivered* once
+the client confirms that it has received the result of `take_grad`.
 
-``docs/checkpoints.md`` says when the files are written and what that guarantees. These are the rare cases:
+``docs/checkpoints.md`` says when the files are written and what that guarantees. It leaves out these details:
 
 * Accumulators are restored before the server accepts connections. If an accumulator used the C++ extension and this
   server lacks it, the restored accumulator uses NumPy.
 * The `staleness` option can hold a user's function that weights late gradients. A function cannot be saved, so such an
-  accumulator is restored only when the program creates it again with that option.
-* A restarted server remembers which workers had left the training run. If all had left, it assumes a new run.
-* `take_async`, the asyncio form of `take_grad`, returns its result shortly before the server records the delivery.
-* Even with ``--every 0``, direct calls from the server's own process are saved only once per second.
-* If a save fails during `take_grad`, the accumulator keeps the gradients. Any other call that depends on the save
-  raises `UnavailableError`, and may or may not have taken effect.
+  accumulator is not restored at startup. It is restored when the server's own process creates it again with the
+  function. A client cannot send a function.
+* A restarted server remembers which workers had left the training run. If all had left, it forgets them, because that
+  run is over.
+* `take_async`, the asyncio form of `take_grad`, returns its result shortly before the server records the delivery. If
+  the server crashes in between, the restarted server delivers the same round again.
+* Accumulators from `Server.accumulator` and `Server.group` are called directly, in the server's own process. Even with
+  ``checkpoint_every=0``, their changes are saved only once per second.
+* If a save fails during `take_grad`, the call raises, and the accumulator keeps the round for the next call.
+* Some other calls, such as a change of the step, must also be saved before they return. If that save fails, the call
+  raises `UnavailableError`. Its change is then only in memory, so a restart may undo it.
 * If a save fails in the background, or while recording a delivery, the error is logged and the save is retried.
 * The folder may also hold a checkpoint of the model's tables, from `gq.Parameters`. The server ignores it.
 """
@@ -31,7 +36,7 @@ from gradquorum.core.checkpoint.container import DamageError
 from gradquorum.core.checkpoint.files import HALF_WRITTEN, read_linked, read_spec, write_checkpoint
 from gradquorum.core.checkpoint.journal import Saved
 from gradquorum.core.errors import GradQuorumError, InvalidArgumentError, ResourceExhaustedError
-from gradquorum.core.host.host import RoundHost
+from gradquorum.core.host.host import AccumulatorHost
 from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.rounds.records import Prefix, Snapshot
 from gradquorum.core.rounds.waiters import Handle
@@ -57,7 +62,8 @@ class Checkpoints:
 
         Args:
             directory: the folder. It is created if it is missing.
-            appenders: the ids of the server's threads, which append each gradient to a journal. None disables journals.
+            appenders: the ids of the server's threads that append each gradient to a journal. If None, there are no
+                journals, and every save writes a snapshot.
         """
         self._appenders = appenders
         self._directory = os.path.abspath(os.fsdecode(directory))
@@ -83,7 +89,7 @@ class Checkpoints:
                 raise InvalidArgumentError(f"checkpoint: cannot use {self._directory}: {error}") from error
             raise
 
-    def file_of(self, shared_name: str) -> RoundFile | None:
+    def file_of(self, shared_name: str) -> AccumulatorFile | None:
         """Return the file of the accumulator called `shared_name`, or None if the user did not name the accumulator.
 
         Raises:
@@ -97,10 +103,10 @@ class Checkpoints:
                 f"shared_name: too long for this server's checkpoints: the file name would have {len(name)} bytes, but "
                 f"may have at most {_MAX_NAME_BYTES} bytes; use a shorter name"
             )
-        return RoundFile(os.path.join(self._directory, name), self._check_folder_unchanged, self._appenders)
+        return AccumulatorFile(os.path.join(self._directory, name), self._check_folder_unchanged, self._appenders)
 
     def _check_folder_unchanged(self) -> None:
-        """Check that the folder is still the one that we locked. A replacement may belong to another server.
+        """Check that the folder is still the one that we locked. A new folder at this path may be another server's.
 
         Raises:
             FileNotFoundError: the locked folder was removed.
@@ -108,16 +114,16 @@ class Checkpoints:
         if not is_same_file(self._lock, self._lock_path):
             raise FileNotFoundError(f"{self._directory} was removed and replaced with another folder")
 
-    def kept(self) -> Iterator[tuple[str, RoundFile]]:
-        """Yield the shared name and the file of each saved accumulator. Other files in the folder are ignored."""
+    def kept(self) -> Iterator[tuple[str, AccumulatorFile]]:
+        """Yield the `shared_name` and the file of each saved accumulator. Other files in the folder are ignored."""
         for name in sorted(os.listdir(self._directory)):
             shared_name = shared_name_of(self._directory, name)
             if shared_name is not None and not shared_name.startswith(PRIVATE):
                 path = os.path.join(self._directory, name)
-                yield shared_name, RoundFile(path, self._check_folder_unchanged, self._appenders)
+                yield shared_name, AccumulatorFile(path, self._check_folder_unchanged, self._appenders)
 
     def refresh(self) -> None:
-        """Touch the lock file, so that temp-directory cleaners do not delete it. Saves fail without it."""
+        """Touch the lock file, so that temp-directory cleaners do not delete it. Saves fail if it is deleted."""
         with contextlib.suppress(OSError):
             os.utime(self._lock_path)
 
@@ -126,14 +132,15 @@ class Checkpoints:
         if self._lock >= 0:
             if os.getpid() == self._pid:
                 unlock(self._lock)  # Unlock explicitly, because a recently forked child may still have the descriptor.
-            lock, self._lock = self._lock, -1  # The descriptor will be reused, so never close it twice.
+            lock, self._lock = self._lock, -1  # Never close it twice: the OS may reuse the descriptor's number.
             os.close(lock)
 
 
-class RoundFile:
+class AccumulatorFile:
     """The snapshot file of one accumulator, with its journal.
 
-    In the methods, `host` holds the accumulator's state, and `own_handle` is the server's own reference to that state.
+    In the methods, `host` holds the accumulator's state. Each user of that state has a *handle*, which it passes with
+    its calls. `own_handle` is the server's handle.
 
     Guarded by ``_lock``: the files, and every attribute that changes after `__init__`. Reading ``_saved`` needs no
     lock.
@@ -175,7 +182,7 @@ class RoundFile:
                 raise InvalidArgumentError("the file does not contain the accumulator's spec")
             return from_json(text)
 
-    def restore(self, host: RoundHost, own_handle: Handle) -> None:
+    def restore(self, host: AccumulatorHost, own_handle: Handle) -> None:
         """Load the checkpoint into a new accumulator. Workers must join again, because they may have died.
 
         Raises:
@@ -185,12 +192,12 @@ class RoundFile:
         with self._lock, self._reading():
             state, self._journal.link = read_linked(self.path)
             host.load_state(own_handle, state, rejoin=True)
-            self._version, self._saved = host.round.version, Saved.of(*_snapshot(host, own_handle))
-        if host.round.num_undelivered:
+            self._version, self._saved = host.state.version, Saved.of(*_snapshot(host, own_handle))
+        if host.state.num_undelivered:
             _logger.warning(
                 "%s: %d rounds may already have been delivered by the previous server; they will be delivered again",
                 self.path,
-                host.round.num_undelivered,
+                host.state.num_undelivered,
             )
 
     @contextlib.contextmanager
@@ -211,7 +218,7 @@ class RoundFile:
         except MemoryError as error:
             raise ResourceExhaustedError(f"not enough memory to load the checkpoint {self.path}") from error
 
-    def save(self, host: RoundHost, own_handle: Handle) -> None:
+    def save(self, host: AccumulatorHost, own_handle: Handle) -> None:
         """Save the accumulator if it has changed. If several threads call this at once, one write serves them all.
 
         Raises:
@@ -220,9 +227,9 @@ class RoundFile:
         """
         with self._lock:
             # Read the version first. A change during this save then causes another save.
-            version = host.round.version
+            version = host.state.version
             if version != self._version and not self._is_over:
-                # Do this first, because it raises ClosedError after the server has ended.
+                # If the server has ended, `_snapshot` raises ClosedError, before anything is written.
                 snapshot, serial = _snapshot(host, own_handle)
                 saved = Saved.of(snapshot, serial)
                 try:
@@ -235,11 +242,11 @@ class RoundFile:
                     raise
                 self._version = version
 
-    def fold_journal(self, host: RoundHost, own_handle: Handle) -> None:
-        """Replace the snapshot and its journal with a single file. Raise as `save` does."""
+    def fold_journal(self, host: AccumulatorHost, own_handle: Handle) -> None:
+        """Replace the snapshot and its journal with a single file. This raises the same errors as `save`."""
         with self._lock:
             if self.has_journal and not self._is_over:
-                snapshot = host.round.snapshot(own_handle)
+                snapshot = host.state.snapshot(own_handle)
                 self._check_folder()
                 self._saved = None
                 self._write_without_journal(host, snapshot)
@@ -247,27 +254,27 @@ class RoundFile:
     def num_mergeable(self, prefix: Prefix) -> int:
         """Return how many of the oldest gradients this thread may sum into one, to save memory.
 
-        `prefix` holds the candidates. The journal records gradients one by one, so a thread that writes the journal may
-        sum only those that are already saved.
+        `prefix` lists the candidates, oldest first. The journal records gradients one by one, so a thread that writes
+        the journal may sum only gradients that are already saved.
         """
         saved = self._saved
         if saved is None or saved.serials[-1] != prefix.serial or threading.get_ident() not in (self._appenders or ()):
             return len(prefix.contributions)
         return saved.num_covered(prefix.contributions)
 
-    def _write(self, host: RoundHost, snapshot: Snapshot, serial: int) -> None:
+    def _write(self, host: AccumulatorHost, snapshot: Snapshot, serial: int) -> None:
         self._check_folder()
         if self._appenders is None:
             self._write_without_journal(host, snapshot)
             return
         changes = None if self._saved is None else self._saved.changes(snapshot, serial)
-        if changes is not None and self._journal.can_append(host.round.held_bytes):
+        if changes is not None and self._journal.can_append(host.state.held_bytes):
             self._journal.append(host.encode(changes))
             return
         with self._journal.new_generation() as link:
             write_checkpoint(self.path, host.encode(snapshot), spec=to_json(host.spec), link=link, mode=0o600)
 
-    def _write_without_journal(self, host: RoundHost, snapshot: Snapshot) -> None:
+    def _write_without_journal(self, host: AccumulatorHost, snapshot: Snapshot) -> None:
         """Write a snapshot that needs no journal, and remove the journal."""
         write_checkpoint(self.path, host.encode(snapshot), spec=to_json(host.spec), mode=0o600)
         self._journal.remove()
@@ -296,10 +303,10 @@ class RoundFile:
             self._is_over = True
 
 
-def _snapshot(host: RoundHost, own_handle: Handle) -> tuple[Snapshot, int]:
-    """Return a snapshot, and the serial number of the round that is still collecting gradients."""
+def _snapshot(host: AccumulatorHost, own_handle: Handle) -> tuple[Snapshot, int]:
+    """Return a snapshot, and the `serial` (running number) of the round that is still collecting gradients."""
     while True:
-        serial = host.round.serial
-        snapshot = host.round.snapshot(own_handle)
-        if serial == host.round.serial:
+        serial = host.state.serial
+        snapshot = host.state.snapshot(own_handle)
+        if serial == host.state.serial:
             return snapshot, serial

@@ -1,9 +1,10 @@
 """Server side of one connection: a thread that does the handshake, then handles one request at a time.
 
-The server shares accumulators between processes. A *session* is all connections of one client process.
+The server shares accumulators between processes. A *session* is all connections of one client process. Clients send
+gradients in buffers of shared memory, which they reuse.
 
 A *take* is one `take_grad` call. For a short time after acknowledging the result, the client can still *retract* (undo)
-the take, for example after Ctrl-C. Then the take becomes *final*, and its gradients are freed.
+the take, for example after Ctrl-C. If the client does not, the take becomes *final*, and its gradients are freed.
 """
 
 from __future__ import annotations
@@ -45,7 +46,10 @@ from gradquorum.targets.process.server.peer import Peer
 _RETRACT_SECONDS = 0.1
 """How long a take can be retracted after its acknowledgment, unless the client sends another request first."""
 _RELIED_ON = (Apply, Join, Leave, LastSequence, NumAccepted)
-"""The requests whose replies must stay true after a restart. With `saves_each_change`, they fail if the save fails."""
+"""The requests whose replies report a fact, such as "the gradient was accepted", that must survive a server restart.
+
+If the server is set to save each change to disk, it saves before replying to these. A failed save fails the request.
+"""
 
 _logger = logging.getLogger("gradquorum")
 
@@ -113,13 +117,15 @@ class Connection:
         if kind is Goodbye:
             peer.session.orderly = True
             return False
-        # A new request normally makes the take final. But a read-only request may come from a signal handler that has
-        # interrupted the client's `take_grad`. If that handler goes on to raise, the client must be able to retract.
+        # A read-only request may come from a signal handler that has interrupted the client's `take_grad`. If the
+        # signal handler goes on to raise, the client must still be able to retract the take.
         may_raise = _is_query(message) and peer.busy_since < final_at
-        # `Release` reports garbage-collected accumulators. It is exempt because it may precede a read-only request.
+        # Most other requests show that `take_grad` has returned, so they make the take final. `Release` shows no such
+        # thing: the client sends it automatically, to report accumulator objects that were garbage-collected.
         if peer.take.acknowledged and kind not in (Retract, Release) and not may_raise:
             peer.take.finalize()
-        peer.opened = None  # A new request proves that the client has received the reply to any earlier `Open`.
+        # If the previous request opened an accumulator, this one proves that the client has received the reply.
+        peer.opened = None
         reply = self._reply(message)
         peer.request = None
         del message
@@ -140,7 +146,7 @@ class Connection:
             raise BrokenChannel("received a second Hello")
         try:
             reply = handler(self._server, self._peer, message)
-            if self._server.has_checkpoints and type(reply) is not Reclaimed:  # `Reclaimed` means nothing changed.
+            if self._server.has_checkpoints and type(reply) is not Reclaimed:  # `Reclaimed`: the request was ignored.
                 self._save(message, reply)
             return reply
         except (GradQuorumError, MemoryError) as error:
@@ -167,7 +173,8 @@ class Connection:
             try:
                 self._peer.session.get(message.handle)[0].save()
             except BaseException as error:
-                # An error replaces this reply, so a later reply must tell the client which shared memory was freed.
+                # An `ApplyReply` lists the buffers that the server has finished with. The client will get an error
+                # instead of this reply, so keep the list for a later reply.
                 if type(reply) is ApplyReply:
                     self._peer.buffers.restore_notices(reply.freed, reply.reclaimed)
                 if not isinstance(error, GradQuorumError):
@@ -188,8 +195,8 @@ class Connection:
         server.budget.remove_peer(peer)
         if peer.opened is not None:  # The client never confirmed that it received the reply to its `Open`.
             peer.session.undo_open(peer.opened)
-        # When the anchor closes, end the session and shut down its other connections. If the server is closing,
-        # `sessions.end` returns False, so those connections can still send their replies.
+        # If this connection started the session, end the session and shut down its other connections. If the server is
+        # closing, `sessions.end` returns False. The other connections then stay open to send their replies.
         if peer.is_anchor and server.sessions.end(peer.session):
             for other in server.budget.peers:
                 if other.session is peer.session:

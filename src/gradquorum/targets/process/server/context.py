@@ -5,15 +5,15 @@ from __future__ import annotations
 import dataclasses
 
 from gradquorum.targets.process.server.budget import MemoryBudget
-from gradquorum.targets.process.server.registry import RoundRegistry
+from gradquorum.targets.process.server.registry import AccumulatorRegistry
 from gradquorum.targets.process.server.sessions import SessionTable
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ServerContext:
-    """The server as connections and request handlers see it."""
+    """The parts of the server that connections and request handlers use."""
 
-    rounds: RoundRegistry
+    registry: AccumulatorRegistry
     """The server's accumulators."""
     sessions: SessionTable
     """The server's record of each client process."""

@@ -1,8 +1,8 @@
 """The server's request handlers, one for each message type. The handlers for gradients are in `apply.py`.
 
 `Connection` calls the handlers through `HANDLERS`, and `protocol/messages.py` says what each request means. `peer` is
-the state of the client's connection. `hosted` is the accumulator that the request refers to, and `hosted.round` is its
-state machine. A *handle* is a client's open reference to an accumulator.
+the state of the client's connection. `hosted` is the accumulator that the request refers to, and `hosted.state` tracks
+its step, gradients and workers. A *handle* is a client's open reference to an accumulator.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from gradquorum.targets.process.protocol.channel import BrokenChannel
 from gradquorum.targets.process.protocol.codec import from_spec, to_overviews, to_spec
 from gradquorum.targets.process.protocol.control import from_control
 from gradquorum.targets.process.protocol.state import pack, unpack
-from gradquorum.targets.process.server.apply import handle_apply, handle_lend
+from gradquorum.targets.process.server.apply import handle_allocate, handle_apply
 from gradquorum.targets.process.server.context import ServerContext
 from gradquorum.targets.process.server.peer import Peer
 from gradquorum.targets.process.server.waits import wait_while_connected
@@ -27,15 +27,15 @@ from gradquorum.targets.process.server.waits import wait_while_connected
 
 def _open(server: ServerContext, peer: Peer, message: m.Open) -> m.Opened:
     spec = None if message.spec is None else from_spec(message.spec)
-    hosted, handle = server.rounds.open(from_text(message.shared_name), spec, create=message.create)
+    hosted, handle = server.registry.open(from_text(message.shared_name), spec, create=message.create)
     number = peer.opened = peer.session.add(hosted, handle)
     found = to_spec(hosted.spec) if spec is None else None
-    return m.Opened(number, to_text(hosted.host.engine_name), found, hosted.round.num_workers)
+    return m.Opened(number, to_text(hosted.host.engine_name), found, hosted.state.num_workers)
 
 
 def _close(server: ServerContext, peer: Peer, message: m.Close) -> m.Result:
     hosted, handle = peer.session.get(message.handle)
-    return m.Result(server.rounds.close(hosted, handle, for_all=message.for_all))
+    return m.Result(server.registry.close(hosted, handle, for_all=message.for_all))
 
 
 def _release(server: ServerContext, peer: Peer, message: m.Release) -> None:
@@ -43,8 +43,8 @@ def _release(server: ServerContext, peer: Peer, message: m.Release) -> None:
         peer.session.release(number)
 
 
-# Takes. A *take* is one `take_grad` call. The client acknowledges the result, but for a short time can still *retract*
-# the take, for example after Ctrl-C. The next take then gets the same gradients. A *final* take cannot be retracted.
+# Takes. A *take* is one `take_grad` call. The client acknowledges the result when it arrives. If the result then fails
+# to reach the caller, for example after Ctrl-C, the client *retracts* the take. The next take gets the same gradients.
 
 
 def _take(server: ServerContext, peer: Peer, message: m.Take) -> Any:
@@ -55,7 +55,7 @@ def _take(server: ServerContext, peer: Peer, message: m.Take) -> Any:
 
 
 def _cancel(server: ServerContext, peer: Peer, message: m.Cancel) -> None:
-    """Ignore a `Cancel` that arrives after its take was answered. Before that, `_take` reads it from the socket."""
+    """Ignore a `Cancel` that arrives too late. While a take waits, `_take` itself reads any `Cancel`."""
 
 
 def _acknowledge(server: ServerContext, peer: Peer, message: m.Acknowledge) -> None:
@@ -66,7 +66,7 @@ def _acknowledge(server: ServerContext, peer: Peer, message: m.Acknowledge) -> N
         except BrokenChannel:
             peer.take.roll_back()  # The client died before `take_grad` returned, so keep the gradients.
             raise
-    if message.final:
+    if message.final:  # The client will not retract this take.
         peer.take.finalize()
 
 
@@ -80,15 +80,15 @@ def _retract(server: ServerContext, peer: Peer, message: m.Retract) -> None:
 def _control(server: ServerContext, peer: Peer, message: m.Control) -> m.Result:
     hosted, handle = peer.session.get(message.handle)
     operation = from_control(message, hosted.read_worker)
-    return m.Result(operation.run(hosted.round, handle))
+    return m.Result(operation.run(hosted.state, handle))
 
 
 def _join(server: ServerContext, peer: Peer, message: m.Join) -> m.Result:
     hosted, handle = peer.session.get(message.handle)
     worker = hosted.read_worker(message.worker)
-    hosted.round.num_accumulated(handle)  # This raises if the handle is closed.
+    hosted.state.num_accumulated(handle)  # This raises if the handle is closed.
     is_elsewhere = peer.session.join(hosted, worker)  # Whether another client process also runs this worker.
-    hosted.round.join(handle, worker)
+    hosted.state.join(handle, worker)
     return m.Result(is_elsewhere)
 
 
@@ -100,20 +100,21 @@ def _leave(server: ServerContext, peer: Peer, message: m.Leave) -> m.Result:
 
 def _get_state(server: ServerContext, peer: Peer, message: m.GetState) -> tuple[m.State, int]:
     hosted, handle = peer.session.get(message.handle)
-    return pack(hosted.host.state(handle))
+    return pack(hosted.host.state_dict(handle))
 
 
 def _wait_published(server: ServerContext, peer: Peer, message: m.WaitPublished) -> m.Result:
     """Wait until the process that runs the optimizer announces that a step's parameters are ready."""
     hosted, handle = peer.session.get(message.handle)
-    wait = hosted.round.publication.wait
+    wait = hosted.state.publication.wait
     return m.Result(
         wait_while_connected(peer.channel, Deadline(message.timeout), lambda part: wait(handle, message.step, part))
     )
 
 
 def _load_state(server: ServerContext, peer: Peer, message: m.LoadState) -> m.Result | m.Reclaimed:
-    peer.deadline = None  # Allocating the shared memory (`Lend`) set this deadline, but only `Apply` needs it.
+    # The client has written the state to shared memory, which it may just have requested with `Allocate`.
+    peer.deadline = None  # `Allocate` leaves its deadline here, but only `Apply` needs it.
     hosted, handle = peer.session.get(message.handle)
     memory = peer.buffers.take_back(message.block)
     if memory is None:  # The server has already freed this shared memory, so the client must send the state again.
@@ -124,14 +125,14 @@ def _load_state(server: ServerContext, peer: Peer, message: m.LoadState) -> m.Re
 
 
 def _get_overviews(server: ServerContext, peer: Peer, message: m.GetOverviews) -> m.Overviews:
-    return to_overviews(server.rounds.status())
+    return to_overviews(server.registry.status())
 
 
 HANDLERS: dict[type, Callable[[ServerContext, Peer, Any], Any]] = {
     m.Open: _open,
     m.Close: _close,
     m.Release: _release,
-    m.Lend: handle_lend,
+    m.Allocate: handle_allocate,
     m.Apply: handle_apply,
     m.Take: _take,
     m.Cancel: _cancel,

@@ -1,11 +1,11 @@
 """The writer of an accumulator's journal, for a server that saves each gradient before it replies to the worker.
 
 A *snapshot* is a file with the accumulator's whole state. The *journal* is an append-only file of the changes since the
-last snapshot. Each snapshot has an identifier, its `Link`. The journal's records store the link of their snapshot.
+last snapshot. If a snapshot has a journal, the snapshot and every journal record store the same identifier, a `Link`.
 
-A snapshot with a link needs its journal, so the journal file is created first. The journal is emptied only after a
-newer snapshot is on disk. A failed write or a crash can leave an incomplete record. Nothing more is appended until a
-new snapshot is written, so an incomplete record is always the last one.
+Such a snapshot is incomplete without its journal, so the journal file is created first. The journal is emptied only
+after a newer snapshot is on disk. A failed write or a crash can leave an incomplete record. After that, nothing is
+appended until a new snapshot is written, so an incomplete record is always the last one.
 """
 
 from __future__ import annotations
@@ -30,7 +30,10 @@ That limit bounds the time that a restart needs to replay the journal.
 
 
 class Journal:
-    """The journal of one snapshot file. The caller must hold the lock of the `RoundFile` that owns the journal."""
+    """The journal of one snapshot file.
+
+    The caller must hold the lock of the journal's owner, an `AccumulatorFile` (see `checkpoints.py`).
+    """
 
     def __init__(self, snapshot_path: str) -> None:
         self.path = journal_path(snapshot_path)
@@ -61,7 +64,7 @@ class Journal:
         self._snapshot_bytes, self._num_bytes, self._num_records = os.path.getsize(self._snapshot_path), 0, 0
 
     def can_append(self, round_bytes: int) -> bool:
-        """Return whether both files are as this object left them, and the journal is below its size limit.
+        """Return whether the snapshot and journal are as this object left them, and the journal is below its limit.
 
         `round_bytes` is the size of the gradients that the accumulator holds.
         """
@@ -113,7 +116,7 @@ class JournalCompactor(Compactor):
     """Saves memory by replacing the oldest gradients of the current step with their sum.
 
     The journal records gradients one by one. So a gradient is summed only after it is on disk, unless memory is short.
-    A `Prefix` lists the oldest gradients, and `num_mergeable` returns how many of them may be summed.
+    `num_mergeable` receives the step's gradients so far, and returns how many of the oldest may be summed.
     """
 
     def __init__(self, spec: RoundSpec, reducers: Sequence[Any], num_mergeable: Callable[[Prefix], int]) -> None:
@@ -121,7 +124,7 @@ class JournalCompactor(Compactor):
         self._num_mergeable = num_mergeable
 
     def _merged_prefix(self, prefix: Prefix, growth: float | None) -> tuple[Contribution | None, float]:
-        # `growth` is None in a routine compaction. Any other value means that memory is short, so sum them all.
+        # `growth` is None unless memory is short. If memory is short, also sum gradients that are not on disk.
         if growth is None:
             del prefix.contributions[self._num_mergeable(prefix) :]
             prefix.num_bytes = sum(contribution.num_bytes for contribution in prefix.contributions)

@@ -1,8 +1,8 @@
 """State of one client connection in the server that shares accumulators between processes.
 
-A *session* is all connections of one client process. The session's first connection is its *anchor*. An *apply* submits
-a gradient in up to two requests: `Lend` asks for a block of shared memory, and `Apply` says that the client has written
-the gradient. A *take* is a `take_grad` request.
+A *session* is all connections of one client process. The session's first connection is its *anchor*. A *take* is a
+`take_grad` call. An *apply* is an `apply_grad` call, which sends one or two requests. If the client needs a block of
+shared memory for the gradient, it first sends `Allocate`. It then submits the gradient with `Apply`.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.core.system.locks import new_lock
 from gradquorum.targets.process.protocol.channel import HEARTBEAT_SECONDS, BrokenChannel, Channel
 from gradquorum.targets.process.protocol.codec import encode
-from gradquorum.targets.process.protocol.messages import Apply, Heartbeat, Lend
+from gradquorum.targets.process.protocol.messages import Allocate, Apply, Heartbeat
 from gradquorum.targets.process.server.buffers import BufferPool
 from gradquorum.targets.process.server.take import ServerTake
 
@@ -37,11 +37,12 @@ class Peer:
         self.buffers = BufferPool()
         self.take = ServerTake(channel)
         self.deadline: Deadline | None = None
-        """The deadline of an apply, from its `Lend` request until its `Apply` request."""
+        """The deadline of an apply, from its `Allocate` request until its `Apply` request."""
         self.opened: int | None = None
-        """If the last request opened an accumulator, the number of the client's new handle to it.
+        """If the last request opened an accumulator, the id of the client's new handle to it. Otherwise None.
 
-        The next request shows that the client has received the handle. If the connection ends first, the handle closes.
+        The next request proves that the client has received this id. If the connection ends before that request, the
+        server closes the handle.
         """
         self.request: type | None = None
         """The type of the request that is being handled."""
@@ -53,7 +54,7 @@ class Peer:
     @property
     def is_applying(self) -> bool:
         """Whether an apply is in progress, from the request for its block until the reply to `Apply`."""
-        return self.buffers.is_awaited or self.request in (Lend, Apply)
+        return self.buffers.is_awaited or self.request in (Allocate, Apply)
 
     def send_heartbeat(self) -> None:
         """Send a heartbeat if the client has been waiting a while for its reply. Another thread calls this."""
@@ -77,7 +78,9 @@ class Peer:
         Raises:
             BrokenChannel: the client died first.
         """
-        with self._heartbeat_lock:  # Stop the heartbeats. One sent after the reply would never be read.
+        # Stop the heartbeats. The client stops reading after the reply, so a later heartbeat would stay in the socket.
+        # `is_left_unread` would mistake that heartbeat for an unread reply.
+        with self._heartbeat_lock:
             self.busy_since = None
         self.channel.send(encode(reply))
         if self.channel.is_left_unread():

@@ -1,7 +1,8 @@
-"""The registry of a server's accumulators. Clients open an accumulator by its `shared_name`.
+"""The registry of the accumulators that a `gradquorum.Server` hosts for other processes, its clients.
 
-A *handle* is one open reference to an accumulator. A *spec* describes an accumulator's tensors and options. A `Round`
-object holds an accumulator's state, so the names in this file use "round" for an accumulator.
+Clients open an accumulator by its `shared_name`. If the user passes no name, a private name is generated.
+
+A *handle* is one open reference to an accumulator. A *spec* describes an accumulator's tensors and options.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from queue import Empty, SimpleQueue
 from gradquorum.core.checkpoint.header import check_worker_can_be_saved
 from gradquorum.core.errors import ClosedError, GradQuorumError, InvalidArgumentError
 from gradquorum.core.host.compaction import Compactor
-from gradquorum.core.host.host import RoundHost
+from gradquorum.core.host.host import AccumulatorHost
 from gradquorum.core.host.reducers import make_reducers
 from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
 from gradquorum.core.rounds.membership import Worker
@@ -28,7 +29,7 @@ from gradquorum.targets.interface import PRIVATE
 from gradquorum.targets.leases import LeaseTable
 from gradquorum.targets.local import LocalTarget
 from gradquorum.targets.process.protocol.reentrancy import is_inside, log_discarded
-from gradquorum.targets.process.server.checkpoints import Checkpoints, RoundFile
+from gradquorum.targets.process.server.checkpoints import AccumulatorFile, Checkpoints
 from gradquorum.targets.process.server.journal import JournalCompactor
 from gradquorum.targets.status import SaveLog, Status
 
@@ -37,13 +38,14 @@ _DISCARDED = "%d gradients were discarded: the last handle on the accumulator %s
 _logger = logging.getLogger("gradquorum")
 
 
-class HostedRound:
+class HostedAccumulator:
     """An accumulator that the server hosts.
 
-    Guarded by the lock of `RoundRegistry`: ``handles``, ``creator``, ``has_lost_client``, ``closed`` and ``leases``.
+    Guarded by the lock of `AccumulatorRegistry`: ``handles``, ``creator``, ``has_lost_client``, ``closed`` and
+    ``leases``.
     """
 
-    def __init__(self, shared_name: str, spec: RoundSpec, file: RoundFile | None = None) -> None:
+    def __init__(self, shared_name: str, spec: RoundSpec, file: AccumulatorFile | None = None) -> None:
         self.shared_name = shared_name
         self.spec = spec
         self.file = file
@@ -51,20 +53,22 @@ class HostedRound:
         cores = num_cores()
         reducers = make_reducers(spec, num_threads=max(cores // 2, 1))  # Leave the other cores to the workers.
         if file is None:
-            self._compactor = Compactor(spec, reducers, merges_late=True)  # Use more memory, to sum less often.
+            # A compactor saves memory by summing gradients before the quorum is reached. With `merges_late`, it lets
+            # more gradients pile up before each sum.
+            self._compactor = Compactor(spec, reducers, merges_late=True)
         else:
             self._compactor = JournalCompactor(spec, reducers, file.num_mergeable)
-        self.host = RoundHost(spec, compactor=self._compactor)
-        self.round = self.host.round
+        self.host = AccumulatorHost(spec, compactor=self._compactor)
+        self.state = self.host.state
         self.members = tuple(spec.members.values())
         self.names = tuple(spec.members)
         options = spec.options
         is_sparse = len(spec.members) == 1 and isinstance(self.members[0], SparseSpec)
         self.is_plain = is_sparse and options.on_full != "block"
-        """Whether `apply_grad` may use the fast path, `RoundHost.apply_plain`, which never blocks."""
+        """Whether `apply_grad` may use the fast path, `AccumulatorHost.apply_plain`, which never blocks."""
         self.needs_worker = options.needs_worker
         self.weight_dtypes = tuple(dtype for dtype in spec.weight_dtypes() if dtype is not None)
-        own_handle = self.round.open()
+        own_handle = self.state.open()
         assert own_handle is not None
         self.own_handle = own_handle
         """The server's own handle, which keeps the accumulator open when clients die."""
@@ -83,14 +87,14 @@ class HostedRound:
             file.restore(self.host, own_handle)
             self._merge_journaled(file)
 
-    def _merge_journaled(self, file: RoundFile) -> None:
+    def _merge_journaled(self, file: AccumulatorFile) -> None:
         """Sum the gradients that have been saved, to free memory.
 
-        The *journal* is a file of the changes since the last checkpoint. It records gradients one by one, so they must
-        be saved before they are summed.
+        The *journal* is a file of the changes since the last checkpoint. It records gradients one by one and cannot
+        record a sum. So a gradient must be saved before it is summed.
         """
         if file.has_journal:
-            self._compactor.look(self.round)
+            self._compactor.compact_if_large(self.state)
 
     def read_worker(self, encoded: bytes) -> Worker:
         """Decode a worker's name. If the accumulator has a checkpoint file, reject a name that cannot be saved."""
@@ -140,20 +144,22 @@ class HostedRound:
             return False
 
 
-class RoundRegistry:
+class AccumulatorRegistry:
     """All accumulators of a server. Guarded by ``_lock``: everything that changes after `__init__`."""
 
     def __init__(self, checkpoints: Checkpoints | None = None) -> None:
         self._checkpoints = checkpoints
         self._lock = new_rlock()
-        self._rounds: dict[str, HostedRound] = {}
-        self._unrestored: dict[str, tuple[RoundFile, str]] = {}
+        self._accumulators: dict[str, HostedAccumulator] = {}
+        self._unrestored: dict[str, tuple[AccumulatorFile, str]] = {}
         """The accumulators whose checkpoint could not be loaded, with the reason."""
         self._closed = False
-        self.dropped: SimpleQueue[tuple[HostedRound, Handle]] = SimpleQueue()
+        self.dropped: SimpleQueue[tuple[HostedAccumulator, Handle]] = SimpleQueue()
         """Handles that were garbage-collected. `SimpleQueue.put` is reentrant, so finalizers can call it."""
 
-    def open(self, shared_name: str, spec: RoundSpec | None, *, create: bool = True) -> tuple[HostedRound, Handle]:
+    def open(
+        self, shared_name: str, spec: RoundSpec | None, *, create: bool = True
+    ) -> tuple[HostedAccumulator, Handle]:
         """Return a new handle on the named accumulator. Create the accumulator if it is missing and `create` is set.
 
         Raises:
@@ -165,23 +171,23 @@ class RoundRegistry:
             self._close_dropped()
             if self._closed:
                 raise ClosedError("the server has been closed")
-            hosted = self._rounds.get(shared_name)
-            # `own_handle` can already be closed only if Ctrl-C interrupted an earlier `close`.
+            hosted = self._accumulators.get(shared_name)
+            # If Ctrl-C interrupted an earlier `close`, a closed accumulator may still be registered. Replace it.
             is_new = hosted is None or hosted.own_handle.closed
             if hosted is None or is_new:
-                hosted = self._rounds[shared_name] = self._new(shared_name, spec, create)
+                hosted = self._accumulators[shared_name] = self._new(shared_name, spec, create)
                 self._unrestored.pop(shared_name, None)
             elif spec is not None:
                 hosted.spec.check_same(shared_name, spec)
-            handle = hosted.round.open()
+            handle = hosted.state.open()
             assert handle is not None
             if is_new:
                 hosted.creator = handle
             hosted.handles.add(handle)
             return hosted, handle
 
-    def _new(self, shared_name: str, spec: RoundSpec | None, create: bool) -> HostedRound:
-        """Create an accumulator. If it has a checkpoint, `restore_all` failed to load it, so try again."""
+    def _new(self, shared_name: str, spec: RoundSpec | None, create: bool) -> HostedAccumulator:
+        """Create an accumulator. If `restore_all` failed to load its checkpoint, try to load the checkpoint again."""
         file = None if self._checkpoints is None else self._checkpoints.file_of(shared_name)
         is_kept = file is not None and file.exists
         if spec is None:
@@ -196,7 +202,7 @@ class RoundRegistry:
                 f"the accumulator {shared_name!r} has been closed, or never existed on this server; create a new "
                 "accumulator or group of that name to continue"
             )
-        return HostedRound(shared_name, spec, file)
+        return HostedAccumulator(shared_name, spec, file)
 
     def restore_all(self) -> None:
         """Load all checkpoints. An unusable file is logged, and retried when a client opens its accumulator."""
@@ -205,7 +211,7 @@ class RoundRegistry:
         with self._lock:
             for shared_name, file in self._checkpoints.kept():
                 try:
-                    self._rounds[shared_name] = HostedRound(shared_name, file.spec(), file)
+                    self._accumulators[shared_name] = HostedAccumulator(shared_name, file.spec(), file)
                 except GradQuorumError as error:
                     _logger.error("the accumulator %r is not restored: %s", shared_name, error)
                     self._unrestored[shared_name] = file, str(error)
@@ -213,19 +219,19 @@ class RoundRegistry:
     def status(self) -> Status:
         """Return the status of all accumulators. A failed restore is listed until it succeeds or its file is gone."""
         with self._lock:
-            rounds, unrestored = self.all(), self._unrestored.copy()
+            accumulators, unrestored = self.all(), self._unrestored.copy()
         return Status(
-            {hosted.shared_name: hosted.saves.status_of(hosted.round) for hosted in rounds},
+            {hosted.shared_name: hosted.saves.status_of(hosted.state) for hosted in accumulators},
             {name: f"it could not be restored: {why}" for name, (file, why) in unrestored.items() if file.exists},
         )
 
-    def close(self, hosted: HostedRound, handle: Handle, *, for_all: bool = False) -> int:
+    def close(self, hosted: HostedAccumulator, handle: Handle, *, for_all: bool = False) -> int:
         """Close a handle or, with `for_all`, all handles. Return the number of discarded gradients.
 
         Closing the last handle also closes the accumulator, unless the accumulator has a checkpoint file.
         """
-        # With `for_all`, delete the checkpoint file, unless the server is shutting down. A client might call `close`
-        # only because the shutdown canceled its `take_grad`, and that must not destroy the saved state.
+        # With `for_all`, delete the checkpoint file, unless the server is shutting down. A shutdown cancels
+        # `take_grad` calls, and a client may react by calling `close`. That call must not destroy the saved state.
         file = hosted.file if for_all and not self._closed and handle in hosted.handles else None
         if file is not None:
             file.remove()  # Do not hold the lock: this may wait for a long save, which must not block other calls.
@@ -237,15 +243,15 @@ class RoundRegistry:
                 hosted.handles.add(handle)
             return self._close(hosted, handle, for_all=for_all)
 
-    def _close(self, hosted: HostedRound, handle: Handle, *, for_all: bool = False) -> int:
+    def _close(self, hosted: HostedAccumulator, handle: Handle, *, for_all: bool = False) -> int:
         if hosted.closed or handle not in hosted.handles:
             return 0
-        count = hosted.round.close(handle, for_all=for_all)
+        count = hosted.state.close(handle, for_all=for_all)
         if for_all or (hosted.handles == {handle} and hosted.file is None):
-            count += hosted.round.close(hosted.own_handle, for_all=for_all)
+            count += hosted.state.close(hosted.own_handle, for_all=for_all)
             hosted.closed = True
-            if self._rounds.get(hosted.shared_name) is hosted:
-                del self._rounds[hosted.shared_name]
+            if self._accumulators.get(hosted.shared_name) is hosted:
+                del self._accumulators[hosted.shared_name]
         hosted.handles.discard(handle)  # Do this last, so that the next close can finish an interrupted one.
         return count
 
@@ -254,78 +260,81 @@ class RoundRegistry:
             while True:
                 self._release(*self.dropped.get_nowait())
 
-    def release(self, hosted: HostedRound, handle: Handle) -> None:
+    def release(self, hosted: HostedAccumulator, handle: Handle) -> None:
         """Close a handle that was garbage-collected or whose process exited, and log any discarded gradients."""
         with self._lock:
             self._close_dropped()
             self._release(hosted, handle)
 
-    def _release(self, hosted: HostedRound, handle: Handle) -> None:
-        if hosted.has_lost_client and (hosted.round.num_in_flight or hosted.round.num_undelivered):
+    def _release(self, hosted: HostedAccumulator, handle: Handle) -> None:
+        if hosted.has_lost_client and (hosted.state.num_in_flight or hosted.state.num_undelivered):
             # A client may have died before receiving its result. Keep the accumulator open for the next `take_grad`.
-            self.lose(hosted, handle)
+            self.close_for_dead_client(hosted, handle)
         elif count := self._close(hosted, handle):
             name = "without a name" if hosted.shared_name.startswith(PRIVATE) else repr(hosted.shared_name)
             log = functools.partial(_logger.warning, _DISCARDED, count, name)
             background.jobs.put(log)  # Log outside the lock.
 
-    def lose(self, hosted: HostedRound, handle: Handle) -> None:
-        """Close the handle of a client that died. An accumulator that the user named stays open for later clients."""
+    def close_for_dead_client(self, hosted: HostedAccumulator, handle: Handle) -> None:
+        """Close the handle of a client that died.
+
+        The accumulator stays open for later clients, unless its name is private and this was its last handle.
+        """
         with self._lock:
             if hosted.handles == {handle} and hosted.shared_name.startswith(PRIVATE):
                 self._close(hosted, handle)
                 return
             hosted.has_lost_client = True
-            hosted.round.close(handle)
+            hosted.state.close(handle)
             hosted.handles.discard(handle)
 
-    def undo_open(self, hosted: HostedRound, handle: Handle) -> None:
+    def undo_open(self, hosted: HostedAccumulator, handle: Handle) -> None:
         """Roll back an `open` whose reply never reached the client. An accumulator that existed before is kept."""
         with self._lock:
             if hosted.creator is handle:
                 self._close(hosted, handle)
             else:
-                self.lose(hosted, handle)
+                self.close_for_dead_client(hosted, handle)
 
-    def lease(self, hosted: HostedRound, worker: Worker, session: object) -> bool:
+    def lease(self, hosted: HostedAccumulator, worker: Worker, session: object) -> bool:
         """Record that `session`, a client process, is running a worker. Return whether another session also is."""
         with self._lock:
             return hosted.leases.acquire(worker, session)
 
-    def end_lease(self, hosted: HostedRound, worker: Worker, session: object) -> None:
+    def end_lease(self, hosted: HostedAccumulator, worker: Worker, session: object) -> None:
         """End a session's lease on a worker. After the last lease, the accumulator stops waiting for the worker."""
         with self._lock:
             if hosted.leases.release(worker, session):
-                hosted.round.leave(worker)
+                hosted.state.leave(worker)
 
-    def all(self) -> list[HostedRound]:
+    def all(self) -> list[HostedAccumulator]:
         """Return the accumulators, after closing the handles that were garbage-collected."""
         with self._lock:
             self._close_dropped()
-            return list(self._rounds.values())
+            return list(self._accumulators.values())
 
     @property
     def versions(self) -> list[int]:
         """The version of each accumulator, which changes with its contents."""
-        return [hosted.round.version for hosted in self.all()]
+        return [hosted.state.version for hosted in self.all()]
 
     @property
     def is_entered(self) -> bool:
-        """Whether this thread is already in a call on the registry or an accumulator. A signal can interrupt one."""
-        return self._lock._is_owned() or any(hosted.round.is_entered for hosted in list(self._rounds.values()))
+        """Whether this thread is already in a call on the registry or an accumulator, as a signal handler may be."""
+        return self._lock._is_owned() or any(hosted.state.is_entered for hosted in list(self._accumulators.values()))
 
     def close_all(self) -> None:
         """Close all handles and reject new ones. The accumulators keep their contents until `discard_all`."""
         with self._lock:
             self._closed = True
-            for hosted in self._rounds.values():
+            for hosted in self._accumulators.values():
                 hosted.closed = True
-                hosted.round.close_others(hosted.own_handle)
+                hosted.state.close_others(hosted.own_handle)
 
     @property
     def num_in_flight(self) -> int:
         """The number of results that are assigned to a `take_grad` call but have not reached the caller yet."""
-        return sum(hosted.round.num_in_flight for hosted in self.all())
+        return sum(hosted.state.num_in_flight for hosted in self.all())
 
     def discard_all(self) -> tuple[int, GradQuorumError | None]:
         """Save the accumulators that have a checkpoint file, and close all accumulators.
@@ -334,16 +343,16 @@ class RoundRegistry:
             The number of gradients discarded, and the first error of a save, if any.
         """
         count, error = 0, None
-        for name, hosted in list(self._rounds.items()):
+        for name, hosted in list(self._accumulators.items()):
             try:
                 is_saved = hosted.save_last()
             except ClosedError:  # It was closed meanwhile, so nothing is left to save.
                 is_saved = False
             except GradQuorumError as reason:
                 is_saved, error = False, error or reason
-            discarded = hosted.round.close(hosted.own_handle, for_all=True)
+            discarded = hosted.state.close(hosted.own_handle, for_all=True)
             count += 0 if is_saved else discarded
-            self._rounds.pop(name, None)  # Do this last, so that the next call can finish an interrupted one.
+            self._accumulators.pop(name, None)  # Do this last, so that the next call can finish an interrupted one.
         return count, error
 
 
@@ -352,19 +361,19 @@ class HostedTarget(LocalTarget):
 
     is_inheritable = True
 
-    def __init__(self, rounds: RoundRegistry, shared_name: str, spec: RoundSpec | None, address: str) -> None:
-        hosted, handle = rounds.open(shared_name, spec)
+    def __init__(self, registry: AccumulatorRegistry, shared_name: str, spec: RoundSpec | None, address: str) -> None:
+        hosted, handle = registry.open(shared_name, spec)
         super().__init__(hosted.host, handle)
         self.address = address
         self.shared_name = shared_name
         self.spec = hosted.spec
-        self._rounds, self._hosted = rounds, hosted
-        weakref.finalize(self, rounds.dropped.put, (hosted, handle)).atexit = False
+        self._registry, self._hosted = registry, hosted
+        weakref.finalize(self, registry.dropped.put, (hosted, handle)).atexit = False
 
     def close(self, for_all: bool) -> int:
         if self._is_foreign:  # This is a forked child, and the handle belongs to the parent.
             return 0
-        close = functools.partial(self._rounds.close, self._hosted, self._handle, for_all=for_all)
+        close = functools.partial(self._registry.close, self._hosted, self._handle, for_all=for_all)
         if is_inside(self.address):
             # A finalizer or signal handler interrupted the server, so this thread may hold a lock that `close` needs.
             background.jobs.put(lambda: log_discarded(close()))

@@ -32,7 +32,7 @@ from gradquorum.targets.process.server.checkpoints import Checkpoints
 from gradquorum.targets.process.server.connection import Connection
 from gradquorum.targets.process.server.context import ServerContext
 from gradquorum.targets.process.server.peer import Peer
-from gradquorum.targets.process.server.registry import HostedTarget, RoundRegistry
+from gradquorum.targets.process.server.registry import AccumulatorRegistry, HostedTarget
 from gradquorum.targets.process.server.sessions import SessionTable
 
 _NO_DESCRIPTOR_SECONDS = 0.1
@@ -41,10 +41,11 @@ _CLOSE_SECONDS = 5.0
 """How long a closing server waits for clients to confirm that they have received their `take_grad` results."""
 _REFRESH_SECONDS = 3600.0
 """How often the server touches its files, so that temp-directory cleaners do not delete them."""
-_SAVE_REST_SECONDS = 1.0
-"""How often to save changes that no request caused, such as a client's death, if `checkpoint_every=0`.
+_SAVE_INTERVAL_SECONDS = 1.0
+"""The interval between periodic saves if `checkpoint_every=0`.
 
-In that mode, the changes that a request causes are saved before the reply.
+In that mode, the server saves each request's changes before it replies. The periodic saves cover the remaining changes,
+such as a client's death.
 """
 
 _services: weakref.WeakSet[Service] = weakref.WeakSet()
@@ -64,7 +65,7 @@ class Service:
     """A server's accumulators, connections and threads. It takes the validated arguments of `gradquorum.Server`.
 
     ``_lock`` keeps a connection from starting once `close` has begun, so that `close` waits for every connection.
-    Only ``_checkpoints`` (dropped by `close`), ``_threads`` and ``_is_being_closed`` change after `__init__`.
+    The lock guards no attribute. Only ``_checkpoints``, ``_threads`` and ``_is_being_closed`` change after `__init__`.
     """
 
     def __init__(
@@ -75,7 +76,7 @@ class Service:
         checkpoint: str | os.PathLike[str] | None,
         checkpoint_every: float,
     ) -> None:
-        self._save_every = checkpoint_every or _SAVE_REST_SECONDS
+        self._save_every = checkpoint_every or _SAVE_INTERVAL_SECONDS
         self._ended = SignalSafeEvent()
         self._lock = new_rlock()  # A signal handler may call `close` during `close`.
         self._threads: set[int] = set()
@@ -84,12 +85,12 @@ class Service:
         appenders = self._threads if checkpoint_every == 0 else None  # The threads that save after each `apply_grad`.
         self._checkpoints = None if checkpoint is None else Checkpoints(checkpoint, appenders)
         try:
-            self.rounds = RoundRegistry(self._checkpoints)
+            self.registry = AccumulatorRegistry(self._checkpoints)
             """The server's accumulators."""
-            self.sessions = SessionTable(self.rounds)
-            self.budget = MemoryBudget(self.rounds, max_bytes, self._ended)
+            self.sessions = SessionTable(self.registry)
+            self.budget = MemoryBudget(self.registry, max_bytes, self._ended)
             _services.add(self)
-            self.rounds.restore_all()
+            self.registry.restore_all()
             self._address = Address(address, authkey)
         except BaseException:
             self._end_checkpoints()
@@ -98,14 +99,15 @@ class Service:
             self._finalizer = util.Finalize(None, after_other_threads, (self.close,), exitpriority=1)
             self._address.open_route()  # Keep the socket reachable through /proc, even if its file is deleted.
             self._context = ServerContext(
-                self.rounds,
+                self.registry,
                 self.sessions,
                 self.budget,
                 self._address.key,
                 has_checkpoints=checkpoint is not None,
                 saves_each_change=checkpoint is not None and checkpoint_every == 0,
             )
-            # A call to this server from inside server code could deadlock. Let clients in this process detect that.
+            # A signal handler or finalizer can run in the middle of the server's code. A request that it sends to this
+            # server could deadlock. Register `_is_inside`, so that clients in this process can detect such a request.
             reentrancy.remember(self.address, self._is_inside)
             works = [(self._accept, "accept"), (self._send_heartbeats, "heartbeat")]
             if self._checkpoints is not None:
@@ -129,7 +131,10 @@ class Service:
         return self._address.is_foreign
 
     def close(self) -> int:
-        """Implement `gradquorum.Server.close`. If Ctrl-C interrupts it, closing resumes on the next call or at exit."""
+        """Shut down the server, and return the number of accepted gradients that were neither taken nor saved.
+
+        If Ctrl-C interrupts this call, closing resumes on the next call or at exit.
+        """
         if self.is_foreign:
             return 0
         if self._is_being_closed:  # Another thread is closing, or a signal handler has interrupted this thread's close.
@@ -143,12 +148,12 @@ class Service:
 
     def _close(self) -> int:
         with self._lock:
-            # Do this first, so that a client that loses its connection can tell a clean shutdown from a crash.
+            # Notify the clients first, so that they do not mistake their lost connections for a crash.
             self.sessions.close()
         try:
             self._drain()
         finally:  # This must also run after Ctrl-C.
-            count, error = self.rounds.discard_all()
+            count, error = self.registry.discard_all()
             self._ended.set()
             reentrancy.forget(self.address, self._is_inside)
             self._end_checkpoints()
@@ -161,7 +166,7 @@ class Service:
     def _drain(self) -> None:
         """Reject new work, and wait a while for the requests in progress."""
         self._address.remove()
-        self.rounds.close_all()
+        self.registry.close_all()
         for peer in self.budget.peers:
             peer.finish()
         deadline = monotonic() + _CLOSE_SECONDS
@@ -170,7 +175,7 @@ class Service:
         for peer in self.budget.peers:
             peer.channel.shut_down()
             peer.thread.join(1.0)
-        while self.rounds.num_in_flight and monotonic() < deadline:  # Wait for this process's `take_grad` calls.
+        while self.registry.num_in_flight and monotonic() < deadline:  # Wait for this process's `take_grad` calls.
             time.sleep(_QUIET_SECONDS)
 
     @property
@@ -180,7 +185,7 @@ class Service:
 
     def open(self, spec: RoundSpec | None, shared_name: str) -> HostedTarget:
         """Open an accumulator for direct use by this process, without the socket."""
-        return HostedTarget(self.rounds, shared_name, spec, self.address)
+        return HostedTarget(self.registry, shared_name, spec, self.address)
 
     # Threads
 
@@ -198,7 +203,7 @@ class Service:
 
     def _is_inside(self) -> bool:
         """Return whether the calling thread is a server thread, or is inside a call on the server's accumulators."""
-        return threading.get_ident() in self._threads or self.rounds.is_entered
+        return threading.get_ident() in self._threads or self.registry.is_entered
 
     def _accept(self) -> None:
         while True:
@@ -240,7 +245,7 @@ class Service:
     def _save_periodically(self) -> None:
         """Periodically save the accumulators that have changed."""
         while not self._ended.wait(self._save_every):
-            for hosted in self.rounds.all():
+            for hosted in self.registry.all():
                 hosted.try_to_save()
 
     def _end_checkpoints(self) -> None:

@@ -1,8 +1,8 @@
 """Sessions: the server's record of each client process.
 
 A session holds *handles*, the process's open references to accumulators. It also holds a *lease* on each worker that
-the process runs. A worker counts as running, or *live*, until its last lease ends. A `HostedRound` is the server's
-object for one accumulator.
+the process runs. Several processes can use the same worker name, so a worker can have several leases. The worker counts
+as running, or *live*, until its last lease ends. A `HostedAccumulator` is the server's object for one accumulator.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from gradquorum.core.system.locks import new_lock, new_rlock
 from gradquorum.targets.process.protocol.channel import Channel
 from gradquorum.targets.process.protocol.codec import encode
 from gradquorum.targets.process.protocol.messages import Bye
-from gradquorum.targets.process.server.registry import HostedRound, RoundRegistry
+from gradquorum.targets.process.server.registry import AccumulatorRegistry, HostedAccumulator
 
 _BYE_SECONDS = 0.5
 """How long `say_bye` waits for an earlier send to finish. That send blocks if the client has stopped reading."""
@@ -29,30 +29,30 @@ class Session:
     Guarded by ``_lock``: everything that changes after `__init__`.
     """
 
-    def __init__(self, rounds: RoundRegistry, token: bytes, channel: Channel) -> None:
+    def __init__(self, registry: AccumulatorRegistry, token: bytes, channel: Channel) -> None:
         self.token = token
         """A random id that the client sends on its further connections, to attach them to this session."""
         self.orderly = False
         """Whether the client has sent `Goodbye`, the message that announces a clean exit."""
-        self._rounds = rounds
+        self._registry = registry
         self._channel = channel
         self._lock = new_lock()
-        self._handles: dict[int, tuple[HostedRound, Handle]] = {}
+        self._handles: dict[int, tuple[HostedAccumulator, Handle]] = {}
         self._numbers = itertools.count()
-        self._leases: dict[HostedRound, set[Worker]] = {}
+        self._leases: dict[HostedAccumulator, set[Worker]] = {}
         self._ended = False
 
-    def add(self, hosted: HostedRound, handle: Handle) -> int:
+    def add(self, hosted: HostedAccumulator, handle: Handle) -> int:
         """Register a handle, and return its number."""
         with self._lock:
             if not self._ended:
                 number = next(self._numbers)
                 self._handles[number] = hosted, handle
                 return number
-        self._rounds.lose(hosted, handle)  # `lose` closes the handle of a client that has died.
+        self._registry.close_for_dead_client(hosted, handle)
         raise ClosedError("the client has disconnected")
 
-    def get(self, number: int) -> tuple[HostedRound, Handle]:
+    def get(self, number: int) -> tuple[HostedAccumulator, Handle]:
         """Return the accumulator and the handle for a number. A closed handle stays registered until `release`."""
         found = self._handles.get(number)
         if found is None:
@@ -60,11 +60,14 @@ class Session:
         return found
 
     def release(self, number: int) -> None:
-        """Close and forget a handle that the client has garbage-collected. Also drop leases in closed accumulators."""
+        """Close and forget a handle that the client has garbage-collected.
+
+        Also forget this session's leases on the workers of any accumulator that is now closed.
+        """
         with self._lock:
             found = self._handles.pop(number, None)
         if found is not None:
-            self._rounds.release(*found)
+            self._registry.release(*found)
             with self._lock:
                 self._leases = dict(leases for leases in self._leases.items() if not leases[0].closed)
 
@@ -73,14 +76,14 @@ class Session:
         with self._lock:
             found = self._handles.pop(number, None)
         if found is not None:
-            self._rounds.undo_open(*found)
+            self._registry.undo_open(*found)
 
-    def has_joined(self, hosted: HostedRound, worker: Worker) -> bool:
+    def has_joined(self, hosted: HostedAccumulator, worker: Worker) -> bool:
         """Return whether this session holds a lease on a worker."""
         return worker in self._leases.get(hosted, ())
 
-    def join(self, hosted: HostedRound, worker: Worker) -> bool:
-        """Keep a worker live while this session lasts. Call this before the worker joins the accumulator.
+    def join(self, hosted: HostedAccumulator, worker: Worker) -> bool:
+        """Give this session a lease on a worker. Call this before the worker joins the accumulator.
 
         Returns:
             True if the lease is new and another session also holds a lease on the worker.
@@ -91,19 +94,21 @@ class Session:
             if self._ended:
                 raise ClosedError("the client has disconnected")
             self._leases.setdefault(hosted, set()).add(worker)
-            return self._rounds.lease(hosted, worker, self)
+            return self._registry.lease(hosted, worker, self)
 
-    def leave(self, hosted: HostedRound, worker: Worker) -> None:
+    def leave(self, hosted: HostedAccumulator, worker: Worker) -> None:
         """Remove a worker from an accumulator's live workers, even if other sessions hold leases on it."""
         with self._lock:
             self._leases.get(hosted, set()).discard(worker)
-        self._rounds.end_lease(hosted, worker, self)
-        hosted.round.leave(worker)
+        self._registry.end_lease(hosted, worker, self)
+        hosted.state.leave(worker)
 
-    def end(self, *, leaves: bool = True) -> None:
-        """Close the handles and end the leases. If the client died, accumulators that the user named stay open.
+    def end(self, *, end_leases: bool = True) -> None:
+        """Close the handles and end the leases.
 
-        A server that is shutting down passes ``leaves=False``, which keeps the leases. Ending them would make the
+        If the client died, an accumulator that the user has named stays open for later clients.
+
+        A server that is shutting down passes ``end_leases=False``, which keeps the leases. Ending them would make the
         server's checkpoints record that all workers have left.
         """
         with self._lock:
@@ -115,11 +120,11 @@ class Session:
         # Close the handles first. Otherwise a gradient that is still being applied could mark its worker as live again.
         for hosted, handle in handles:
             if self.orderly:
-                self._rounds.release(hosted, handle)
+                self._registry.release(hosted, handle)
             else:
-                self._rounds.lose(hosted, handle)
-        for hosted, worker in leases if leaves else ():
-            self._rounds.end_lease(hosted, worker, self)
+                self._registry.close_for_dead_client(hosted, handle)
+        for hosted, worker in leases if end_leases else ():
+            self._registry.end_lease(hosted, worker, self)
 
     def say_bye(self) -> None:
         """Tell the client that the server is shutting down cleanly."""
@@ -129,11 +134,11 @@ class Session:
 class SessionTable:
     """The sessions of a server, by token.
 
-    Guarded by ``_lock``: ``_sessions`` and ``closed``, which may be read without it.
+    Guarded by ``_lock``: ``_sessions``, and writes to ``closed``.
     """
 
-    def __init__(self, rounds: RoundRegistry) -> None:
-        self._rounds = rounds
+    def __init__(self, registry: AccumulatorRegistry) -> None:
+        self._registry = registry
         self._lock = new_rlock()  # A signal handler may call `close` during `close`.
         self._sessions: dict[bytes, Session] = {}
         self.closed = False
@@ -149,7 +154,7 @@ class SessionTable:
             if self.closed:
                 raise ClosedError("the server has been closed")
             if token is None:
-                session = Session(self._rounds, secrets.token_bytes(16), channel)
+                session = Session(self._registry, secrets.token_bytes(16), channel)
                 self._sessions[session.token] = session
                 return session
             return self._sessions.get(token)
@@ -159,7 +164,7 @@ class SessionTable:
         with self._lock:
             self._sessions.pop(session.token, None)
             is_open = not self.closed
-        session.end(leaves=is_open)
+        session.end(end_leases=is_open)
         return is_open
 
     def close(self) -> None:

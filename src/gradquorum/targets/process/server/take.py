@@ -1,10 +1,11 @@
 """The server's side of a *take*, a `take_grad` call from a client process.
 
-The take waits in the accumulator's queue as a `Ticket`, and also watches the socket for a cancellation. It waits for a
-*round*, the gradients of one step. The server sends their mean or sum, and the client acknowledges this result.
+The server puts a `Ticket` for the take in the accumulator's queue, and waits until the ticket is assigned a round.
+Meanwhile, it watches the socket for a cancellation. It then sends the round's mean or sum, and the client acknowledges
+this result.
 
-Shortly after acknowledging, the client can still *retract* the take, for example on Ctrl-C. The round then goes to the
-next take. Later, the take becomes *final*, and the round is freed.
+For a short time after acknowledging, the client can still *retract* the take, for example on Ctrl-C. The round then
+goes to the next take. If the client does not retract in time, the take becomes *final*, and the round is freed.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from gradquorum.targets.process.protocol.codec import FROM_CLIENT, encode
 from gradquorum.targets.process.protocol.layout import result_parts, write, write_file
 from gradquorum.targets.process.protocol.memory import as_bytes
 from gradquorum.targets.process.protocol.messages import Cancel, Detached, Queued, Take, Taken, Withdrawn
-from gradquorum.targets.process.server.registry import HostedRound
+from gradquorum.targets.process.server.registry import HostedAccumulator
 
 INLINE_BYTES = 1 << 15
 """Results up to this size are sent inside the message, because copying them is cheaper than new shared memory."""
@@ -41,12 +42,12 @@ class ServerTake:
 
     def __init__(self, channel: Channel) -> None:
         self._channel = channel
-        self._hosted: HostedRound | None = None
-        """The accumulator that the take reads from. Its `round` attribute is its state machine, not a single round."""
+        self._hosted: HostedAccumulator | None = None
+        """The accumulator that the take reads from."""
         self._ticket: Ticket | None = None
         """The take's ticket, which is kept until the take is final. Its `batch` is the round."""
         self._number = 0
-        """The take's sequence number on this connection."""
+        """The number that the client gave this take, and passes to `retract`."""
         self.acknowledged = False
         self.acknowledged_at = 0.0
         """The time of the acknowledgment, on the monotonic clock."""
@@ -61,12 +62,12 @@ class ServerTake:
 
     @property
     def retractable_bytes(self) -> int:
-        """The size of a retractable round's gradients, counting only those that are in workers' shared memory."""
+        """The size of the zero-copy gradients that stay in workers' shared memory in case the take is retracted."""
         ticket = self._ticket if self.acknowledged else None
         batch = None if ticket is None else ticket.batch
-        return 0 if batch is None else sum(each.num_bytes for each in batch.contributions if each.lent)
+        return 0 if batch is None else sum(each.num_bytes for each in batch.contributions if each.is_zero_copy)
 
-    def take(self, hosted: HostedRound, handle: Handle, message: Take) -> tuple[Taken, int | None] | Withdrawn:
+    def take(self, hosted: HostedAccumulator, handle: Handle, message: Take) -> tuple[Taken, int | None] | Withdrawn:
         """Wait for a round, and return the reply and the descriptor of its shared memory, if any.
 
         Raises:
@@ -88,7 +89,7 @@ class ServerTake:
         self._hosted, self._ticket, self.acknowledged = hosted, ticket, False
         self._number = message.number
         try:
-            hosted.round.enqueue(ticket)
+            hosted.state.enqueue(ticket)
             if message.announce:
                 self._channel.send(encode(Queued()))
             if self._wait(hosted, ticket, Deadline(message.timeout)):
@@ -104,7 +105,7 @@ class ServerTake:
             self.roll_back()
             raise
 
-    def _wait(self, hosted: HostedRound, ticket: Ticket, deadline: Deadline) -> bool:
+    def _wait(self, hosted: HostedAccumulator, ticket: Ticket, deadline: Deadline) -> bool:
         """Wait until the ticket has a round or an error. Return True if the client canceled the take first."""
         while not ticket.decided:
             has_message = self._channel.has_read_ahead
@@ -115,13 +116,13 @@ class ServerTake:
             elif ready or has_message:
                 if not isinstance(FROM_CLIENT.decode(self._channel.receive()), Cancel):
                     raise BrokenChannel("the client has given up")
-                if hosted.round.withdraw(ticket):
+                if hosted.state.withdraw(ticket):
                     return True
             elif deadline.passed:
-                hosted.round.expire(ticket)
+                hosted.state.expire(ticket)
         return False
 
-    def _reply(self, hosted: HostedRound, merged: Merged) -> tuple[Taken, int | None]:
+    def _reply(self, hosted: HostedAccumulator, merged: Merged) -> tuple[Taken, int | None]:
         parts, arrays, num_bytes = result_parts(hosted.members, merged.members)
         inline: bytearray | None = None
         descriptor: int | None = None
@@ -144,7 +145,7 @@ class ServerTake:
         """
         if not self.in_flight or self._ticket is None or self._hosted is None or self._ticket.batch is None:
             raise BrokenChannel("nothing to acknowledge")
-        self._hosted.round.deliver(self._ticket)
+        self._hosted.state.deliver(self._ticket)
         self.acknowledged_at, self.acknowledged = monotonic(), True
         self._hosted.try_to_save()
 
@@ -154,13 +155,13 @@ class ServerTake:
         was_delivered, self.acknowledged = self.acknowledged, False
         if ticket is None or self._hosted is None:
             return
-        self._hosted.round.abandoned.append(ticket)
-        reclaim_abandoned(self._hosted.round)
+        self._hosted.state.abandoned.append(ticket)
+        reclaim_abandoned(self._hosted.state)
         if was_delivered:
             self._hosted.try_to_save()
 
     def retract(self, number: int) -> None:
-        """Roll back the take with this sequence number, unless it is final."""
+        """Roll back the take with this number, unless it is final."""
         if number == self._number:
             self.roll_back()
 

@@ -147,9 +147,7 @@ class Sender:
                 client.in_flight.report(client.reason, options.worker, outcome_known=not may_have_counted)
                 # Without a sequence number, the accumulator could not recognize the retry as a duplicate.
                 if options.sequence is None and may_have_counted:
-                    words = (
-                        f"a call was lost, because {client.reason or cause}; whether the gradient counted is not known"
-                    )
+                    words = f"a call was lost, because {client.reason or cause}; the gradient may have been accepted"
                     raise UnavailableError(words, outcome_known=False) from cause
             prepared = self.renewed(prepared)
 
@@ -243,13 +241,13 @@ class Sender:
         for member, gradient in enumerate(gradients):
             num_bytes, finite = 0, True
             sent: list[tuple[int, Part]] = []
-            if gradient.late_error is None:  # `late_error` is a shape error that the accumulator raises later.
+            if gradient.shape_error is None:  # `shape_error` is a shape error that the accumulator raises later.
                 finite = self._is_finite(member, gradient)
                 num_bytes, sent = self._parts(member, gradient, keep)
                 for shard, part in sent:
                     parts.setdefault(shard, {})[member] = part
             shards = tuple([shard for shard, _ in sent])
-            metadata.append(PartMetadata(shards, num_bytes, finite, gradient.late_error, gradient.row_shape))
+            metadata.append(PartMetadata(shards, num_bytes, finite, gradient.shape_error, gradient.row_shape))
         deadline = None if options.timeout is None else Deadline(options.timeout)
         return Prepared(self._client.new_number(), tuple(metadata), options, parts, deadline)
 
@@ -258,8 +256,8 @@ class Sender:
         if self._finite_checkers is None:
             return True
         values = gradient[:2] if isinstance(gradient, CheckedSparse) else gradient[:1]
-        # `block` sums the rows of repeated ids. `lend=True` lets it avoid a copy.
-        finite: bool = self._finite_checkers[member].block(*values, lend=True, check_finite=True).finite
+        # `block` sums the rows of repeated ids. `zero_copy=True` lets it avoid a copy.
+        finite: bool = self._finite_checkers[member].block(*values, zero_copy=True, check_finite=True).finite
         return finite
 
     def _parts(
@@ -276,8 +274,8 @@ class Sender:
         indices, values = coalesce(self._mergers[member], gradient)
         num_bytes, shape = indices.nbytes + values.nbytes, values.shape[1:]
         values = np.ascontiguousarray(values)
-        is_lent = values is gradient.values and gradient.borrowed  # Whether `values` is still the user's memory.
-        if num_shards == 1 and len(values) and values.nbytes and not (keep and is_lent):
+        is_borrowed = values is gradient.values and gradient.borrowed  # Whether `values` is still the user's memory.
+        if num_shards == 1 and len(values) and values.nbytes and not (keep and is_borrowed):
             return num_bytes, [(0, Part(len(indices), shape, (indices, *_buffers(values))))]
         split = self._split(indices, values, num_shards, self._client.bounds)
         packed = [(shard, Part(rows.num_rows, shape, _pieces(rows))) for shard, rows in enumerate(split)]

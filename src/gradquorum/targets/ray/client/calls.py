@@ -87,7 +87,7 @@ class Caller:
         until = math.inf if timeout is None else monotonic() + timeout
         if threading.current_thread() is threading.main_thread():
             return self._wait_in_main_thread(call, until)
-        # A non-main thread that waits inside Ray during a shutdown may hang forever:
+        # Poll a future, because a non-main thread that waits inside Ray during a shutdown may hang forever:
         # https://github.com/ray-project/ray/issues/48018
         answer = future_of(call)
         while not concurrent.futures.wait([answer], min(max(until - monotonic(), 0.0), _POLL_SECONDS)).done:
@@ -100,8 +100,8 @@ class Caller:
     def _wait_in_main_thread(self, call: Call[T], until: float) -> T:
         """Wait with `ray.get` instead of a future.
 
-        Ctrl-C could interrupt the main thread while it holds the future's lock. Ray's thread that delivers replies
-        would then block on that lock.
+        Ctrl-C could interrupt the main thread while it holds the future's lock, and leave the lock held. That would
+        block the thread in which Ray delivers replies.
         """
         while self._is_connected:
             try:
@@ -114,7 +114,7 @@ class Caller:
 
 
 def raise_unless_lost(error: BaseException | None, shared_name: str) -> None:
-    """Raise if a Ray error cannot be fixed by retrying. Return if the call was only lost, as when an actor dies.
+    """Raise unless the Ray error means that the call was lost, as when an actor dies. A lost call can be retried.
 
     Raises:
         ResourceExhaustedError: Ray's object store is full.

@@ -1,12 +1,13 @@
 """A client's record of its gradients in flight: accepted, but not yet returned ("delivered") by `take_grad`.
 
-The accumulator runs on Ray actors. When one dies, the accumulator rolls back and loses these gradients. Each client
-process must then tell its workers which ones to resend. An *incarnation* is the period between two rollbacks. A *round*
-is the gradients of one step. A round's *serial* is its number within the incarnation.
+The accumulator runs on Ray actors. When an actor dies, the accumulator rolls back and loses the gradients in flight.
+Each client process must then tell its workers which gradients to resend. An *incarnation* is the period between two
+rollbacks. A round's *serial* is its number within the incarnation.
 
-A worker may give each of its gradients a sequence number. The accumulator's replies say in two ways which gradients
-have been delivered. `marks` lists one worker's recently delivered sequence numbers. `watermark` is the serial of the
-oldest undelivered round.
+Two fields of the accumulator's replies say which gradients have been delivered:
+
+* `marks` lists the sequence numbers of a worker's recently delivered gradients.
+* `watermark` is the serial of the oldest undelivered round.
 """
 
 from __future__ import annotations
@@ -93,7 +94,7 @@ class InFlight:
                     self._num_lost += 1
 
     def take_over(self, worker: Worker, progress: WorkerProgress, thread: int) -> None:
-        """Track the gradients that a worker already had in flight when this process started to act as that worker."""
+        """Track the gradients that `worker` already had in flight, for example from a process that has since died."""
         with self._lock:
             rollback = self._rollback_after(progress.incarnation)
             if rollback is None:
@@ -104,7 +105,8 @@ class InFlight:
     def _rollback_after(self, incarnation: int) -> Resumed | None:
         """Return the last rollback if gradients accepted in `incarnation` may have been lost, or else None.
 
-        Nothing is lost if `incarnation` has not ended, or if the accumulator has a checkpoint file (`is_durable`).
+        Nothing is lost if `incarnation` has not ended. Nor is anything lost if the accumulator saves every change to a
+        checkpoint file (`is_durable`).
         """
         if self._resumed is None or self._resumed.is_durable or incarnation > self._ended:
             return None
@@ -142,8 +144,9 @@ class InFlight:
     def report(self, reason: str, worker: Worker | None, *, outcome_known: bool = True) -> None:
         """Raise if gradients of `worker`, or any gradients without a sequence number, were lost.
 
-        If `worker` is None, check the workers whose latest lost gradient came from the calling thread. `outcome_known`
-        is stored in the error. It is False if a connection broke and the caller's request may have taken effect.
+        If `worker` is None, check the workers whose latest lost gradient came from the calling thread. Pass
+        ``outcome_known=False`` if a connection broke, and the caller's request may or may not have taken effect.
+        The flag is stored in the error.
 
         Raises:
             UnavailableError: lists the lost gradients, which are not reported again.
@@ -187,9 +190,10 @@ def _undelivered(serials: Mapping[int, int], marks: Marks | None, watermark: int
 
     Args:
         serials: the serial of each gradient's round, by sequence number.
-        marks: the worker's recently delivered sequence numbers. `window[i]` is nonzero if `highest - i` was delivered.
-        watermark: the serial of the oldest undelivered round, or None if unknown. It is used for sequence numbers that
-            are too old for the marks.
+        marks: the worker's recently delivered sequence numbers. `marks.window[i]` is nonzero if the sequence number
+            `marks.highest - i` was delivered.
+        watermark: the serial of the oldest undelivered round, or None if unknown. A gradient that is too old for
+            `marks.window` counts as delivered if its serial is below the watermark.
     """
     marks = marks or NO_MARKS
     highest, window = marks.highest, marks.window

@@ -21,7 +21,7 @@ from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.system.locks import Condition
 from gradquorum.core.system.threads import Daemon
 from gradquorum.core.values.receipts import ApplyReceipt
-from gradquorum.targets.futures import SteadyFuture
+from gradquorum.targets.futures import BackgroundFuture
 from gradquorum.targets.ray.client.apply import OfferCall, Sender
 from gradquorum.targets.ray.client.session import Client
 from gradquorum.targets.ray.protocol.codec import unpack_replies
@@ -31,11 +31,11 @@ _MAX_CALLS = 2
 """The maximum number of concurrent calls. The coordinator handles one batch while the next is assembled."""
 
 
-class PendingApply(SteadyFuture[ApplyReceipt]):
+class PendingApply(BackgroundFuture[ApplyReceipt]):
     """A future for the receipt of a pipelined apply."""
 
     status = None
-    """Mirrors `ApplyReceipt.status`. It is always None, because only the receipt says if the gradient was accepted."""
+    """Always None. A receipt has a `status`, and the caller of `apply` reads it even if it gets a future instead."""
 
 
 class _Submitted(NamedTuple):
@@ -51,7 +51,7 @@ _Sent = tuple[list[_Submitted], int, OfferCall | None, list[Any]]
 
 
 class SubmittingTarget:
-    """Stands in for an accumulator's connection to Ray. Its `apply` queues the gradient and returns a future.
+    """A worker's pipeline to an accumulator on Ray. `apply` queues a gradient and returns a future.
 
     Guarded by ``_changed``: ``_waiting``, ``_num_in_flight`` and ``_closed``.
     """
@@ -72,7 +72,8 @@ class SubmittingTarget:
 
     def apply(self, gradients: CheckedGradient, options: ApplyOptions) -> PendingApply:
         """Queue a gradient. Block only while `max_in_flight` gradients are pending."""
-        prepared = self._sender.prepare(gradients, options, keep=not options.lend)  # This runs in the caller's thread.
+        # Unless `zero_copy` is set, copy the gradient now, so that the caller can reuse its arrays.
+        prepared = self._sender.prepare(gradients, options, keep=not options.zero_copy)
         future = PendingApply()
         future.set_running_or_notify_cancel()
         submitted = _Submitted(prepared, threading.get_ident(), future)
@@ -80,8 +81,8 @@ class SubmittingTarget:
             self._changed.wait_for(lambda: self._closed or self._num_in_flight < self._max_in_flight)
             if self._closed:
                 raise ClosedError("this pipeline has been closed; make a new one to continue")
-            # The count and the queue must agree even after Ctrl-C. Python can raise `KeyboardInterrupt` inside
-            # `notify_all`, but not between the two updates. So notify first.
+            # Notify first, so that Ctrl-C cannot make `_num_in_flight` and `_waiting` disagree. Python can raise
+            # `KeyboardInterrupt` inside `notify_all`, but not between the two lines after it.
             self._changed.notify_all()
             self._num_in_flight += 1
             self._waiting.append(submitted)
@@ -132,17 +133,19 @@ class SubmittingTarget:
             except GradQuorumError as error:
                 call = None  # The coordinator replied with an error, so treat the batch as not sent.
                 if isinstance(error, UnavailableError) and not error.outcome_known:
-                    unsaved = error  # The gradients may have been accepted, as when only a checkpoint write failed.
+                    # Despite this error, the gradients may have been accepted. For example, the coordinator may have
+                    # failed only afterward, while writing a checkpoint.
+                    unsaved = error
             except Exception:
                 if not self._sender.may_have_arrived(put_calls):
                     call = None
         for i, one in enumerate(batch):
             options = one.prepared.options
             try:
-                if unsaved is not None and options.sequence is None:
-                    raise unsaved
                 # The coordinator detects duplicates by their sequence numbers. A gradient without one must not be
                 # resent if it may have been accepted.
+                if unsaved is not None and options.sequence is None:
+                    raise unsaved
                 if answers is None and options.sequence is None and call is not None:
                     self._client.resume(seen)
                     raise _unknown_outcome_error()
@@ -163,4 +166,4 @@ class SubmittingTarget:
 
 
 def _unknown_outcome_error() -> UnavailableError:
-    return UnavailableError("a call was lost; whether the gradient counted is not known", outcome_known=False)
+    return UnavailableError("a call was lost; the gradient may have been accepted", outcome_known=False)

@@ -1,10 +1,10 @@
 """Row lookups on Ray for `Parameters`, our parameter server class.
 
 A *shard* is a Ray actor that stores rows. An embedding table is split across all shards by id, and a dense parameter is
-stored on one shard. A lookup deduplicates its ids, and combines its requests to a shard into one call.
+stored on one shard. A lookup deduplicates its ids, and reads several tables from a shard in one call.
 
-The *chief* is the process that created the `Parameters`. The tables get a new *generation* tag whenever the chief
-initializes or loads them.
+The tables get a new *generation* tag whenever the chief initializes them or loads a checkpoint. A lookup never mixes
+rows from different generations.
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ class Placement(NamedTuple):
 
 
 class ShardReader(AbstractReader):
-    """A reader that calls the shards directly, so it still works after the gradients' accumulator is closed.
+    """Reads rows directly from the shards, so lookups work even after the gradient accumulator is closed.
 
     A shard that dies loses its rows. With `waits_for_chief`, the reader waits for the chief to restore the tables. The
     chief's own reader must raise instead, because that error is what makes the chief restore them.
@@ -215,7 +215,7 @@ class ShardReader(AbstractReader):
     def _ask(self, requests: dict[int, tuple[Any, ...]], deadline: Deadline) -> dict[int, tuple[Version, Any]]:
         """Send requests to some shards, and return the replies.
 
-        A request is a method of `TableSet`, the dict of a shard's tables, followed by the method's arguments.
+        A request is a tuple of a `TableSet` method and its arguments. A shard calls the method on its own tables.
         All replies are from the same generation. The calls are retried while a shard restarts or loads a checkpoint.
         """
         from ray.exceptions import GetTimeoutError, RayError
@@ -224,7 +224,8 @@ class ShardReader(AbstractReader):
         while True:
             caller.check()
             timeout = None if deadline.timeout is None else deadline.left()
-            # A shard replies only after it has applied the latest update that this process knows of (`stamp_seen`).
+            # `stamp_seen` identifies the latest update that this process knows of. A shard replies only after it has
+            # applied that update.
             options = stamp_seen(self._placement.shared_name), timeout, self._waits_for_chief
             try:
                 calls = {
@@ -260,7 +261,7 @@ class ShardReader(AbstractReader):
 
 
 class _Connection:
-    """Unpickling this object connects to Ray. It must precede the shards, whose handles need Ray to be unpickled."""
+    """Connects to Ray when unpickled. Pickle it before the shards, because unpickling an actor handle requires Ray."""
 
     def __reduce__(self) -> tuple[object, ...]:
         return connected_ray, ()

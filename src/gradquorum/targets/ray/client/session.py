@@ -1,7 +1,8 @@
 """A process's session with an accumulator on Ray: calls, retries, and reconnecting after an actor dies.
 
-The *coordinator* is the Ray actor that accepts or rejects gradients. The *shards* are the actors that store the rows.
-Each accumulator object in the process has a numbered *handle* in the session.
+The *coordinator* is the Ray actor that accepts or rejects gradients. The *shards* are the actors that store the rows
+of the gradients, and of the embedding tables if there are any. Processes find an accumulator by its `shared_name`. A
+session is a `Client`. Each Python object that refers to the accumulator has a numbered *handle* in the session.
 
 When an actor dies, the accumulator rolls back to its last saved state. The period between two rollbacks is an
 *incarnation*. Each call carries `seen`, the number of the latest incarnation that this process knows. If that
@@ -41,7 +42,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 RetryCause = Aborted | Exception
-"""The reason that a call has no result: its incarnation has ended, or Ray failed to complete (*lost*) the call."""
+"""Why a call has no result: its incarnation has ended, or the call was *lost* (Ray failed to complete it)."""
 
 _RESTART_SECONDS = 60.0
 """How long calls wait for a coordinator or shard that is being restarted."""
@@ -56,10 +57,10 @@ _clients: dict[str, Client] = {}
 """The sessions by the accumulator's `shared_name`. Adding an entry requires that name's lock in `_connecting`."""
 _connecting = KeyLocks()
 _dropping: SimpleQueue[Any] = SimpleQueue()
-"""The objects, such as sessions, whose `release` method the background thread must call."""
+"""The objects, such as sessions, that `release_later` has queued. A background thread calls their `release` method."""
 
 
-class NoSuchRoundError(Exception):
+class NoSuchAccumulatorError(Exception):
     """No accumulator has this shared name, and creating one is not allowed."""
 
 
@@ -70,12 +71,13 @@ def client_for(shared_name: str, spec: RoundSpec | None, target: Any, create: bo
 
     Raises:
         InvalidArgumentError: the accumulator has a different spec.
-        NoSuchRoundError: the accumulator does not exist and cannot be created.
+        NoSuchAccumulatorError: the accumulator does not exist and cannot be created.
         UnavailableError: its actors cannot be started, or do not answer within the target's `start_timeout`.
     """
     deadline = Deadline(target.start_timeout)
     for name in [name for name, other in list(_clients.items()) if not other.usable]:
-        # Skip the name's lock, which may be held for a long time. At worst, a session is created twice.
+        # Forget the unusable session without locking `_connecting[name]`, which may be held for a long time. At worst,
+        # a race creates a session twice.
         _clients.pop(name, None)
     while True:
         with _connecting[shared_name]:
@@ -84,7 +86,7 @@ def client_for(shared_name: str, spec: RoundSpec | None, target: Any, create: bo
                 actor = find_coordinator(shared_name)
                 if actor is None:
                     if not create or spec is None:
-                        raise NoSuchRoundError(shared_name)
+                        raise NoSuchAccumulatorError(shared_name)
                     actor = make_coordinator(shared_name, spec, target)
                 client = _clients[shared_name] = Client(shared_name, actor)
         _start_releasing()
@@ -198,7 +200,7 @@ class Client(Caller):
         self.stamp: Stamp = (0, 0)
         """Identifies the latest table update that this process has seen."""
         self._keepalive = self.submit(coordinator.keepalive, self.token)
-        """A call that stays pending for the whole session. It fails if this process or the coordinator dies."""
+        """A call that stays pending, so that this process and the coordinator each notice when the other dies."""
         self._watched: Any = None
         """The last keepalive call that `_watch_keepalive` has started to watch."""
         self._lock, self._stamp_lock = new_rlock(), new_rlock()
@@ -206,7 +208,10 @@ class Client(Caller):
         self.reason = ""
         """Why the last rollback happened."""
         self.is_durable = False
-        """Whether the accumulator has a checkpoint file, so that rollbacks lose nothing. False until a rollback."""
+        """Whether the accumulator saves every change to a checkpoint file, so that rollbacks lose nothing.
+
+        This process only finds out at its first rollback. Until then, the value is False.
+        """
         self.shards: tuple[Any, ...] = ()
         self.bounds: tuple[int, ...] | None = None
         """The id boundaries between the shards, or None if ids are assigned to shards by hash."""
@@ -251,10 +256,12 @@ class Client(Caller):
     def ask(
         self, method: Callable[[bytes, int, *Ts], Awaitable[T | Aborted]], *arguments: *Ts, once: bool = False
     ) -> T:
-        """Call a coordinator method in the current incarnation, and retry after a rollback.
+        """Call a coordinator method in the current incarnation, and retry after a rollback or a lost call.
+
+        Set `once` if the method must not run twice. A lost call is then not retried, because it may have taken effect.
 
         Raises:
-            UnavailableError: `once` is set and the reply was lost, so the call cannot safely be retried.
+            UnavailableError: `once` is set and the call was lost.
         """
 
         def on_retry(seen: int, cause: RetryCause) -> None:
@@ -333,8 +340,11 @@ class Client(Caller):
 
         while True:
             try:
-                self.release(deadline)  # An accumulator whose handles were all garbage-collected must end first.
-                if not self.incarnation and self._has_keepalive_ended:  # Once open, `_register` does this instead.
+                # Close the garbage-collected handles first. Otherwise they could keep an abandoned accumulator alive,
+                # and this call would reopen it.
+                self.release(deadline)
+                # After the first successful `open`, `_register` renews the keepalive instead.
+                if not self.incarnation and self._has_keepalive_ended:
                     self._keepalive = self.submit(self.coordinator.keepalive, self.token)
                 call = self.submit(self.coordinator.open, self.token, [self._keepalive], number, spec)
                 return cast(Opened, self.get(call, _seconds_left(deadline)))

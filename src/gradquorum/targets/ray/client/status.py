@@ -1,7 +1,8 @@
 """The status of all accumulators in all namespaces of a Ray cluster.
 
-Each accumulator has a *coordinator*, the actor that manages it and reports its status. Its other actors, the *shards*,
-hold the gradients' rows. A status request does not count as a client, so it does not keep an accumulator open.
+An accumulator consists of several actors. The *coordinator* manages the accumulator and reports its status. The
+*shards* hold the gradients' rows. Asking for the status does not make this process a client of the accumulator, so
+it does not prevent the accumulator from closing.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ def joined_cluster() -> Iterator[None]:
 def fetch_status() -> Status:
     """Return the status of each accumulator, by name.
 
-    If a name occurs in several namespaces, its keys have the form ``"<name> in <namespace>"``.
+    Accumulators that have the same name in different namespaces are listed as ``"<name> in <namespace>"``.
 
     Raises:
         UnavailableError: the cluster does not answer.
@@ -77,12 +78,12 @@ def fetch_status() -> Status:
         if isinstance(answer, str):  # The reason that the accumulator is not running.
             status.unavailable[key] = answer
         elif answer is not None:  # None means that the accumulator is closed.
-            status.rounds[key] = answer
+            status.accumulators[key] = answer
     return status
 
 
 def _coordinators() -> Iterator[tuple[tuple[str, str], Any]]:
-    """Yield ``((name, namespace), coordinator)`` for each accumulator. `PREFIX` is removed from both strings."""
+    """Yield ``((name, namespace), coordinator)`` for each accumulator. The strings omit our "gradquorum:" prefix."""
     import ray
 
     listed: list[Any] = ray.util.list_named_actors(all_namespaces=True)

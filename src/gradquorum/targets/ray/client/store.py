@@ -5,7 +5,8 @@ One accumulator collects the gradients of all tables. Each table is a *member* o
 actors that store the tables' rows. The *coordinator* is the actor that counts the gradients and starts each update.
 
 Updates go through the coordinator. For everything else, the chief calls the shards directly. It pauses updates before
-it writes or saves. If a shard dies, the chief rolls all tables back to the checkpoint, and reports that with an error.
+it changes a table or saves a checkpoint. If a shard dies, the chief rolls all tables back to the checkpoint, and raises
+an error to report the rollback.
 """
 
 from __future__ import annotations
@@ -67,7 +68,7 @@ _MAX_ATTEMPTS = 5
 _logger = logging.getLogger("gradquorum")
 
 
-class _Maker(Caller):
+class _ShardCalls(Caller):
     """A chief's registration with the shards, and its calls to them."""
 
     def __init__(self, shared_name: str, shards: tuple[Any, ...], layouts: list[Layout], is_recoverable: bool) -> None:
@@ -87,8 +88,9 @@ class _Maker(Caller):
 
     def join(self) -> None:
         """Register with each shard. A shard allocates its tables if it has none yet."""
-        # A `keepalive` call never returns. A shard awaits its `ObjectRef`, which raises when this chief dies. Wrap the
-        # `ObjectRef` in a list, or Ray would wait for its result before running `join`.
+        # A `keepalive` call never returns. Each shard awaits the call's `ObjectRef` to detect this chief's death: the
+        # chief owns the reference, so Ray makes the `await` raise when the chief dies. Wrap the `ObjectRef` in a list,
+        # or Ray would wait for it before running `join`.
         alive = [[self.submit(shard.keepalive)] for shard in self._shards]
         each = {i: (self.token, alive[i], layout, self._is_recoverable) for i, layout in enumerate(self._layouts)}
         self.ask_some(ShardTables.join, each)
@@ -127,9 +129,10 @@ class _Maker(Caller):
 
 
 class ShardStore(AbstractStore):
-    """A store that keeps the tables on an accumulator's shards, and restores their checkpoint if a shard dies.
+    """Manages the tables on an accumulator's shards, and restores them from the checkpoint if a shard dies.
 
-    Guarded by ``_lock``: the pause of updates, ``_history``, ``_unreported``, ``_is_closed`` and ``num_loads``.
+    Guarded by ``_lock``: ``_history``, ``_unreported``, ``_is_closed`` and ``num_loads``. A thread also holds the lock
+    for as long as it pauses updates.
 
     Attributes:
         num_loads: the number of checkpoint loads. Each load sets the step and discards the accumulated gradients.
@@ -156,17 +159,17 @@ class ShardStore(AbstractStore):
         )
         optimizers = {member: replace(optimizer, lr=0.0) for member, optimizer in settings.optimizers.items()}
         layouts = [self._placement.layout(shard, optimizers, settings.keyings) for shard in range(len(shards))]
-        self._maker = _Maker(name, shards, layouts, settings.folder is not None)
+        self._shard_calls = _ShardCalls(name, shards, layouts, settings.folder is not None)
         self.reader = ShardReader(self._placement, shards, spec.options.engine, waits_for_chief=False)
         self._lock = new_rlock()
         self._unreported: dict[str, int] = {}
-        """The kinds of call ("update", "other") that have yet to report a rollback. Values are the restored step."""
+        """For each kind of call ("update" or "other") that has yet to report a rollback, the step that was restored."""
         self._is_closed, self.num_loads = False, 0
         self._promised_step: int | None = None
-        """The step that the last `update_members` should lead to. `_paused` checks that the tables have reached it."""
+        """The step that the tables must reach after the last `update_members`. `_paused` raises if they have not."""
         self._history = folders.History.new()
         """The record of which checkpoints belong to this training run."""
-        self._finalizer = weakref.finalize(self, release_later, self._maker)
+        self._finalizer = weakref.finalize(self, release_later, self._shard_calls)
         self._finalizer.atexit = False
 
     # Pausing and recovering
@@ -205,8 +208,8 @@ class ShardStore(AbstractStore):
     def _recovering(self, call: Callable[[], R], kind: str | None = "other") -> R:
         """Return `call()`. If a shard has lost its tables, roll all tables back to the checkpoint.
 
-        After a rollback, retry `call` if `kind` is None, and otherwise raise. `kind` is "update" if `call` is part of
-        an update, and "other" if not.
+        `kind` is "update" if `call` is part of an update, and "other" if not. With either kind, this method raises
+        after a rollback. If `kind` is None, this method retries `call` instead, and a later operation raises the error.
 
         Raises:
             UnavailableError: the tables were rolled back to their checkpoint, or are permanently lost.
@@ -235,7 +238,11 @@ class ShardStore(AbstractStore):
             _logger.warning("a shard has lost its parameters; all tables were rolled back to step %d", step)
 
     def _report_rollback(self, kind: str | None) -> None:
-        """Raise in the first call after a rollback, and also in the first update. Do nothing if `kind` is None."""
+        """Raise if a rollback has yet to be reported. Do nothing if `kind` is None.
+
+        The first call after a rollback raises. If that call was not an update, the next update raises too, so that the
+        training loop always learns of the rollback.
+        """
         if kind is None:
             return
         with self._lock:
@@ -266,13 +273,13 @@ class ShardStore(AbstractStore):
             step = self._target.control(GlobalStep())  # This raises if the accumulator is closed.
             assert status is not None
             if status.version is not None:
-                self._maker.join()
+                self._shard_calls.join()
                 self.reader.last_step = status.version.step
                 return False
             has_checkpoint = folder is not None and folders.can_resume(folder)
             if status.is_bound and not has_checkpoint:  # `is_bound` means that the tables existed before.
                 raise UnavailableError(str(parameters_lost()))
-            self._maker.check_fit()
+            self._shard_calls.check_fit()
             try:
                 if folder is not None and has_checkpoint:
                     self._load(folder)
@@ -280,31 +287,33 @@ class ShardStore(AbstractStore):
                     self._initialize(inits, seed, step)
             except BaseException:
                 with contextlib.suppress(GradQuorumError):
-                    self._maker.ask(ShardTables.leave, self._maker.token, not status.is_bound)
+                    self._shard_calls.ask(ShardTables.leave, self._shard_calls.token, not status.is_bound)
                 raise
             return True
 
     def _initialize(self, inits: Mapping[str, Init], seed: int, step: int) -> None:
-        self._maker.join()
+        self._shard_calls.join()
         drawn = {name: init for name, init in inits.items() if isinstance(init, Initializer)}
-        self._maker.ask(ShardTables.work, TableSet.initialize, drawn, seed)
+        self._shard_calls.ask(ShardTables.work, TableSet.initialize, drawn, seed)
         for name, init in inits.items():
             if isinstance(init, np.ndarray):
                 self._assign(name, None, init)
-        self._commit(step, is_drawn=True)
+        self._commit(step, is_from_initializer=True)
 
-    def _commit(self, step: int, *, is_drawn: bool) -> None:
-        """Mark the tables as valid at `step`. `is_drawn` means that they were initialized rather than loaded."""
-        self._maker.ask(ShardTables.commit, Version(secrets.token_bytes(8), step, is_drawn), self._history)
+    def _commit(self, step: int, *, is_from_initializer: bool) -> None:
+        """Mark the tables as valid at `step`. `is_from_initializer` is False if they were loaded."""
+        self._shard_calls.ask(
+            ShardTables.commit, Version(secrets.token_bytes(8), step, is_from_initializer), self._history
+        )
         self.reader.last_step, self._promised_step = step, None
 
     def close(self) -> None:
         with contextlib.suppress(UnavailableError, ClosedError), self._paused():
             self._is_closed = True
-            self._maker.ask(ShardTables.leave, self._maker.token, True)
+            self._shard_calls.ask(ShardTables.leave, self._shard_calls.token, True)
             self._finalizer.detach()
         self._is_closed = True
-        self._finalizer()  # Even if closing failed, the shards must be able to exit.
+        self._finalizer()  # If closing failed, still unregister this chief, so that the shards can exit.
 
     # Reading and writing
 
@@ -331,7 +340,7 @@ class ShardStore(AbstractStore):
         `steps` holds each table's optimizer settings. All `num_gradients` gradients must have arrived already.
 
         Later calls from this process wait for the update. The result's `stamp` identifies the update. Another process
-        can pass it to `see_stamp`, to make its own lookups wait too.
+        can pass the stamp to `see_stamp` in `session.py`, to make its own lookups wait too.
 
         Raises:
             DeadlineExceededError: fewer than `num_gradients` gradients have arrived.
@@ -354,20 +363,22 @@ class ShardStore(AbstractStore):
     def _assign(self, name: str, ids: NDArray[np.int64] | None, rows: NDArray[Any]) -> None:
         if ids is not None:
             ids, rows = ids.ravel(), rows.reshape(ids.size, *rows.shape[ids.ndim :])
-        # Reserve memory on all shards before writing to any of them.
+        # Reserve memory on all shards first, so that a failed allocation does not leave a partial write.
         if ids is not None and self._settings.tables[name].is_keyed:
             counts = {shard: ({name: len(ids[at])},) for shard, at in self._placement.route(name, ids)}
-            self._maker.ask_some(ShardTables.reserve, counts)
+            self._shard_calls.ask_some(ShardTables.reserve, counts)
         for piece in self._placement.pieces(name, len(rows)):
             some = np.arange(piece.start, piece.stop, dtype=np.int64) if ids is None else ids[piece]
             route = self._placement.route(name, some)
-            self._maker.ask_some(ShardTables.assign, {shard: (name, some[at], rows[piece][at]) for shard, at in route})
+            self._shard_calls.ask_some(
+                ShardTables.assign, {shard: (name, some[at], rows[piece][at]) for shard, at in route}
+            )
 
     def remove(self, name: str, ids: NDArray[np.int64]) -> None:
         def remove() -> None:
             for piece in self._placement.pieces(name, len(ids), num_columns=0):
                 route = self._placement.route(name, ids[piece])
-                self._maker.ask_some(ShardTables.remove, {shard: (name, ids[piece][at]) for shard, at in route})
+                self._shard_calls.ask_some(ShardTables.remove, {shard: (name, ids[piece][at]) for shard, at in route})
 
         self.between_updates(remove)
 
@@ -376,16 +387,18 @@ class ShardStore(AbstractStore):
 
     def read_keying(self, name: str) -> tuple[Keying, int]:
         """Return a keyed table's settings and its `clock`, which counts the table's updates."""
-        [(keying, clock)] = self.between_updates(lambda: self._maker.ask_some(ShardTables.read_keying, {0: (name,)}))
+        [(keying, clock)] = self.between_updates(
+            lambda: self._shard_calls.ask_some(ShardTables.read_keying, {0: (name,)})
+        )
         return keying, clock
 
     def read_table(self, name: str, receive: Callable[[Part], None]) -> int:
         """Pass a sparse table's rows and optimizer state to `receive`, in parts. Return its number of updates."""
 
         def read() -> int:
-            counts = self._maker.ask(ShardTables.begin_reading, name, self._part_size(name))
+            counts = self._shard_calls.ask(ShardTables.begin_reading, name, self._part_size(name))
             for shard in range(len(counts)):
-                while part := self._maker.ask_some(ShardTables.read_part, {shard: ()})[0]:
+                while part := self._shard_calls.ask_some(ShardTables.read_part, {shard: ()})[0]:
                     receive(part)
             return counts[0]
 
@@ -399,7 +412,7 @@ class ShardStore(AbstractStore):
 
         def write() -> None:
             if isinstance(content, KeyedTable):
-                self._maker.ask(ShardTables.clear, name, content.keying, content.clock)
+                self._shard_calls.ask(ShardTables.clear, name, content.keying, content.clock)
                 parts = content.parts(self._part_size(name))
             else:
                 parts = (
@@ -412,8 +425,8 @@ class ShardStore(AbstractStore):
             for part in parts:
                 route = self._placement.route(name, part["ids"])
                 each = {shard: (name, {column: array[at] for column, array in part.items()}) for shard, at in route}
-                self._maker.ask_some(ShardTables.write_part, each)
-            self._maker.ask(ShardTables.set_num_updates, name, num_updates)
+                self._shard_calls.ask_some(ShardTables.write_part, each)
+            self._shard_calls.ask(ShardTables.set_num_updates, name, num_updates)
 
         self.between_updates(write)
 
@@ -436,7 +449,7 @@ class ShardStore(AbstractStore):
 
         def try_writing() -> None:
             checkpoint.try_writing(folder)
-            self._maker.ask(ShardTables.try_writing, folder)
+            self._shard_calls.ask(ShardTables.try_writing, folder)
 
         self._recovering(check, "update")
         if not checkpoint.has_checkpoint(folder):
@@ -445,7 +458,7 @@ class ShardStore(AbstractStore):
     def _write(self, folder: str) -> checkpoint.Manifest:
         """Make each shard write its files, and return the combined manifest."""
         try:
-            versions, each = zip(*self._maker.ask(ShardTables.save, folder), strict=True)
+            versions, each = zip(*self._shard_calls.ask(ShardTables.save, folder), strict=True)
             for table in (table for saved in each for table in saved.values()):
                 for part in table.parts:
                     os.stat(os.path.join(folder, part.file))
@@ -453,7 +466,7 @@ class ShardStore(AbstractStore):
             raise OSError(errno.ENOENT, "the folder must be shared by the chief and all shards", folder) from error
         if len(set(versions)) > 1:
             # The shards saved different versions, because the coordinator restarted, forgot the pause, and sent an
-            # update. This error makes `_recovering` retry the save.
+            # update. `save` runs inside `_recovering`, which catches this error and retries.
             raise parameters_lost()
         return checkpoint.joined(versions[0].step, self._settings.tables, each)
 
@@ -475,11 +488,11 @@ class ShardStore(AbstractStore):
                     f"the parameters are lost: a shard has died, and {folder} no longer has this training run's "
                     f"checkpoint. It has {manifest.describe()}; call load to resume from a checkpoint"
                 )
-            self._maker.join()
-            self._maker.ask(ShardTables.work, checkpoint.verify_tables, folder, manifest)
-            self._maker.ask(ShardTables.load, folder, manifest)
+            self._shard_calls.join()
+            self._shard_calls.ask(ShardTables.work, checkpoint.verify_tables, folder, manifest)
+            self._shard_calls.ask(ShardTables.load, folder, manifest)
         self._history, self.num_loads = self._history.after_load(manifest), self.num_loads + 1
-        self._commit(manifest.step, is_drawn=False)
+        self._commit(manifest.step, is_from_initializer=False)
         return manifest.step
 
 

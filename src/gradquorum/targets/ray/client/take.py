@@ -1,16 +1,16 @@
 """The client side of a *take*, which is one `take_grad` call to an accumulator on Ray.
 
-A take waits for a *round*, the gradients of one step. It calls the *coordinator*, the Ray actor that accepts gradients,
-and gets a `Detached` reply that lists them. The rows are stored in other actors, the *shards*. The client asks the
-shards to merge (sum or average) the gradients, and joins the results. It then acknowledges that the round is delivered.
+The client asks the *coordinator*, the Ray actor that accepts gradients, for a round. The reply, a `Detached` message,
+lists the round's gradients. Their rows are stored in other actors, the *shards*. The client asks the shards to merge
+(sum or average) the gradients, and combines the results. Finally it acknowledges the round, which is then *delivered*.
 
 If an exception occurs before the result is returned, the client undoes the take with `give_back`, and the coordinator
-keeps the round for the next take. Undoing may come too late, for example if an actor has died since the delivery. This
-process then holds the only copy of the round, and its next take returns that copy.
+keeps the round for the next take. It may be too late for that, for example if an actor has died after the delivery.
+This process then holds the only copy of the round, and its next take returns that copy.
 
-When an actor dies, the accumulator rolls back to its last saved state and increments its `incarnation` number. Calls
-pass `seen`, the latest incarnation that this process knows. If `seen` is outdated, the reply is an `Aborted` message.
-A *durable* accumulator, which is one with a checkpoint file, loses nothing in a rollback.
+When an actor dies, the accumulator rolls back. Undelivered gradients are lost, unless the accumulator has a checkpoint
+file (`is_durable`). Each rollback increments a counter, `incarnation`. Calls pass `seen`, the latest incarnation that
+this process knows. If `seen` is outdated, the reply is an `Aborted` message.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from gradquorum.targets.futures import LongWait, TakeFuture, log_waiting, outcom
 from gradquorum.targets.ray.client.calls import Call
 from gradquorum.targets.ray.client.session import Client, RetryCause, timeouts
 from gradquorum.targets.ray.protocol.messages import Aborted, Detached, Published
-from gradquorum.targets.ray.protocol.parameters import MemberStep, RatesWanted, UpdateAnswer, UpdateRequest
+from gradquorum.targets.ray.protocol.parameters import LearningRatesNeeded, MemberStep, UpdateAnswer, UpdateRequest
 from gradquorum.targets.ray.protocol.sharding import dense_shard, join_results, owned_copy
 from gradquorum.targets.store import Update
 
@@ -63,7 +63,10 @@ class _Request:
 
 
 class Taker:
-    """Runs the takes of one accumulator object. The coordinator knows that object by its `number`."""
+    """Runs the takes of one client-side handle to an accumulator.
+
+    `number` identifies that handle to the coordinator. Each take also has its own number, called `take` below.
+    """
 
     def __init__(self, client: Client, number: int, spec: RoundSpec) -> None:
         self._client = client
@@ -75,8 +78,9 @@ class Taker:
         self._to_give_back: dict[int, Any] = {}
         """The takes that must still be undone, each with its merged round or None.
 
-        The round moves to `_kept` if undoing comes too late. Undoing can also fail, because the coordinator is down or
-        a second Ctrl-C arrives. That Ctrl-C could interrupt a helper function, so `except` blocks add entries directly.
+        If the coordinator is down or a second Ctrl-C interrupts the undoing, the entry stays so that `reclaim` can
+        retry. Each `except` block adds its entry directly. In a helper function, Ctrl-C could arrive before the entry
+        is added.
         """
         self._kept: dict[int, Merged] = {}
         """The rounds that only this process holds, by take number. It was too late to undo their takes."""
@@ -98,7 +102,7 @@ class Taker:
             request, both = _Request(num_required, timeout, exact), _with_merged(build)
             while True:
                 received = self._receive(take, request, both, merge)
-                assert received is not None  # None means canceled, which only non-blocking takes can be.
+                assert received is not None  # None means canceled, and a blocking take cannot be canceled.
                 merged, result = received[0]
                 if not self._deliver(take):
                     # Loop with an explicit `continue`. CPython 3.12 to 3.14 treat a conditional jump back as outside
@@ -147,8 +151,8 @@ class Taker:
     def update_members(self, num_gradients: int, steps: dict[str, MemberStep]) -> Published:
         """Run an optimizer step on the members in `steps`, and drop the gradients of the other members.
 
-        The gradients must have arrived already. This method does not wait for the shards to finish. It records the
-        update's identifier, its `stamp`, so that later reads of the parameters wait for the update.
+        The gradients must have arrived already. This method does not wait for the shards to finish. It stores the
+        update's id in `self._client.stamp`, so that later reads of the parameters wait for the update.
         """
         answer = self._update(UpdateRequest(num_gradients, 0.0, None, steps, None, waits=False), lambda _: steps)
         published = answer if isinstance(answer, Published) else Published(answer.step + 1, self._client.stamp)
@@ -175,7 +179,7 @@ class Taker:
                 except DeadlineExceededError:
                     is_waiting = False  # There is nothing to undo.
                     raise
-                if isinstance(answer, RatesWanted):
+                if isinstance(answer, LearningRatesNeeded):
                     request = request._replace(members=steps_at(answer.step), step=answer.step)
                 elif answer is None:  # The round was dropped, for example by a checkpoint load. Wait for another.
                     take = client.new_number()
@@ -212,9 +216,10 @@ class Taker:
             return (merge or self._merge)(seen, answer) if isinstance(answer, Detached) else answer
 
         def on_retry(seen: int, cause: RetryCause) -> None:
-            # Called after a failed attempt. `cause` is the `Aborted` reply, or Ray's error. Returning causes a retry.
+            # Called after a failed attempt, with the `Aborted` reply or Ray's error. Raising stops the retries.
             if isinstance(cause, Aborted):
-                if cause.began and not client.is_durable:  # `began`: the take was already waiting or merging.
+                # `began` means that the take was already waiting or merging when the rollback happened.
+                if cause.began and not client.is_durable:
                     client.raise_aborted()
             elif client.incarnation == seen:  # The coordinator has not seen any actor die.
                 words = "a call was lost; the round is kept for the next take_grad call, unless an actor has just died"
@@ -274,8 +279,8 @@ class Taker:
         final = not may_be_cancelled and threading.current_thread() is not threading.main_thread()
 
         def attempt(seen: int) -> bool | Aborted:
-            # `aborted_in` is the incarnation that replied with `Aborted`. Ask again if a later incarnation has started,
-            # because its checkpoint may record the delivery.
+            # `aborted_in` is the incarnation at the last `Aborted` reply. If it is still current, the delivery failed.
+            # After another rollback, ask again, because the restored checkpoint may record the round as delivered.
             if seen == aborted_in:
                 return False
             return client.call(client.coordinator.deliver, take, final) or True
@@ -360,7 +365,7 @@ class Taker:
     ) -> None:
         """Wait for a take in a new thread, which then runs a callback. If `on_result` returns False, wait again."""
         coordinator = self._client.coordinator
-        # Call now, not in the thread, so that the take is already waiting if the user closes the accumulator next.
+        # Send this call before the thread starts, so that it reaches the coordinator ahead of any later `close`.
         made = self._client.incarnation, self._client.submit(coordinator.await_take, self._client.token, take)
 
         def run() -> None:
@@ -379,7 +384,7 @@ class Taker:
     def submit_take(
         self, num_required: int, timeout: float | None, exact: bool, build: Callable[[Merged], T]
     ) -> concurrent.futures.Future[T]:
-        """Do the same as `take` without blocking; the round is delivered when the future is done."""
+        """Do the same as `take` without blocking. The future gets its result after the round has been delivered."""
         self.reclaim()
         take, request = self._client.new_number(), _Request(num_required, timeout, exact)
         future: TakeFuture[T] = TakeFuture(lambda: self._withdraw(take))
@@ -437,7 +442,7 @@ class Taker:
                     continue  # See the comment in `take`.
                 return result
         except BaseException:
-            # If the take is missing, `reclaim` has undone it, and the garbage collector is closing this coroutine.
+            # If the garbage collector is closing this coroutine, `reclaim` may have undone the take already.
             if take in self._loops:
                 self._to_give_back[take] = merged
                 self._give_back(take)
@@ -446,7 +451,7 @@ class Taker:
             self._loops.pop(take, None)
 
     async def _deliver_async(self, take: int, loop: Any) -> bool:
-        """Run `_deliver` in a thread, because the coordinator replies only after it has saved the delivery."""
+        """Run `_deliver` in a thread, so that the event loop keeps running while the coordinator saves the delivery."""
         answered = loop.create_future()
 
         def run() -> None:

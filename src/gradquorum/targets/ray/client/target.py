@@ -1,10 +1,10 @@
 """`RayTarget`, which forwards the calls of an accumulator object to the actors on a Ray cluster.
 
-The *coordinator* is the actor that accepts or rejects gradients. If an actor dies, accepted gradients can be lost.
-A *round* is the set of gradients that one `take_grad` call combines.
+The *coordinator* is the actor that accepts or rejects gradients. If an actor dies, accepted gradients can be lost. A
+later call in the process that sent them then raises an error.
 
-Each accumulator object has its own *handle*, a numbered reference to the accumulator. A process's handles on one
-accumulator share a `Client`. A *spec* holds the accumulator's dtypes, shapes and options.
+Many Python objects can refer to the same accumulator. Each object has its own `RayTarget`, also called a *handle*.
+Within a process, those handles share one `Client`. A *spec* holds the accumulator's dtypes, shapes and options.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from numpy.typing import NDArray
 from gradquorum.core.errors import ClosedError, InvalidArgumentError, UnavailableError
 from gradquorum.core.host.control import IsClosed, LastSequence, NumUndelivered, Operation, PublishedStep
 from gradquorum.core.inputs.specs import DenseSpec, RoundSpec
-from gradquorum.core.inputs.staleness import to_words
+from gradquorum.core.inputs.staleness import serialize_policy
 from gradquorum.core.inputs.validation import CheckedGradient, plain_sparse
 from gradquorum.core.rounds.records import ApplyOptions, Merged
 from gradquorum.core.system.threads import Daemon
@@ -33,7 +33,7 @@ from gradquorum.targets.interface import AbstractTarget
 from gradquorum.targets.ray._compat import is_in_io_thread
 from gradquorum.targets.ray.client.apply import Sender
 from gradquorum.targets.ray.client.pipeline import SubmittingTarget
-from gradquorum.targets.ray.client.session import Client, NoSuchRoundError, client_for, drop, timeouts
+from gradquorum.targets.ray.client.session import Client, NoSuchAccumulatorError, client_for, drop, timeouts
 from gradquorum.targets.ray.client.store import ShardStore
 from gradquorum.targets.ray.client.take import Taker
 from gradquorum.targets.ray.client.unpickling import attach_unpickled
@@ -64,8 +64,8 @@ def open_on_ray(target: Any, shared_name: str, spec: RoundSpec | None, create: b
     if target == "ray":
         target = Target()
     if spec is not None:
-        # `to_words` raises for a user-defined function, which the coordinator may be unable to import.
-        to_words(spec.options.staleness)
+        # `serialize_policy` raises for a user-defined function, which the coordinator may be unable to import.
+        serialize_policy(spec.options.staleness)
     connected_ray()
     attach = functools.partial(_open, target, shared_name, spec, create)
     return attach() if create else attach_unpickled(attach, target, shared_name)
@@ -74,7 +74,7 @@ def open_on_ray(target: Any, shared_name: str, spec: RoundSpec | None, create: b
 def _open(target: Target, shared_name: str, spec: RoundSpec | None, create: bool) -> RayTarget:
     try:
         client, number, opened = client_for(shared_name, spec, target, create)
-    except NoSuchRoundError:
+    except NoSuchAccumulatorError:
         if spec is None:
             raise InvalidArgumentError(
                 f"shared_name {shared_name!r}: no open accumulator has that name in this Ray namespace"
@@ -107,7 +107,7 @@ class RayTarget(AbstractTarget):
 
     @property
     def client(self) -> Client:
-        """This process's session with the coordinator."""
+        """This process's connection to the coordinator."""
         return self._client
 
     def check_open(self) -> None:
@@ -121,8 +121,8 @@ class RayTarget(AbstractTarget):
     def apply(self, gradients: CheckedGradient, options: ApplyOptions) -> ApplyReceipt:
         if self._closed:
             for gradient in gradients:
-                if gradient.late_error is not None:  # As on all targets, invalid input is reported first.
-                    raise InvalidArgumentError(gradient.late_error)
+                if gradient.shape_error is not None:  # Report invalid input before `ClosedError`, as other targets do.
+                    raise InvalidArgumentError(gradient.shape_error)
         self.check_open()
         return self._sender.apply(gradients, options)
 
@@ -139,7 +139,7 @@ class RayTarget(AbstractTarget):
         return None if gradient is None else self.apply((gradient,), options)
 
     def new_pipeline(self, max_in_flight: int) -> SubmittingTarget:
-        """Return a proxy for this target whose `apply` returns a future."""
+        """Return a proxy for this handle. The proxy's `apply` returns a future."""
         return SubmittingTarget(self._sender, self._client, max_in_flight)
 
     # take_grad
@@ -161,7 +161,11 @@ class RayTarget(AbstractTarget):
         return self._taker.submit_take(num_required, timeout, exact, build)
 
     def take_shards(self, num_required: int, timeout: float | None) -> tuple[list[Any], Detached]:
-        """Take a round without fetching its result. Return a Ray reference to each actor's rows, and the round."""
+        """Take a round, but leave its result on the actors that computed it.
+
+        Returns:
+            A list with an `ObjectRef` to each actor's part of the result, and a description of the round.
+        """
         return self._taker.take_shards(num_required, timeout)
 
     def make_store(self, settings: Settings) -> ShardStore:
@@ -176,12 +180,14 @@ class RayTarget(AbstractTarget):
         answer: Any = self._client.control(self._number, operation)
         match operation:
             case NumUndelivered():
-                answer += self._taker.num_kept  # Add the results of interrupted takes that this process has kept.
+                # An interrupted `take_grad` can leave its result in this process. Count those results too.
+                answer += self._taker.num_kept
             case PublishedStep():
                 self._report()
                 answer = self._client.note(answer)
             case LastSequence(worker):
-                # The worker may have sent gradients from an earlier process. Track them too, to report their loss.
+                # The worker may have run in another process before, and sent gradients from there. Track those
+                # gradients too, so that this process can raise an error if they are lost.
                 self._client.in_flight.take_over(worker, answer, threading.get_ident())
                 self._report(worker)
                 answer = answer.sequence
@@ -192,13 +198,14 @@ class RayTarget(AbstractTarget):
         self._client.in_flight.report(self._client.reason, worker)
 
     def wait_published(self, step: int, timeout: float | None) -> int:
-        """Wait until the parameters of `step` or a later step are ready. Return the latest ready step."""
+        """Wait until the chief announces parameters for `step` or a later step. Return the announced step."""
         self.check_open()
         self._report()
         client, left = self._client, timeouts(timeout)
         published = client.retry(
             lambda seen: client.attempt(client.coordinator.wait_published, seen, self._number, step, next(left)),
-            lambda seen, cause: self._report(),  # Raise: without the lost gradients, `step` may never be reached.
+            # After a reconnect, raise if gradients were lost. Without them, `step` may never be reached.
+            lambda seen, cause: self._report(),
         )
         return client.note(published)
 
@@ -219,7 +226,7 @@ class RayTarget(AbstractTarget):
     def leave(self, worker: int | str) -> None:
         if _moved_off_io_thread(lambda: self.leave(worker)):
             return
-        with contextlib.suppress(UnavailableError, ClosedError):  # The worker has already left.
+        with contextlib.suppress(UnavailableError, ClosedError):  # Either error means that the worker already left.
             self._client.leave(worker)
 
     def state(self) -> dict[str, NDArray[Any]]:

@@ -4,8 +4,9 @@ To *attach* is to connect to the *coordinator*, the actor that manages the accum
 called a *target*.
 
 Waiting for the coordinator during unpickling would deadlock. Ray holds a global lock while it unpickles, and needs the
-same lock to unpickle the coordinator's reply. The unpickling thread may even be the one that receives all replies.
-So another thread attaches, while the unpickling thread releases the lock and waits for a limited time.
+same lock to unpickle the coordinator's reply. So another thread attaches, while the unpickling thread releases the
+lock and waits. The wait has a time limit, because the unpickling thread may be the one that must receive the reply.
+If the time runs out, unpickling finishes with a `PendingTarget`, and attaching continues in the background.
 """
 
 from __future__ import annotations
@@ -20,11 +21,19 @@ from gradquorum.targets.interface import AbstractTarget
 from gradquorum.targets.ray._compat import held_unpickling_lock
 
 _WAIT_SECONDS = 2.0
-"""How long unpickling waits. Until the object has attached, it does not keep the accumulator from closing."""
+"""How long unpickling waits for the object to attach.
+
+The accumulator is freed when its last attached object closes. Without the wait, that could happen before the unpickled
+object has attached.
+"""
 
 
 def attach_unpickled(attach: Callable[[], AbstractTarget], address: Any, shared_name: str) -> Any:
-    """Return the result of `attach`, or a `PendingTarget` if it takes too long while Ray's lock is held."""
+    """Call `attach` and return its target.
+
+    If Ray's unpickling lock is held, wait at most `_WAIT_SECONDS` for the target, and return a `PendingTarget` on
+    timeout.
+    """
     lock = held_unpickling_lock()
     if lock is None:
         return attach()

@@ -35,7 +35,7 @@ from gradquorum.targets.ray.coordinator.update import UpdateHandler
 from gradquorum.targets.ray.protocol.codec import PackedAnswers
 from gradquorum.targets.ray.protocol.messages import Abandoned, Aborted, Detached, Failure, Opened, Published, Resumed
 from gradquorum.targets.ray.protocol.parameters import TableStatus, UpdateAnswer, UpdateRequest
-from gradquorum.targets.status import RoundStatus
+from gradquorum.targets.status import AccumulatorStatus
 
 C = TypeVar("C", bound=Callable[..., Coroutine[Any, Any, Any]])
 T = TypeVar("T")
@@ -58,7 +58,8 @@ _logger = logging.getLogger("gradquorum")
 def _rpc(method: C) -> C:
     """Decorate a remote method so that it waits until the accumulator is ready, and returns errors as `Failure`.
 
-    The client raises the error of each `Failure` that it receives, so the method's return type omits `Failure`.
+    The accumulator is *ready* once it has started, or has recovered from an actor's death. The method's return type
+    omits `Failure`, because the client turns each `Failure` back into an exception.
     """
 
     @functools.wraps(method)
@@ -79,7 +80,10 @@ def _rpc(method: C) -> C:
 def _on_handle(
     method: Callable[[Coordinator, Session, Handle, *Ts], Coroutine[Any, Any, T]],
 ) -> Callable[[Coordinator, bytes, int, int, *Ts], Coroutine[Any, Any, T | Aborted]]:
-    """Decorate as `_rpc` does, and resolve the caller's `token`, `incarnation` and `number` to a session and handle."""
+    """Decorate as `_rpc` does, and replace the first three arguments of a call with the session and handle they name.
+
+    The docstring of `Coordinator` explains these arguments.
+    """
 
     @functools.wraps(method)
     async def call(self: Coordinator, token: bytes, incarnation: int, number: int, *arguments: *Ts) -> T | Aborted:
@@ -98,9 +102,9 @@ class Coordinator:
 
     In the remote methods, `token` identifies the session, and `number` identifies one of its handles.
 
-    When an actor dies, the accumulator rolls back to its last recorded state. Each rollback starts a new *incarnation*.
-    The argument `incarnation` is the number of the latest one that the client has seen. If that number is out of date,
-    the reply is `Aborted`, which makes the client call `resume`.
+    When a shard or the coordinator dies, the accumulator rolls back to its last saved state. Each rollback starts a new
+    *incarnation*, which has a higher number. In the argument `incarnation`, the client passes the latest number that it
+    has seen. If that number is out of date, the reply is `Aborted`, which makes the client call `resume`.
     """
 
     def __init__(self, shared_name: str, spec: RoundSpec, target: Any) -> None:
@@ -124,7 +128,7 @@ class Coordinator:
         self.recovery = Recovery(spec, self._actors, target.bounds, self._threads, self._sessions, checkpoint, is_gone)
         if failure is not None:
             self.recovery.fail(failure)
-        self._leases = Leases(self.recovery)  # Tracks which sessions run each worker.
+        self._leases = Leases(self.recovery)  # Tracks the sessions that submit gradients for each worker.
         self._takes = TakeQueue(self.recovery, self._sessions)
         self._updates = UpdateHandler(spec, self.recovery, self._takes)
         self._applies = ApplyHandler(self.recovery, self._leases, may_wait=spec.options.max_bytes is not None)
@@ -142,28 +146,30 @@ class Coordinator:
         await self._session(token).ended.wait()
 
     async def wait_for_death(self) -> None:
-        """Never return. The call fails when this actor dies, which notifies the calling shard."""
+        """Never return. Shards call this to detect the coordinator's death, which makes the call fail."""
         await asyncio.Event().wait()
 
-    async def status(self) -> RoundStatus | str | None:
+    async def status(self) -> AccumulatorStatus | str | None:
         """Return the accumulator's status, or the reason that it is not running, or None if it is closed."""
         if not self._is_over:
-            with contextlib.suppress(GradQuorumError, MemoryError, TimeoutError):  # The status reports any failure.
+            with contextlib.suppress(GradQuorumError, MemoryError, TimeoutError):  # The reply describes any failure.
                 # A restarted coordinator does not restore its state until `ready` is called.
                 await asyncio.wait_for(self.recovery.ready(), _STATUS_SECONDS)
         return None if self._is_over and not self.recovery.is_lost else self.recovery.status()
 
     async def open(self, token: bytes, keepalive: list[Any], number: int, spec: RoundSpec | None) -> Opened | Failure:
         """Open a handle for a client."""
-        if self._is_over:  # The coordinator is only sending its last replies, and may never have been ready.
+        if self._is_over:  # The coordinator is shutting down, so do not wait for it to become ready.
             return Failure(ClosedError("the accumulator has been closed"))
         session = self._session(token)
-        self._watch(session, keepalive)  # Watch before waiting, because the shards may never be scheduled.
+        # Watch for the client's death first, because the wait below never ends if Ray cannot schedule the shards.
+        self._watch(session, keepalive)
         session.opening.add(number)
         try:
             with contextlib.suppress(GradQuorumError, MemoryError):  # `_open` reports the error.
                 await self.recovery.ready()  # The client enforces the timeout.
-            if self.recovery.is_lost and self._may_have_been_used:  # The client will then create a new accumulator.
+            if self.recovery.is_lost and self._may_have_been_used:
+                # Recovery has failed permanently. Report a closed accumulator, so that the client creates a new one.
                 self._end()
                 return Failure(ClosedError("the accumulator has been closed"))
             return await self._open(session, number, spec)
@@ -186,13 +192,13 @@ class Coordinator:
             raise ClosedError("the accumulator has been closed")
         if spec is not None:
             self._spec.check_same(self._shared_name, spec)
-        handle = self.recovery.host.round.open()
+        handle = self.recovery.host.state.open()
         assert handle is not None
         session.handles[number] = handle
         self._was_opened = True
         host, bounds = self.recovery.host, self.recovery.shards.bounds
         return Opened(
-            host.engine_name, self._spec, self.recovery.incarnation, self._actors, bounds, host.round.num_workers
+            host.engine_name, self._spec, self.recovery.incarnation, self._actors, bounds, host.state.num_workers
         )
 
     @_rpc
@@ -207,8 +213,8 @@ class Coordinator:
     ) -> Resumed:
         """Register a client's handles and workers again after a rollback.
 
-        A worker may give its gradients sequence numbers. The reply lists the numbers of the gradients that were already
-        returned by `take_grad` or discarded. From that list, the client can tell which of its gradients were lost.
+        The reply lists the sequence numbers that the client need not resend, because those gradients were already taken
+        or discarded. The rollback has lost all other accepted gradients, unless the accumulator has a checkpoint file.
 
         Args:
             token: the session's token.
@@ -226,12 +232,12 @@ class Coordinator:
             await self.recovery.check()
         for number in numbers:
             if number not in session.handles:
-                handle = self.recovery.host.round.open()
+                handle = self.recovery.host.state.open()
                 assert handle is not None
                 session.handles[number] = handle
         for worker in joined:
             self._leases.join(session, worker)
-            self.recovery.host.round.join(self.recovery.own_handle, worker)
+            self.recovery.host.state.join(self.recovery.own_handle, worker)
         committed = self.recovery.committed
         marks = {worker: committed.marks[worker] for worker in asked if worker in committed.marks}
         watermark = committed.watermark.get(seen)
@@ -256,9 +262,9 @@ class Coordinator:
         handle = None if session is None else session.handles.pop(number, None)
         if session is None or handle is None:
             return 0
-        count = self.recovery.host.round.close(handle, for_all=for_all)
+        count = self.recovery.host.state.close(handle, for_all=for_all)
         if for_all or not (self._is_detached or self._has_handles or self.recovery.was_just_restarted):
-            count += self.recovery.host.round.close(self.recovery.own_handle, for_all=True)
+            count += self.recovery.host.state.close(self.recovery.own_handle, for_all=True)
             self._end()
         elif not (self._is_detached or self._has_handles):
             self._closing = asyncio.ensure_future(self._end_if_no_handles())
@@ -302,12 +308,12 @@ class Coordinator:
         self._leaving = asyncio.ensure_future(self._end_if_no_clients())
         await self.recovery.ready()
         self._sessions.pop(session.token, None)
-        round_ = self.recovery.host.round
+        state = self.recovery.host.state
         self._takes.end_session(session)
         for handle in session.handles.values():
             if not handle.closed:
-                round_.close(handle)
-        reclaim_abandoned(round_)
+                state.close(handle)
+        reclaim_abandoned(state)
         self._leases.end_session(session)
         self.recovery.forget_session(session.token)
         self.recovery.flush()
@@ -315,13 +321,13 @@ class Coordinator:
 
     @property
     def _has_no_clients(self) -> bool:
-        """Whether no live process has a handle or is waiting for one. Sessions without handles do not count."""
+        """Whether no live process has a handle or is waiting to open one."""
         return not any(session.is_live and (session.handles or session.opening) for session in self._sessions.values())
 
     async def _end_if_no_clients(self) -> None:
         """Shut down after a grace period if no client is left. This works even if the accumulator is not ready.
 
-        A detached accumulator shuts down only if it has never been opened.
+        With ``lifetime="detached"``, the accumulator outlives its clients. It then shuts down only if never opened.
         """
         if self._has_no_clients:
             self._no_clients_since = since = monotonic()
@@ -346,7 +352,7 @@ class Coordinator:
         return self._was_opened or not self.recovery.is_new
 
     def _end(self) -> None:
-        """Terminate this actor and the shards, after clients have received the last replies and gradients."""
+        """Terminate this actor and the shards, after clients have received their last replies and results."""
         if not self._is_over:
             self._is_over = True
             self._ending = asyncio.ensure_future(self._kill())
@@ -358,7 +364,8 @@ class Coordinator:
         until = monotonic() + _RESTART_SECONDS
         has_undelivered = True
         while has_undelivered and monotonic() < until:
-            has_undelivered = self.recovery.has_undelivered  # Check before the sleep, which lets the last reply go out.
+            # Check first and then sleep, so that the reply to the last `take_grad` call has time to go out.
+            has_undelivered = self.recovery.has_undelivered
             await asyncio.sleep(_END_SECONDS)
         # Shards that also store the model's parameters outlive the accumulator and terminate themselves later.
         if not self.recovery.binding.status.is_bound:
@@ -386,13 +393,13 @@ class Coordinator:
     ) -> PackedAnswers | Aborted:
         """Accept or reject a batch of gradients. An *offer* is the metadata of one gradient.
 
-        `stored` holds the replies of the shards that were sent the rows. Ray delays this call until they have arrived.
+        `stored` holds a reply from each shard that received rows. Ray starts this call once all replies exist.
         """
         return await self._applies.process_offers(self._get(token, incarnation, number), token, offers, stored)
 
     @_rpc
     async def withdraw_offer(self, token: bytes, number: int) -> None:
-        """Cancel an offer, and end any wait for memory. Here, `number` identifies the gradient, not a handle."""
+        """Cancel an offer, even one blocked by the memory limit. `number` identifies the gradient, not a handle."""
         if token in self._sessions:
             self._applies.withdraw(self._sessions[token], number)
 
@@ -445,7 +452,10 @@ class Coordinator:
 
     @_rpc
     async def pause_updates(self, token: bytes, incarnation: int, pause: int) -> TableStatus | Aborted:
-        """Pause updates. This needs no handle, because a client may save parameters after closing its handle."""
+        """Pause parameter updates, so that the client can save or replace the parameters.
+
+        This needs no handle, because a client may save parameters after closing its handle.
+        """
         session = self._sessions.get(token)
         return self.recovery.aborted_reply() if session is None else await self._updates.pause(session, pause)
 
@@ -480,17 +490,17 @@ class Coordinator:
 
     @_on_handle
     async def join_worker(self, session: Session, handle: Handle, worker: Worker) -> bool:
-        self.recovery.host.round.join(handle, worker)
+        self.recovery.host.state.join(handle, worker)
         return self._leases.join(session, worker)
 
     @_on_handle
     async def watch_worker(self, session: Session, handle: Handle, worker: Worker, call: list[Any]) -> None:
-        self.recovery.host.round.join(handle, worker)
+        self.recovery.host.state.join(handle, worker)
         self._leases.watch(worker, call[0])
 
     @_on_handle
     async def state(self, session: Session, handle: Handle) -> dict[str, NDArray[Any]] | Aborted:
-        return await self.recovery.in_thread(self.recovery.host.state, handle)
+        return await self.recovery.in_thread(self.recovery.host.state_dict, handle)
 
     @_on_handle
     async def load_state(self, session: Session, handle: Handle, state: Mapping[str, Any]) -> Aborted | None:

@@ -1,7 +1,7 @@
-"""The coordinator's side of `apply_grad`: accepts or rejects gradients whose rows are already on the shards.
+"""The coordinator's side of `apply_grad`: accepts or rejects gradients for an accumulator on Ray.
 
-The *shards* are the Ray actors that store the rows. The *coordinator* is the actor that tracks the gradients. It
-receives only a gradient's metadata, an `Offer`. Its reply, an `ApplyReply`, says whether the gradient was accepted.
+A client sends a gradient's rows to the *shards*, the Ray actors that store rows. It sends only the gradient's metadata,
+an `Offer`, to the *coordinator* actor. The coordinator replies whether the gradient was accepted.
 
 When an actor dies, the accumulator rolls back to an earlier state. The period between two rollbacks is an
 *incarnation*. An offer that was sent to an incarnation that has ended gets the reply `Aborted`.
@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from gradquorum.core.errors import CancelledError, GradQuorumError
-from gradquorum.core.host.host import RoundHost
+from gradquorum.core.host.host import AccumulatorHost
 from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.clock import Deadline
@@ -25,7 +25,7 @@ from gradquorum.targets.ray.protocol.codec import PackedAnswers, pack_replies, u
 from gradquorum.targets.ray.protocol.messages import Aborted, ApplyReply, Failure, Offer
 
 _NO_VERSION = -1
-"""An accumulator's *version* counts its changes. An offer that changed nothing gets this placeholder instead."""
+"""An accumulator's *version* counts its changes. An offer that changed nothing is given this dummy version."""
 
 
 class ApplyHandler:
@@ -50,7 +50,7 @@ class ApplyHandler:
             caller: the client process (`Session`) and its reference to the accumulator (`Handle`). This is None if the
                 offers were sent to an incarnation that has ended.
             token: the random id of the client process.
-            offers: the result of `pack_offers`.
+            offers: the serialized offers.
             stored: the replies of the shards that received the rows.
 
         Returns:
@@ -64,7 +64,7 @@ class ApplyHandler:
         for reply in stored:
             if isinstance(reply, Aborted):
                 if caller is not None:
-                    recovery.roll_back(reply.reason)  # A shard has restarted unnoticed, and its rows are gone.
+                    recovery.roll_back(reply.reason)  # We have just learned that a shard restarted and lost its rows.
                 return recovery.aborted_reply()
             if isinstance(reply, Failure):
                 raise reply.error
@@ -80,7 +80,7 @@ class ApplyHandler:
             answers.append(answer)
             versions.append(version)
         if writer is not None and not await writer.save():
-            # A rollback has interrupted the checkpoint write, and has undone the offers that were not written.
+            # A rollback interrupted the checkpoint write, and undid every offer that is not in the last checkpoint.
             is_saved = [version <= writer.version for version in versions]
             answers = [
                 answer if saved else recovery.aborted_reply() for answer, saved in zip(answers, is_saved, strict=True)
@@ -92,10 +92,10 @@ class ApplyHandler:
         )
 
     def withdraw(self, session: Session, number: int) -> None:
-        """Cancel an offer. If it is waiting for memory, end the wait. If it has not arrived, reject it on arrival."""
+        """Cancel an offer. If the memory limit blocks it, end the wait. If it has not arrived, reject it on arrival."""
         shards, key, deadline = self._recovery.shards, (session.token, number), session.waiting.get(number)
         if deadline is not None:
-            self._recovery.host.round.budget.end_wait(deadline)
+            self._recovery.host.state.budget.end_wait(deadline)
         elif key not in shards.pins:  # `pins` lists the offers that have arrived and whose rows are still needed.
             session.cancelled.append(number)
             shards.freed.append((key, shards.indices))  # Free the rows now, as the offer may never arrive.
@@ -107,12 +107,12 @@ class ApplyHandler:
         recovery, options = self._recovery, offer.options
         host, incarnation = recovery.host, recovery.incarnation  # `host` implements the accumulator's logic.
         parts: Any = offer.parts  # `host.apply` gets this metadata in place of the gradient's arrays.
-        pin = recovery.shards.offered(offer.key, offer.shards)  # The shards keep the rows while this object is alive.
-        serial, number = host.round.serial, offer.key[1]  # A round is one step's gradients, and `serial` is its number.
+        pin = recovery.shards.offered(offer.key, offer.shards)  # The shards keep the rows while `pin` is referenced.
+        serial, number = host.state.serial, offer.key[1]  # `serial` is the number of the current round.
         try:
             if number in session.cancelled:
                 raise CancelledError("apply was cancelled")
-            recovery.binding.check_not_lost()  # Raise if a crash has destroyed the model's tables for good.
+            recovery.binding.check_not_lost()  # Raise if the model's tables were lost and have no checkpoint.
             if options.worker is not None:
                 self._leases.join(session, options.worker)
             if self._may_wait:
@@ -128,15 +128,16 @@ class ApplyHandler:
             session.waiting.pop(number, None)
             del pin
         receipt, version = applied
-        # The reply also says which earlier gradients are safe from rollbacks. The watermark is the oldest round that is
-        # not safe yet. The marks hold the sequence numbers of this worker's safe gradients.
-        if incarnation != recovery.incarnation:  # A rollback has happened meanwhile, so report no gradient as safe.
+        # A client tracks its gradients, to tell workers which to resend after a rollback. The reply says which ones are
+        # *final*, meaning that they will never need resending. `final_watermark` returns the `serial` of the oldest
+        # round that is not final. `marks` holds the sequence numbers of this worker's final gradients.
+        if incarnation != recovery.incarnation:  # A rollback has happened meanwhile, so report no gradient as final.
             return ApplyReply(receipt, serial, 0, None), version
         marks = None if options.worker is None else recovery.committed.final_marks(options.worker)
-        return ApplyReply(receipt, serial, recovery.committed.final_watermark(host.round.oldest_serial), marks), version
+        return ApplyReply(receipt, serial, recovery.committed.final_watermark(host.state.oldest_serial), marks), version
 
 
 def _apply(
-    host: RoundHost, handle: Handle, parts: Any, options: ApplyOptions, deadline: Deadline | None
+    host: AccumulatorHost, handle: Handle, parts: Any, options: ApplyOptions, deadline: Deadline | None
 ) -> tuple[ApplyReceipt, int]:
-    return host.apply(handle, parts, options, deadline), host.round.version
+    return host.apply(handle, parts, options, deadline), host.state.version

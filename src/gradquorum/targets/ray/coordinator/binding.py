@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from gradquorum.core.errors import parameters_lost
-from gradquorum.core.rounds.round import Round
+from gradquorum.core.rounds.state import AccumulatorState
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.targets.ray.coordinator.committed import CommittedState
 from gradquorum.targets.ray.protocol.messages import Stamp
@@ -21,11 +21,11 @@ class Binding:
     """The link between the accumulator and the tables on the shards. Only the coordinator's event loop calls it.
 
     Attributes:
-        status: the combined status of all shards. Its `is_bound` says whether the accumulator was given tables. Its
-            `version` holds the tables' step, and is None if the tables are now missing or inconsistent.
+        status: the combined status of all shards. `status.is_bound` is True once tables have been created for the
+            accumulator. `status.version` holds the tables' step, and is None if the tables are missing or inconsistent.
         stamp: the identifier of the last update that was sent to the shards. Lookups use it to wait for that update.
-        first_serial: the number of the first round after the last checkpoint load. Earlier rounds have gradients of
-            the old parameters.
+        first_serial: the number of the first round after the last checkpoint load. The gradients of earlier rounds were
+            computed from the old parameters, so they must not update the tables.
     """
 
     def __init__(self) -> None:
@@ -60,40 +60,40 @@ class Binding:
             # `generation` changes whenever the tables are initialized or loaded.
             self._is_new |= before.version is None or before.version.generation != version.generation
 
-    def begin(self, incarnation: int, round_: Round, own_handle: Handle, committed: CommittedState) -> None:
+    def begin(self, incarnation: int, state: AccumulatorState, own_handle: Handle, committed: CommittedState) -> None:
         """Make the accumulator continue from the tables' step, at startup or after an actor has died.
 
-        `incarnation` increases with each restart. `round_` is the accumulator's state, and `own_handle` is the
-        coordinator's reference to it. `committed` records which gradients have been used or discarded.
+        `incarnation` increases with each restart. `state` is the accumulator's state. `own_handle` identifies the
+        coordinator as the caller of `state`'s methods. `committed` records which gradients have been used or discarded.
         """
         self.stamp, self.first_serial, self._is_new = (incarnation, 0), 0, False
         if self.status.is_bound:
-            round_.bind_parameters(own_handle)
+            state.bind_parameters(own_handle)
         if (version := self.status.version) is not None:
-            # The accumulator's checkpoint may hold complete rounds that have not updated the tables yet. The tables
-            # should then be at the step of the oldest such round.
-            undelivered = round_.snapshot(own_handle).undelivered
-            if version.step != min((batch.step for batch in undelivered), default=round_.step):
-                self._roll_back(version.step, round_, own_handle, committed)
-            round_.publish(own_handle, version.step)
+            # A restored accumulator may hold complete rounds that have not updated the tables yet. The tables should be
+            # at the step of the oldest such round, or at the accumulator's step if there is no such round.
+            undelivered = state.snapshot(own_handle).undelivered
+            if version.step != min((batch.step for batch in undelivered), default=state.step):
+                self._roll_back(version.step, state, own_handle, committed)
+            state.publish(own_handle, version.step)
 
-    def align(self, round_: Round, own_handle: Handle, committed: CommittedState) -> bool:
+    def align(self, state: AccumulatorState, own_handle: Handle, committed: CommittedState) -> bool:
         """Publish the tables' step if they were just initialized or loaded, and return whether they were."""
         version = self.status.version
         if version is None or not self._is_new:
             return False
         self._is_new = False
-        round_.bind_parameters(own_handle)
-        if version.is_drawn:  # The tables were initialized, not loaded from a checkpoint.
-            round_.publish(own_handle, version.step)
+        state.bind_parameters(own_handle)
+        if version.is_from_initializer:  # The tables were initialized, not loaded from a checkpoint.
+            state.publish(own_handle, version.step)
         else:
-            self._roll_back(version.step, round_, own_handle, committed)
+            self._roll_back(version.step, state, own_handle, committed)
         return True
 
-    def _roll_back(self, step: int, round_: Round, own_handle: Handle, committed: CommittedState) -> None:
+    def _roll_back(self, step: int, state: AccumulatorState, own_handle: Handle, committed: CommittedState) -> None:
         """Return the accumulator to `step`. Mark its gradients as discarded, so that no worker resends them."""
-        snapshot, serial = round_.snapshot(own_handle), round_.serial
-        round_.roll_back(own_handle, step)
+        snapshot, serial = state.snapshot(own_handle), state.serial
+        state.roll_back(own_handle, step)
         detached = [contribution for batch in snapshot.undelivered for contribution in batch.contributions]
         committed.commit([*detached, *snapshot.log, *snapshot.deferred], serial, None, is_final=True)
-        self.first_serial = round_.serial
+        self.first_serial = state.serial

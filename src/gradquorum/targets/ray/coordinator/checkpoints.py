@@ -1,8 +1,8 @@
 """The checkpoint file of an accumulator with ``durability="checkpoint"``.
 
 On Ray, the *shards* are the actors that store the gradients' rows. The *coordinator* is the actor that tracks the
-gradients. It writes every change to the file before the client gets its reply. When an actor dies, the accumulator
-restarts from the file. Each such start begins a new *incarnation*.
+gradients. When a call changes the accumulator, the coordinator saves the file before it replies. When an actor dies,
+the accumulator restarts from the file. An *incarnation* is the accumulator's life from one start to the next.
 
 A *delivered take* is a `take_grad` call whose result the client has acknowledged. The file lists the latest ones, so
 that a client can safely repeat an acknowledgment after a restart.
@@ -23,7 +23,7 @@ import numpy as np
 from gradquorum.core.checkpoint.files import read_checkpoint, write_checkpoint
 from gradquorum.core.checkpoint.state import encode
 from gradquorum.core.errors import ClosedError, GradQuorumError, InvalidArgumentError, UnavailableError
-from gradquorum.core.host.host import RoundHost
+from gradquorum.core.host.host import AccumulatorHost
 from gradquorum.core.rounds.records import Snapshot
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.clock import monotonic
@@ -65,7 +65,7 @@ class CheckpointFile:
     def load(self, seconds: float) -> tuple[dict[str, Any], list[TakeKey]] | None:
         """Return the saved state and the most recently delivered takes, or None if nothing was ever saved.
 
-        The coordinator then has exclusive use of the file until its process ends.
+        This also locks the file for the coordinator's exclusive use, until the coordinator's process ends.
 
         Args:
             seconds: how long to wait for the file lock, which a killed coordinator may still hold.
@@ -135,8 +135,8 @@ class CheckpointFile:
 class CheckpointWriter:
     """The checkpoint writer for one incarnation. Writes run one at a time, and one write can serve many `save` calls.
 
-    `own_handle.closed` becomes True when the incarnation ends. No write starts after that, and the next incarnation
-    reads the file only after the last write has finished.
+    `own_handle` is the coordinator's handle to the accumulator, and is closed when the incarnation ends. No write
+    starts after that, and the next incarnation reads the file only after the last write has finished.
 
     Only the coordinator's event loop calls this class. Snapshots are taken in that loop, so changes with no `await`
     between them are saved atomically.
@@ -146,7 +146,7 @@ class CheckpointWriter:
         self,
         checkpoint: CheckpointFile,
         threads: Executor,
-        host: RoundHost,
+        host: AccumulatorHost,
         reducers: Sequence[Any],
         own_handle: Handle,
         committed: CommittedState,
@@ -154,7 +154,7 @@ class CheckpointWriter:
         self._checkpoint = checkpoint
         self._threads = threads
         self._spec = host.spec
-        self._round = host.round
+        self._state = host.state
         self._reducers = reducers
         self._own_handle = own_handle
         self._committed = committed
@@ -164,18 +164,19 @@ class CheckpointWriter:
     async def save(self) -> bool:
         """Return True once the file holds the accumulator's current version or a later one.
 
-        Return False if the incarnation ends first. The next incarnation then lacks the changes since `version`.
+        Return False if the incarnation ends first. The next incarnation then lacks the changes since `self.version`.
 
         Raises:
             UnavailableError: the save failed.
         """
-        wanted = self._round.version
+        wanted = self._state.version
         try:
             async with self._checkpoint.io_lock:
                 return self.version >= wanted or await self._write()
         except GradQuorumError as error:
             if not self._own_handle.closed:
-                await asyncio.sleep(_NOTICE_SECONDS)  # If a shard has died, the incarnation ends during this wait.
+                # If a shard has died, the incarnation ends during this wait, and we return False instead of raising.
+                await asyncio.sleep(_NOTICE_SECONDS)
             if not self._own_handle.closed:
                 self._checkpoint.saves.failed(error)
                 raise UnavailableError(f"{error}. The call took effect in memory only", outcome_known=False) from error
@@ -188,13 +189,13 @@ class CheckpointWriter:
 
     async def _write(self) -> bool:
         version = -1
-        # Retry until the snapshot matches `version`. A gradient that had to wait for free memory is added by another
-        # thread, which can change the version at any time.
-        while version != self._round.version:
+        # Gradients that had to wait for free memory are added by another thread. So the version can change while the
+        # snapshot is taken. Retry in that case.
+        while version != self._state.version:
             if self._own_handle.closed:
                 return False
-            version = self._round.version
-            snapshot = self._round.snapshot(self._own_handle)
+            version = self._state.version
+            snapshot = self._state.snapshot(self._own_handle)
         loop = asyncio.get_running_loop()
         await loop.run_in_executor(self._threads, self._write_snapshot, snapshot, self._committed.delivered)
         self.version = version

@@ -1,11 +1,11 @@
 """The state that an accumulator on Ray rolls back to when one of its actors dies.
 
-The accumulator's logic runs in one actor, the *coordinator*. A *take* is one `take_grad` call. It delivers a *round*,
-the gradients of one step.
+The accumulator's logic runs in one actor, the coordinator. A *take* is one `take_grad` call. It delivers one round of
+gradients to its caller.
 
-A rollback loses the undelivered gradients, and workers resend them. So this module tracks which gradients were already
-delivered or discarded. Each worker gives its gradients sequence numbers. A worker's *marks* are the recent sequence
-numbers of its delivered or discarded gradients.
+A rollback loses the undelivered gradients, and workers resend them. A gradient that was already delivered, or was
+discarded on purpose, must not count again. So this module keeps the recent sequence numbers of such gradients for each
+worker. These numbers are the worker's *marks*.
 
 An *incarnation* is the period between two rollbacks. A round's *serial* is its number within the incarnation.
 """
@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Any
 
-from gradquorum.core.host.host import RoundHost
+from gradquorum.core.host.host import AccumulatorHost
 from gradquorum.core.rounds.dedup import NO_MARKS, WINDOW, Marks
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.records import Contribution, Snapshot
@@ -25,7 +25,7 @@ from gradquorum.core.values.receipts import ApplyStatus
 from gradquorum.targets.ray.protocol.messages import RollbackPoint, TakeKey
 
 _MAX_DELIVERED = 64
-"""How many delivered takes are remembered. After a rollback, a client may repeat its acknowledgment of a take."""
+"""How many delivered takes are remembered, to recognize a caller that retries its acknowledgment of a result."""
 _MAX_REVERTIBLE = 64
 """Only this many of the latest deliveries can be reverted."""
 _MAX_WATERMARKS = 64
@@ -45,7 +45,7 @@ class _Delivery:
         self.marks_before: dict[Worker, Marks] = {}
         """The marks of these workers before this delivery, which `revert` restores."""
         self.is_final = is_final
-        """Whether the delivery can no longer be reverted."""
+        """Whether `revert` can no longer undo the delivery. A rollback still can, unless `is_recorded` is True."""
         self.is_recorded = False
         """Whether the delivery is stored outside the coordinator: on the other actors or in the checkpoint file."""
 
@@ -53,11 +53,12 @@ class _Delivery:
 class CommittedState:
     """The sequence numbers of all delivered or discarded gradients, and the step that training has reached.
 
-    A delivery can still be undone in two ways. A client reverts the delivery if its take is interrupted, and a rollback
-    loses the delivery if only the coordinator has stored it. While either can happen, the delivery is *provisional*.
+    A delivery can be undone in two ways. It is reverted if its take is interrupted. It is lost in a rollback if only
+    the coordinator has stored it. While either can happen, the delivery is *provisional*.
 
-    `marks` includes provisional deliveries. Replies to workers use `final_marks`, which omits them. A worker forgets a
-    gradient once a reply reports it as delivered, so undoing that delivery would lose the gradient.
+    A client tracks each gradient's sequence number until a reply reports the gradient as delivered. If that delivery
+    were then undone, a rollback could lose the gradient unnoticed. So replies use `final_marks`, which omits
+    provisional deliveries. `marks` includes them.
 
     Only the coordinator's event loop calls this class.
     """
@@ -69,7 +70,7 @@ class CommittedState:
         self._published = 0 if recorded is None else recorded.published_step
         self.marks: dict[Worker, Marks] = {} if recorded is None else dict(recorded.marks)
         """Each worker's sequence numbers whose gradients were delivered or discarded."""
-        self._is_live: dict[Worker, bool] = {} if recorded is None else dict(recorded.members)
+        self._is_live: dict[Worker, bool] = {} if recorded is None else dict(recorded.workers)
         """Each worker that has ever joined, and whether it is still active."""
         self._delivered = deque(() if recorded is None else recorded.delivered, _MAX_DELIVERED)
         self.watermark: dict[int, int] = {} if recorded is None else dict(recorded.watermark)
@@ -82,7 +83,7 @@ class CommittedState:
     def commit(
         self, contributions: Iterable[Contribution], serial: int, take: TakeKey | None, *, is_final: bool
     ) -> None:
-        """Add the gradients that `take` has delivered to the marks. If `take` is None, they were discarded."""
+        """Update the marks for the gradients that `take` has delivered. If `take` is None, they were discarded."""
         delivery = _Delivery(serial, is_final=is_final)
         delivery.sequences.extend(sequences_in(contributions))
         self._deliveries[object() if take is None else take] = delivery
@@ -96,11 +97,11 @@ class CommittedState:
         delivery.marks_before = {worker: self.marks.get(worker, NO_MARKS) for worker, _ in delivery.sequences}
         for worker, sequence in delivery.sequences:
             marks = self.marks.get(worker, NO_MARKS)
-            if marks.highest - sequence <= WINDOW:  # Marks have no room for older sequence numbers.
+            if marks.highest - sequence <= WINDOW:  # Marks reach only `WINDOW` numbers below the highest.
                 self.marks[worker] = marks.with_outcome(sequence, ApplyStatus.ACCEPTED)
 
     def revert(self, take: TakeKey) -> bool:
-        """Undo the delivery of a take, but keep later deliveries. Return False if the delivery is already final."""
+        """Undo the delivery of a take, but keep later deliveries. Return False if it is too late to revert."""
         reverted = self._deliveries.get(take)
         if reverted is None or reverted.is_final:
             return False
@@ -123,7 +124,7 @@ class CommittedState:
             self._trim()
 
     def _trim(self) -> None:
-        """Finalize old deliveries, and drop the deliveries that precede the oldest provisional one."""
+        """Make old deliveries impossible to revert, and drop those that precede the oldest provisional delivery."""
         for i, delivery in enumerate(reversed(self._deliveries.values())):
             delivery.is_final = delivery.is_final or i >= _MAX_REVERTIBLE
         for key, delivery in list(self._deliveries.items()):
@@ -144,7 +145,7 @@ class CommittedState:
         """Return whether a take is among the most recently delivered takes."""
         return take in self._delivered
 
-    # Final deliveries, as reported to workers
+    # Replies to workers
 
     def final_marks(self, worker: Worker) -> Marks | None:
         """Return a worker's marks as they were before the oldest provisional delivery."""
@@ -154,7 +155,10 @@ class CommittedState:
         return self.marks.get(worker)
 
     def final_watermark(self, serial: int) -> int:
-        """Given the `serial` of the oldest undelivered round, return the oldest provisional or undelivered serial."""
+        """Return the serial of the oldest round whose gradients may still need resending.
+
+        `serial` is that of the oldest undelivered round. The result is lower if an older delivery is provisional.
+        """
         return min([serial, *[delivery.serial for delivery in self._deliveries.values()]])
 
     def provisional_of(self, worker: Worker) -> dict[int, int]:
@@ -168,24 +172,26 @@ class CommittedState:
 
     # Rollback points
 
-    def capture(self, host: RoundHost, own_handle: Handle) -> None:
-        """Copy the accumulator's workers, its step, and the last step announced to the workers into this state.
+    def capture(self, host: AccumulatorHost, own_handle: Handle) -> None:
+        """Update this state with the accumulator's current workers, step and published step.
+
+        The published step is the last step whose model parameters were announced to the workers as ready to read.
 
         A rollback loses the undelivered rounds, so the step to return to is the step of the oldest such round.
         """
-        snapshot = host.round.snapshot(own_handle)
+        snapshot = host.state.snapshot(own_handle)
         self._step = min((batch.step for batch in snapshot.undelivered), default=snapshot.step)
-        self._published, self._is_live = snapshot.published_step, snapshot.members
+        self._published, self._is_live = snapshot.published_step, snapshot.workers
         self.watermark.pop(self.incarnation, None)
-        self.watermark[self.incarnation] = host.round.oldest_serial
+        self.watermark[self.incarnation] = host.state.oldest_serial
         while len(self.watermark) > _MAX_WATERMARKS:
             del self.watermark[next(iter(self.watermark))]
 
     def record(self) -> tuple[RollbackPoint, list[Any]]:
-        """Return a new rollback point, and the deliveries to pass to `mark_recorded` once it is stored.
+        """Return a copy of this state to roll back to, and the deliveries that are not yet recorded.
 
-        A rollback point is a full copy of this state and never a delta, because actors may receive the points
-        out of order.
+        Store the copy outside the coordinator, then pass the deliveries to `mark_recorded`. The copy is complete rather
+        than a delta, because the other actors may receive copies out of order.
         """
         self._version += 1
         recorded = RollbackPoint(
@@ -207,7 +213,7 @@ class CommittedState:
         self._trim()
 
     def begin(self) -> None:
-        """Make all deliveries final. Call this when a new incarnation has started from this state."""
+        """Make all deliveries permanent. Call this when a new incarnation has started from this state."""
         self._deliveries.clear()
 
     def snapshot(self, num_members: int) -> Snapshot:
@@ -223,8 +229,8 @@ class CommittedState:
     def adopt(self, snapshot: Snapshot) -> None:
         """Replace the marks with those of a snapshot that the user has loaded.
 
-        The snapshot's gradients then count as delivered, so no worker is asked to resend them after a rollback. The
-        user can recover them by loading the snapshot again.
+        A snapshot's marks also cover the undelivered gradients in it. If a rollback loses those gradients, no worker
+        resends them. The user can recover them by loading the snapshot again.
         """
         self.marks = dict(snapshot.marks)
 
@@ -235,5 +241,6 @@ def sequences_in(contributions: Iterable[Contribution]) -> Iterable[tuple[Worker
         if contribution.worker is not None and contribution.sequence is not None:
             yield contribution.worker, contribution.sequence
         elif contribution.worker is None:
-            # This may be the sum of several gradients, made to save memory. `offered` lists their (worker, sequence).
+            # Several gradients may have been summed into this entry to save memory. `offered` has their workers and
+            # sequence numbers.
             yield from contribution.blocks[0].offered

@@ -1,10 +1,12 @@
 """Handles `load_state` and control operations, such as reading the step or discarding gradients, on Ray.
 
 This code runs in the *coordinator*, the actor that tracks an accumulator's gradients. If any of the accumulator's
-actors dies, the accumulator rolls back to its last stored state. So an operation that changes the accumulator stores
-the new state before it replies. A call that a rollback has aborted gets the reply `Aborted`.
+actors dies, the accumulator rolls back to its last stored state, and workers resend the gradients that were lost. So an
+operation that changes the accumulator stores the new state, with `Recovery.record`, before it replies. A call that a
+rollback has aborted gets the reply `Aborted`.
 
-An *incarnation* is the period between two rollbacks. A *round* is the set of gradients for one step.
+An *incarnation* is the period between two rollbacks. A *round* is the set of gradients for one step. A *serial* is a
+round's number.
 """
 
 from __future__ import annotations
@@ -32,16 +34,18 @@ class ControlHandler:
         """Run a control operation, and return its result. `handle` identifies the caller's accumulator object."""
         if isinstance(operation, LastSequence):
             return await self._progress(handle, operation.worker)
-        round_ = self._recovery.host.round
+        state = self._recovery.host.state
         if isinstance(operation, PublishedStep):
-            return Published(round_.publication.step, self._recovery.binding.stamp)
+            # If the accumulator updates `gq.Parameters`, `stamp` identifies the latest update. The caller passes the
+            # stamp with its lookups, so that they wait until that update has been applied.
+            return Published(state.publication.step, self._recovery.binding.stamp)
         if isinstance(operation, Discard):
-            snapshot, serial = round_.snapshot(handle), round_.serial
-            result = operation.run(round_, handle)
+            snapshot, serial = state.snapshot(handle), state.serial
+            result = operation.run(state, handle)
             # Record that these gradients were discarded, so that no worker resends them after a rollback.
             self._recovery.committed.commit([*snapshot.log, *snapshot.deferred], serial, None, is_final=True)
         else:
-            result = operation.run(round_, handle)
+            result = operation.run(state, handle)
         return result if not operation.mutates or await self._recovery.record() else self._recovery.aborted_reply()
 
     async def wait_published(self, handle: Handle, step: int, timeout: float | None) -> Published | Aborted:
@@ -49,24 +53,23 @@ class ControlHandler:
         recovery, incarnation = self._recovery, self._recovery.incarnation
         recovery.binding.check_not_lost()
         try:
-            published = await recovery.host.round.publication.wait_async(handle, step, Deadline(timeout))
+            published = await recovery.host.state.publication.wait_async(handle, step, Deadline(timeout))
         except GradQuorumError:
             if incarnation != recovery.incarnation:
                 return recovery.aborted_reply()
             raise
-        return Published(published, recovery.binding.stamp)  # The stamp identifies the update that lookups wait for.
+        return Published(published, recovery.binding.stamp)
 
     async def _progress(self, handle: Handle, worker: Worker) -> WorkerProgress | Aborted:
-        """Return a worker's highest sequence number, and which of its gradients a rollback could still lose.
-
-        A worker numbers its gradients with sequence numbers, so that a resent gradient is not counted twice.
-        """
-        round_ = self._recovery.host.round
-        sequence, snapshot = round_.last_sequence(handle, worker), round_.snapshot(handle)
-        undelivered = self._recovery.committed.provisional_of(worker)  # Delivered to a caller, but not yet final.
+        """Return a worker's highest sequence number, and which of its gradients a rollback could still lose."""
+        state = self._recovery.host.state
+        sequence, snapshot = state.last_sequence(handle, worker), state.snapshot(handle)
+        # `take_grad` delivers gradients, but an interrupt or a rollback can undo a recent delivery. The gradients of
+        # such a provisional delivery still count as undelivered.
+        undelivered = self._recovery.committed.provisional_of(worker)
         rounds = [(batch.serial, batch.contributions) for batch in snapshot.undelivered]
-        # A serial is a round's number. `log` holds the current round's gradients, and `deferred` the next round's.
-        for serial, contributions in (*rounds, (round_.serial, snapshot.log), (round_.serial + 1, snapshot.deferred)):
+        # `log` holds the gradients of the current round, and `deferred` holds those of the next round.
+        for serial, contributions in (*rounds, (state.serial, snapshot.log), (state.serial + 1, snapshot.deferred)):
             undelivered.update({found: serial for who, found in sequences_in(contributions) if who == worker})
         progress = WorkerProgress(sequence, undelivered, self._recovery.incarnation)
         writer = self._recovery.writer
@@ -78,8 +81,9 @@ class ControlHandler:
         await self._recovery.in_thread(self._recovery.host.load_state, handle, state)
         if incarnation != self._recovery.incarnation:
             return self._recovery.aborted_reply()
-        self._recovery.committed.adopt(self._recovery.host.round.snapshot(handle))
+        self._recovery.committed.adopt(self._recovery.host.state.snapshot(handle))
         is_recorded = await self._recovery.record()
-        # The loaded gradients survive a rollback only if there is a checkpoint file.
+        # `record` stores gradients only if there is a checkpoint file. Without one, a rollback during `record` loses
+        # the gradients that were just loaded.
         is_kept = self._recovery.checkpoint is not None or incarnation == self._recovery.incarnation
         return None if is_recorded and is_kept else self._recovery.aborted_reply()

@@ -19,7 +19,7 @@ from gradquorum.targets.ray.coordinator.sessions import Session
 
 
 class Leases:
-    """The leases that remove workers when their sessions or calls end. Only the coordinator's event loop calls this."""
+    """Makes workers leave when their sessions or remote calls end. Use it only from the coordinator's event loop."""
 
     def __init__(self, recovery: Recovery) -> None:
         self._recovery = recovery
@@ -35,13 +35,13 @@ class Leases:
         """End the leases of a session that is gone. A worker leaves when its last lease ends."""
         for worker in session.workers:
             if self._table.release(worker, session.token):
-                self._recovery.host.round.leave(worker)
+                self._recovery.host.state.leave(worker)
 
     def end(self, worker: Worker, why: str | None = None) -> None:
         """End all leases on a worker, and make it leave. `why` is the reason to show in error messages."""
         self._recovery.forget_worker(worker)
         self._table.revoke(worker)
-        self._recovery.host.round.leave(worker, why)
+        self._recovery.host.state.leave(worker, why)
 
     def watch(self, worker: Worker, call: Any) -> None:
         """Make a worker leave when a call ends. If the call fails, its error is recorded as the reason."""

@@ -73,9 +73,9 @@ def _shard_name(shared_name: str, index: int) -> str:
 def _kill_orphans(shared_name: str, coordinator_id: str) -> None:
     """Kill leftover shards that are not running, for example because they are still waiting for a node.
 
-    A leftover shard belongs to an earlier coordinator with the same name. One that is not running cannot exit by
-    itself. A running one may still store tables for `gradquorum.Parameters`, our parameter server. It exits once it is
-    no longer needed.
+    A leftover shard belongs to an earlier accumulator with the same name. A running leftover is spared, because it may
+    still store tables for `gradquorum.Parameters`, and it exits by itself once it is no longer needed. A shard that is
+    not running cannot exit by itself.
     """
     import ray
 

@@ -1,11 +1,13 @@
 """Recovery from actor failures, for an accumulator on Ray.
 
-The *shards* are the actors that store the gradients' rows. The *coordinator* is the actor that tracks the gradients and
-runs this code. An *incarnation* is the accumulator's life between two failures.
+The *shards* are the actors that store the gradients' rows. They may also store and update the model's embedding tables.
+The *coordinator* is the actor that tracks the gradients and runs this code. An *incarnation* is the accumulator's life
+between two failures.
 
-A gradient is *delivered* once a `take_grad` call has returned it. The next incarnation starts from the checkpoint
-file if there is one. Without a file, it loses all undelivered gradients, and starts from the `CommittedState`, the
-record of delivered gradients. Calls that the failure interrupted get the reply `Aborted`.
+A gradient is *delivered* once a client has acknowledged the `take_grad` result that includes it. After a failure, the
+next incarnation starts from the checkpoint file if there is one. Without a file, all undelivered gradients are lost.
+The incarnation then starts from the `CommittedState`, the record of delivered gradients. Calls that the failure
+interrupted get the reply `Aborted`.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from concurrent.futures import Executor
 from typing import Any, TypeVar, TypeVarTuple
 
 from gradquorum.core.errors import GradQuorumError, UnavailableError
-from gradquorum.core.host.host import RoundHost
+from gradquorum.core.host.host import AccumulatorHost
 from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.waiters import Handle
@@ -34,7 +36,7 @@ from gradquorum.targets.ray.coordinator.reducers import RemoteCompactor, RemoteR
 from gradquorum.targets.ray.coordinator.sessions import Session
 from gradquorum.targets.ray.protocol.messages import Aborted, Key
 from gradquorum.targets.ray.tables import ShardTables
-from gradquorum.targets.status import RoundStatus
+from gradquorum.targets.status import AccumulatorStatus
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
@@ -48,7 +50,7 @@ _LOCK_SECONDS, _NEW_LOCK_SECONDS = 120.0, 5.0
 A killed coordinator may still hold the lock. On NFS, a dead node's locks last for 90 s by default.
 """
 _RECONNECT_SECONDS = 60.0
-"""How long clients have to reconnect to a restarted coordinator."""
+"""The time that clients are given to reconnect to a restarted coordinator."""
 
 _logger = logging.getLogger("gradquorum")
 
@@ -56,8 +58,8 @@ _logger = logging.getLogger("gradquorum")
 class Recovery:
     """The accumulator's current incarnation, and the rollback that starts the next one.
 
-    Only the coordinator's event loop calls this class. Each incarnation has a new `host`, `own_handle`, `shards` and
-    `writer`.
+    Only the coordinator's event loop calls this class. Each incarnation replaces the attributes `host`, `own_handle`,
+    `shards` and `writer`. The shard actors themselves are reused.
 
     Args:
         actors: the shards.
@@ -83,7 +85,7 @@ class Recovery:
         self._threads = threads
         self._sessions = sessions
         self.checkpoint = checkpoint
-        """The checkpoint file, with ``durability="checkpoint"``."""
+        """The checkpoint file, or None unless the user chose ``durability="checkpoint"``."""
         self.writer: CheckpointWriter | None = None
         """The writer that saves this incarnation to the checkpoint file."""
         self._beginning: asyncio.Future[None] | None = None
@@ -107,17 +109,19 @@ class Recovery:
         self.unanswered: set[int] = set()
         """The shards that have not replied yet while an incarnation is starting."""
         self.binding = Binding()
-        """The status of the embedding tables, if the shards store any. It is the same object in all incarnations."""
+        """Tracks the embedding tables on the shards, if there are any. All incarnations share this object."""
         self.incarnation = 0
         self.committed: CommittedState
         self.shards: Shards
-        self.host: RoundHost
-        """The accumulator itself. `host.round` tracks its step, its gradients and the waiting calls."""
+        self.host: AccumulatorHost
+        """The accumulator itself. `host.state` tracks its step, its gradients and the waiting calls."""
         self.own_handle: Handle
         """The coordinator's own reference to the accumulator. It keeps the accumulator open even if all clients die."""
 
     async def ready(self, timeout: float | None = None) -> None:
-        """Wait until an incarnation has started. During the first start, ignore `timeout`: clients time out themselves.
+        """Wait until an incarnation has started.
+
+        `timeout` is ignored for this coordinator's first incarnation. Clients then rely on their own timeouts.
 
         Raises:
             UnavailableError: a later incarnation has not started within `timeout`.
@@ -154,15 +158,15 @@ class Recovery:
 
         self._beginning = asyncio.ensure_future(begin())
 
-    def status(self) -> RoundStatus | str:
+    def status(self) -> AccumulatorStatus | str:
         """Return the accumulator's status, or the reason that it is not running. This never blocks."""
         if self._beginning is None or self.is_beginning:
             return f"it is recovering: {self.reason}" if self._has_begun or was_restarted() else "it is starting"
         if self.is_lost:
             return f"it could not be started or restored: {self._beginning.exception()}"
         if self.checkpoint is None:
-            return RoundStatus(self.host.round.overview(), self.host.round.recording(), 0, None)
-        return self.checkpoint.saves.status_of(self.host.round)
+            return AccumulatorStatus(self.host.state.overview(), self.host.state.recording(), 0, None)
+        return self.checkpoint.saves.status_of(self.host.state)
 
     @property
     def is_beginning(self) -> bool:
@@ -181,7 +185,7 @@ class Recovery:
         if known:
             self._reconnected_by = monotonic() + _RECONNECT_SECONDS
         if not known and self.checkpoint is None and was_restarted():
-            # Starting from an empty state would let delivered gradients count again.
+            # Do not start from an empty state: a delivered gradient that a worker resends would count twice.
             raise UnavailableError(
                 "the coordinator and all shards have died together, so the record of delivered gradients is lost; "
                 "make a new accumulator or group of that name to continue"
@@ -199,7 +203,7 @@ class Recovery:
         self.incarnation += 1
         self._start(self._begin(self.committed))
         # Closing wakes the waiting calls, which then reply with `Aborted`.
-        self.host.round.close(self.own_handle, for_all=True)
+        self.host.state.close(self.own_handle, for_all=True)
 
     @property
     def was_just_restarted(self) -> bool:
@@ -209,7 +213,7 @@ class Recovery:
     @property
     def has_undelivered(self) -> bool:
         """Whether a `take_grad` call has been assigned gradients that its client has not acknowledged yet."""
-        return self._has_begun and self.host.round.oldest_serial < self.host.round.serial
+        return self._has_begun and self.host.state.oldest_serial < self.host.state.serial
 
     def stop(self) -> None:
         """Stop watching the shards."""
@@ -227,15 +231,15 @@ class Recovery:
         while True:
             # Use the clock, so that incarnation numbers never repeat, even if no actor remembers the previous one.
             committed.incarnation = self.incarnation = max(self.incarnation, committed.incarnation + 1, time.time_ns())
-            self._watch_all()  # Do this before calling `begin`, or a shard's death right after it would be missed.
+            self._watch_all()  # Watch first, or we would miss a shard that dies right after its `begin` call.
             self.binding.learn(await self._call_all("begin", committed.record()[0]))
             if self.binding.is_lost:
                 await self._call_all("on_tables", ShardTables.lose, self.binding.status.is_recoverable)
             self.shards = Shards(self._actors, self.incarnation, self._bounds, wait)
             reducers = [RemoteReducer(self._spec, member, self.shards) for member in range(len(self._spec.members))]
             compactor = RemoteCompactor(self._spec, reducers, self.shards, self._threads)
-            self.host = RoundHost(self._spec, reducers, compactor)
-            own_handle = self.host.round.open()
+            self.host = AccumulatorHost(self._spec, reducers, compactor)
+            own_handle = self.host.state.open()
             assert own_handle is not None
             self.own_handle = own_handle
             if self.checkpoint is not None:
@@ -254,14 +258,14 @@ class Recovery:
         self._has_begun = True
         if not restored:
             snapshot = committed.snapshot(len(self._spec.members))
-            self.host.round.restore(own_handle, snapshot, snapshot.members)
-        self.binding.begin(self.incarnation, self.host.round, own_handle, committed)
+            self.host.state.restore(own_handle, snapshot, snapshot.workers)
+        self.binding.begin(self.incarnation, self.host.state, own_handle, committed)
         for session in self._sessions.values():
             session.takes.clear()
             for worker in session.workers:
-                self.host.round.join(own_handle, worker)
+                self.host.state.join(own_handle, worker)
             for number in session.handles:
-                handle = self.host.round.open()
+                handle = self.host.state.open()
                 assert handle is not None
                 session.handles[number] = handle
 
@@ -438,7 +442,7 @@ class Recovery:
             session.workers.discard(worker)
 
     def forget_session(self, token: bytes) -> None:
-        """Make the shards free a dead client's gradients, except those that the coordinator still uses."""
+        """Tell the shards to free a dead client's gradients, except those that the coordinator still uses."""
         kept = [key for key in self.shards.pins if key[0] == token]
         for actor in self._actors:
             self._spawn(_ignore_death(actor.end_session.remote(token, kept)))

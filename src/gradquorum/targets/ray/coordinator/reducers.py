@@ -3,8 +3,8 @@
 The *shards* are the actors that store the gradients' rows and do the arithmetic. This code runs in the *coordinator*,
 the actor that tells the shards which gradients to sum.
 
-A *member* is one parameter of the accumulator, such as a table. A *block* is one member's rows from one gradient, or
-the sum of several such blocks. The shards store each block under a key, and the coordinator holds only a reference.
+A *member* is one model parameter, such as a table. A *block* is one member's rows from one gradient, or the sum of
+several such blocks. The shards store each block under a key, and the coordinator holds only a reference.
 
 Methods that need the shards' replies wait for them, so these methods must not run on the event loop.
 """
@@ -27,7 +27,7 @@ from gradquorum.core.errors import UnavailableError
 from gradquorum.core.host.compaction import Compactor
 from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
 from gradquorum.core.rounds.membership import Worker
-from gradquorum.core.rounds.round import Round
+from gradquorum.core.rounds.state import AccumulatorState
 from gradquorum.targets.ray.protocol.codec import pack_plans
 from gradquorum.targets.ray.protocol.messages import Aborted, Entry, Failure, Key, OfferedContent, Plan
 from gradquorum.targets.ray.protocol.sharding import dense_shard
@@ -50,7 +50,7 @@ class RemoteBlock:
 
     __slots__ = ("entry", "finite", "num_bytes", "offered", "pin", "row_shape")
 
-    lent = False
+    is_zero_copy = False
     """Whether the block borrows the caller's array. A remote block never does."""
 
     def __init__(
@@ -64,12 +64,12 @@ class RemoteBlock:
         finite: bool = True,
     ) -> None:
         self.entry = entry
-        """The block's key and weight, and the shards that hold its rows."""
+        """The block's key, its weight in the sum, and the shards that hold its rows."""
         self.num_bytes = num_bytes
         self.pin = pin
         self.row_shape = row_shape
         self.offered = offered
-        """The (worker, sequence number) pairs of this block's gradients. A gradient that lacks either has no pair."""
+        """The (worker, sequence number) pairs of this block's gradients. Gradients without such a pair are omitted."""
         self.finite = finite
 
 
@@ -93,11 +93,12 @@ class Shards:
         self.pins: weakref.WeakValueDictionary[Key, Pin] = weakref.WeakValueDictionary()
         """The live pins of the gradients that workers have submitted, by key."""
         self._wait = wait
-        # An incarnation number is a time in nanoseconds, so counting up from it repeats no earlier key.
+        # This counter numbers new keys. It starts at `incarnation`, which is a timestamp in nanoseconds. The clock runs
+        # faster than the counter, so the next incarnation starts above all numbers that this one has used.
         self._numbers = itertools.count(incarnation)
 
     def offered(self, key: Key, shards: tuple[int, ...]) -> Pin:
-        """Return a new pin for a gradient whose metadata has just arrived."""
+        """Return a new pin for a gradient that a worker has just submitted."""
         pin = self.pins[key] = Pin(key, shards, self.freed)
         return pin
 
@@ -144,7 +145,7 @@ class RemoteReducer:
     """Plans the sums of one member. A `Plan` lists the blocks that the shards must sum, or *merge*."""
 
     plain_block = None
-    """An optional fast path for `block`. This class has none."""
+    """An optional fast path for the `block` method. This class has none."""
 
     def __init__(self, spec: RoundSpec, member: int, shards: Shards) -> None:
         self._member = member
@@ -153,7 +154,7 @@ class RemoteReducer:
         self._dense_shard = dense_shard(member, len(shards.actors))
 
     def block(
-        self, content: OfferedContent, *, weight: float = 1.0, lend: bool = False, check_finite: bool = False
+        self, content: OfferedContent, *, weight: float = 1.0, zero_copy: bool = False, check_finite: bool = False
     ) -> RemoteBlock:
         """Return a reference to one member of a gradient. The sender has validated the values."""
         return RemoteBlock(
@@ -170,7 +171,7 @@ class RemoteReducer:
         return Plan(self._member, tuple([block.entry for block in blocks]), shape, num_gradients)
 
     def log(self, blocks: Sequence[RemoteBlock]) -> Plan:
-        """Like `merge`, but count one gradient per block, and use the first row shape that is known."""
+        """Return a plan as `merge` does, but infer the shape from the blocks, and count each block as one gradient."""
         shape = next((block.row_shape for block in blocks if block.row_shape is not None), ())
         return self.merge(blocks, shape, len(blocks))
 
@@ -181,13 +182,13 @@ class RemoteReducer:
         return RemoteBlock(Entry(pin.key, 1.0, where), num_bytes, pin, self.log(blocks).shape, offered)
 
     def export_block(self, block: RemoteBlock) -> SparseParts | DenseParts:
-        """Fetch a block's content from the shards, and wait for it."""
+        """Fetch a block's content from the shards. This waits for their replies."""
         parts = [part for (part,) in self._shards.call("export", self.log([block]))]
         found: SparseParts | DenseParts = _joined(parts) if self._is_sparse else parts[self._dense_shard]
         return found
 
     def import_block(self, parts: SparseParts | DenseParts, num_gradients: int) -> RemoteBlock:
-        """Store a new block with the given content on the shards, and wait for them."""
+        """Store a new block with the given content on the shards. This waits for their replies."""
         shards, key = self._shards, self._shards.new_key()
         pin = Pin(key, shards.indices, shards.freed)
         where = shards.indices if isinstance(parts, SparseParts) else (self._dense_shard,)
@@ -209,8 +210,10 @@ def compacted(
 
     `logs` has one list of blocks for each member, and `num_bytes` is the size of all these blocks. Their *distinct
     size* is the size that they would have with only one row per id. Compaction pays off if `num_bytes` exceeds `growth`
-    times the distinct size. Each shard first applies this test to its own rows, and compacts them if they pass. If the
-    totals pass too, a second call makes the remaining shards compact their rows.
+    times the distinct size.
+
+    In a first call, each shard compacts its own rows if that pays off for this shard. If compaction pays off for all
+    shards taken together, a second call makes the remaining shards compact their rows too.
 
     Return one new block for each member, or None if compaction does not pay off. Also return the distinct size.
     """
@@ -231,7 +234,7 @@ def compacted(
 def _split(parts: SparseParts, shards: Shards) -> list[SparseParts]:
     """Split a block's content into one part per shard."""
     owners = parts_of(parts.indices, len(shards.actors), shards.bounds)
-    # `late` is a nested block that holds the weights of stale gradients.
+    # With `staleness=Weighted(...)`, stale gradients are scaled down, not dropped. `late` holds their weights by id.
     late = [None] * len(shards.actors) if parts.late is None else _split(parts.late, shards)
     each = []
     for shard in range(len(shards.actors)):
@@ -244,7 +247,7 @@ def _split(parts: SparseParts, shards: Shards) -> list[SparseParts]:
 def _joined(each: Sequence[SparseParts]) -> SparseParts:
     """Join the shards' parts of a block's content."""
     order = np.argsort(np.concatenate([parts.indices for parts in each]), kind="stable")
-    # Sums may have a wider dtype than gradients, and some shards may have summed nothing.
+    # The parts' dtypes may differ, because a shard that has summed its rows may hold them in a wider dtype.
     wide = max((parts.rows.dtype for parts in each), key=lambda dtype: dtype.itemsize)
     width = max(parts.rows.shape[1] for parts in each)  # A shard without rows may not know the width.
     rows = [parts.rows.astype(wide, copy=False).reshape(len(parts.indices), width) for parts in each]
@@ -270,25 +273,25 @@ class RemoteCompactor(Compactor):
         self._is_compacting = False
         """Whether a compaction is running. It needs no lock: at worst a second thread finds nothing to do."""
 
-    def compact_large(self, round_: Round) -> None:
-        # Compaction pays off if it shrinks the gradients by more than a factor of `_growth`. Summing shrinks them by at
-        # most a factor of `have`, the number of gradients so far. Without this test, the thread would keep rechecking a
-        # single large gradient, which is never compacted.
-        if not self._is_compacting and round_.wait_stats().have > self._growth:
+    def compact_large(self, state: AccumulatorState) -> None:
+        # Compaction pays off only if it shrinks the gradients by more than a factor of `_growth`. Summing n gradients
+        # shrinks them by at most a factor of n. So wait until their number, `have`, exceeds `_growth`. Otherwise the
+        # thread would keep rechecking a single large gradient, which is never compacted.
+        if not self._is_compacting and state.wait_stats().have > self._growth:
             self._is_compacting = True
-            self._threads.submit(self._try_to_compact, round_)
+            self._threads.submit(self._try_to_compact, state)
 
     def _merged_logs(
         self, logs: Sequence[list[Any]], num_bytes: int, growth: float
     ) -> tuple[tuple[Any, ...] | None, int]:
         return compacted(self._shards, self._reducers, logs, num_bytes, growth)
 
-    def _try_to_compact(self, round_: Round) -> None:
+    def _try_to_compact(self, state: AccumulatorState) -> None:
         try:
-            self.compact(round_)
+            self.compact(state)
         except Exception as error:  # The blocks are unchanged. Recovery from a dead shard happens elsewhere.
             _logger.info("a round was not compacted: %s", error)
             self._is_compacting = False
             return
         self._is_compacting = False
-        self.look(round_)  # Compact again if enough gradients have arrived meanwhile.
+        self.compact_if_large(state)  # Compact again if enough gradients have arrived meanwhile.

@@ -1,7 +1,8 @@
-"""The record that an accumulator on Ray keeps of each client process, or *session*.
+"""A *session* is the record that an accumulator on Ray keeps of one client process.
 
 The records live in the *coordinator*, the actor that decides which gradients are averaged. A *handle* is one of the
-client's accumulator objects. A *take* is one `take_grad` call. The client numbers its handles, takes and gradients.
+client's accumulator objects. A *take* is one `take_grad` call. Each handle, take and gradient is identified by a number
+that the client assigns.
 """
 
 from __future__ import annotations
@@ -20,21 +21,27 @@ _MAX_CANCELLED = 1024
 class Take:
     """One take of a session. It is tracked until the client can no longer undo it.
 
-    A client undoes a take if it is interrupted before `take_grad` returns. The gradients then go to another take.
+    The client receives the take's result and acknowledges it. The coordinator replies, and then `take_grad` returns. If
+    the client is interrupted before that, for example by Ctrl-C, it undoes the take. Another take gets the gradients.
+
+    The coordinator cannot see when `take_grad` returns. So it accepts an undo until the client starts another take.
     """
 
     def __init__(self, ticket: Ticket, decided: asyncio.Event, deadline: Deadline, incarnation: int) -> None:
         self.ticket = ticket
         """The take's entry in the accumulator's queue. `ticket.batch` holds the gradients assigned to the take."""
         self.decided = decided
-        """Set when the take gets its gradients, fails or is withdrawn."""
+        """Set when the take gets its gradients, fails, or is canceled or undone."""
         self.deadline = deadline
         self.incarnation = incarnation
-        """A number that changes whenever an actor dies. The take is invalid once the number has changed."""
+        """The accumulator's incarnation number when the take began.
+
+        An actor failure starts a new incarnation, which invalidates the take.
+        """
         self.withdrawn = False
         """Whether the client has canceled or undone the take."""
         self.delivered = False
-        """Whether the client has acknowledged the result. The client can still undo the take until its next one."""
+        """Whether the client has acknowledged the result."""
         self.is_answered = False
         """Whether the coordinator has replied to that acknowledgment. Until then, `take_grad` cannot have returned."""
 
@@ -49,9 +56,12 @@ class Session:
         """The numbers of the handles that are waiting for the accumulator to be ready."""
         self.takes: dict[int, Take] = {}
         self.cancelled: deque[int] = deque(maxlen=_MAX_CANCELLED)
-        """The numbers of canceled requests. Ray may reorder calls, so a request can arrive after its cancellation."""
+        """The numbers of canceled takes, gradients and other requests.
+
+        Ray may reorder calls, so a request can arrive after its cancellation.
+        """
         self.waiting: dict[int, Deadline] = {}
-        """The deadline of each gradient that may be waiting for room in the memory budget, by gradient number."""
+        """The deadlines of the submissions that may have to wait under the memory limit, by gradient number."""
         self.workers: set[Worker] = set()
         self.ended = asyncio.Event()
         self.watch: asyncio.Future[Any] | None = None

@@ -1,11 +1,12 @@
 """Handles `take_grad` calls, or *takes*, in the Ray actor that tracks an accumulator's gradients.
 
 A take waits in a queue until it gets a *round*, the gradients of one step. The rows are stored in other actors, the
-*shards*. The client asks the shards to sum or average the rows, and then acknowledges the result. The round now counts
-as delivered. If the client is interrupted, for example by Ctrl-C, it can undo the delivery with `give_back`.
+*shards*. The *client*, the process that called `take_grad`, asks the shards to sum or average the rows. Once the client
+acknowledges the result, the round counts as delivered. If the client is interrupted, for example by Ctrl-C, it can undo
+the delivery with `give_back`.
 
-When an actor dies, the accumulator rolls back to its last saved state and gets a higher `incarnation` number. Takes
-that were pending get the reply `Aborted`.
+When this actor or a shard dies, the accumulator rolls back to its last saved state and gets a higher `incarnation`
+number. Takes that were pending get the reply `Aborted`.
 """
 
 from __future__ import annotations
@@ -26,8 +27,9 @@ from gradquorum.targets.ray.protocol.messages import Aborted, Detached
 class TakeQueue:
     """The pending takes of all client processes. Only the actor's event loop calls these methods.
 
-    A `Session` is the record of one client process. `token` identifies the session, and `number` one of its takes.
-    `recovery.host.round` is the accumulator's state. `recovery.committed` records which rounds have been delivered.
+    A `Session` is the record of one client process. `token` identifies a session, and `number` identifies a take within
+    that session. `recovery.host.state` is the accumulator's state. `recovery.committed` records which rounds have been
+    delivered.
     """
 
     def __init__(self, recovery: Recovery, sessions: Mapping[bytes, Session]) -> None:
@@ -54,15 +56,16 @@ class TakeQueue:
             exact=exact,
             wake=functools.partial(loop.call_soon_threadsafe, decided.set),
         )
-        self._recovery.host.round.enqueue(ticket)
+        self._recovery.host.state.enqueue(ticket)
         session.takes[take] = Take(ticket, decided, Deadline(timeout), self._recovery.incarnation)
 
     async def wait(self, token: bytes, number: int) -> Detached | Aborted | None:
-        """Wait for a queued take, and describe its round in a `Detached` reply. Return None if the client cancels."""
+        """Wait for a queued take, and return a `Detached` message that lists its gradients, or None if canceled."""
         session = self._sessions.get(token)
         take = None if session is None else session.takes.get(number)
         if session is not None and take is None and number in session.cancelled:
-            return None  # `Aborted` could cause endless retries, because `enqueue` ignores a canceled take.
+            # Do not reply `Aborted`. The client might retry, `enqueue` would ignore the retry, and so on forever.
+            return None
         if session is None or take is None:
             return Aborted(self._recovery.reason, began=True)
         host, ticket = self._recovery.host, take.ticket
@@ -71,7 +74,7 @@ class TakeQueue:
                 left = None if take.deadline.timeout is None else take.deadline.left()
                 await asyncio.wait_for(take.decided.wait(), left)
             except TimeoutError:
-                host.round.expire(ticket)
+                host.state.expire(ticket)
         if take.incarnation != self._recovery.incarnation:
             return Aborted(self._recovery.reason, began=True)
         if take.withdrawn:
@@ -83,8 +86,8 @@ class TakeQueue:
             merged = host.merge(ticket.batch)
         except BaseException:
             session.takes.pop(number, None)
-            host.round.abandoned.append(ticket)
-            reclaim_abandoned(host.round)
+            host.state.abandoned.append(ticket)
+            reclaim_abandoned(host.state)
             raise
         return Detached(tuple(merged.members), merged.num_gradients, merged.step, merged.workers, merged.left_out)
 
@@ -100,7 +103,7 @@ class TakeQueue:
             return True
         if take is None or take.incarnation != self._recovery.incarnation:
             return False
-        take.withdrawn = take.withdrawn or self._recovery.host.round.withdraw(take.ticket)
+        take.withdrawn = take.withdrawn or self._recovery.host.state.withdraw(take.ticket)
         if take.withdrawn:
             take.decided.set()
         return take.withdrawn
@@ -111,7 +114,7 @@ class TakeQueue:
         Unless `final` is set, the client can undo the delivery until its next take.
         """
         if self._recovery.committed.was_delivered((token, number)):
-            # This is a retry, and the first call may not have saved the delivery yet.
+            # This call is a retry. Save the record of deliveries, because the first call may not have done so yet.
             return await self._record_deliveries()
         session = self._sessions.get(token)
         take = None if session is None else session.takes.get(number)
@@ -128,7 +131,7 @@ class TakeQueue:
         if take is None or take.incarnation != self._recovery.incarnation or take.ticket.batch is None:
             return None
         batch = take.ticket.batch
-        self._recovery.host.round.deliver(take.ticket)
+        self._recovery.host.state.deliver(take.ticket)
         self._recovery.committed.commit(batch.contributions, batch.serial, (session.token, number), is_final=final)
         take.delivered = True
         if final:
@@ -149,7 +152,7 @@ class TakeQueue:
         self._finalize(session)
         for take in session.takes.values():
             if take.incarnation == self._recovery.incarnation:
-                self._recovery.host.round.abandoned.append(take.ticket)
+                self._recovery.host.state.abandoned.append(take.ticket)
 
     async def give_back(self, token: bytes, number: int) -> bool | Aborted:
         """Undo a take whose result never reached the caller of `take_grad`. Keep its round for the next take.
@@ -165,8 +168,8 @@ class TakeQueue:
             return not self._recovery.committed.was_delivered((token, number))
         if take.delivered and not self._recovery.committed.revert((token, number)):
             return False
-        self._recovery.host.round.abandoned.append(take.ticket)
-        reclaim_abandoned(self._recovery.host.round)
+        self._recovery.host.state.abandoned.append(take.ticket)
+        reclaim_abandoned(self._recovery.host.state)
         take.withdrawn = True
         take.decided.set()
         return not take.delivered or await self._recovery.record() or self._recovery.aborted_reply()

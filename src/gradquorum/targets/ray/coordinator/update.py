@@ -4,8 +4,8 @@ The *shards* are the actors that store the tables' rows. This code runs in the *
 gradients. Each update is requested by the *chief*, the process that created the `Parameters`. The request waits for a
 complete *round*, the gradients of one step. The shards then combine these gradients and update their tables.
 
-If an actor dies, the accumulator rolls back to its last recorded state, and `Recovery.incarnation` increases. A call
-that began before this rollback is aborted, with the reply `Aborted`.
+If an actor dies, the accumulator rolls back to its last saved state. The counter `incarnation` then increases, so a
+call that began before the rollback can detect it. Such a call replies `Aborted`.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ from gradquorum.targets.ray.coordinator.sessions import Session
 from gradquorum.targets.ray.coordinator.take import TakeQueue
 from gradquorum.targets.ray.protocol.messages import Aborted, Detached, Failure, Plan, Published, TakeKey
 from gradquorum.targets.ray.protocol.parameters import (
+    LearningRatesNeeded,
     MemberStep,
     Order,
-    RatesWanted,
     TableStatus,
     UpdateAnswer,
     UpdateRequest,
@@ -42,11 +42,11 @@ _logger = logging.getLogger("gradquorum")
 
 
 class UpdateHandler:
-    """The handler that runs updates one at a time, unless a chief has paused them. Only the event loop calls it."""
+    """Runs updates one at a time, and lets a chief pause them. Only the event loop calls this object."""
 
     def __init__(self, spec: RoundSpec, recovery: Recovery, takes: TakeQueue) -> None:
         self._members = tuple(spec.members.items())
-        """Each table's name and spec. A `Plan` lists one table's gradients, and `Plan.member` indexes this tuple."""
+        """Each table's name and settings. A `Plan` lists one table's gradients. `Plan.member` indexes this tuple."""
         self._recovery = recovery
         self._binding = recovery.binding
         """The coordinator's record of the tables' status, and of the last update that it sent."""
@@ -54,9 +54,9 @@ class UpdateHandler:
         self._update_lock = asyncio.Lock()
         """The lock that an update holds until all shards have applied it. A pause holds it until `resume`."""
         self._paused_by: tuple[bytes, int] | None = None
-        """The session token and request number of the current pause, if any."""
+        """The id (`Session.token`) of the chief that has paused updates, and the number of its request, or None."""
         self._unawaited: set[asyncio.Future[Any]] = set()
-        """The updates in progress that their chief does not wait for."""
+        """The updates that are running in the background, because the chief chose not to wait for them."""
 
     # Updates
 
@@ -75,7 +75,7 @@ class UpdateHandler:
         if self._was_step_changed():
             async with self._update_lock:
                 if incarnation == recovery.incarnation and self._was_step_changed():
-                    await self._send_update(recovery.host.round.step, (), {})
+                    await self._send_update(recovery.host.state.step, (), {})
         if incarnation != recovery.incarnation:
             return recovery.aborted_reply()
         self._valid_version()
@@ -84,7 +84,8 @@ class UpdateHandler:
         if not isinstance(detached, Detached):
             return detached
         if request.members is None or request.step not in (None, detached.step):
-            return RatesWanted(detached.step)  # The chief must ask again, with the learning rates for this step.
+            # The chief must ask again, with the learning rates for this step.
+            return LearningRatesNeeded(detached.step)
         steps = request.members
 
         async def apply(sent: asyncio.Future[Published] | None) -> Update | Aborted | None:
@@ -103,15 +104,18 @@ class UpdateHandler:
         return task.result() if task.done() else sent.result()
 
     def _forget(self, task: asyncio.Future[Any]) -> None:
-        """Forget a finished update. If it failed, the chief's next request learns that the tables must be reloaded."""
+        """Forget a finished update, and discard its error.
+
+        If a shard failed during the update, the chief learns from its next request that the tables must be reloaded.
+        """
         self._unawaited.discard(task)
         if not task.cancelled():
             task.exception()
 
     async def norms(self, handle: Handle, num_required: int, order: float) -> dict[str, float] | Aborted:
-        """Return the p-norm of each table's gradient in the current round. The round must be complete, and is kept."""
+        """Return the p-norm of each table's gradient in the current round, without consuming the round."""
         recovery, incarnation = self._recovery, self._recovery.incarnation
-        held = recovery.host.round.snapshot(handle)  # While `held` lives, the shards do not free these gradients.
+        held = recovery.host.state.snapshot(handle)  # While `held` lives, the shards do not free these gradients.
         if held.num_gradients < num_required:
             have = held.num_gradients
             raise DeadlineExceededError(f"norms: have {have}, need {num_required}", have=have, need=num_required)
@@ -134,9 +138,10 @@ class UpdateHandler:
 
         The tables must then adopt that step. Otherwise workers would read the old step, and send stale gradients.
         """
-        round_ = self._recovery.host.round
-        # The steps also differ while a complete round awaits its update. The second test excludes that case.
-        return round_.step != self._valid_version().step and round_.oldest_serial == round_.serial
+        state = self._recovery.host.state
+        # The steps also differ while a complete round awaits its update, so check that no round does. Rounds are
+        # numbered: `serial` is the current round, and `oldest_serial` is the oldest round that has not been consumed.
+        return state.step != self._valid_version().step and state.oldest_serial == state.serial
 
     async def _apply(
         self,
@@ -170,8 +175,10 @@ class UpdateHandler:
             steps = {name: step._replace(factor=factor) for name, step in steps.items()}
         batch = None if session.ended.is_set() else self._takes.commit(session, number, final=True)
         if batch is None or batch.serial < self._binding.first_serial:
-            return None  # The round is gone, or it predates a checkpoint load.
-        del batch  # Once nothing refers to the gradients, the update below also tells the shards to free them.
+            # The round is no longer assigned to this request, or its gradients predate the last checkpoint load.
+            return None
+        # The shards keep gradients while we reference them. Drop `batch` now, so that the update also frees them.
+        del batch
         record = Update(detached.step, detached.num_gradients, detached.workers)
         is_applied = await self._send_update(detached.step + 1, plans, steps, (key, record), sent)
         return record if is_applied else recovery.aborted_reply()
@@ -192,20 +199,22 @@ class UpdateHandler:
     ) -> bool:
         """Send an update to the shards, and wait until they have applied it. Return False after a rollback.
 
-        The new step is announced to the workers, and through the future `sent`, before the shards reply. A worker's
-        lookups still see the new rows, because they wait for the update's id, `binding.stamp`.
+        The new step is announced to the workers, and through the future `sent`, before the shards reply. Workers still
+        cannot read old rows, because each read waits until the shard has applied this update. Reads identify the update
+        by `binding.stamp`.
         """
         recovery, binding, committed = self._recovery, self._binding, self._recovery.committed
         binding.stamp = (recovery.incarnation, binding.stamp[1] + 1)
         binding.status = binding.status._replace(version=self._valid_version()._replace(step=step), last_update=update)
         recorded, deliveries = None, list[Any]()
         if not recovery.own_handle.closed:
-            recovery.host.round.publish(recovery.own_handle, step)
+            recovery.host.state.publish(recovery.own_handle, step)
             committed.capture(recovery.host, recovery.own_handle)
             recorded, deliveries = committed.record()  # The shards store `recorded`, the state to roll back to.
         order = Order(binding.stamp, step, plans, members, update, recorded)
         if sent is not None:
-            # `self.update` cannot reply before our next `await`. By then, `order` has been sent to every shard.
+            # The chief still gets its reply only after `order` has been sent to every shard. `self.update` cannot
+            # reply until this coroutine is suspended, and `_ask_shards` sends all its calls before it waits.
             sent.set_result(Published(step, binding.stamp))
         try:
             with recovery.updating() as freed:
@@ -215,7 +224,7 @@ class UpdateHandler:
             _logger.warning("a shard has failed in the middle of an update: %s", error)
             await self._sync_with_shards()
             raise parameters_lost() from error
-        recovery.host.round.activity.updated(step)
+        recovery.host.state.activity.updated(step)
         if recorded is None or await recovery.save():
             committed.mark_recorded(deliveries)
         return True
@@ -248,7 +257,7 @@ class UpdateHandler:
 
     async def pause(self, session: Session, number: int) -> TableStatus | Aborted:
         """Pause updates until `resume`, so that a chief can read or replace the tables. Return the tables' status."""
-        if self._paused_by != (session.token, number):  # A retry already holds the lock.
+        if self._paused_by != (session.token, number):  # Skip this for a retry, which already holds the lock.
             await self._update_lock.acquire()
             if number in session.cancelled or session.ended.is_set():
                 self._update_lock.release()
@@ -257,11 +266,11 @@ class UpdateHandler:
         return self._binding.status if await self._sync_with_shards() else self._recovery.aborted_reply()
 
     async def resume(self, session: Session, number: int) -> Aborted | None:
-        """Adopt a chief's changes to the tables, and resume updates.
+        """Resume updates, after fetching the status of the tables, which the chief may have changed during the pause.
 
-        Return `Aborted` if a rollback prevented adopting the changes. Updates resume even then.
+        Return `Aborted` if a rollback prevented fetching the status. Updates resume even then.
         """
-        session.cancelled.append(number)  # The matching `pause` may still be waiting or in flight.
+        session.cancelled.append(number)  # Cancel the matching `pause`, in case it is still waiting or in flight.
         if self._paused_by == (session.token, number):
             self._paused_by = None
         else:  # This is a retry, or the pause was canceled, or the coordinator has restarted since.
@@ -277,7 +286,10 @@ class UpdateHandler:
             await self.resume(session, self._paused_by[1])
 
     async def _sync_with_shards(self) -> bool:
-        """Fetch the tables' status, and adopt their step if they are new. Return False if a rollback interferes."""
+        """Fetch the tables' status from the shards. Return False if a rollback interferes.
+
+        If the tables were just initialized or loaded, also move the accumulator to their step.
+        """
         recovery, binding = self._recovery, self._binding
         if recovery.is_beginning:
             return False
@@ -291,7 +303,7 @@ class UpdateHandler:
             arguments = ShardTables.lose, binding.status.is_recoverable
             return await self._ask_shards(lambda _, shard: shard.on_tables.remote(*arguments)) is not None
         if not recovery.own_handle.closed and binding.align(
-            recovery.host.round, recovery.own_handle, recovery.committed
+            recovery.host.state, recovery.own_handle, recovery.committed
         ):
             return await recovery.record()
         return True

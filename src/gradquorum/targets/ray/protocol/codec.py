@@ -1,11 +1,11 @@
 """Serialization of the most frequent messages as typed msgpack. Array buffers are sent separately.
 
-Ray passes bytes through unchanged. If Ray pickled the messages, that would take longer than accepting a gradient.
+Ray pickles most objects, but passes bytes through unchanged. Pickling would dominate the cost of accepting a gradient.
 
 A client sends a gradient's rows to the *shards*, the Ray actors that store them. It then sends the gradient's metadata,
 an `Offer`, to the *coordinator* actor. The coordinator accepts or rejects the gradient in an `ApplyReply`.
 
-A gradient has one array for each table or dense parameter, which is called a *member*. A `session` argument is the
+Each table or dense parameter is a *member*, and a gradient has one array per member. A `session` argument is the
 token that identifies a client process. `messages.py` describes the messages and their fields.
 """
 
@@ -44,13 +44,17 @@ _INT64 = np.dtype(np.int64)
 
 
 class _PartMetadata(NamedTuple):
-    """The wire form of a `PartMetadata`."""
+    """The wire form of a `PartMetadata`, which describes one member of a gradient without its values."""
 
     shards: tuple[int, ...]
     num_bytes: int
     finite: bool
-    late_error: bytes | None
-    """A shape error that the client found. The coordinator first checks for a mismatch with earlier gradients."""
+    shape_error: bytes | None
+    """A shape error that the client found, for the coordinator to raise.
+
+    The client does not raise it, because TensorFlow first checks the row shape against earlier gradients. Only the
+    coordinator can make that check.
+    """
     row_shape: tuple[int, ...] | None
 
 
@@ -64,7 +68,7 @@ class _Offer(NamedTuple):
     worker: bytes | None
     sequence: int | None
     weight: float
-    lend: bool
+    zero_copy: bool
     """Whether the caller passed ``copy=False``."""
     timeout: float | None
     metadata: list[_PartMetadata]
@@ -107,15 +111,15 @@ def pack_offers(prepared: Sequence[Prepared]) -> bytes:
 def _offer(prepared: Prepared) -> _Offer:
     options = prepared.options
     worker = None if options.worker is None else to_worker(options.worker)
-    plain = options.local_step, worker, options.sequence, options.weight, options.lend, options.timeout
+    plain = options.local_step, worker, options.sequence, options.weight, options.zero_copy, options.timeout
     return _Offer(
         prepared.number, tuple(prepared.parts), *plain, [_metadata(metadata) for metadata in prepared.metadata]
     )
 
 
 def _metadata(metadata: PartMetadata) -> _PartMetadata:
-    late_error = None if metadata.late_error is None else to_text(metadata.late_error)
-    return _PartMetadata(metadata.shards, metadata.num_bytes, metadata.finite, late_error, metadata.row_shape)
+    shape_error = None if metadata.shape_error is None else to_text(metadata.shape_error)
+    return _PartMetadata(metadata.shards, metadata.num_bytes, metadata.finite, shape_error, metadata.row_shape)
 
 
 def unpack_offers(session: bytes, data: bytes) -> list[Offer]:
@@ -125,10 +129,12 @@ def unpack_offers(session: bytes, data: bytes) -> list[Offer]:
         key, worker = (session, one.number), None if one.worker is None else from_worker(one.worker)
         offered = () if worker is None or one.sequence is None else ((worker, one.sequence),)
         parts = []
-        for where, num_bytes, finite, late_error, row_shape in one.metadata:
+        for where, num_bytes, finite, shape_error, row_shape in one.metadata:
             content = OfferedContent(key, where, num_bytes, finite, row_shape, offered)
-            parts.append(OfferedPart(content, False, None if late_error is None else from_text(late_error), row_shape))
-        options = ApplyOptions(one.local_step, worker, one.sequence, one.weight, one.lend, one.timeout)
+            parts.append(
+                OfferedPart(content, False, None if shape_error is None else from_text(shape_error), row_shape)
+            )
+        options = ApplyOptions(one.local_step, worker, one.sequence, one.weight, one.zero_copy, one.timeout)
         offers.append(Offer(key, one.shards, tuple(parts), options))
     return offers
 
@@ -145,7 +151,11 @@ def pack_replies(answers: list[ApplyReply | Failure | Aborted]) -> PackedAnswers
 
 
 def unpack_replies(packed: PackedAnswers) -> list[ApplyReply | Failure | Aborted]:
-    """Deserialize the result of `pack_replies`. The caller must first check for a bare `Aborted` error."""
+    """Deserialize the result of `pack_replies`.
+
+    After a rollback, the coordinator may send a single `Aborted` message in place of the packed replies. The caller
+    must handle that message before calling this function.
+    """
     if not isinstance(packed, bytes):
         return packed
     return [

@@ -2,32 +2,36 @@
 
 The *shards* are the actors that store the gradients' rows. The *coordinator* is the actor that tracks their metadata.
 
-A gradient has one array for each table or dense parameter, called a *member*. A client first sends the rows to the
-shards, as `Rows` under a `Key`. Once all rows have arrived, it sends an `Offer` with the metadata to the coordinator,
+A gradient has one part for each member (table or dense parameter). A client first sends the rows to the shards, as
+`Rows` under a `Key`. Once all rows have arrived, the client sends an `Offer` with the metadata to the coordinator,
 which accepts or rejects the gradient without seeing any values.
 
-A *take* is one `take_grad` call. A *round* is the set of gradients that a take merges, by averaging or summing them.
-The coordinator answers a take with a `Plan` for each member, which lists the gradients to merge. The client sends the
-plans to the shards, joins their results in id order, and acknowledges the round. The round is then *delivered*. The
-coordinator stores its new state on every shard, as a `RollbackPoint`, and the shards free the rows.
+A take (a `take_grad` call) merges the gradients of a round, by averaging or summing them. The coordinator answers a
+take with a `Plan` for each member, which lists the gradients to merge. The client sends the plans to the shards,
+combines their results in id order, and acknowledges the round. The round is then *delivered*. The coordinator stores
+its new state on every shard, as a `RollbackPoint`, and the shards free the rows.
 
     message                      how many                                            bytes
-    rows to a shard              1 for each gradient and shard that gets rows        rows / shards
-    offer, and its receipt       1 for each gradient, or for each batch of them      about 500 a gradient
-    take, acknowledgment         2 for each round                                    about 100 a plan entry
-    plan to a shard              1 for each round and shard                          about 100 a plan entry
-    the shard's result           1 for each round and shard                          merged rows / shards
-    compaction, keys to free     1 each for each shard and compaction                about 50 a gradient
-    rollback point to a shard    1 for each round, `publish` and `set_global_step`   about 200 a worker
+    rows to a shard              1 for each gradient and shard that gets rows        the shard's part of the rows
+    offer, and its receipt       1 for each gradient, or for each batch of them      about 500 per gradient
+    take, acknowledgment         2 for each round                                    about 100 per gradient in a plan
+    plan to a shard              1 for each round and shard                          about 100 per gradient in a plan
+    the shard's result           1 for each round and shard                          the shard's part of the merged rows
+    compaction, keys to free     2 for each shard and compaction                     about 50 per gradient
+    rollback point to a shard    1 for each round, `publish` and `set_global_step`   about 200 per worker
 
-A *compaction* sums gradients before the take, to save memory. `publish` tells workers that new parameters are ready.
+A compaction sums gradients before the take, to save memory. `publish` tells workers that new parameters are ready.
+`set_global_step` sets the accumulator's step.
 
 When an actor dies, the accumulator returns to the rollback point, and workers must resend their undelivered gradients.
-So each client tracks its gradients until their delivery is *final*: recorded on every shard, and impossible to undo.
-Ctrl-C or a cancellation can undo a take until the client that made the take starts its next one.
+A delivery can also be undone, if Ctrl-C or a cancellation interrupts the take. So each client tracks its gradients
+until their delivery is *final*: every shard has recorded it, and the take can no longer be undone. Once a client starts
+a new take, it cannot undo the takes that it has already completed.
 
-An *incarnation* is the period between two rollbacks. A round's *serial* is its number within the incarnation. Workers
-number their gradients, so that duplicates can be detected. `Marks` is a set of one worker's recent sequence numbers.
+Gradients that were *discarded* (dropped on purpose, for example by the accumulator's `discard` method) are not resent.
+
+An *incarnation* is the period between two rollbacks. A round's *serial* is its number within the incarnation.
+`Marks` is a set of one worker's recent sequence numbers, for detecting duplicates.
 """
 
 from __future__ import annotations
@@ -46,7 +50,7 @@ Key = tuple[bytes, int]
 TakeKey = tuple[bytes, int]
 """A take's identifier: the random token of the calling process, and the number that this process gave to the take."""
 Stamp = tuple[int, int]
-"""A parameter update's identifier: its incarnation, and the number of updates sent in that incarnation."""
+"""The identifier of an update to the model's parameters: its incarnation, and its number in that incarnation."""
 
 
 class Rows(NamedTuple):
@@ -76,8 +80,11 @@ class PartMetadata(NamedTuple):
     """The shards that hold some of its rows."""
     num_bytes: int
     finite: bool
-    late_error: str | None
-    """The message of a shape error that the client found, and that the coordinator must raise."""
+    shape_error: str | None
+    """The message of a shape error that the client found.
+
+    The coordinator raises the error, because it must first check for a mismatch with the accumulated gradients.
+    """
     row_shape: tuple[int, ...] | None
 
 
@@ -95,12 +102,12 @@ class Prepared(NamedTuple):
 
 
 class OfferedPart(NamedTuple):
-    """One member of an offer. It mimics an in-process gradient, so the coordinator can reuse the in-process code."""
+    """One member of an offer. It mimics a gradient, so the coordinator can reuse the code of local accumulators."""
 
     content: OfferedContent
     borrowed: bool
     """Whether the values share the caller's memory. This is always False on the coordinator."""
-    late_error: str | None
+    shape_error: str | None
     row_shape: tuple[int, ...] | None
 
 
@@ -114,7 +121,7 @@ class OfferedContent(NamedTuple):
     finite: bool
     row_shape: tuple[int, ...] | None
     offered: tuple[tuple[Worker, int], ...]
-    """``((worker, sequence_number),)``, or ``()`` if the gradient has no worker or no sequence number."""
+    """The gradient's origin, as ``((worker, sequence_number),)``. It is ``()`` if either item is missing."""
 
 
 class Offer(NamedTuple):
@@ -157,7 +164,7 @@ class Detached(NamedTuple):
 
 
 class Opened(NamedTuple):
-    """The reply to a client that opens the accumulator, as each accumulator object does when it is created."""
+    """The reply to a request to open the accumulator. A client sends that request for each accumulator object."""
 
     engine_name: str
     """Which code does the arithmetic: "native" (C++) or "reference" (NumPy)."""
@@ -167,7 +174,7 @@ class Opened(NamedTuple):
     shards: tuple[Any, ...]
     """The handles of the shard actors."""
     bounds: tuple[int, ...] | None
-    """The id boundaries between shards, or None for hash partitioning. See `parts_of`."""
+    """The id boundaries between shards, or None for hash partitioning. See `parts_of` in core/engine/partition.py."""
     num_workers: int
     """The number of workers that had already joined, and had not left."""
 
@@ -178,7 +185,7 @@ class Abandoned(NamedTuple):
     is_ending: bool
     """Whether the accumulator's actors are about to exit."""
     unanswered: tuple[int, ...]
-    """The shards that the coordinator is still waiting for."""
+    """The shards that have not replied to the coordinator yet, for example because Ray has not started them."""
     resources: Mapping[str, Any]
     """The resources that each shard requires."""
 
@@ -191,9 +198,9 @@ class ApplyReply(NamedTuple):
     serial: int
     """The serial of the round that was open when the gradient arrived."""
     watermark: int
-    """The serial of the oldest round that is not final. A round becomes final after it is delivered or discarded."""
+    """The serial of the oldest round that is not final. Earlier rounds are permanently delivered or discarded."""
     marks: Marks | None
-    """The sequence numbers of the worker's gradients that were delivered or discarded, and are final."""
+    """The sequence numbers of this worker's gradients that will never need resending."""
 
 
 class WorkerProgress(NamedTuple):
@@ -216,8 +223,8 @@ class RollbackPoint(NamedTuple):
     published_step: int
     marks: Mapping[Worker, Marks]
     """Each worker's sequence numbers whose gradients were delivered or discarded."""
-    members: Mapping[Worker, bool]
-    """Each worker that has ever joined, and whether it is still there. Here, "member" does not mean a table."""
+    workers: Mapping[Worker, bool]
+    """Each worker that has ever joined, and whether it is still there."""
     delivered: tuple[TakeKey, ...]
     """The most recently delivered takes."""
     watermark: Mapping[int, int]
@@ -232,18 +239,19 @@ class Resumed(NamedTuple):
     marks: Mapping[Worker, Marks]
     """The sequence numbers of the delivered or discarded gradients, for each worker that the client asked about."""
     watermark: int | None
-    """The serial of the oldest round that was lost when the client's last incarnation ended, or None if unknown."""
+    """The serial of the oldest round that was lost when the client's previous incarnation ended, or None if unknown."""
     is_durable: bool
-    """Whether the accumulator has a checkpoint file, so that nothing was lost."""
+    """Whether the accumulator has a checkpoint file. If so, the rollback lost no gradients."""
     has_parameters: bool = False
     """Whether the shards also store the model's parameters."""
 
 
 class Published(NamedTuple):
-    """The step whose parameters are ready. A lookup must wait until its shard has applied the update `stamp`."""
+    """The latest step whose parameters are ready."""
 
     step: int
     stamp: Stamp
+    """The latest update. If the shards store the parameters, a lookup waits until they have applied this update."""
 
 
 class Failure(NamedTuple):
@@ -257,4 +265,4 @@ class Aborted(NamedTuple):
 
     reason: str
     began: bool = False
-    """Whether this answers a take that had already begun to wait or to merge."""
+    """Whether the aborted call was a take that was already waiting for gradients or merging them."""

@@ -1,7 +1,8 @@
 """The Ray messages of the `Parameters` class, which stores and updates tables like a parameter server.
 
-The *shards* are the actors that store the tables' rows. The *coordinator* is the actor that counts the gradients and
-starts each update. The *chief* is the process that created the `Parameters`.
+A `Parameters` object shares its actors with the accumulator that collects its gradients. The *shards* are the actors
+that store the tables' rows. The *coordinator* is the actor that counts the gradients and starts each update. The
+*chief* is the process that created the `Parameters`.
 
 In each step, a worker calls each shard twice (to look up rows and to send its gradient's rows) and the coordinator
 twice (to send the gradient's metadata and to wait for the next step). The chief's `UpdateRequest` waits at the
@@ -9,10 +10,10 @@ coordinator until enough gradients have arrived. The coordinator then sends each
 combines the gradients and updates its rows in place. For keyed tables, the coordinator first calls each shard to
 reserve memory for new rows.
 
-The coordinator announces the next step to the workers as soon as it has sent the update. A worker could thus look up
-rows before a shard has applied the update. To prevent that, the update and the announcement carry the same `Stamp`, an
-increasing id. A lookup waits until the shard has applied the latest stamp that the calling process has seen. The step
-number cannot replace the stamp, because the step can decrease.
+The coordinator announces the next step to the workers as soon as it has sent the orders. A worker could thus look up
+rows before a shard has updated them. To prevent that, the orders and the announcement carry the same `Stamp`, an
+increasing id. A lookup waits until the shard has reached the latest stamp that the calling process has seen. The step
+number cannot replace the stamp, because loading a checkpoint can decrease the step.
 
 To initialize, assign, save or load, the chief asks the coordinator to pause updates, and then calls the shards
 directly. These direct calls also work after the accumulator has closed. After each pause and each failure, the
@@ -40,7 +41,7 @@ class Version(NamedTuple):
     generation: bytes
     """A random value that changes whenever the tables are initialized or loaded."""
     step: int
-    is_drawn: bool
+    is_from_initializer: bool
     """Whether the tables were initialized, rather than loaded from a checkpoint."""
 
 
@@ -88,31 +89,37 @@ class UpdateRequest(NamedTuple):
     is_custom: bool = False
     """Whether any optimizer is user-defined. If so, the shards do a dry run first, so an error loses no gradients."""
     waits: bool = True
-    """Whether to reply only after the shards have applied the update. If False, the reply may be just the new step."""
+    """Whether the coordinator waits for the shards to apply the update before it replies."""
 
 
-class RatesWanted(NamedTuple):
+class LearningRatesNeeded(NamedTuple):
     """The reply to a request that lacks the learning rates for `step`. The gradients are kept for a retry."""
 
     step: int
 
 
-UpdateAnswer = Update | Published | RatesWanted | None
-"""The reply to an `UpdateRequest`, or None if the request was canceled or its gradients predate a checkpoint load."""
+UpdateAnswer = Update | Published | LearningRatesNeeded | None
+"""The reply to an `UpdateRequest`.
+
+`Update` describes the finished update. `Published` holds only the new step and its stamp, for a request that does not
+wait for the shards. None means that the request was canceled, or that loading a checkpoint discarded the gradients.
+"""
 
 
 class Order(NamedTuple):
-    """The coordinator's command to a shard: combine the gradients that `plans` lists, and update the tables."""
+    """The coordinator's command to a shard: combine the step's gradients, and update the tables."""
 
     stamp: Stamp
     step: int
     """The step of the tables after the update."""
     plans: tuple[Plan, ...]
+    """For each table, the gradients to combine, in order."""
     members: dict[str, MemberStep]
     update: tuple[TakeKey, Update] | None = None
     """The new value of `TableStatus.last_update`."""
     recorded: RollbackPoint | None = None
-    """The accumulator state to restore if an actor dies. This state lists the update's gradients as already used.
+    """The accumulator state to restore if an actor dies.
 
-    The shard stores the state in the call that applies the update, so a resent gradient cannot be applied twice.
+    It includes the sequence numbers of this update's gradients. The shard applies the update and stores this state in a
+    single call. So if a worker resends one of these gradients after a failure, the duplicate is dropped.
     """

@@ -41,7 +41,8 @@ class SharedDeferredUpdates:
     """The chief's side: keeps the state of deferred updates in shared memory, and tells the workers where it is.
 
     Attributes:
-        weights: the tracked parameters, by name. While a weight is tracked, its `policy.sharing` is this object.
+        weights: the tracked parameters, by name. Each refers back to this object as `weight.policy.sharing`, and calls
+            `has` and `share` before it defers updates.
     """
 
     def __init__(self, storages: SharedStorages) -> None:
@@ -54,16 +55,16 @@ class SharedDeferredUpdates:
         _instances.add(self)
 
     def follow(self, parameters: Mapping[str, Tensor]) -> None:
-        """Track the sparsified weights among `parameters`, and stop tracking any others.
+        """Track those `parameters` that `sparsify` has converted, and stop tracking any others.
 
-        Each weight that is added or removed is first brought up to date. Deferred updates refer to the weight's
-        current address, so call this before moving the weights into or out of shared memory.
+        Each weight that is added or removed is first brought up to date. Call this before moving the weights into or
+        out of shared memory. Otherwise, their deferred updates would still refer to the old addresses.
         """
         weights = {name: one for name, one in parameters.items() if type(one) is SparsifiedWeight}
         for name, weight in self.weights.items():
             if weights.get(name) is not weight and type(weight) is SparsifiedWeight:
                 weight.deferred.flush()
-                restore_class(weight.deferred)  # Undo `take_over`.
+                restore_class(weight.deferred)  # Undo `take_over`, which the next loop calls on tracked weights.
                 weight.policy.sharing = None
         for weight in weights.values():
             if weight.policy.sharing is not self:
@@ -76,7 +77,8 @@ class SharedDeferredUpdates:
     def closing(self) -> Iterator[None]:
         """Stop tracking all tables. The body of the ``with`` block then moves them out of shared memory.
 
-        A table that cannot be moved keeps the memory that the pool allocated. On exit, it may defer updates again.
+        A table cannot move if other tensors, such as those of a `state_dict`, still use its storage. It then keeps the
+        memory that the pool allocated. A `_ClosedPool` lets the table keep deferring updates in that memory.
         """
         weights = [one for one in self.weights.values() if type(one) is SparsifiedWeight and self.has(one)]
         self.follow({})
@@ -86,7 +88,10 @@ class SharedDeferredUpdates:
                 weight.policy.sharing = _ClosedPool(weight)
 
     def after_fork(self) -> None:
-        """In a forked child, either keep reading the chief's live tables, or treat the child's copies as private."""
+        """Stop tracking all tables in a forked child.
+
+        The child normally gets a private copy of each table. If copying costs too much, it reads the chief's table.
+        """
         for name, weight in self.weights.items():
             restore_class(self._rows.pop(name))  # Undo `take_over`, because the child is not the chief.
             if type(weight) is not SparsifiedWeight:
@@ -119,7 +124,7 @@ class SharedDeferredUpdates:
         return self._parcel
 
     def record_full_reads(self, uses: Mapping[str, str]) -> None:
-        """Record that workers have read all rows of some tables, so that these tables' next update is not deferred.
+        """Record that workers have read all rows of some tables. The next step then updates all rows of those tables.
 
         `uses` maps each table's name to the operation that read it.
         """
@@ -170,11 +175,15 @@ class WorkerDeferredUpdates(DeferredUpdates):
 
     @contextlib.contextmanager
     def computing(self, name: str, places: Places | None) -> Iterator[None]:
-        """Return a context manager around one batch. `places` is None if no updates are deferred."""
+        """Return a context manager around one batch. On exit, it raises if the batch wrote to its copy of the table.
+
+        `places` locates the table, its moments and its backlog in shared memory. It is None if no updates are deferred.
+        """
         if places is not None and places != self._places:
             self._shared = map_deferred(places)
             self._places = places
-        # Reset before each batch, not after it. A batch's output is pickled later, which may read the table again.
+        # `self.table` holds the arrays from which up-to-date rows are computed. Reset it here, not on exit, because a
+        # batch's output is pickled after the exit, and pickling may read rows.
         self._drop_copy()
         self.table = self.full_access = None
         if places is not None and self._shared is not None:
@@ -204,7 +213,7 @@ class WorkerDeferredUpdates(DeferredUpdates):
             _rebind(tensor, self._copy)
 
     def use_rows(self, tensor: Tensor, ids: NDArray[np.int64]) -> None:
-        # The write goes to the copy, where `computing` detects it and raises.
+        # The caller is about to write to these rows. Redirect the write to the copy, where `computing` detects it.
         self.prepare_full_access(tensor, "a write")
 
     def _read_all(self) -> Any:
@@ -221,7 +230,7 @@ def _rebind(tensor: Tensor, memory: Tensor) -> None:
 
 
 def workers_weight(place: tuple[Any, ...], requires_grad: bool) -> SparsifiedWeight:
-    """Return a sparsified weight in a worker that views the chief's memory."""
+    """Create a worker's version of a sparsified weight, as a view of the chief's memory."""
     weight = SparsifiedWeight.on(shared_tensor(*place), requires_grad)
     weight.deferred = WorkerDeferredUpdates()
     return weight

@@ -4,8 +4,9 @@ The table is in shared memory. It is updated by the *chief*, the user's process,
 the row is needed. The *backlog* records the steps that each row has missed. So a reader computes the current row from
 the stored row, its Adam moments and the backlog.
 
-A `Board` is a seqlock with a small message, its *payload*. The payload tells the reader where the chief's arrays are.
-The seqlock makes the reader retry a read that overlapped a write.
+Each table has a `DeferredUpdates` object, which holds its backlog. This module has one subclass for the chief and one
+for the readers. They share a `Board`, a seqlock that makes a reader retry any read that overlapped a write. The board
+also carries a small message, its *payload*, which tells the reader where the chief's arrays are.
 """
 
 from __future__ import annotations
@@ -45,7 +46,8 @@ def map_deferred(places: Places) -> tuple[AdamTable, Backlog]:
 class ChiefDeferredUpdates(DeferredUpdates):
     """The chief's side: announces each write to a table, so that forked readers can detect it and retry.
 
-    Several tensors refer to a table's `DeferredUpdates` object, so `take_over` changes that object's class in place.
+    `take_over` changes the class of a table's `DeferredUpdates` object instead of replacing the object, because
+    several tensors refer to it.
 
     Attributes:
         board: announces the writes. While updates are deferred, its payload is the weight's address and `places`.
@@ -104,13 +106,16 @@ class ForkedDeferredUpdates(DeferredUpdates):
         self.lock = new_rlock()
         self._parameter = weight
         self._weight = weight.memory().numpy()
-        # `table` must be set, because other code recognizes the weight by comparing addresses with `table.weight`.
+        # Other code compares a tensor with `table.weight` to find out whether it is the weight or an Adam moment.
         # The moments can be empty: no update runs while `backlog` is None.
         self.table = AdamTable(self._weight, self._weight[:0], self._weight[:0])
         self.backlog = None
 
     def _has_own_memory(self) -> bool:
-        """Return whether PyTorch has moved the weight's storage, as it does when a worker returns a view of it."""
+        """Return whether the weight's storage has moved, so that it no longer sees the chief's updates.
+
+        PyTorch moves the storage when a `DataLoader` worker returns a view of the weight.
+        """
         return self._parameter.memory().data_ptr() != self._weight.ctypes.data
 
     def read(self, ids: NDArray[np.int64]) -> Floats | None:
@@ -130,7 +135,7 @@ class ForkedDeferredUpdates(DeferredUpdates):
         return get_engine().gather_rows(self._weight, ids, 1)
 
     def _map(self, payload: bytes) -> tuple[AdamTable, Backlog] | None:
-        """Return the chief's arrays, or None if the chief defers no updates for the weight that this child sees."""
+        """Return the chief's arrays. Return None if no updates are deferred, or if `payload` is for another weight."""
         if not payload:
             return None
         if payload != self._mapped_payload:

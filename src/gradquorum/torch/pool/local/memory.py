@@ -1,8 +1,11 @@
 """Tensor storages in shared memory. The user's process writes them, and the workers of a `WorkerPool` only read them.
 
 Workers map the memory privately and read-only, so a write kills the worker without corrupting anything. To find out
-which parameter was written, another worker repeats the batch with writes allowed. Linux then makes a private copy of
-each written page, and the copies show up in /proc/self/pagemap. Each worker's first batch is checked this way too.
+which parameter was written, another worker repeats the batch under `tracing_writes`, which allows writes. Linux then
+makes a private copy of each written page, and the copies show up in /proc/self/pagemap.
+
+Each worker's first batch also runs under `tracing_writes`. A write in that batch is reported as an error, and does not
+kill the worker, unless the system has no pagemap.
 """
 
 from __future__ import annotations
@@ -48,7 +51,7 @@ def geometry_of(tensor: torch.Tensor) -> tuple[Any, ...]:
 
 
 class _Mapping:
-    """A worker's read-only mapping of one memory file."""
+    """A worker's read-only mapping of one shared memory file (a Linux memfd)."""
 
     def __init__(self, address: Address) -> None:
         self.memory = np.frombuffer(MemoryFile.attach(address.file, address.file_bytes, private=True).map, np.uint8)

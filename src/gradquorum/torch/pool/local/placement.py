@@ -2,9 +2,9 @@
 
 `SharedPlacement` runs in the *chief*, the user's process. `_Link` is its counterpart in each worker.
 
-Each batch of a step has its own *slot*, a region of shared memory. A worker writes the gradients of embedding tables
-and large dense parameters to its batch's slot, and the chief sums the slots. Each gradient that has a place in the
-slots is called a *member*. A worker sends all other gradients in its reply to the chief.
+A step has one or more batches. Each batch has its own *slot*, a region of shared memory. A worker writes the
+batch's gradients to the slot, and the chief sums the slots. Only embedding tables and large dense parameters use slots;
+these parameters are called *members*. A worker sends all other gradients in its reply to the chief.
 """
 
 from __future__ import annotations
@@ -38,22 +38,23 @@ from gradquorum.torch.weights.sparsified import SparsifiedWeight
 _MEMBER_BYTES = 1 << 17
 """Dense gradients below this size are cheaper to send in the worker's reply than through shared memory."""
 _ROWS_SUFFIX = ", rows"
-"""The name suffix of a table's second member.
+"""Appended to a table's name, to name a second member for that table.
 
-After `sparsify`, a table can get a dense gradient from one batch and a sparse `TableGradient` from another. The second
-member holds the `TableGradient`.
+After `sparsify`, a table can get a dense gradient from one batch and a sparse `TableGradient` from another. A member
+holds only one layout, so the `TableGradient` needs its own member.
 """
 
 _Report = tuple[Bytes | None, dict[str, str]]
 """What a worker tells the chief about one batch.
 
-The first item is None, or the serialized gradients if they could not be written to the slot. The second item has an
-entry for each table that the batch read in full. It maps the table's name to the operation that read all rows.
+The first item is normally None. If the gradients could not be written to the slot, it holds them in serialized form.
+The second item maps a table's name to the operation that read all of its rows, if there was one. The chief does not
+defer the next update of such a table.
 """
 
 
 class SharedPlacement(AbstractPlacement):
-    """Moves the storages of the model's parameters into shared memory, one at a time, and moves them back on `close`.
+    """Moves the storages of the model's parameters into shared memory, and moves them back on `close`.
 
     Keyed tables are always in shared memory, so they do not move.
     """
@@ -85,7 +86,8 @@ class SharedPlacement(AbstractPlacement):
 
     def link(self) -> _Link:
         tables, members = sparse_tables(self._model), dict[str, SparseSpec | DenseSpec]()
-        # Include frozen parameters. If one is unfrozen later, summing it outside the slots would change the rounding.
+        # Include frozen parameters, because they may be unfrozen later. Their gradients would otherwise be summed
+        # outside the slots, and would round differently than if the parameters had never been frozen.
         for name, one in self._parameters.items():
             if one.dtype in (torch.float32, torch.float64) and id(one) in tables:
                 members[name] = sparse_spec(one, one.dtype, "SUM")
@@ -95,7 +97,7 @@ class SharedPlacement(AbstractPlacement):
             if name in members:
                 members[name + _ROWS_SUFFIX] = sparse_spec(one, one.dtype, "SUM")
         self._slots = self._slots or Slots.create(self._num_slots)
-        # The chief sums on all cores, because the workers are idle meanwhile. Each worker gets a share of the cores.
+        # The chief sums on all cores, because the workers are idle meanwhile. A worker gets one slot's share.
         cores = num_cores()
         self._sums = SharedSums(self._slots, members, cores)
         make_sums = functools.partial(SharedSums, self._slots, members, max(cores // self._num_slots, 1))
@@ -117,7 +119,7 @@ class SharedPlacement(AbstractPlacement):
         return self._step
 
     def parcels(self) -> Mapping[Hashable, Parcel]:
-        """Return the data that each worker needs for this step: where the tables that defer updates are in memory."""
+        """Return what each worker needs for this step: the memory locations of the tables with deferred updates."""
         if not self._deferred.weights:
             return {}
         return {"deferred": self._deferred.parcel()}
@@ -138,7 +140,7 @@ class SharedPlacement(AbstractPlacement):
         return sums
 
     def abort(self) -> None:
-        """Do nothing: a retry has a later step number, so the gradients of this attempt are never read."""
+        """Do nothing. `begin` never reuses a step number, so the gradients of an aborted step are never read."""
 
     def close(self) -> None:
         if self._slots is not None:

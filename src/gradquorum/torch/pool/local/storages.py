@@ -1,10 +1,12 @@
-"""Moves a model's tensor storages into shared memory for a pool's workers and back out, without a second full copy.
+"""Moves a model's tensor storages into and out of shared memory, so that the workers of a pool can read them.
 
-This code runs in the *chief*, the user's process. A *segment* is one shared-memory file. A *region* is the part of a
-segment that holds one storage.
+This code runs in the chief, which is the user's process. Where possible, a move frees the old memory as it copies, so
+that the model is not in memory twice. A *segment* is one shared-memory file. A *region* is the part of a segment that
+holds one storage.
 
-Shared memory is not copy-on-write. So before the chief forks, each segment is normally copied for the child. This copy
-is the *snapshot*. If it would cost too much, the child instead *follows* the segment: it sees the chief's later writes.
+Shared memory is not copy-on-write. So if the user's program forks, the child normally gets a copy of each segment, the
+*snapshot*. If copying would cost too much, the child instead *follows* the segment: its memory shows the chief's later
+writes. Using the model's tensors in such a child raises an error, except in a `DataLoader` worker.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ class Region:
         self.segment = segment
         self.address = Address(segment.handle, len(segment.memory), segment.allocate(num_bytes), num_bytes)
         self._array: Callable[[], object] = lambda: None
-        """A weak reference to the NumPy array behind the latest storage. The array lives as long as that storage."""
+        """A weak reference to the array behind the last `new_storage()`. The array lives as long as that storage."""
         weakref.finalize(self, segment.free, self.address.offset).atexit = False
 
     @property
@@ -55,7 +57,7 @@ class SharedStorages:
     """Keeps tensors in shared memory. Each tensor remains the same object, and only its storage moves."""
 
     def __init__(self, find_views: Callable[[], Iterable[Tensor]]) -> None:
-        """`find_views` returns possible views of the tensors passed to `share`. A view moves with its storage."""
+        """`find_views` returns candidate tensors. Those that are views of a shared tensor are moved with it."""
         self._find_views = find_views
         self._tensors: dict[Hashable, Tensor] = {}
         self._regions: dict[int, Region] = {}
@@ -63,9 +65,9 @@ class SharedStorages:
         self._regions_by_name: dict[Hashable, Region] = {}
         """The same regions, by the name of their tensor."""
         self._adopted = weakref.WeakValueDictionary[int, Region]()
-        """The regions that `adopt` has filled, by the address of their storage."""
+        """The regions of the tensors passed to `adopt`, by the address of their storage."""
         self._segments = weakref.WeakSet[Segment]()
-        """All live segments, including those that only the user's old tensors keep alive."""
+        """All live segments, including those that stay alive only because the user kept a formerly shared tensor."""
         _instances.add(self)
 
     def share(self, tensors: Mapping[Any, Tensor]) -> None:
@@ -128,9 +130,9 @@ class SharedStorages:
                 if tensors and _are_only_users(tensors):
                     target = UntypedStorage(tensors[0].untyped_storage().nbytes(), device="cpu")
                     _move(tensors, target, frees=not region.segment.has_followers, is_shared=True)
-                del region  # This frees the region's memory, which `make_private` would otherwise copy below.
-            # A storage cannot move if tensors that we cannot find still use it, for example in a `state_dict`. Instead,
-            # replace its shared pages with private pages at the same address.
+                del region  # Free the region's memory now, so that the next loop does not copy it.
+            # Tensors that we cannot find, for example in a `state_dict`, may still use a storage. Such a storage cannot
+            # move, so replace its shared pages with private pages at the same address.
             for segment in list(self._segments):
                 segment.make_private()
         self._tensors = {}
@@ -155,8 +157,8 @@ class SharedStorages:
             tensors = by_storage[address]
             target = region.new_storage()
             self._regions[target.data_ptr()] = region
-            # If the region is reused, the program may be assigning `weight.data` in every step. In that case, do not
-            # release the source's pages to the OS, because the allocator will reuse them.
+            # If the region is reused, the program probably assigns `weight.data` in every step. It will then allocate
+            # the same private memory again, so do not release those pages to the OS.
             is_new = region is not self._regions_by_name.get(names[address])
             frees = is_new and _owns_memory(tensors[0]) and _are_only_users(tensors)
             _move(tensors, target, frees=frees, is_shared=False)
@@ -180,10 +182,11 @@ class SharedStorages:
     def after_fork(self) -> None:
         """In a forked child that has no snapshot, make any use of the shared tensors raise an error.
 
-        The tensors' values would change as the chief trains. `DataLoader` workers are exempt, and see the changes.
+        Otherwise, their values would silently change as the chief trains. `DataLoader` workers are exempt, and see the
+        changes.
         """
         for tensor in self._tensors.values():
-            if self.is_following(tensor) and not forks.is_loaders_worker():
+            if self.is_following(tensor) and not forks.is_loader_worker():
                 tensor.__class__ = LostWeight
         self._tensors = {}
 
@@ -262,4 +265,4 @@ def _after_fork() -> None:
             storages.after_fork()
 
 
-forks.at_fork(after_in_child=_after_fork)  # This runs after the hook of `segments`, registered earlier.
+forks.at_fork(after_in_child=_after_fork)  # This runs after the hook of `segments.py`, which sets `is_following`.

@@ -1,7 +1,7 @@
 """Sums the sparse gradients and the large dense gradients that a worker pool computes on one machine.
 
-Each batch of a step has its own *slot*, a region of shared memory. A worker writes the batch's gradients to the slot.
-The user's process then sums all slots without copying them.
+A step has one or more batches. Each batch has its own *slot*, a region of shared memory. A worker writes the
+batch's gradients to the slot. The user's process then sums all slots without copying them.
 
 A *member* is a parameter whose gradients are summed this way. A *block* is one gradient in the form that the summing
 kernels read.
@@ -58,7 +58,7 @@ class _SparseMember:
         self._reducer = get_engine().sparse_reducer(ReducerSpec(spec.dtype, spec.dtype, "SUM", num_threads))
 
     def piece(self, gradient: Tensor) -> _Piece | None:
-        """Prepare a gradient for writing. Return None unless it is sparse in its first dimension only."""
+        """Prepare a gradient for writing. Return None if it is dense or has several sparse dimensions."""
         if isinstance(gradient, RowGradient):
             ids, rows = gradient.ids, gradient.rows
         elif gradient.is_sparse and gradient.sparse_dim() == 1:
@@ -70,15 +70,15 @@ class _SparseMember:
             if block is not None:
                 return _Piece(len(block), block.packed_bytes, functools.partial(self._reducer.pack, block))
         checked = check_sparse(self._spec, f"{self._name}: ", ids, rows)[0]
-        if checked.late_error is not None:
-            raise InvalidArgumentError(checked.late_error)
+        if checked.shape_error is not None:
+            raise InvalidArgumentError(checked.shape_error)
         return _Piece.of(*coalesce(self._reducer, checked))
 
     def block(self, content: Bytes, start: int, num_rows: int) -> Block:
         """Return a zero-copy view of the gradient at offset `start` of a slot's content."""
         ids = np.ndarray(num_rows, np.int64, content, start)
         rows = np.ndarray((num_rows, *self._row), self._spec.dtype, content, aligned(start + ids.nbytes))
-        return self._reducer.block(ids, rows, lend=True)
+        return self._reducer.block(ids, rows, zero_copy=True)
 
     def merge(self, blocks: Sequence[Block]) -> Tensor:
         ids, rows, _ = self._reducer.merge(blocks, self._row, len(blocks))
@@ -104,7 +104,7 @@ class _DenseMember:
 
     def block(self, content: Bytes, start: int, num_rows: int) -> Block:
         """Return a zero-copy view of the gradient at offset `start` of a slot's content."""
-        return self._reducer.block(np.ndarray(self._shape, self._spec.dtype, content, start), lend=True)
+        return self._reducer.block(np.ndarray(self._shape, self._spec.dtype, content, start), zero_copy=True)
 
     def merge(self, blocks: Sequence[Block]) -> Tensor:
         return as_tensor(self._reducer.merge(blocks, self._shape, len(blocks)))
@@ -135,8 +135,9 @@ class SharedSums:
         A gradient stays in `gradients` if it is dense and its member expects a sparse one, or vice versa.
 
         Returns:
-            None, or the serialized gradients if the slot is too small or another worker has locked it. Pass the
-            result to `SharedSums.take`, even if it is None.
+            Normally None. If the slot is too small or is locked, the serialized gradients are returned instead. A slot
+            can be locked because a slow worker's batch is also given to a second worker. Pass the result to
+            `SharedSums.take`, even if it is None.
         """
         index: list[int] = []
         pieces: list[tuple[int, _Piece]] = []

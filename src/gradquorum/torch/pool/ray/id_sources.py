@@ -25,7 +25,10 @@ _MAX_PARTS = 2048
 _MAX_COLUMNS = 16
 """`_find_combined_sources` tries an array's columns one by one only if there are at most this many."""
 _SAMPLE = 8
-"""The number of examples in a quick first comparison. Also, the minimum batch size for nonzero `IdSource.offsets`."""
+"""The number of examples that `_offsets` compares first, to reject a mismatch quickly.
+
+It is also the smallest batch from which nonzero `IdSource.offsets` are inferred.
+"""
 _DTYPES = (torch.int64, torch.int32, torch.int16, torch.uint8, torch.uint64, torch.float32, torch.float64)
 
 
@@ -110,7 +113,7 @@ def _slices_of_size(array: NDArray[Any], size: int) -> Iterator[tuple[slice, ...
         width, rest = divmod(size * length, array.size)
         if array.ndim > 1 and length <= _MAX_PARTS and not rest:
             for start in range(length - width + 1):
-                # The stop counts from the end, as in `tokens[:, :-1]`, so the slice fits any sequence length.
+                # Count the slice's stop from the end, as in `tokens[:, :-1]`, so that it fits any sequence length.
                 yield *[slice(None)] * axis, slice(start, start + width - length or None)
 
 

@@ -1,8 +1,10 @@
 """Prefetches the embedding rows that a worker process on Ray will probably need for its next batches.
 
-The tables are split across Ray actors, and prefetching needs only one call to each actor. `member` is a table's name.
+The tables are split across Ray actors. Without prefetching, every embedding lookup calls those actors. With it, one
+call to each actor serves several batches.
+
 A *source* (`IdSource`) is the part of a batch that seems to hold a table's ids. A *miss* is a lookup that needs rows
-that were not prefetched.
+that were not prefetched. In this file, `member` is always a table's name.
 """
 
 from __future__ import annotations
@@ -43,8 +45,8 @@ class Lookahead:
     """Learns where each table's ids are in a batch, and prefetches the rows for later batches.
 
     Rows are always matched by id, so a wrong prediction costs time but never changes a result. After a miss, the
-    sources are learned again. Relearning becomes less frequent with each miss, because some models always miss: ids
-    that the loss function samples or hashes appear nowhere in the batch.
+    sources are learned again. Some models always miss, because their loss function samples or hashes ids, and those
+    ids appear nowhere in the batch. So relearning backs off exponentially.
     """
 
     def __init__(self, weights: Mapping[str, ShardedWeight]) -> None:
@@ -63,7 +65,10 @@ class Lookahead:
 
     @contextlib.contextmanager
     def serving(self, batches: Sequence[object]) -> Iterator[None]:
-        """Wrap the computation on `batches[0]`. If no rows are cached, first prefetch the rows of all `batches`."""
+        """Return a context manager within which the worker computes the gradient of `batches[0]`.
+
+        If no rows are cached, entering the context prefetches the rows of all `batches`.
+        """
         if not self._fetched and any(self._sources.values()):
             self._fetch([arrays_in(batch) for batch in batches])
         before = None
@@ -80,11 +85,11 @@ class Lookahead:
                 self._learn(before)
 
     def forget_rows(self) -> None:
-        """Drop the prefetched rows, because the next update invalidates them."""
+        """Drop the prefetched rows, because the next update of the tables invalidates them."""
         self._fetched = {}
 
     def _learn(self, arrays: Arrays) -> None:
-        """Find new sources for the tables that missed, by comparing their lookups with the batch's arrays."""
+        """Find new sources for each table that had a miss, by searching the batch's arrays for the looked-up ids."""
         for member in self._missed:
             self._sources[member] = []
         for member, ids in self._calls:

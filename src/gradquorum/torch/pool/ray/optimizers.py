@@ -105,7 +105,10 @@ def columns_of(name: str, weight: Any, state: Mapping[str, Any], rule: RowOptimi
 
 
 def num_updates_of(state: Mapping[str, Any]) -> int:
-    """Return the step count of an optimizer state. An empty state counts as 0, and any other without `step` as 1."""
+    """Return the number of updates that an optimizer state records in its `step` entry.
+
+    Some optimizers do not count their updates. For those, return 1 if there is any state, and 0 otherwise.
+    """
     return int(state.get("step", bool(state)))
 
 

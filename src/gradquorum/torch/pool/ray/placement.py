@@ -1,7 +1,8 @@
 """Keeps a model's parameters where the workers of a `WorkerPool` on Ray can read them.
 
 The embedding tables and their gradients are split across actors called *shards*. All other parameters stay in the
-*chief*, the user's process. Whenever these parameters change, the chief sends their bytes to the workers as a *parcel*.
+*chief*, the user's process. Whenever these parameters change, the chief sends them to the workers in a `Parcel`, which
+holds serialized data.
 
 `RayPlacement` runs in the chief, and `_Link` is its counterpart in each worker. The tables' accumulators form one
 `AccumulatorGroup`. A table's name in that group is its *member name*.
@@ -41,7 +42,7 @@ _STAMP = "stamp"
 
 
 class RayPlacement(AbstractPlacement):
-    """Places the tables on the shards, and all other parameters in the chief. Gradients go to the same places."""
+    """Places the tables and their gradients on the shards. All other parameters and gradients are in the chief."""
 
     def __init__(self, model: Any, target: Any, optimizer: Any, seed: int) -> None:
         if not isinstance(target, Target) and not (isinstance(target, str) and target == "ray"):
@@ -65,7 +66,7 @@ class RayPlacement(AbstractPlacement):
         return self._tables.params
 
     def _split_parameters(self, parameters: Mapping[str, Any]) -> None:
-        """Map each table's parameter name to its member name in `_names`. Put all other parameters in `_others`."""
+        """Fill `_names` with each table's member name, keyed by parameter name. Put other parameters in `_others`."""
         self._names = {name: self._members[id(one)] for name, one in parameters.items() if id(one) in self._members}
         self._others = {name: one for name, one in parameters.items() if name not in self._names}
         for name, one in self._others.items():
@@ -216,7 +217,8 @@ class _Link(AbstractLink):
         reached = [name for name in self._members if name in gradients]
         if self._group is not None:
             slices = {self._members[name]: as_slices(gradients.pop(name)) for name in reached}
-            # `task.slot`, the batch's index within the step, serves as the worker's id.
-            options = ApplyOptions(task.local_step, task.slot, sequence=None, weight=1.0, lend=False, timeout=None)
+            # Pass `task.slot`, the batch's index within the step, as the worker id. The group sums gradients in order
+            # of worker id, so they are summed in batch order, no matter which worker computed them.
+            options = ApplyOptions(task.local_step, task.slot, sequence=None, weight=1.0, zero_copy=False, timeout=None)
             self._queued.append((check_group(members_of(self._group), slices), options))
         return reached

@@ -25,14 +25,16 @@ class TableRound:
     """Keeps a step's gradients (a round) on the shards until the optimizers have requested their updates.
 
     An update on the shards consumes the gradients of all tables at once, but the tables may have different optimizers.
-    So `optimizer.step()` only requests an update, which runs once every table with a gradient has a request. If a
-    table is read before then, the requested updates must run at once. The gradients without a request are then fetched
-    into the chief as ordinary tensors. Each is sent back when its optimizer steps.
+    So `optimizer.step()` only requests an update, which runs once every table with a gradient has a request.
+
+    If a table is read while some requests are still missing, the requested updates must run immediately. That would
+    discard the gradients of the tables that have no request yet. So the chief first fetches those gradients as ordinary
+    tensors, and sends each one back when its optimizer steps.
 
     Attributes:
         store: the storage of the tables.
-        stamp: the id of the last update, which may still be running. Workers wait for it before they read rows.
-        pending: the gradients in the round that have been neither applied nor dropped, by table name.
+        stamp: the id of the last update. Workers wait for that update to finish before they read rows.
+        pending: the gradients in the round that have no update request yet and were not dropped, by table name.
     """
 
     def __init__(self, group: AccumulatorGroup, params: Parameters, weights: Mapping[str, Any]) -> None:
@@ -41,9 +43,9 @@ class TableRound:
         self.stamp = (0, 0)
         self._group, self._weights = group, weights
         self._step = 0
-        """The accumulator's step. It never decreases, so a gradient from an earlier round is always dropped."""
+        """The accumulator's step. It never decreases, so a gradient from an earlier round is always stale."""
         self._is_empty = True
-        """Whether the accumulator is known to be empty and at `_step`. Any exception leaves this False."""
+        """Whether the accumulator is known to be empty and at `_step`. It stays False if a round fails midway."""
         self._num_gradients = 0
         """The number of gradients in the round, once it is complete."""
         self._steps: dict[str, MemberStep] = {}

@@ -41,7 +41,7 @@ from gradquorum.torch.pool.ray.round import TableRound
 from gradquorum.torch.tensors import DTYPES
 from gradquorum.torch.weights.keyed import KeyedWeight, check_optimizer, is_keyed
 from gradquorum.torch.weights.module_table import ModuleTable
-from gradquorum.torch.weights.sharded import ShardedWeight, hooks_refused, options_refused, reporting_deaths
+from gradquorum.torch.weights.sharded import ShardedWeight, hooks_error, options_error, reporting_deaths
 from gradquorum.torch.weights.sparsified import DeferralPolicy, SparsifiedWeight
 
 
@@ -58,9 +58,9 @@ class MovedTable(NamedTuple):
     optimizer: Any
     """None for a frozen table without an optimizer."""
     rule: RowOptimizer
-    """The shards' equivalent of `optimizer`. It determines which optimizer state they keep."""
+    """The optimizer that the shards run in place of `optimizer`. It determines which optimizer state is stored."""
     meta_state: dict[str, Any] | None
-    """The optimizer's state if the table was created on the ``meta`` device, and None for any other table."""
+    """The original optimizer state of a table that was created on the ``meta`` device. None for any other table."""
     keying: Keying | None
     """The settings of a keyed table."""
     policy: DeferralPolicy | None
@@ -96,7 +96,7 @@ def _check_table(usage: Usage, optimizers: Sequence[torch.optim.Optimizer]) -> M
     if weight.dtype not in DTYPES.values():
         raise InvalidDTypeError(f"{name}: expected float32 or float64 for the shards, got {weight.dtype}; {DENSE_HINT}")
     if any(module.max_norm is not None or module.scale_grad_by_freq for module in modules):
-        raise options_refused(name)
+        raise options_error(name)
     _check_no_hooks(name, weight)
     owners = [(one, group) for one in optimizers if (group := group_of(one, weight)) is not None]
     if len(owners) > 1 or (weight.requires_grad and not owners):
@@ -106,7 +106,7 @@ def _check_table(usage: Usage, optimizers: Sequence[torch.optim.Optimizer]) -> M
         )
     optimizer, rule = (owners[0][0], row_optimizer(name, *owners[0])) if owners else (None, SGD())
     padding_ids = [module.padding_idx for module in modules if module.padding_idx is not None]
-    # A keyed weight's `own` is a `ModuleTable`, which holds its ids, rows and optimizer state in the chief.
+    # While a keyed table is in the chief, `weight.own` (a `ModuleTable`) holds its ids, rows and optimizer state.
     keying = weight.own.table.keying if isinstance(weight, KeyedWeight) else None
     if keying is not None:
         check_optimizer(optimizer)
@@ -118,7 +118,7 @@ def _check_table(usage: Usage, optimizers: Sequence[torch.optim.Optimizer]) -> M
 
 def _check_no_hooks(name: str, weight: Any) -> None:
     if any(_compat.gradient_hooks(weight)):
-        raise hooks_refused(name)
+        raise hooks_error(name)
 
 
 class ShardedTables:
@@ -126,7 +126,7 @@ class ShardedTables:
 
     Attributes:
         group: the accumulators that receive the tables' gradients from the workers.
-        params: the tables' values.
+        params: the `Parameters` object that stores and updates the tables on the shards.
         weights: the user's parameters, by their name in `group`.
         round: tracks the tables' gradients for the current step.
     """
@@ -168,8 +168,8 @@ class ShardedTables:
     def gathered(self, *, meta: bool) -> Iterator[None]:
         """Return a context manager that moves the tables into the chief on entry, and back on exit.
 
-        If `meta` is False, tables that were created on the ``meta`` device stay on the shards. Inside the
-        block, their `passes_for_meta` flag makes `state_dict` return ``meta`` tensors for them instead of raising.
+        If `meta` is False, tables that were created on the ``meta`` device stay on the shards. Inside the block,
+        their `passes_for_meta` flag is set, so `state_dict` returns ``meta`` tensors for them instead of raising.
         """
         if self._is_closed:
             yield
@@ -199,17 +199,18 @@ class ShardedTables:
         """
         if self._is_closed:
             return
+        # Tables that were created on the ``meta`` device are not fetched. They become ``meta`` tensors again.
         coming = [name for name in self._on_shards() if self._tables[name].meta_state is None]
         try:
             if coming:
                 self._gather(coming)
         except UnavailableError:
+            # Other errors, such as running out of memory, must not stop the shards, which have the only copy.
             with _uninterrupted():
                 for name in coming:
                     self._replace_lost(name)
                 self._finish()
             raise
-        # After any other error, such as running out of memory, the shards must stay alive: they have the only copy.
         with _uninterrupted():
             self._finish()
 

@@ -1,20 +1,13 @@
-"""`Round`, the accumulator's state machine: a list of gradients and a few counters, under one lock.
+"""`AccumulatorState`, the accumulator's state machine: a list of gradients and a few counters, under one lock.
 
-One `Round` object lasts as long as its accumulator. It decides whether the gradient of an *apply* (an `apply_grad`
-call) counts, and which gradients each *take* (a `take_grad` call) gets. It never reads a gradient's values: its caller,
-`RoundHost`, does the arithmetic. `Round` runs no callback and emits no log message while it holds the lock.
+`AccumulatorState` decides whether the gradient of an *apply* (an `apply_grad` call) counts, and which gradients each
+*take* (a `take_grad` call) gets. It never reads a gradient's values: its caller, `AccumulatorHost`, does the
+arithmetic. `AccumulatorState` never calls a callback or a logger while it holds the lock.
 
-Terms in this file:
-
-* A *round* is the gradients of one step. The *open round* is still collecting them in a list, its *log*.
-* A *ticket* represents a take in the queue. The ticket is *abandoned* if an exception interrupts the take.
-* To *detach* the open round is to hand it to a take and start a new log. The call that completes a quorum does this
-  before it returns, so no later gradient can slip in. The take then sums the round and *delivers* the result.
-* *Compaction* replaces the oldest entries of the log, its *prefix*, by their sum, to save memory.
-* A *handle* identifies one of the user's accumulator objects that share this `Round`. Each can be closed separately.
-* A gradient's `local_step` is the step of the parameters that it was computed from. Its *lag* is how far that is behind
-  the accumulator's own step, the *global step*.
-* The process that updates the parameters *publishes* a step to tell the workers that the update is done.
+The gradients of the current step, the *open round*, collect in a list called the *log*. Takes wait in a queue, each as
+a `Ticket`. The call that completes a quorum *detaches* the open round: it hands the log to the oldest take and starts a
+new log, so no later gradient can slip in. The take then sums the round and delivers the result to the user. If an
+exception interrupts the take, its ticket is *abandoned*, and the next take gets the round.
 
 No interruption leaves a state transition half done. In the main thread, a signal handler can run and raise (Ctrl-C)
 after any call of a C function and on entry to any Python function, even inside ``with self._lock``. A finalizer can run
@@ -24,12 +17,14 @@ also create no tuple, list, dict or slice, because on CPython 3.11 such an alloc
 and run finalizers. Calls such as ``wake()`` come only after the state has changed.
 
 An exception between two transitions can leave work undone: serving a take whose quorum is complete, or passing the
-round of an abandoned ticket on to the next take. So methods begin with `_recover`, which does both.
+round of an abandoned ticket on to the next take. So methods begin with `_recover`, which finishes such work.
 
-A signal handler or finalizer may itself call this `Round`. It runs in the same thread, so the reentrant lock admits it.
-Each commit changes ``_version``, so the interrupted call notices and restarts its preparation.
+A signal handler or finalizer may itself call a method of `AccumulatorState`. The lock is reentrant, so this nested call
+can change the state while the interrupted call is preparing. Each commit changes ``_version``, so the interrupted call
+notices and restarts its preparation.
 
-Ctrl-C in some kinds of loop would leave the lock held. `gradquorum.core.system.locks` lists the loops to avoid.
+Because of a CPython bug, Ctrl-C can leave the lock held if it interrupts certain loops inside ``with self._lock``.
+`gradquorum.core.system.locks` lists the loops to avoid.
 """
 
 from __future__ import annotations
@@ -75,13 +70,23 @@ from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
 
 MAX_STEP = 2**63 - 1
 _COMPACTION_SECONDS = 0.1
-"""The seconds that an apply waits for a compaction before it checks whether the compaction was interrupted."""
+"""The polling interval of an apply that waits for another thread to free memory by summing the log.
+
+The apply must poll, because that thread may be interrupted and never wake it.
+"""
 # Looking up a member on its enum class is slow.
 _ACCEPTED, _STALE, _DEFERRED = ApplyStatus.ACCEPTED, ApplyStatus.STALE, ApplyStatus.DEFERRED
 
 
-class Round:
+class AccumulatorState:
     """The state machine of one accumulator or `AccumulatorGroup`. All methods may be called from any thread.
+
+    Several of the user's accumulator objects can share one `AccumulatorState`. Each object has its own `Handle`, so
+    that the objects can be closed separately.
+
+    ``step`` is the global step. A gradient's `local_step` is the step of the parameters that it was computed from. Its
+    *lag* is ``step - local_step``, and a *late* gradient has a positive lag. The `staleness` policy decides whether a
+    late gradient counts in the open round, is deferred to the next round, or is dropped as stale.
 
     Guarded by ``_lock``: every attribute that is assigned outside ``__init__``. Public attributes may be read without
     the lock, and ``abandoned`` may be appended to without the lock.
@@ -123,7 +128,7 @@ class Round:
         self._compact_from_bytes = compact_from_bytes  # Each round starts with this as its `compact_above_bytes`.
         self._staleness = staleness
         self._weighs = staleness.weighs
-        """Whether late gradients are weighted by their lag."""
+        """Whether a late gradient is scaled by a weight that depends on its lag."""
         self._raises_nonfinite = raise_nonfinite
 
         self.step = 0
@@ -147,9 +152,12 @@ class Round:
         self._serial = 0
         """A counter of the rounds that were detached or discarded."""
         self.compact_above_bytes = compact_from_bytes
-        """The log size above which an apply checks whether to compact."""
+        """The log size above which an apply considers *compaction*, which sums the entries to save memory."""
         self._compaction: weakref.ref[Prefix] | None = None
-        """The prefix being compacted. If the compaction is interrupted, this weak reference dies."""
+        """The log's entries that are being compacted.
+
+        The reference is weak, so that it dies if the compaction is interrupted. A new compaction can then start.
+        """
 
         # Takes
         self._queue: deque[Ticket] = deque()
@@ -228,7 +236,7 @@ class Round:
 
         Raises:
             RowShapeConflict: the gradient's row shape differs from the round's.
-            LagConflict: the global step has changed since the caller weighted the gradient by its lag.
+            LagConflict: the caller scaled the gradient for its lag, but the lag has since changed.
             NotFinite: the gradient would count but is not finite, and ``on_nonfinite="raise"``.
             InvalidArgumentError: the sequence number is too old to be checked for a duplicate.
             ClosedError: the handle has been closed.
@@ -236,7 +244,7 @@ class Round:
         worker, sequence = contribution.worker, contribution.sequence
         with self._lock:
             while True:
-                if self._queue or self.abandoned:  # Here and in `enqueue`, testing first is cheaper than calling.
+                if self._queue or self.abandoned:  # `_recover` checks this too, but skipping the call is faster.
                     self._recover()
                 version = self._version
                 if handle.closed:
@@ -246,12 +254,12 @@ class Round:
                     marks = self._marks.get(worker, NO_MARKS)
                     first = marks.status_of(sequence)
                     if first is not None:
-                        self._version += 1  # `join` changes the state if the worker had left.
+                        self._version += 1  # If the worker has left, it rejoins below, which changes the state.
                         self._membership.join(worker, self._open, self._deferred)
                         count = log.num_gradients
                         receipt = ApplyReceipt(ApplyStatus.DUPLICATE, step, self.lag_of(local_step), count, first)
                         self.activity.record_apply(worker, ApplyStatus.DUPLICATE, step, 0)
-                        self._serve()  # Unreachable quorums are detected only once all expected workers have joined.
+                        self._serve()  # The worker has joined, which may make a take fail; see `join`.
                         return receipt
                 status, lag = _ACCEPTED, 0
                 if local_step is not None and local_step < step:
@@ -310,7 +318,7 @@ class Round:
             if self._queue:
                 self._serve()
         borrower = None  # With `copy=False`, this tells the caller whether the log still uses the caller's array.
-        if contribution.lent and (status is _ACCEPTED or status is _DEFERRED):
+        if contribution.is_zero_copy and (status is _ACCEPTED or status is _DEFERRED):
             borrower = weakref.ref(contribution)
         return ApplyReceipt(status, step, lag, count, None, borrower)
 
@@ -352,7 +360,10 @@ class Round:
     def wait_for_room(
         self, handle: Handle, contribution: Contribution, local_step: int | None, deadline: Deadline
     ) -> None:
-        """Wait until a gradient may fit in the budget, or no longer needs memory. `Budget` lists the errors."""
+        """Wait until a gradient may fit in the memory budget, or would be dropped anyway, for example as stale.
+
+        `Budget.enqueue` and `Budget.wait` document the exceptions.
+        """
         num_bytes = contribution.num_bytes
         with self._lock:
             self._recover()
@@ -362,8 +373,8 @@ class Round:
             if self.drops(local_step, contribution.worker, contribution.sequence):
                 return
             compaction = None if self._compaction is None else self._compaction()
-            # Another thread's compaction may free memory, and wakes us when it ends. Never wait for a compaction in
-            # this thread: we are a signal handler that interrupted it, so it cannot continue until we return.
+            # Another thread's compaction may free memory, and wakes us when it ends. If the compaction is in this
+            # thread, we are a signal handler that interrupted it, so waiting for it would deadlock.
             is_elsewhere = compaction is not None and compaction.thread != threading.get_ident()
             del compaction  # Our reference would make an interrupted compaction look as if it were still running.
             if is_elsewhere and not deadline.passed:
@@ -409,7 +420,9 @@ class Round:
             if self._queue:
                 if ticket.wake is None and not ticket.decided:
                     ticket.prepare_to_wait()
-                self.budget.notify_waiters()  # Waiting applies must fail if this take's gradients cannot all fit.
+                # This take may need more gradients than fit in the memory budget. It then never frees memory, so the
+                # applies that wait for memory must wake up and fail.
+                self.budget.notify_waiters()
 
     def expire(self, ticket: Ticket) -> None:
         """Fail a take that has timed out, unless it has already been served or failed."""
@@ -447,7 +460,7 @@ class Round:
             return withdrawn
 
     def deliver(self, ticket: Ticket) -> None:
-        """Record that a take returns its result. If this call is interrupted, the caller must abandon the ticket."""
+        """Mark a take's round as delivered. If this call is interrupted, the caller must abandon the ticket."""
         with self._lock:
             # Commit.
             self._version += 1
@@ -664,15 +677,17 @@ class Round:
             self.budget.notify_waiters()  # A waiting apply may now be stale, and then it needs no memory.
             return before
 
-    def publish(self, handle: Handle, step: int | None, *, only_raise: bool = False) -> int:
+    def publish(self, handle: Handle, step: int | None, *, only_increase: bool = False) -> int:
         """Publish a step, by default the global step, and return the published step.
 
-        With `only_raise`, ignore a step that is below the published step or above the global step.
+        Publishing tells the workers that the parameters of that step are ready.
+
+        With `only_increase`, ignore a step that is below the published step or above the global step.
         """
         with self._lock:
             self._check_open(handle)
             step = self.step if step is None else step
-            if only_raise and not self.publication.step <= step <= self.step:
+            if only_increase and not self.publication.step <= step <= self.step:
                 return self.publication.step
             self._version += 1
             self.publication.publish(step)
@@ -691,7 +706,7 @@ class Round:
             self._has_parameters = True
 
     def roll_back(self, handle: Handle, step: int) -> None:
-        """Drop the open round, the deferred gradients and the undelivered rounds. Then set and publish `step`."""
+        """Drop the open round, the deferred gradients and the undelivered rounds. Then set and `publish` the step."""
         with self._lock:
             self._recover()
             self._check_open(handle)
@@ -712,7 +727,9 @@ class Round:
             self._version += 1
             self._membership.join(worker, self._open, self._deferred)
             self.activity.joined(worker)
-            self._serve()  # Unreachable quorums are detected only once all expected workers have joined.
+            # Once all expected workers have joined, we know how many gradients can still arrive. A waiting take that
+            # needs more must fail.
+            self._serve()
 
     def leave(self, worker: Worker, why: str | None = None) -> None:
         """Mark a worker as having left. Takes that fail as a result include the reason `why` in their error."""
@@ -736,7 +753,7 @@ class Round:
 
     @property
     def num_workers(self) -> int:
-        """The number of live named workers."""
+        """The number of live workers. A caller that gives no worker name is not counted."""
         with self._lock:
             return self._membership.num_live
 
@@ -808,7 +825,7 @@ class Round:
             )
 
     def recording(self, handle: Handle | None = None) -> Recording:
-        """Return a copy of the counters and timestamps. Monitoring tools pass no handle."""
+        """Return a copy of the counters and timestamps in `activity`. If `handle` is given, it must be open."""
         with self._lock:
             if handle is not None:
                 self._check_open(handle)
@@ -834,7 +851,7 @@ class Round:
             return len(self._deferred.contributions)
 
     def observe(self, handle: Handle, num_rounds: int | None) -> None:
-        """Start a new recording of arrival times, which keeps the last `num_rounds` rounds. None stops recording."""
+        """Record the gradients' arrival times from now on, and keep the last `num_rounds` rounds. None stops this."""
         arrivals = None if num_rounds is None else Arrivals(num_rounds)
         with self._lock:
             self._check_open(handle)
@@ -872,10 +889,10 @@ class Round:
                     continue
                 return snapshot
 
-    def restore(self, handle: Handle, snapshot: Snapshot, members: dict[Worker, bool] | None) -> None:
+    def restore(self, handle: Handle, snapshot: Snapshot, workers: dict[Worker, bool] | None) -> None:
         """Replace the state with a snapshot, and serve waiting takes. The accumulator must hold no gradients.
 
-        `members` maps every worker that ever joined to whether it is live. None keeps the current workers.
+        `workers` maps every worker that ever joined to whether it is live. None keeps the current workers.
 
         Raises:
             InvalidArgumentError: the accumulator holds gradients. Nothing has changed.
@@ -914,8 +931,8 @@ class Round:
             self._open, self._deferred, self._undelivered = log, deferred, undelivered
             self._marks, self._serial = marks, after
             self.compact_above_bytes = self._compact_from_bytes
-            if members is not None:
-                self._membership.replace(members, log, deferred)
+            if workers is not None:
+                self._membership.replace(workers, log, deferred)
             self.publication.publish(snapshot.published_step)
             self.activity.restarted(self.step, self._open.num_gradients)
             self._serve()

@@ -1,6 +1,6 @@
 """Detection of buffers that are unsafe to borrow with ``copy=False``.
 
-With ``copy=False``, the caller *lends* its array: the accumulator keeps a reference instead of a copy, and reads it
+With ``copy=False``, the accumulator keeps a reference to the caller's array instead of a copy, and reads it
 later. If the memory could move or be unmapped meanwhile, the array must be copied after all.
 """
 
@@ -16,18 +16,19 @@ from gradquorum.core.inputs.frameworks import is_torch
 from gradquorum.core.inputs.validation import CheckedGradient, CheckedSparse
 
 
-def can_lend_all(gradients: CheckedGradient) -> bool:
-    """Return whether a gradient's arrays are all safe to borrow. Only the caller's own memory needs the check."""
+def all_allow_zero_copy(gradients: CheckedGradient) -> bool:
+    """Return whether a gradient's arrays are all safe to borrow. Arrays that were already copied are skipped."""
     borrowed = (part for part in gradients if part.borrowed)
-    return all(can_lend(part.values if isinstance(part, CheckedSparse) else part.value) for part in borrowed)
+    return all(allows_zero_copy(part.values if isinstance(part, CheckedSparse) else part.value) for part in borrowed)
 
 
-def can_lend(values: Any) -> bool:
+def allows_zero_copy(values: Any) -> bool:
     """Return whether `values` is an array whose memory stays valid for as long as the array is referenced.
 
-    PyTorch moves a tensor's storage when the tensor is sent to another process. A memory mapping (`SharedMemory`,
-    `np.memmap`) can be closed, and a bytearray can be resized. A mapping or a bytearray is safe only if the array
-    refers to it through a memoryview, which prevents closing and resizing.
+    A view of a PyTorch tensor is never safe, because the storage moves when the tensor is sent to another process.
+
+    A memory map (`SharedMemory`, `np.memmap`) can be closed, and a bytearray can be resized. A memoryview prevents
+    closing and resizing, so such memory is safe only if the array refers to it through a memoryview.
     """
     if not isinstance(values, np.ndarray):
         return False
