@@ -9,7 +9,7 @@ from contextlib import ExitStack
 from typing import Any, Self
 
 _NAMES = ("SIGINT", "SIGTERM", "SIGHUP", "SIGALRM", "SIGUSR1", "SIGUSR2")
-"""The signals that programs handle by raising or by saving a checkpoint."""
+"""The signals that programs handle by raising an exception or by saving a checkpoint."""
 _SIGNALS = [getattr(signal, name) for name in _NAMES if hasattr(signal, name)]
 
 

@@ -108,9 +108,9 @@ class AdamStepper(AbstractStepper):
         return actions, rest
 
     def _step_deferring(self, group: Group, weights: Sequence[SparsifiedWeight]) -> None:
-        """Update tables that have deferred updates.
+        """Take a step on tables that are already deferring updates.
 
-        All sparse updates, which write only the touched rows, share one engine call. Full updates run one by one.
+        Tables that need only their touched rows written share one engine call. The others are written one by one.
         """
         coefficients: dict[float, AdamStep] = {}
         sparse, steps = [], []

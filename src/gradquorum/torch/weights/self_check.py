@@ -64,7 +64,7 @@ def _assumptions() -> Iterator[tuple[str, bool]]:
     memory = torch.ones(4, 2, dtype=torch.float32, device="cpu")
     others = memory[1:], memory.numpy()
     yield "views and arrays count as users of a storage", _compat.num_users(memory) == 1 + len(others)
-    yield "a view holds its base", is_held_by_pytorch(memory)
+    yield "a view keeps a reference to its base", is_held_by_pytorch(memory)
     del others
     yield "an unshared storage has one user", _compat.num_users(memory) == 1
     yield "PyTorch's own memory is recognized", _compat.is_allocated_by_pytorch(memory)
@@ -86,7 +86,7 @@ def _assumptions() -> Iterator[tuple[str, bool]]:
     yield "hooks survive a change of class", len(hooked) == 1
 
     readers = {
-        "an operator": lambda: torch.as_tensor(weight, dtype=torch.float64),
+        "an ATen operator": lambda: torch.as_tensor(weight, dtype=torch.float64),
         "tolist": weight.tolist,
         "state_dict": table.state_dict,
         "an assignment to .data": lambda: setattr(memory, "data", weight),
