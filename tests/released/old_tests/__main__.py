@@ -147,6 +147,7 @@ REPLACEMENTS = {
     "runs without us (": "runs without gradquorum (",
     "[1mround": "[1mname",
     "it trains another model": "it gives different results",
+    'match="chief\'s process"': 'match="only the chief can call run"',
     "hears of state_dict": "intercepts state_dict",
     "make it with sparse=True, or": "create the embedding with sparse=True, or",
     "the state counts 1 held gradients, but 0 are held": "the state expects 1 accumulated gradients, but",
