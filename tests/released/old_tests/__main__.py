@@ -54,6 +54,8 @@ REPLACEMENTS = {
     "draws_missing": "initialize_missing",
     "LEND_FROM_BYTES": "MIN_ZERO_COPY_BYTES",
     "m.Lend": "m.Allocate",
+    "`Lend`": "`Allocate`",
+    "`Lent`": "`Allocated`",
     "admit_loan": "admit_zero_copy",
     "mark_lent": "mark_zero_copy",
     "lent_bytes": "zero_copy_bytes",
@@ -163,7 +165,8 @@ def export(release, folder):
     if archive.returncode:
         sys.exit(f"The tests of {release} are in commit {commit}. Run this in a clone with the whole history.")
     subprocess.run(["tar", "-x"], cwd=folder, input=archive.stdout, check=True)
-    for file in (folder / "tests").rglob("*.py"):
+    # A test compares the private message names in internals.md with the code.
+    for file in [*(folder / "tests").rglob("*.py"), folder / "docs" / "internals.md"]:
         content = file.read_bytes()
         for old, new in REPLACEMENTS.items():
             content = content.replace(old.encode(), new.encode())
