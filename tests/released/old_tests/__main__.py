@@ -152,7 +152,9 @@ REPLACEMENTS = {
     'match="chief\'s process"': 'match="only the chief can call run"',
     "hears of state_dict": "intercepts state_dict",
     "make it with sparse=True, or": "create the embedding with sparse=True, or",
-    "the state counts 1 held gradients, but 0 are held": "the state expects 1 accumulated gradients, but",
+    "the state counts 1 held gradients, but 0 are held": (
+        "the state expects 1 accumulated gradients, but the next step will use the 0 that exist"
+    ),
 }
 """Text that is replaced in the exported tests, so that they keep running instead of being listed as failures."""
 
