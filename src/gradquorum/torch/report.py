@@ -14,7 +14,7 @@ import itertools
 import math
 import os
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import numpy as np
 from numpy.typing import NDArray
@@ -286,6 +286,17 @@ class TableLog:
         return self._counts
 
 
+@dataclasses.dataclass(eq=False)
+class ExchangeLog:
+    """Counts the exchanges of one DDP wrapper in the ledger."""
+
+    num_ranks: int
+
+    def count(self, sent_bytes: float, plain_bytes: float) -> None:
+        """Count an exchange. `plain_bytes` is what plain DDP would have sent, without the keyed tables."""
+        ledger.count_exchange(self.num_ranks, sent_bytes, plain_bytes)
+
+
 class Ledger:
     """The update counts of one process. It identifies tables by name and shape, so it keeps no table alive."""
 
@@ -309,6 +320,11 @@ class Ledger:
         self.why_no_exchange: str | None = None
         self._exchange = ExchangeReport()
         """The exchange statistics. The byte fields hold sums here, not means."""
+
+    def add_exchange(self, num_ranks: int, weights_by_name: Mapping[str, Tensor]) -> ExchangeLog:
+        """Record that a DDP wrapper exchanges these tables, and return its log."""
+        self.expect_exchanges(num_ranks)
+        return ExchangeLog(num_ranks)
 
     def expect_exchanges(self, num_ranks: int) -> None:
         """Record that DDP has wrapped a model with tables, so that the report can warn if nothing is exchanged."""
