@@ -20,6 +20,7 @@ BENCHMARKS = (
     "trainers",
     "overhead",
     "ddp",
+    "ddp_overhead",
     "dense_adam",
     "step",
     "pool_cost",

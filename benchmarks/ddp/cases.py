@@ -1,7 +1,8 @@
-"""The cases and variants of the benchmark `ddp`. This module does not import PyTorch."""
+"""The cases and variants of the benchmarks `ddp` and `ddp_overhead`. This module does not import PyTorch."""
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
 from benchmarks.variants import OURS, TUNED, UNMODIFIED
@@ -55,3 +56,36 @@ CASES = {
     "clicks_large": Case(CLICKS, 1_000_000, 1),
     "dense": Case(BPR, 82_000, 12, has_penalty=True),
 }
+
+
+@dataclass(frozen=True)
+class HardCase:
+    """One table and a linear head, trained on uniform ids.
+
+    Attributes:
+        ids_shape: the shape of a rank's batch. Two dimensions mean an `EmbeddingBag`.
+        num_steps: the number of steps in a turn.
+        optimizer: the name of a class in `torch.optim`.
+        keeps_checkpoint: whether rank 0 saves a checkpoint after each turn, and keeps it in a variable.
+    """
+
+    shape: tuple[int, int]
+    ids_shape: tuple[int, ...]
+    num_steps: int
+    sparse: bool = False
+    optimizer: str = "SGD"
+    keeps_checkpoint: bool = False
+
+    @property
+    def layer(self) -> str:
+        return "EmbeddingBag" if len(self.ids_shape) == 2 else "Embedding"
+
+    @property
+    def title(self) -> str:
+        arguments = "{:_}, {}".format(*self.shape) + (", sparse=True" if self.sparse else "")
+        return f"`{self.layer}({arguments})`, {self.optimizer}, {math.prod(self.ids_shape):,} ids"
+
+
+SMALL_TABLES = HardCase((30_000, 16), (64, 1), 50, sparse=True), HardCase((4_200, 64), (2048,), 50)
+MOST_ROWS = HardCase((400_000, 32), (4096, 100), 12)
+KEPT_CHECKPOINT = HardCase((33_000, 8), (256,), 50, optimizer="Adam", keeps_checkpoint=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import io
 import multiprocessing
 import os
 import resource
@@ -17,7 +18,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 import gradquorum.torch
-from benchmarks.ddp.cases import NO_EXCHANGE, ONE_PROCESS, SPARSE, UNDER_ENABLE, Case
+from benchmarks.ddp.cases import NO_EXCHANGE, ONE_PROCESS, SPARSE, UNDER_ENABLE, Case, HardCase
 from benchmarks.ddp.models import MODELS, Model
 from benchmarks.variants import TUNED
 
@@ -40,6 +41,10 @@ def _optimizers(model: Model, variant: str) -> list[torch.optim.Optimizer]:
     if variant == TUNED:
         return [torch.optim.Adam(model.parameters(), fused=True)]
     return [torch.optim.Adam(model.parameters())]
+
+
+def _peak_bytes() -> int:
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
 
 
 class Trainer:
@@ -68,14 +73,50 @@ class Trainer:
         explanation = gradquorum.torch.explain()
         return {
             "seconds": seconds,
-            "peak_bytes": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024,
+            "peak_bytes": _peak_bytes(),
             "num_sparse_updates": min((table.num_quick_steps for table in explanation.tables), default=0),
             "exchange": explanation.exchange and dataclasses.asdict(explanation.exchange),
         }
 
 
+class HardCaseTrainer:
+    """One rank of a `HardCase`."""
+
+    def __init__(self, case: HardCase, rank: int) -> None:
+        torch.manual_seed(rank)
+        self._case = case
+        table = getattr(torch.nn, case.layer)(*case.shape, sparse=case.sparse)
+        model = torch.nn.Sequential(table, torch.nn.Linear(case.shape[1], 1))
+        self._bytes_before = _peak_bytes()
+        self._wrapper = DistributedDataParallel(model)
+        self._optimizer = getattr(torch.optim, case.optimizer)(model.parameters(), lr=0.01)
+        self._checkpoint: dict[str, object] = {}
+
+    def turn(self, num_steps: int) -> dict[str, float]:
+        """Train, and return the times per step and the cumulative statistics. For each of them, less is better."""
+        dist.barrier()
+        start, cpu_start = time.perf_counter(), time.process_time()
+        for _ in range(num_steps):
+            ids = torch.randint(self._case.shape[0], self._case.ids_shape)  # Stored batches would add to the peak.
+            self._optimizer.zero_grad()
+            self._wrapper(ids).square().mean().backward()
+            self._optimizer.step()
+        seconds, cpu_seconds = time.perf_counter() - start, time.process_time() - cpu_start
+        is_warm_up = num_steps < self._case.num_steps
+        if self._case.keeps_checkpoint and dist.get_rank() == 0 and not is_warm_up:
+            self._checkpoint = {"model": self._wrapper.state_dict(), "optimizer": self._optimizer.state_dict()}
+            torch.save(self._checkpoint, io.BytesIO())
+        tables = gradquorum.torch.explain().tables
+        return {
+            "seconds": seconds / num_steps,
+            "cpu_seconds": cpu_seconds / num_steps,
+            "growth_bytes": _peak_bytes() - self._bytes_before,
+            "full_share": max((1 - table.num_quick_steps / table.num_steps for table in tables), default=1.0),
+        }
+
+
 def _serve(
-    case: Case, variant: str, rank: int, num_ranks: int, store: str, pipe: tuple[Connection, Connection]
+    case: Case | HardCase, variant: str, rank: int, num_ranks: int, store: str, pipe: tuple[Connection, Connection]
 ) -> None:
     """Receive step counts and run a turn for each, until the count is zero."""
     theirs, ours = pipe
@@ -89,12 +130,12 @@ def _serve(
         torch.set_num_threads(1)
         os.environ["GLOO_SOCKET_IFNAME"] = "lo"
         dist.init_process_group("gloo", store=dist.FileStore(store, num_ranks), rank=rank, world_size=num_ranks)
-        trainer = Trainer(case, variant, [rank])
+        trainer = HardCaseTrainer(case, rank) if isinstance(case, HardCase) else Trainer(case, variant, [rank])
     for num_steps in iter(ours.recv, 0):
         ours.send(trainer.turn(num_steps))
 
 
-def fork(case: Case, variant: str, num_ranks: int, store: str) -> list[Connection]:
+def fork(case: Case | HardCase, variant: str, num_ranks: int, store: str) -> list[Connection]:
     """Start the processes of a variant, and return a connection to each."""
     context = multiprocessing.get_context("fork")
     connections = []

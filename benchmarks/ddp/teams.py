@@ -9,7 +9,7 @@ from multiprocessing.connection import Connection, wait
 from typing import Any
 
 from benchmarks import huge_pages
-from benchmarks.ddp.cases import Case
+from benchmarks.ddp.cases import Case, HardCase
 from benchmarks.variants import UNMODIFIED
 
 _NUM_WARM_UP_STEPS = 2
@@ -26,14 +26,18 @@ class Team:
         for connection in self._connections:
             connection.send(num_steps)
 
-    def end_turn(self) -> dict[str, Any]:
-        """Return the measurements of the slowest rank. Raise `EOFError` as soon as a rank dies."""
+    def answers(self) -> list[dict[str, Any]]:
+        """Wait for the measurements of all ranks. Raise `EOFError` as soon as a rank dies."""
         answers, pending = [], set(self._connections)
         while pending:
             for connection in wait(pending):
                 answers.append(connection.recv())
                 pending.remove(connection)
-        return max(answers, key=lambda answer: answer["seconds"])
+        return answers
+
+    def end_turn(self) -> dict[str, Any]:
+        """Return the measurements of the slowest rank."""
+        return max(self.answers(), key=lambda answer: answer["seconds"])
 
     def turn(self, num_steps: int) -> dict[str, Any]:
         self.begin_turn(num_steps)
@@ -47,7 +51,7 @@ class Team:
                 wait([connection])
 
 
-def _fork(case: Case, variant: str, num_ranks: int, store: str) -> list[Connection]:
+def _fork(case: Case | HardCase, variant: str, num_ranks: int, store: str) -> list[Connection]:
     from benchmarks.ddp import ranks
 
     return ranks.fork(case, variant, num_ranks, store)
@@ -62,7 +66,7 @@ class Launcher(contextlib.ExitStack):
         self._without = self.enter_context(huge_pages.process_without())
 
     @contextlib.contextmanager
-    def started(self, case: Case, variants: Sequence[str], num_ranks: int) -> Iterator[dict[str, Team]]:
+    def started(self, case: Case | HardCase, variants: Sequence[str], num_ranks: int) -> Iterator[dict[str, Team]]:
         """Start the ranks of each variant, and warm them up."""
         with tempfile.TemporaryDirectory() as folder:
             forks = {}

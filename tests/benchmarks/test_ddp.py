@@ -2,10 +2,10 @@
 
 import pytest
 
-from benchmarks import bench_ddp
+from benchmarks import bench_ddp, bench_ddp_overhead
 from benchmarks.ddp.cases import BPR, CLICKS, NO_EXCHANGE, UNDER_ENABLE, VARIANTS, Case
 from benchmarks.ddp.teams import Launcher
-from benchmarks.variants import OURS, TUNED
+from benchmarks.variants import OURS, TUNED, UNMODIFIED
 
 
 def test_ratios_are_computed_within_each_turn():
@@ -30,3 +30,13 @@ def test_each_variant_updates_and_exchanges_as_its_name_says(monkeypatch):
     assert dense["exchange"]["sent_bytes"] == dense["exchange"]["dense_bytes"] == 2 * 30_000 * 64 * 4
     assert exchange["num_ranks"] == 3
     assert 0 < exchange["sent_bytes"] < exchange["dense_bytes"] / 4
+
+
+def test_overhead_figures_compare_ours_with_unmodified():
+    turns = {
+        UNMODIFIED: [{"seconds": 3.0, "cpu_seconds": 1.0, "growth_bytes": 100}],
+        OURS: [{"seconds": 4.0, "cpu_seconds": 2.0, "growth_bytes": 150, "full_share": 0.75}],
+    }
+    assert [figure.median for figure in bench_ddp_overhead.speed_figures("", turns)] == [3000, 4000, 0.75, 0.5]
+    assert bench_ddp_overhead.memory_figures("", turns)[-1].median == pytest.approx(1.5)
+    assert bench_ddp_overhead.checkpoint_figure("", turns).median == 25
