@@ -150,6 +150,8 @@ REPLACEMENTS = {
     "[1mround": "[1mname",
     "it trains another model": "it gives different results",
     'match="chief\'s process"': 'match="only the chief can call run"',
+    "MB in a dense exchange": "MB with plain DDP",
+    "sends whole tables, because rank": "left to plain DDP, because rank",
     "hears of state_dict": "intercepts state_dict",
     "make it with sparse=True, or": "create the embedding with sparse=True, or",
     "the state counts 1 held gradients, but 0 are held": (
