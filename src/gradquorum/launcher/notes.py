@@ -29,6 +29,8 @@ STARTED = "started"  # A Python process has started.
 OTHER_PYTHON = "other-python"  # PyTorch was imported by an interpreter that lacks gradquorum.
 FAILED = "failed"  # Enabling gradquorum raised an exception, and a warning was printed.
 ENABLED = "enabled"  # A process has imported PyTorch and enabled gradquorum.
+USES_RAY = "uses-ray"  # A process has imported Ray, and has ended without an optimizer step.
+STEPPED = "stepped"  # An optimizer has stepped.
 NO_TABLE = "no-table"  # A process has ended without speeding up a table. The entry's detail says why.
 TAKEN_OVER = "taken-over"  # gradquorum has begun to handle the updates of a table.
 REPORTED = "reported"  # A process has printed its report.
@@ -40,7 +42,11 @@ _FINAL_MESSAGES = {
     "gradquorum.torch.explain() there",
     FAILED: "",
     NO_TABLE: "{}",
+    STEPPED: "gradquorum: no table was sped up, and the processes that trained exited without a report; print "
+    "gradquorum.torch.explain() there",
     OTHER_PYTHON: "gradquorum: no table was sped up: PyTorch ran in another Python, {}; install gradquorum there",
+    USES_RAY: "gradquorum: no process has reported a step of a torch.optim optimizer; on a Ray cluster that is "
+    "already running, call gradquorum.torch.enable() in the training function",
     ENABLED: "gradquorum: no process has reported a step of a torch.optim optimizer; fastai and Keras have "
     "their own optimizers",
     STARTED: _NOTHING + "the program never imported PyTorch",
@@ -85,7 +91,7 @@ def conclude(path: str, *, quiet: bool, huge_pages: bool) -> None:
     kind = next((kind for kind in _FINAL_MESSAGES if kind in details), None)
     line = _NO_PYTHON if kind is None else _FINAL_MESSAGES[kind].format(details[kind])
     # In these cases PyTorch ran, but no process has told the user that huge pages were enabled.
-    if huge_pages and kind in (TAKEN_OVER, OTHER_PYTHON, ENABLED):
+    if huge_pages and kind in (TAKEN_OVER, STEPPED, OTHER_PYTHON, USES_RAY, ENABLED):
         line += HUGE_PAGES_SUFFIX
     if line and not quiet:
         say(line)

@@ -1,10 +1,6 @@
 """`explain`: how each table was updated, and why some updates were not sparse.
 
-A *sparse* update processes only the rows that have a gradient. A *full* update processes all rows, either in our fused
-kernel or in PyTorch's own optimizer. Each table has a `TableLog`, which counts its updates in the global `ledger`.
-
-The report covers the tables that `sparsify(model)` converted or `enable()` found. `enable` hooks into PyTorch's
-optimizers and finds the large tables automatically. `gradquorum run` calls `enable`.
+Each table has a `TableLog`, and each DDP wrapper an `ExchangeLog`. Both count in the global `ledger`.
 """
 
 from __future__ import annotations
@@ -12,160 +8,40 @@ from __future__ import annotations
 import dataclasses
 import itertools
 import math
-import os
+import sys
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 
 import numpy as np
+import torch.distributed as dist
 from numpy.typing import NDArray
 from torch import Tensor
 
 from gradquorum.core.system.forks import at_fork
-from gradquorum.core.values.text import printable
 from gradquorum.launcher import notes
+from gradquorum.torch.explanation import FIRST_STEP as FIRST_STEP
+from gradquorum.torch.explanation import ExchangeReport, Explanation, TableReport
 
-_MAX_LISTED_TABLES = 10
-"""The report lists at most this many tables, and summarizes the rest in one line."""
 _MAX_SAME_NAME = 1024
 """At most this many tables with the same name and shape are tracked separately. This bounds memory in long runs."""
 _SAMPLED_STEPS = 16
 """Counting unique ids can take as long as the update itself, so it is done only once per this many steps."""
 
-FIRST_STEP = "a table's first step is never sparse"
-"""The reason why Adam's first update is a full update. The report shows it only if a table has no other reason."""
 TOUCHES_MOST = "a step touches most of its rows, so there is no gain from sparsity"
-
-
-@dataclasses.dataclass(frozen=True)
-class TableReport:
-    """The updates of one table, or of tables with the same name and shape that were trained one after another.
-
-    Attributes:
-        name: the table's name in its model.
-        shape: the table's shape, `(rows, dim)`.
-        num_steps: the number of optimizer updates.
-        num_quick_steps: the number of sparse updates, which process only the touched rows.
-        touched_share: the mean fraction of the rows that a sparse update touched.
-        reason: the most frequent reason why an update was not sparse, or None.
-        num_fused_steps: the number of full updates by our fused kernel. PyTorch performed all other full updates.
-    """
-
-    name: str
-    shape: tuple[int, ...]
-    num_steps: int
-    num_quick_steps: int
-    touched_share: float
-    reason: str | None
-    num_fused_steps: int = 0
-
-
-@dataclasses.dataclass(frozen=True)
-class ExchangeReport:
-    """How much gradient data the ranks of `DistributedDataParallel` exchanged for the tables.
-
-    Attributes:
-        num_ranks: the size of the process group.
-        num_exchanges: the number of backward passes that we synchronized.
-        sent_bytes: the mean bytes that this rank sent per exchange, for the tables only.
-        dense_bytes: the mean bytes that an all-reduce of the same tables would send, excluding keyed tables.
-        reason: why PyTorch sends whole tables instead, or None.
-    """
-
-    num_ranks: int = 0
-    num_exchanges: int = 0
-    sent_bytes: float = 0.0
-    dense_bytes: float = 0.0
-    reason: str | None = None
-
-    def __str__(self) -> str:
-        if self.reason is not None:
-            return f"DistributedDataParallel sends whole tables, because {printable(self.reason)}"
-        if not self.num_exchanges:
-            return "no backward pass was synchronized; call the DistributedDataParallel module, not the inner model"
-        line = f"{_counted(self.num_ranks, 'rank')}: each sends {_megabytes(self.sent_bytes)} in a step"
-        return f"{line}, vs. {_megabytes(self.dense_bytes)} in a dense exchange" if self.dense_bytes else line
-
-
-@dataclasses.dataclass(frozen=True, repr=False)
-class Explanation:
-    """The result of `explain`. It prints as a short report.
-
-    Attributes:
-        tables: one report per table, in descending order of size times number of steps.
-        has_stepped: whether any optimizer has stepped under `enable`, even an optimizer that has no tables.
-        reason: why `tables` is empty, or None if it is not.
-        has_huge_pages: whether ``gradquorum run`` has enabled huge pages in PyTorch.
-        exchange: the report of the gradient exchange, or None unless `DistributedDataParallel` has wrapped a table.
-    """
-
-    tables: tuple[TableReport, ...]
-    has_stepped: bool
-    reason: str | None
-    has_huge_pages: bool = False
-    exchange: ExchangeReport | None = None
-
-    def __repr__(self) -> str:
-        return self._describe_tables() + ("" if self.exchange is None else f"\n  {self.exchange}")
-
-    def _describe_tables(self) -> str:
-        suffix = notes.HUGE_PAGES_SUFFIX if self.has_huge_pages else ""
-        if self.reason is not None:
-            return f"gradquorum: no table was sped up, because {printable(self.reason)}{suffix}"
-        num_steps = max(table.num_steps for table in self.tables)
-        lines = [f"gradquorum: {_counted(len(self.tables), 'table')}, {_counted(num_steps, 'step')}{suffix}"]
-        shown, others = self.tables[:_MAX_LISTED_TABLES], self.tables[_MAX_LISTED_TABLES:]
-        names = [printable(table.name) for table in shown]
-        shapes = [" x ".join(f"{size:,}" for size in table.shape) for table in shown]
-        advised: set[str | None] = set()
-        for name, shape, table in zip(names, shapes, shown, strict=True):
-            head = f"  {name:{max(map(len, names))}}   {shape:>{max(map(len, shapes))}}   "
-            for line in _describe(table, with_advice=table.reason not in advised):
-                lines.append(head + printable(_without_folders(line)))
-                head = " " * len(head)
-            advised.add(table.reason)
-        if others:
-            num_sparse = sum(2 * table.num_quick_steps > table.num_steps for table in others)
-            lines.append(f"  and {len(others):,} more, of which {num_sparse:,} had mostly sparse updates")
-        return "\n".join(lines)
-
-
+IS_HELD = "DistributedDataParallel, TorchScript, a profiler, a hook, a view or a kept graph holds it"
+_IS_BARE = (
+    "DistributedDataParallel holds it, and it is a bare nn.Parameter\n"
+    "Call gradquorum.torch.sparsify(parameter) before you wrap the model"
+)
 _NO_TABLE = "no optimizer had a large embedding table of float32 or float64 on the CPU"
 _NO_STEP = "no step of an optimizer of torch.optim was seen; fastai and Keras have optimizers of their own"
+_NO_STEP_BESIDE_RAY = (
+    "no step of an optimizer of torch.optim was seen; if Ray's workers train, call gradquorum.torch.enable() and print "
+    "explain() there"
+)
 
-
-def _describe(table: TableReport, with_advice: bool) -> list[str]:
-    """Return the report's lines for one table. In `table.reason`, any lines after the first are advice."""
-    cause, *advice = (table.reason or FIRST_STEP).split("\n")
-    if not with_advice:
-        advice = []
-    num_others = table.num_steps - table.num_quick_steps
-    is_fused = 2 * table.num_fused_steps > num_others
-    if not table.num_quick_steps:
-        what = _counted(table.num_fused_steps, "fused full update") if is_fused else "left to PyTorch"
-        return [f"{what}: {cause}", *advice]
-    percent = 100 * table.touched_share
-    share = f"{percent:.2g}" if percent < 10 else f"{percent:.0f}"
-    lines = [f"{_counted(table.num_quick_steps, 'sparse update')} ({share} % of the rows)"]
-    if table.reason and num_others > 2 + table.num_steps / 10:
-        what = _counted(num_others, "fused full update") if is_fused else f"{num_others:,} left to PyTorch"
-        lines += [f"{what}, mostly because {cause}", *advice]
-    return lines
-
-
-def _without_folders(line: str) -> str:
-    """Shorten the path at the end of a line. Keep only the part below `site-packages`, or else the file name."""
-    words, at, place = line.partition(" at ")
-    _, packages, within = place.rpartition(f"-packages{os.sep}")
-    return words + at + (within if packages else os.path.basename(place))
-
-
-def _megabytes(num_bytes: float) -> str:
-    megabytes = num_bytes / 1e6
-    return f"{megabytes:.2g} MB" if megabytes < 10 else f"{megabytes:,.0f} MB"
-
-
-def _counted(number: int, noun: str) -> str:
-    return f"{number:,} {noun}{'' if number == 1 else 's'}"
+_Identity = tuple[int, tuple[int, ...]]
+"""A weight's `id` and shape. Even a weak reference to the weight would prevent sparsifying it."""
 
 
 @dataclasses.dataclass
@@ -182,6 +58,8 @@ class _Counts:
     """The number of full updates, by reason."""
     streak: tuple[Streak, str] | None = None
     """The latest consecutive steps that fell back to PyTorch, and why. `reasons` does not include these steps yet."""
+    weight_id: int | None = None
+    rank: int | None = None
 
     def with_streak(self) -> _Counts:
         """Return a copy whose counts include the steps of the streak."""
@@ -209,7 +87,7 @@ class Streak:
         if self._num_clears != ledger.num_clears:
             return False
         self.num_steps += 1
-        self.last = next(ledger.clock)
+        self.last = ledger.tick()
         return True
 
 
@@ -220,7 +98,19 @@ def _report(name: str, shape: Sequence[int], parts: Sequence[_Counts]) -> TableR
     num_sparse = sum(part.num_sparse for part in parts)
     share = sum(part.num_touched for part in parts) / max(1, num_sparse * shape[0])
     num_fused = sum(part.num_fused for part in parts)
-    return TableReport(name, tuple(shape), num_sparse + reasons.total(), num_sparse, share, reason, num_fused)
+    latest = parts[-1]
+    identity = latest.weight_id, tuple(shape)
+    if reason == IS_HELD and identity in ledger.bare:
+        reason = _IS_BARE
+    rank = None if latest.weight_id is None or identity in ledger.replicated else latest.rank
+    return TableReport(name, tuple(shape), num_sparse + reasons.total(), num_sparse, share, reason, num_fused, rank)
+
+
+def _own_rank() -> int | None:
+    """Return this process's rank, or None if there are no other ranks."""
+    if dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1:
+        return dist.get_rank()
+    return None
 
 
 def _group_consecutive(same_name: Sequence[_Counts]) -> list[list[_Counts]]:
@@ -240,10 +130,12 @@ class TableLog:
 
     Attributes:
         name: the table's name in its model.
+        weight_id: the `id` of the table's weight, if known. It tells whether DDP has wrapped the table.
     """
 
     def __init__(self, name: str) -> None:
         self.name = name
+        self.weight_id: int | None = None
         self._key: tuple[object, ...] = ()
         self._counts = _Counts(0)
         self._num_distinct = 0
@@ -260,6 +152,10 @@ class TableLog:
         else:
             counts.num_sparse += 1
             counts.num_touched += self._num_distinct
+
+    def count_keyed_update(self, dim: int) -> None:
+        """Count an update of a keyed table, which is always sparse."""
+        self._tick((0, dim)).num_sparse += 1
 
     def count_full_update(self, shape: tuple[int, ...], reason: str, *, is_fused: bool = True) -> None:
         """Count a full update, by our kernel or by PyTorch. An optional second line of `reason` gives advice."""
@@ -282,19 +178,63 @@ class TableLog:
         if key != self._key:
             self._key = key
             self._counts = ledger.open(self.name, shape)
-        self._counts.last = next(ledger.clock)
+        self._counts.weight_id = self.weight_id
+        self._counts.last = ledger.tick()
         return self._counts
 
 
-@dataclasses.dataclass(eq=False)
+@dataclasses.dataclass(frozen=True, eq=False)
 class ExchangeLog:
     """Counts the exchanges of one DDP wrapper in the ledger."""
 
     num_ranks: int
+    has_keyed_tables: bool
 
     def count(self, sent_bytes: float, plain_bytes: float) -> None:
         """Count an exchange. `plain_bytes` is what plain DDP would have sent, without the keyed tables."""
-        ledger.count_exchange(self.num_ranks, sent_bytes, plain_bytes)
+        ledger.traffic.add(self, sent_bytes, plain_bytes)
+
+
+@dataclasses.dataclass
+class _Traffic:
+    """The totals of all wrappers' exchanges."""
+
+    num_ranks: int = 0
+    num_passes: int = 0
+    sent_bytes: float = 0.0
+    plain_bytes: float = 0.0
+    has_keyed_tables: bool = False
+    is_once_per_step: bool = True
+    in_pass: set[ExchangeLog] = dataclasses.field(default_factory=set)
+    """The wrappers that have exchanged in this pass. An update, a new wrapper or a repeated wrapper ends the pass."""
+
+    def add(self, log: ExchangeLog, sent_bytes: float, plain_bytes: float) -> None:
+        if log in self.in_pass:
+            self.is_once_per_step = False
+            self.in_pass.clear()
+        if not self.in_pass:
+            self.num_passes += 1
+        self.in_pass.add(log)
+        self.num_ranks = max(self.num_ranks, log.num_ranks)
+        self.has_keyed_tables |= log.has_keyed_tables
+        self.sent_bytes += sent_bytes
+        self.plain_bytes += plain_bytes
+
+    def report(self, reason: str | None) -> ExchangeReport | None:
+        """Report the mean bytes per pass, or why there was none. Return None if DDP has wrapped no table."""
+        if count := self.num_passes:
+            means = self.sent_bytes / count, self.plain_bytes / count
+            return ExchangeReport(
+                self.num_ranks,
+                count,
+                *means,
+                partial_reason=reason,
+                has_keyed_tables=self.has_keyed_tables,
+                is_once_per_step=self.is_once_per_step,
+            )
+        if reason is not None:
+            return ExchangeReport(reason=reason)
+        return ExchangeReport(self.num_ranks) if self.num_ranks else None
 
 
 class Ledger:
@@ -306,7 +246,11 @@ class Ledger:
         self.failure: str | None = None
         """The error that made `enable` turn itself off."""
         self.is_reporting_rank: bool | None = None
-        """Under `DistributedDataParallel`, whether this is the one rank that writes the report."""
+        """Under `DistributedDataParallel`, whether this is the one rank that reports the wrapped tables."""
+        self.replicated: set[_Identity] = set()
+        """The matrices that DDP has wrapped."""
+        self.bare: set[_Identity] = set()
+        """The wrapped matrices that are exchanged as tables only if the program sparsifies them."""
         self.clock = itertools.count()
         """A counter that orders the updates of all tables."""
         self.num_clears = 0
@@ -318,48 +262,63 @@ class Ledger:
         self.has_stepped = False
         self.num_clears += 1
         self.why_no_exchange: str | None = None
-        self._exchange = ExchangeReport()
-        """The exchange statistics. The byte fields hold sums here, not means."""
+        self.traffic = _Traffic()
+
+    def note_step(self) -> None:
+        """Record that an optimizer has stepped under `enable`."""
+        if not self.has_stepped:
+            self.has_stepped = True
+            notes.add(notes.STEPPED)  # This process may be killed before it can report.
+
+    def tick(self) -> int:
+        """Record that a table was updated, and return the time on `clock`."""
+        self.traffic.in_pass.clear()
+        return next(self.clock)
+
+    def add_replicated(self, weight: Tensor, *, is_bare: bool = False) -> None:
+        """Record that DDP has wrapped a matrix."""
+        identity = id(weight), tuple(weight.shape)
+        self.replicated.add(identity)
+        if is_bare:
+            self.bare.add(identity)
+        else:
+            self.bare.discard(identity)
 
     def add_exchange(self, num_ranks: int, weights_by_name: Mapping[str, Tensor]) -> ExchangeLog:
         """Record that a DDP wrapper exchanges these tables, and return its log."""
-        self.expect_exchanges(num_ranks)
-        return ExchangeLog(num_ranks)
+        for weight in weights_by_name.values():
+            self.add_replicated(weight)
+        self.traffic.num_ranks = max(self.traffic.num_ranks, num_ranks)
+        self.traffic.in_pass.clear()
+        return ExchangeLog(num_ranks, any(one.requires_grad and not len(one) for one in weights_by_name.values()))
 
     def expect_exchanges(self, num_ranks: int) -> None:
-        """Record that DDP has wrapped a model with tables, so that the report can warn if nothing is exchanged."""
-        self._exchange = dataclasses.replace(self._exchange, num_ranks=num_ranks)
+        """Call `add_exchange` for a wrapper that keeps no log."""
+        self._log = self.add_exchange(num_ranks, {})
 
     def count_exchange(self, num_ranks: int, sent_bytes: float, dense_bytes: float) -> None:
-        """Count a backward pass that we synchronized."""
-        before = self._exchange
-        sums = before.sent_bytes + sent_bytes, before.dense_bytes + dense_bytes
-        self._exchange = ExchangeReport(num_ranks, before.num_exchanges + 1, *sums)
-
-    def report_exchange(self) -> ExchangeReport | None:
-        """Report the mean bytes per exchange, or why there was none. Return None if DDP has recorded nothing."""
-        sums = self._exchange
-        if count := sums.num_exchanges:
-            return ExchangeReport(sums.num_ranks, count, sums.sent_bytes / count, sums.dense_bytes / count)
-        if self.why_no_exchange is not None:
-            return ExchangeReport(reason=self.why_no_exchange)
-        return sums if sums.num_ranks else None
+        """Count an exchange of a wrapper that keeps no log."""
+        self._log.count(sent_bytes, dense_bytes)
 
     def open(self, name: str, shape: tuple[int, ...]) -> _Counts:
         """Return the counts for a new table."""
+        if not self.counts:
+            notes.add(notes.TAKEN_OVER)  # This process may be killed before it can report.
         same_name = self.counts[name, shape]
         if len(same_name) < _MAX_SAME_NAME:
-            same_name.append(_Counts(next(self.clock)))
+            same_name.append(_Counts(next(self.clock), rank=_own_rank()))
         return same_name[-1]
 
     def why_empty(self) -> str:
-        """Return the likeliest reason why no step of a table was counted."""
+        """Return the likeliest reason why no step of a fixed-size table was counted."""
         if self.failure:
             return f"gradquorum could not be enabled: {self.failure}"
+        if self.counts:
+            return "only keyed tables were updated"
         if self.has_stepped:
             return _NO_TABLE
         if self.is_enabled:
-            return _NO_STEP
+            return _NO_STEP_BESIDE_RAY if "ray" in sys.modules else _NO_STEP
         return "no sparsified table has been updated; call sparsify(model) or enable()"
 
 
@@ -374,6 +333,7 @@ def explain(*, clear: bool = False) -> Explanation:
     result, or read its attributes. Each item of `tables` has `name`, `shape`, `num_steps`, `num_quick_steps` (sparse
     updates), `num_fused_steps` (full updates by our fused kernel), `touched_share` and `reason`. Under
     `DistributedDataParallel`, `exchange` has `num_ranks`, `num_exchanges`, `sent_bytes`, `dense_bytes` and `reason`.
+    Keyed tables are listed separately, in `keyed_tables`.
 
     Args:
         clear: whether to reset the counts afterward.
@@ -395,10 +355,11 @@ def explain(*, clear: bool = False) -> Explanation:
         for parts in _group_consecutive(same_name)
     ]
     tables.sort(key=lambda table: -table.num_steps * math.prod(table.shape))
-    reason = None if tables else ledger.why_empty()
-    explanation = Explanation(
-        tuple(tables), ledger.has_stepped, reason, notes.has_huge_pages(), ledger.report_exchange()
-    )
+    fixed = tuple(table for table in tables if table.shape[0])
+    keyed = tuple(table for table in tables if not table.shape[0])
+    reason = None if fixed else ledger.why_empty()
+    exchange = ledger.traffic.report(ledger.why_no_exchange)
+    explanation = Explanation(fixed, ledger.has_stepped, reason, notes.has_huge_pages(), exchange, keyed)
     if clear:
         ledger.clear()
     return explanation

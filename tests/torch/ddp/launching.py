@@ -37,7 +37,7 @@ def only_report(folder, done, rank=0):
 
 def assert_sparse(report):
     """Check that a report shows a row exchange and sparse updates."""
-    exchange = re.search(r"2 ranks: each sends ([\d.]+) MB in a step, vs\. 8\.4 MB in a dense exchange", report)
+    exchange = re.search(r"2 ranks: each sends ([\d.]+) MB in a step, vs\. 8\.4 MB with plain DDP", report)
     assert exchange and 0 < float(exchange[1]) < 0.01, report
     updates = re.search(r"65,536 x 16 +(\d+) sparse updates", report)
     assert updates and int(updates[1]) >= NUM_STEPS - 1, report  # A table's first step is never sparse.

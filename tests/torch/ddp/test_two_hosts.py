@@ -42,4 +42,4 @@ def test_host_without_gradquorum_makes_both_use_plain_ddp(tmp_path, plain_model,
     done = train(tmp_path, *(PYTHON if rank == plain_rank else RUN for rank in range(2)))
     torch.testing.assert_close(launching.common_model(tmp_path), plain_model, rtol=0, atol=0)
     report = launching.only_report(tmp_path, done, rank=1 - plain_rank)
-    assert f"sends whole tables, because rank {plain_rank} runs without gradquorum" in report
+    assert f"left to plain DDP, because rank {plain_rank} runs without gradquorum" in report

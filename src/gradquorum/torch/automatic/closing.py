@@ -7,12 +7,15 @@ it has reported, or why it sped up no table. If no process has reported, ``gradq
 from __future__ import annotations
 
 import atexit
+import dataclasses
 import functools
 import multiprocessing
 import multiprocessing.util
 import os
+import sys
 
 from gradquorum.launcher import notes
+from gradquorum.torch.explanation import Explanation
 from gradquorum.torch.report import explain, ledger
 
 _reported_by: int | None = None
@@ -38,18 +41,29 @@ def _report_at_end_of_child() -> None:
 def _report() -> None:
     global _reported_by
     explanation = explain()
-    has_news = bool(explanation.tables or explanation.exchange)  # `exchange` describes DDP's gradient traffic.
-    if _reported_by == os.getpid() or not (has_news or explanation.has_stepped):
+    has_news = bool(explanation.tables or explanation.keyed_tables or explanation.exchange)
+    if _reported_by == os.getpid():
+        return
+    if not (has_news or explanation.has_stepped):
+        if "ray" in sys.modules:
+            notes.add(notes.USES_RAY)
         return
     _reported_by = os.getpid()
-    if ledger.is_reporting_rank is False:  # Under DDP, one rank reports for all ranks.
-        # The reporting rank may be on another host, which has a separate status file. Record the report in our file
-        # too, so that `gradquorum run` on this host does not say that the report is missing.
-        if has_news:
-            notes.add(notes.REPORTED)
-    elif has_news or not notes.is_writable():  # Without a status file, nobody else can print the explanation.
-        notes.say(str(explanation))
-        notes.add(notes.REPORTED)
-    else:
-        # No table was sped up here. `gradquorum run` prints the reason, unless another process handled tables.
+    if not has_news and notes.is_writable():
+        # `gradquorum run` prints the reason, unless another process handled tables.
         notes.add(notes.NO_TABLE, str(explanation))
+        return
+    if ledger.is_reporting_rank is False:
+        _report_own_tables(explanation)
+    else:
+        notes.say(str(explanation))
+    # A silent rank records this too, because the reporting rank may be on a host with another status file.
+    notes.add(notes.REPORTED)
+
+
+def _report_own_tables(explanation: Explanation) -> None:
+    """Report only the tables outside DDP, because another rank reports the wrapped ones."""
+    tables = tuple(table for table in explanation.tables if table.rank is not None)
+    keyed = tuple(table for table in explanation.keyed_tables if table.rank is not None)
+    if tables or keyed:
+        notes.say(str(dataclasses.replace(explanation, tables=tables, keyed_tables=keyed, exchange=None)))

@@ -7,10 +7,12 @@ from typing import Any
 from torch import Tensor, nn
 from torch.nn import parallel
 
+from gradquorum.torch import _compat
 from gradquorum.torch.automatic.adoption import AdoptedTables
 from gradquorum.torch.ddp.wrapping import DistributedDataParallel, Wrapping
+from gradquorum.torch.modules import survey
 from gradquorum.torch.patches import Function
-from gradquorum.torch.report import TableLog
+from gradquorum.torch.report import TableLog, ledger
 
 
 def call(
@@ -41,6 +43,17 @@ def call(
     if method != "sync_final_model":
         for parameter in module.parameters():
             adopted.release(parameter)
+        _record_matrices(module)
     if isinstance(ddp, DistributedDataParallel):  # Our subclass of DDP already goes through `Wrapping`.
         return original(ddp, *args, **kwargs)
     return getattr(Wrapping(adopt, adopted.release, is_explicit=False), method)(original, ddp, *args, **kwargs)
+
+
+def _record_matrices(module: nn.Module) -> None:
+    """Tell the report which matrices DDP replicates, because the optimizer's step may find tables among them."""
+    ignored = set(getattr(module, _compat.DDP_IGNORED, ()))
+    for usage in survey(module):
+        if usage.name not in ignored and not nn.parameter.is_lazy(usage.weight) and usage.weight.ndim == 2:
+            # A table that is tied to an output layer has a dense gradient, so `sparsify` would not help.
+            is_tied = any(isinstance(owner, nn.Linear) for owner, _ in usage.owners)
+            ledger.add_replicated(usage.weight, is_bare=not usage.is_table and not is_tied)

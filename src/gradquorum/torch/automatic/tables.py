@@ -173,5 +173,6 @@ class Tables:
         return verdicts
 
     def _add(self, weight: Tensor, log: TableLog) -> Table:
+        log.weight_id = id(weight)
         table = self._by_id[id(weight)] = Table(log)
         return table

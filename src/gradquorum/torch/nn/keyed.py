@@ -25,7 +25,7 @@ from gradquorum.tables.settings import Keying, TableSpec, listed
 from gradquorum.torch.nn.embeddings import AbstractEmbedding, check_mode
 from gradquorum.torch.nn.frozen_table import FrozenTable
 from gradquorum.torch.tensors import DTYPES, not_compiled
-from gradquorum.torch.weights.keyed import KeyedWeight
+from gradquorum.torch.weights.keyed import USE_OUR_CHECKPOINTS, KeyedWeight
 from gradquorum.torch.weights.lookups import contains, embed, embed_bags
 from gradquorum.torch.weights.module_table import STATE_KEYS, ModuleTable
 
@@ -118,9 +118,9 @@ class AbstractKeyedEmbedding(AbstractEmbedding):
             if name == "weight" or name not in STATE_KEYS:
                 raise
             raise AttributeError(
-                f"{error}: that is only a key of its state_dict. A keyed table cannot be loaded tensor by tensor, as "
-                "transformers' from_pretrained does; create the model, and use load_state_dict or "
-                "safetensors.torch.load_model"
+                f"{error}: that is only a key of its state_dict. A keyed table cannot be loaded tensor by tensor. "
+                f"{USE_OUR_CHECKPOINTS}. Instead of transformers' from_pretrained, create the model, and use "
+                "load_state_dict or safetensors.torch.load_model"
             ) from None
 
     def export_rows(self, since: int | None = None) -> KeyedRows:
@@ -386,5 +386,5 @@ def _load_table(
     elif len(lacking) < len(STATE_KEYS):
         errors.append(
             f"{prefix}weight: the state of this keyed table lacks {lacking[0]!r}; to copy rows from another kind of "
-            "table, use assign"
+            f"table, use assign. {USE_OUR_CHECKPOINTS}"
         )

@@ -23,7 +23,7 @@ from gradquorum.tables.keyed import KeyedTable
 from gradquorum.torch.bags import merged
 from gradquorum.torch.tensors import DTYPES, SUPPORTED_DTYPES, as_array
 from gradquorum.torch.weights.gradients import KeyedGradient, TableGradient, has_rows
-from gradquorum.torch.weights.keyed import KeyedWeight
+from gradquorum.torch.weights.keyed import USE_OUR_CHECKPOINTS, KeyedWeight
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
 _PLAIN = (torch.Tensor, torch.nn.Parameter)
@@ -131,7 +131,7 @@ class FusedStep(NamedTuple):
 class KeyedStep(NamedTuple):
     """A keyed table and its gradient, ready for the update. The table itself holds the optimizer's state."""
 
-    parameter: Tensor
+    parameter: KeyedWeight
     table: KeyedTable
     indices: NDArray[np.int64]
     values: NDArray[Any]
@@ -147,7 +147,7 @@ class KeyedStep(NamedTuple):
         if type(grad) is not KeyedGradient:
             raise InvalidArgumentError(
                 f"step: expected the gradient of a keyed table to have ids, got a {type(grad).__name__}; to clear the "
-                "gradient, set .grad to None. Nothing has changed"
+                f"gradient, set .grad to None. {USE_OUR_CHECKPOINTS}. Nothing has changed"
             )
         values = grad.rows.to("cpu", DTYPES[table.layout.spec.dtype]).contiguous().numpy()
         table.reserve(len(values))
@@ -156,6 +156,7 @@ class KeyedStep(NamedTuple):
     def run(self, update: RowUpdate, state: Sequence[Tensor]) -> None:
         """Update the table."""
         self.table.update(update, self.indices, self.values, torch.get_num_threads())
+        self.parameter.count_update()
 
 
 def as_matrix(tensor: Tensor) -> Floats:

@@ -14,6 +14,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.tables.keyed import KeyedRows
 from gradquorum.tables.settings import TableSpec, check_rows
+from gradquorum.torch.report import TableLog
 from gradquorum.torch.tensors import DTYPES
 from gradquorum.torch.weights.gradients import USE_OURS
 from gradquorum.torch.weights.module_table import ModuleTable, remove_from_state
@@ -21,6 +22,9 @@ from gradquorum.torch.weights.table import AbstractTableWeight, empty_like_table
 
 OPTIMIZERS: weakref.WeakSet[Any] = weakref.WeakSet()
 """The optimizers that may hold per-row state for a keyed table. `KeyedWeight.remove` drops ids from that state."""
+
+# That package loads into tensors of the current size, but a keyed table's size depends on the checkpoint.
+USE_OUR_CHECKPOINTS = "Instead of torch.distributed.checkpoint, use gq.torch.save_checkpoint and load_checkpoint"
 
 
 class KeyedWeight(AbstractTableWeight):
@@ -37,7 +41,7 @@ class KeyedWeight(AbstractTableWeight):
     """
 
     # gradquorum sets these attributes. Pickling treats all other attributes as the user's, and keeps them.
-    OWN_ATTRIBUTES = "own", "fetched", "passes_for_meta"
+    OWN_ATTRIBUTES = "own", "fetched", "passes_for_meta", "_update_log"
 
     own: ModuleTable
     member = "keyed table"
@@ -59,6 +63,16 @@ class KeyedWeight(AbstractTableWeight):
     def table(self) -> TableSpec:
         """The table's shape and dtype."""
         return self.own.table.layout.spec
+
+    @functools.cached_property
+    def _update_log(self) -> TableLog:
+        log = TableLog(self.member)
+        log.weight_id = id(self)
+        return log
+
+    def count_update(self) -> None:
+        """Count an optimizer's update for the report."""
+        self._update_log.count_keyed_update(self.table.shape[1])
 
     def read_rows(self, ids: NDArray[np.int64], initialize_missing: bool) -> NDArray[Any]:
         """Return copies of the rows. An unknown id gets zeros, or its initial values if `initialize_missing` is set."""
