@@ -62,7 +62,7 @@ def clip_grad_norm_(
     factor = torch.clamp(float(max_norm) / (norm + 1e-6), max=1.0)
     for parameter, grad in zip(sparse, grads, strict=True):
         # Plain tensors are not scaled in place, because the sparse gradients of two tables may share their values.
-        parameter.grad = grad * factor.to(grad.device) if type(grad) is torch.Tensor else grad.mul_(factor)
+        parameter.grad = grad * factor.to(grad.device) if type(grad) is torch.Tensor else grad.mul_(factor.cpu())
     return norm
 
 

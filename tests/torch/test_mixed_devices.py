@@ -1,0 +1,77 @@
+"""Tables on the CPU train beside layers on another device. PyTorch's `lazy` device stands in for a GPU."""
+
+import pytest
+
+torch = pytest.importorskip("torch")
+gqt = pytest.importorskip("gradquorum.torch")
+backend = pytest.importorskip("torch._lazy.ts_backend")
+nn = torch.nn
+pytestmark = [pytest.mark.frameworks, pytest.mark.linux]
+
+NUM_STEPS = 5
+MAX_NORM = 0.1
+CLIPPERS = {
+    "unclipped": lambda _: None,
+    "value": lambda parameters: nn.utils.clip_grad_value_(parameters, 0.01),
+    "norm": lambda parameters: nn.utils.clip_grad_norm_(parameters, MAX_NORM).item(),
+    "our_norm": lambda parameters: gqt.clip_grad_norm_(parameters, MAX_NORM).item(),
+}
+
+
+@pytest.fixture(scope="session", autouse=True)
+def lazy_device():
+    backend.init()  # A second call would raise.
+
+
+def new_table(**options):
+    torch.manual_seed(0)
+    return nn.Embedding(33_000, 8, **options)
+
+
+def train(table, kind, clipping, *, is_table_first=True):
+    """Train a table and a lazy head with one optimizer. Return the touched rows, the head's weight and the norms."""
+    torch.compiler.reset()
+    gqt.explain(clear=True)
+    torch.manual_seed(1)
+    head = nn.Linear(8, 1).to("lazy")
+    # The total norm is on the device of the first parameter.
+    parameters = [table.weight, *head.parameters()][:: 1 if is_table_first else -1]
+    optimizer = kind(parameters, lr=0.05)
+    norms = []
+    for step in range(NUM_STEPS):
+        optimizer.zero_grad()
+        head(table(torch.arange(4) + 2 * step).to("lazy")).square().sum().backward()
+        norms.append(CLIPPERS[clipping](parameters))
+        optimizer.step()
+        torch._lazy.mark_step()
+    assert head.weight.device.type == "lazy" and all(norm is None or norm > MAX_NORM for norm in norms)
+    return table(torch.arange(16)).detach(), head.weight.detach().cpu(), norms
+
+
+def assert_same_and_sparse(result, expected):
+    torch.testing.assert_close(result, expected, rtol=1e-5, atol=1e-6)
+    explanation = gqt.explain()
+    [table] = explanation.tables + explanation.keyed_tables
+    assert table.num_quick_steps >= NUM_STEPS - 1, explanation
+
+
+@pytest.mark.parametrize(
+    ("clipping", "is_table_first"), [("unclipped", True), ("value", True), ("norm", True), ("norm", False)]
+)
+@pytest.mark.parametrize("name", ["SGD", "Adagrad", "Adam", "AdamW"])
+def test_dense_table_gets_pytorchs_results_with_sparse_updates(name, clipping, is_table_first):
+    options = {"clipping": clipping, "is_table_first": is_table_first}
+    expected = train(new_table(), getattr(torch.optim, name), **options)
+    assert_same_and_sparse(train(gqt.sparsify(new_table()), getattr(gqt.optim, name), **options), expected)
+    with gqt.enable(quiet=True):
+        assert_same_and_sparse(train(new_table(), getattr(torch.optim, name), **options), expected)
+
+
+@pytest.mark.parametrize("is_table_first", [True, False])
+def test_sparse_and_keyed_gradients_are_clipped_with_the_other_layers(is_table_first):
+    expected = train(new_table(), torch.optim.Adagrad, "norm")
+    options = {"clipping": "our_norm", "is_table_first": is_table_first}
+    keyed = gqt.KeyedEmbedding.from_pretrained(torch.arange(16), new_table().weight[:16].detach(), freeze=False)
+    assert_same_and_sparse(train(keyed, gqt.optim.Adagrad, **options), expected)
+    with gqt.enable(quiet=True):
+        assert_same_and_sparse(train(new_table(sparse=True), torch.optim.Adagrad, **options), expected)
