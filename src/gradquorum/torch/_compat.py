@@ -90,7 +90,7 @@ swap_contents: Callable[[Tensor, Tensor], None] = _function("_C._swap_tensor_imp
 """Swaps the contents of two tensors. Unlike `torch.utils.swap_tensors`, it allows them to have views and graphs."""
 num_holders: Callable[[Tensor], int] = _function("Tensor._use_count", "sparsify")
 """Returns the C++ reference count of a tensor. All Python references together count as one."""
-is_alias_of: Callable[[Tensor, Tensor], bool] = _function("_C._is_alias_of", "replicas")
+is_alias_of: Callable[[Tensor, Tensor], bool] = _function("_C._is_alias_of", "replicas and sparsify")
 """Returns whether two tensors share a storage."""
 undispatched: Callable[[], AbstractContextManager[None]] = _function("_C._DisableTorchDispatch", "sparsify")
 """Returns a context manager that disables `__torch_dispatch__`."""
@@ -376,6 +376,8 @@ DDP_NAMES = (
     f"nn.parallel.{_DDP}._ddp_init_helper",
     f"nn.parallel.{_DDP}.{SYNC_FINAL_MODEL}",
     "distributed.Reducer.prepare_for_backward",
+    "distributed.Reducer._autograd_hook",
+    "distributed.Reducer._check_reducer_finalized",
     "distributed.Reducer._rebuild_buckets",
     "distributed.Reducer._push_all_rebuilt_params",
     "distributed.Reducer._remove_autograd_hooks",
@@ -416,6 +418,32 @@ def divides_by_initial_world_size(ddp: nn.Module) -> bool:
     return bool(getattr(ddp, "_divide_by_initial_world_size", True))
 
 
+def mark_ready(reducer: object, index: int) -> None:
+    """Run the hook by which DDP's reducer learns that the running backward pass has reached a parameter."""
+    _attribute("_autograd_hook", _DDP)(reducer)(index)
+
+
+def is_reducing(reducer: object) -> bool:
+    """Return whether DDP's reducer has some gradients of this iteration, and waits for others."""
+    try:
+        _attribute("_check_reducer_finalized", _DDP)(reducer)()
+    except RuntimeError:
+        return True
+    return False
+
+
+def is_in_distributed_autograd() -> bool:
+    """Return whether this thread is inside a `torch.distributed.autograd.context`."""
+    has_agent = _first("distributed.rpc._is_current_rpc_agent_set")
+    if has_agent is None or not has_agent():
+        return False
+    try:
+        _function("_C._distributed_autograd._current_context", _DDP)()
+    except RuntimeError:
+        return False
+    return True
+
+
 class Reduced(NamedTuple):
     """A parameter that DDP's reducer synchronizes."""
 
@@ -448,6 +476,8 @@ load_hooks: Callable[[nn.Module], dict[int, Hook]] = _attribute("_load_state_dic
 """Returns a module's `load_state_dict` pre-hooks."""
 hooks_after_load: Callable[[nn.Module], dict[int, Hook]] = _attribute("_load_state_dict_post_hooks", "load_checkpoint")
 """Returns a module's `load_state_dict` post-hooks."""
+SAVE_METHOD = "_save_to_state_dict"
+"""The method by which a module saves its own entries. Without it, a kept `state_dict` may end sparse updates."""
 LOAD_METHOD = "_load_from_state_dict"
 """The method by which a module loads its own entries."""
 CONVERT_METHOD = "_apply"

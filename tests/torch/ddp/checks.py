@@ -1,6 +1,7 @@
 """Checks of keyed tables and of bad input, which have no counterpart in plain DDP. Each runs on every rank."""
 
 import copy
+import types
 
 import pytest
 import torch
@@ -96,6 +97,27 @@ def report_says_if_the_wrapper_is_bypassed(run):
     run.start()
     run.train(backward=lambda: run.model(run.ids()).backward())
     assert "no backward pass was synchronized" in str(gqt.explain())
+
+
+@check
+def backward_pass_that_was_not_averaged_raises_at_the_next_forward_pass(run):
+    run.start(find_unused_parameters=True)
+    run.ddp(run.ids(), lambda model, ids: model.table(ids))
+    run.model.bag(run.ids()).sum().backward()
+    with pytest.raises(RuntimeError, match="was not averaged"):
+        run.backward()
+
+
+@check
+def tables_are_averaged_if_ddp_cannot_search_the_output(run):
+    class Opaque(Model):
+        def forward(self, ids):
+            return types.SimpleNamespace(loss=super().forward(ids))
+
+    run.start(Opaque(head=False), find_unused_parameters=True)
+    run.train(backward=lambda: run.ddp(run.ids()).loss.backward())
+    states = gathered(run.model.state_dict())
+    torch.testing.assert_close(states, [states[0]] * run.size, rtol=0, atol=0)
 
 
 @check

@@ -2,13 +2,16 @@
 
 import contextlib
 import copy
+import dataclasses
 import functools
 import inspect
 import io
 import random
+import re
 from unittest import mock
 
 import numpy as np
+import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
@@ -198,6 +201,126 @@ def unused_table_without_the_option_raises(run):
         run.train(2, lambda: run.backward(lambda model, ids: model.table(ids)), run.optimizer.zero_grad)
     except RuntimeError as error:
         return "Expected to have finished reduction" in str(error) and "find_unused_parameters=True" in str(error)
+
+
+class MultiTask(Model):
+    def forward(self, ids, uses_head=True):
+        rows = self.table(ids[:, 0]) * self.bag(ids)
+        return (self.head(rows) if uses_head else rows).sin().sum()
+
+
+@scenario
+def one_rank_skips_the_head(run):
+    run.start(MultiTask(), find_unused_parameters=True)
+    run.train(backward=lambda: run.backward((run.step, run.rank) != (2, 1)))
+
+
+@scenario
+def only_the_unsynchronized_pass_uses_the_head(run):
+    def backward():
+        with run.ddp.no_sync():
+            run.backward(True)
+        run.backward(False)
+
+    run.start(MultiTask(), find_unused_parameters=True).train(backward=backward)
+
+
+def unused_layer_is_named_by_its_index(uses_head, run):
+    model = MultiTask()
+    model.spare = nn.Linear(1, 1)
+    run.start(model).backward(uses_head)
+    with pytest.raises(RuntimeError, match="Expected to have finished reduction") as caught:
+        run.backward(uses_head)
+    return [int(index) for index in re.search(r"grad for rank \d: ([\d ]+)", str(caught.value))[1].split()]
+
+
+for uses_head in False, True:
+    function = functools.partial(unused_layer_is_named_by_its_index, uses_head)
+    scenario(function, name=f"unused_layer_is_named_by_its_index_{uses_head=}", is_sparse=False)
+
+
+@dataclasses.dataclass
+class Losses:
+    first: torch.Tensor
+    second: torch.Tensor
+
+
+@scenario
+def each_loss_has_its_own_backward_pass(run):
+    class TwoLosses(Model):
+        def forward(self, ids):
+            return Losses(self.head(self.table(ids)).sum(), self.bag(ids).sin().sum())
+
+    def backward():
+        losses = run.ddp(run.ids())
+        losses.first.backward()
+        losses.second.backward()
+
+    run.start(TwoLosses(), find_unused_parameters=True).train(backward=backward)
+
+
+def kept_gradients_see_the_mean(sparse, run):
+    def clamp():
+        if not kept:
+            kept.extend(one.grad for one in run.model.parameters())
+        for grad in kept:
+            (grad._values() if grad.is_sparse else grad).clamp_(-0.01, 0.01)
+
+    def backward():
+        ids = torch.arange(ROWS).view(-1, 2) if run.step == 3 else run.ids()
+        run.ddp(ids).backward()
+
+    kept = []
+    run.start(Model(sparse=sparse), "SGD").train(6, backward, clamp, set_to_none=False)
+    return kept
+
+
+scenario(functools.partial(kept_gradients_see_the_mean, False), name="kept_gradients_see_the_mean")
+scenario(functools.partial(kept_gradients_see_the_mean, True), name="kept_sparse_gradients", is_sparse=False)
+
+
+class NoGradient(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, rows):
+        return rows.clone()
+
+    @staticmethod
+    def backward(ctx, grad):
+        return None
+
+
+@scenario
+def gradient_of_none_counts_as_zero(run):
+    def compute(model, ids):
+        rows = model.table(ids[:, 0])
+        return (NoGradient.apply(rows) if run.step % 2 else rows) * model.bag(ids)
+
+    run.start().train(backward=lambda: run.backward(compute))
+
+
+@scenario(ways=["enabled"])
+def compiled_export_after_a_forward_pass_without_backward(run):
+    run.start(MultiTask()).train()
+    run.ddp(ids := run.ids())
+    result = torch.export.export(run.model, (ids,), strict=True).module()(ids)
+    run.train()
+    torch.compiler.reset()
+    return result
+
+
+def table_is_released_between_two_lookups(finds_unused, run):
+    def compute(model, ids):
+        rows = model.table(ids[:, 0]) * model.bag(ids)
+        if run.step == 3:
+            gqt.disable()
+        return rows + model.table(ids[:, 1])
+
+    run.start(find_unused_parameters=finds_unused).train(6, lambda: run.backward(compute))
+
+
+for finds_unused in False, True:
+    function = functools.partial(table_is_released_between_two_lookups, finds_unused)
+    scenario(function, name=f"table_is_released_between_two_lookups_{finds_unused=}", ways=["enabled"])
 
 
 @scenario
@@ -435,6 +558,16 @@ def communication_hook(run):
     run.start().ddp.register_comm_hook(None, hook)
     run.train()
     return sum(sizes)
+
+
+def skipped_buckets_and_join(run):
+    run.start(find_unused_parameters=True, skip_all_reduce_unused_params=True)
+    with run.ddp.join():
+        run.train(3 + run.rank)
+
+
+if "skip_all_reduce_unused_params" in inspect.signature(nn.parallel.DistributedDataParallel).parameters:
+    scenario(skipped_buckets_and_join, reason="skip_all_reduce_unused_params")
 
 
 def no_first_broadcast(run):

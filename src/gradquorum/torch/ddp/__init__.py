@@ -6,7 +6,7 @@ tables.py      finds the embedding tables, and converts their gradients to ids a
 exchange.py    runs the collectives of one backward pass, and computes the mean
 keyed.py       broadcasts keyed (hash) tables, which DDP cannot broadcast
 agreement.py   finds out whether all ranks run gradquorum and have the same tables
-readiness.py   detects when a backward pass has produced all gradients
+stand_ins.py   represents the tables in DDP's reducer, which decides when gradients are averaged
 reducer.py     wraps DDP's reducer, which still averages the gradients of all other parameters
 wrapping.py    extends DDP's constructor; used by our DDP subclass, and by `gradquorum run` to patch PyTorch's class
 """

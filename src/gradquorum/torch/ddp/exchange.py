@@ -2,7 +2,7 @@
 
 The ranks first all-gather their headers. A header lists how many gradient rows its rank has for each table. The headers
 alone determine the remaining collectives, so all ranks run the same ones. Each rank then broadcasts its ids and rows as
-one message, and averages all messages in rank order. A table is all-reduced instead if that sends fewer bytes.
+one message, and averages all messages in rank order. A table is all-reduced instead if that is cheaper.
 
 For each table, the header also says whether the rank can defer the optimizer's updates of untouched rows. Deferring
 changes the rounding, and the ranks' tables must stay bitwise identical. So either all ranks defer or none does.
@@ -25,10 +25,11 @@ from gradquorum.core.values.gradients import SparseGradient
 from gradquorum.torch.ddp.tables import Layout, Rows, Table
 from gradquorum.torch.modules import sparse_spec
 from gradquorum.torch.report import ledger
+from gradquorum.torch.weights.gradients import has_rows
 from gradquorum.torch.weights.lockstep import Deferral
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
-PROTOCOL = 1
+PROTOCOL = 2
 """The version of the messages, and of the rules that keep the ranks bitwise identical."""
 
 _ID_BYTES = 8
@@ -50,8 +51,9 @@ class _Count(enum.IntEnum):
 class Exchange:
     """Averages the gradients of some tables, once for each backward pass outside DDP's `no_sync`."""
 
-    def __init__(self, tables: Sequence[Table]) -> None:
+    def __init__(self, tables: Sequence[Table], num_ranks: int) -> None:
         self._tables = tables
+        self._log = ledger.add_exchange(num_ranks, {table.name: table.weight for table in tables})
         specs = {table.name: sparse_spec(table.weight, table.dtype, "MEAN_BY_COUNT") for table in tables}
         self._accumulator = AccumulatorGroup(specs, compact=False, num_threads=torch.get_num_threads())
         self._works: list[dist.Work] = []
@@ -62,7 +64,7 @@ class Exchange:
         """
 
     def average(self, group: dist.ProcessGroup, *, include_joined: bool) -> None:
-        """Replace each table's `.grad` by the mean over the ranks. It stays None if it is None on every rank.
+        """Replace each table's `.grad` by the mean over the ranks, unless it is None or unused on every rank.
 
         Args:
             group: the process group.
@@ -72,9 +74,11 @@ class Exchange:
             InvalidArgumentError: this rank's gradient or another rank's message is invalid.
         """
         gradients = [table.local_gradient() for table in self._tables]
-        header = [(_count(gradient), _deferral(table)) for table, gradient in zip(self._tables, gradients, strict=True)]
-        counts, deferrals = self._gather_headers(group, header)
-        is_active = counts[:, 0] != _Count.JOINED
+        header = []
+        for table, gradient in zip(self._tables, gradients, strict=True):
+            header.append((_count(gradient), _deferral(table), table.is_used))
+            table.is_used = False
+        counts, deferrals, is_active = self._gather_headers(group, header)
         is_counted = is_active | include_joined
         messages, means = self._communicate(group, counts, gradients, int(is_counted.sum()))
         means |= self._mean_of_rows([message for message, counted in zip(messages, is_counted, strict=True) if counted])
@@ -82,26 +86,35 @@ class Exchange:
             mean = means.get(table.name)
             if mean is not None:
                 table.assign(mean)
+            elif has_rows(grad := table.weight.grad):  # The optimizer will apply what is left from an earlier pass.
+                mean = Rows(grad.ids, grad.rows)
             if type(weight := table.weight) is SparsifiedWeight:
                 weight.policy.follow_ranks(weight, states, mean.ids if isinstance(mean, Rows) else None)
 
     def shadow(self, group: dist.ProcessGroup) -> None:
         """Run the same collectives as `average`, without gradients. A rank that has run out of inputs calls this."""
-        counts, _ = self._gather_headers(group, [(_Count.JOINED, Deferral.IMPOSSIBLE)] * len(self._tables))
+        counts, _, _ = self._gather_headers(group, [(_Count.JOINED, Deferral.IMPOSSIBLE, False)] * len(self._tables))
         self._communicate(group, counts, [None] * len(self._tables), 1)
 
     def _gather_headers(
-        self, group: dist.ProcessGroup, header: Sequence[tuple[int, int]]
-    ) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-        """Return the row counts and the deferral states, as two arrays of shape `[ranks, tables]`."""
-        mine = torch.tensor(header, dtype=torch.int64, device="cpu")
-        headers = [torch.empty_like(mine) for _ in range(group.size())]
-        self._works = [group.allgather([headers], [mine])]
+        self, group: dist.ProcessGroup, header: Sequence[tuple[int, int, bool]]
+    ) -> tuple[NDArray[np.int64], NDArray[np.int64], NDArray[np.bool_]]:
+        """Return the row counts and the deferral states, both `[ranks, tables]`, and which ranks have not joined."""
+        mine = np.array([header] * group.size(), np.int64)
+        headers = np.empty_like(mine)
+        # Gloo's all-to-all takes one round, whereas its all-gather goes around a ring.
+        self._works = [group.alltoall_base(torch.from_numpy(headers), torch.from_numpy(mine), [], [])]
         self._works[0].wait()
-        counts, deferrals = torch.stack(headers).numpy().transpose(2, 0, 1)
+        counts, deferrals, is_used = headers.transpose(2, 0, 1)
         for table, column in zip(self._tables, counts.T.tolist(), strict=True):
             _check_counts(table, column)
-        return counts, deferrals
+        is_active = counts[:, 0] != _Count.JOINED
+        if not is_used.all():
+            is_unused = ~is_used.any(0)
+            # A leftover gradient that is dense on one rank forces a full update there.
+            deferrals[is_unused & (counts == _Count.DENSE)] = Deferral.IMPOSSIBLE
+            counts[:, is_unused] = _Count.NO_GRADIENT
+        return counts, deferrals, is_active
 
     def _communicate(
         self, group: dist.ProcessGroup, counts: NDArray[np.int64], gradients: Sequence[Gradient], divisor: int
@@ -117,13 +130,14 @@ class Exchange:
         messages = [_Message(tables, row) for row in counts[:, as_rows].clip(0).tolist()]
         own = messages[group.rank()]
         own.fill([gradients[index] for index in as_rows])
+        aliases = []
         for rank, message in enumerate(messages):
             if message.buffer.numel():
                 options = dist.BroadcastOptions()
                 options.rootRank = rank
-                self._works.append(group.broadcast([message.buffer], options))
+                aliases.append(message.buffer.detach())
+                self._works.append(group.broadcast([aliases[-1]], options))
         means: dict[str, Rows | Tensor] = {}
-        aliases = []
         for index in as_dense:
             table = self._tables[index]
             dense = means[table.name] = table.as_dense(gradients[index]).div_(divisor)
@@ -131,16 +145,22 @@ class Exchange:
             self._works.append(group.allreduce([aliases[-1]]))
         for work in self._works:
             work.wait()
-        for alias in aliases:  # `_works` still references these aliases, so empty them to let the gradients be freed.
+        for alias in aliases:  # `_works` still references these aliases, so empty them to let the memory be freed.
             alias.set_(torch.UntypedStorage(device="cpu"))
-        self._count_bytes(group.size(), own.buffer.numel(), as_rows, as_dense)
+        self._count_bytes(group.size(), own, [self._tables[index] for index in as_dense])
         return messages, means
 
-    def _count_bytes(self, num_ranks: int, message_bytes: int, as_rows: list[int], as_dense: list[int]) -> None:
-        """Record how many bytes this rank sent, and how many plain DDP would have sent, for the speedup report."""
-        reduced, spared = (sum(self._tables[index].dense_bytes for index in part) for part in (as_dense, as_rows))
-        ring = 2 * (num_ranks - 1) / num_ranks  # In an all-reduce, each rank sends this multiple of the tensor's size.
-        ledger.count_exchange(num_ranks, (num_ranks - 1) * message_bytes + ring * reduced, ring * (reduced + spared))
+    def _count_bytes(self, num_ranks: int, message: _Message, all_reduced: Sequence[Table]) -> None:
+        """Record how many bytes this rank sent, and how many plain DDP would have sent, for the report."""
+        num_peers = num_ranks - 1
+        ring = 2 * num_peers / num_ranks  # In an all-reduce, each rank sends this multiple of the tensor's size.
+        plain = reduced = ring * sum(table.dense_bytes for table in all_reduced)
+        for table in message.tables:
+            if table.layout is Layout.DENSE:
+                plain += ring * table.dense_bytes
+            elif table.layout is Layout.SPARSE:
+                plain += num_peers * sum(array.nbytes for array in message.parts[table.name])
+        self._log.count(num_peers * message.buffer.numel() + reduced, plain)
 
     def _mean_of_rows(self, messages: Sequence[_Message]) -> dict[str, Rows]:
         accumulator = self._accumulator
@@ -165,11 +185,13 @@ class _Message:
     """The ids and rows that one rank has for some tables, in one buffer.
 
     Attributes:
+        tables: the tables.
         buffer: the bytes.
         parts: the ids and the rows of each table, as views of the buffer.
     """
 
     def __init__(self, tables: Sequence[Table], counts: Sequence[int]) -> None:
+        self.tables = tables
         sizes = [
             count * size for table, count in zip(tables, counts, strict=True) for size in (_ID_BYTES, table.row_bytes)
         ]
@@ -219,11 +241,13 @@ def _check_counts(table: Table, counts: Sequence[int]) -> None:
 
 
 def _needs_all_reduce(table: Table, counts: Sequence[int]) -> bool:
-    """Return True if the gradient is dense on some rank, or if an all-reduce sends fewer bytes than the rows would."""
+    """Return True if the gradient is dense on some rank, or if an all-reduce is cheaper than sending rows."""
     if _Count.DENSE in counts:
         return True
     # If the program expects a sparse `.grad`, it needs the touched ids, which an all-reduce would lose.
     if table.layout is not Layout.DENSE:
         return False
+    # Up to twice the table's size, rows are fewer bytes. But each rank holds all messages and their mean at once, and
+    # must merge them. Beyond the table's size, that takes more memory and time than DDP's gradient and bucket.
     num_rows = sum(count for count in counts if count > 0)
-    return num_rows * (_ID_BYTES + table.row_bytes) > 2 * table.dense_bytes
+    return num_rows * (_ID_BYTES + table.row_bytes) > table.dense_bytes

@@ -2,7 +2,7 @@
 
 DDP broadcasts all parameters in its constructor and at the end of `DDP.join()`. But a keyed table's parameter, a
 `KeyedWeight`, is an empty placeholder. The rows are in a separate object, `weight.own`. So we hide keyed tables from
-DDP with `stand_ins`, and broadcast them ourselves.
+DDP, and broadcast them ourselves.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from gradquorum.torch.weights.keyed import KeyedWeight
 
 
 @contextlib.contextmanager
-def stand_ins(module: nn.Module) -> Iterator[None]:
+def keyed_tables_hidden(module: nn.Module) -> Iterator[None]:
     """Temporarily replace each keyed table of a model with a plain one-element parameter."""
     with contextlib.ExitStack() as undo:
         for usage in survey(module):

@@ -1,11 +1,7 @@
 """Proxies for the reducer and the logger of `DistributedDataParallel` (DDP).
 
-DDP's *reducer* is the object that all-reduces gradients. Our proxy averages the gradients of embedding tables by
-sending only the touched rows. We call this the *exchange*.
-
-The exchange must know of certain events, such as an upcoming backward pass. DDP and libraries such as Lightning report
-these events to the reducer or the logger. So we replace only those two objects, and the DDP wrapper keeps its class and
-methods. The wrapper's pickle is unchanged too, because it omits the reducer and the logger.
+DDP and libraries such as Lightning report to these two objects all that the exchange must know, such as an upcoming
+backward pass. So we replace only them, and the wrapper keeps its class and methods. Its pickle omits them both.
 
 Some methods here look private, but DDP calls them by name. `_compat.DDP_NAMES` lists the names that we rely on.
 """
@@ -17,13 +13,13 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
 from gradquorum.torch.ddp.exchange import Exchange
-from gradquorum.torch.ddp.readiness import Readiness
+from gradquorum.torch.ddp.stand_ins import StandIns
 from gradquorum.torch.ddp.tables import Table
 from gradquorum.torch.report import ledger
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
@@ -47,20 +43,9 @@ class SparseReducer:
         self._all_parameters = _compat.reduced_parameters(ddp)
         reduced = {id(one.parameter) for one in self._all_parameters}
         self._trained = [table for table in tables if id(table.weight) in reduced]
-        taken = {id(table.weight) for table in tables}
-        others = [one for one in self._all_parameters if id(one.parameter) not in taken]
-        # DDP's reducer needs at least one parameter. If the model has only tables, give it a dummy, the anchor.
-        self._anchor = None if others else _tiny_parameter()
-        anchors = [] if self._anchor is None else [_compat.Reduced("anchor", self._anchor, False)]
-        # If the reducer finds no unused parameter, it warns that `find_unused_parameters` is unnecessary. But a table
-        # may be unused, and the reducer no longer sees the tables. A dummy that is never used prevents the warning.
-        unused = [_compat.Reduced("unused", _tiny_parameter(), False)] if ddp.find_unused_parameters else []
-        _compat.rebuild_reducer(ddp, others + anchors + unused)
+        self._stand_ins = StandIns(ddp, self._all_parameters, self._trained, self._average)
         self._reducer = ddp.reducer
-        self._exchange = Exchange(self._trained) if self._trained else None
-        weights = [table.weight for table in self._trained]
-        self._readiness = Readiness(weights, [one.parameter for one in others], self._average)
-        """Calls `_average` once the backward pass has produced all gradients."""
+        self._exchange = Exchange(self._trained, ddp.process_group.size()) if self._trained else None
         vars(ddp).update(reducer=self, logger=_Logger(ddp.logger, self))
 
     def __getattr__(self, name: str) -> Any:
@@ -75,8 +60,7 @@ class SparseReducer:
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def prepare_for_backward(self, outputs: list[Tensor]) -> None:
         """Prepare for a backward pass that must be synchronized."""
-        self._reducer.prepare_for_backward(outputs if self._anchor is None else [self._anchor.sum()])
-        self._readiness.expect_gradients(may_be_unused=self._ddp.find_unused_parameters)
+        self._stand_ins.prepare_for_backward(outputs)
         self.pin_tables()
 
     def pin_tables(self) -> None:
@@ -90,21 +74,26 @@ class SparseReducer:
 
     def _average(self) -> None:
         ddp = self._ddp
-        # Make DDP's reducer run its usual collectives, because ranks that wait in DDP's `join()` expect them.
-        if self._anchor is not None:
-            self._anchor.backward(torch.zeros_like(self._anchor))
+        for table in self._trained:
+            if not ddp.find_unused_parameters:
+                table.require_gradient()
+            elif ddp.gradient_as_bucket_view and table.weight.grad is not None:
+                table.is_used = True  # The gradient would be part of a bucket, and so be averaged in any case.
         if self._exchange is not None:
             self._exchange.average(ddp.process_group, include_joined=_compat.divides_by_initial_world_size(ddp))
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _rebuild_buckets(self) -> bool:
-        """Call DDP's method, and raise if a table got no gradient. DDP calls this before each forward pass."""
+        """Call DDP's method, and raise if gradients were not averaged. DDP calls this before each forward pass."""
+        if _compat.is_in_distributed_autograd():
+            self.fall_back_to_ddp("torch.distributed.autograd does not store gradients in .grad")
+            return False
         has_rebuilt = bool(self.__getattr__("_rebuild_buckets")())
-        if missing := self._readiness.missing_tables():
-            names = ", ".join(self._trained[index].name for index in missing)
+        if self._stand_ins.has_local_gradients:
             raise RuntimeError(
-                "Expected to have finished reduction in the prior iteration before starting a new one, but these "
-                f"tables got no gradient: {names}. Pass find_unused_parameters=True to DistributedDataParallel"
+                "Expected to have finished reduction in the prior iteration before starting a new one, but the last "
+                "backward pass was not averaged over the ranks. It was interrupted, or it reached only tables that the "
+                "outputs of `forward` do not depend on. Compute the loss from those outputs"
             )
         return has_rebuilt
 
@@ -118,11 +107,11 @@ class SparseReducer:
         self.__getattr__("_push_all_rebuilt_params")()
 
     def _reset_state(self) -> None:
-        self._readiness.reset()
+        self._stand_ins.reset()
         self.__getattr__("_reset_state")()
 
     def _remove_autograd_hooks(self) -> None:
-        self._readiness.close()
+        self._stand_ins.hooks.remove()
         self.__getattr__("_remove_autograd_hooks")()
 
     def _set_static_graph(self) -> None:
@@ -133,7 +122,7 @@ class SparseReducer:
     def fall_back_to_ddp(self, reason: str) -> None:
         """Switch all parameters back to DDP's own reducer. Every rank must call this before the same step."""
         reject_keyed(self._tables, reason)
-        self._readiness.close()
+        self._stand_ins.hooks.remove()
         for table in self._trained:
             self._release(table.weight)
         _compat.rebuild_reducer(self._ddp, self._all_parameters)
@@ -157,10 +146,6 @@ class _Logger:
         ddp = self._reducer._ddp  # noqa: SLF001
         self._reducer.fall_back_to_ddp("a communication hook is registered")
         getattr(ddp.logger, _compat.SET_HOOK_NAME)(name)
-
-
-def _tiny_parameter() -> nn.Parameter:
-    return nn.Parameter(torch.zeros(1, device="cpu"))
 
 
 def reject_keyed(tables: Sequence[Table], reason: str) -> None:

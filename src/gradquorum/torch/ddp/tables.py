@@ -1,12 +1,4 @@
-"""The embedding tables whose gradients we average under `DistributedDataParallel`, in place of DDP's own reducer.
-
-The ranks send each other only the touched rows; this is the *exchange*. This module finds the tables, converts each
-`.grad` to ids and rows, and stores the mean back in `.grad`.
-
-A table is *sparsified* if `sparsify` or `gradquorum run` has made its weight a `SparsifiedWeight`. Its `.grad` is then
-a `TableGradient`, which looks dense but can store just the touched rows. A *keyed* table is a dynamic (hash) embedding
-table. Its `.grad` is a `KeyedGradient`, which holds ids and rows.
-"""
+"""Finds the tables of the exchange, converts their gradients to ids and rows, and stores the means."""
 
 from __future__ import annotations
 
@@ -24,7 +16,7 @@ from gradquorum.torch.bags import coalesced
 from gradquorum.torch.modules import Usage, survey
 from gradquorum.torch.nn.sparsify import is_small
 from gradquorum.torch.tensors import SUPPORTED_DTYPES, as_sparse, gradient_dtype
-from gradquorum.torch.weights.gradients import KeyedGradient, TableGradient, has_rows
+from gradquorum.torch.weights.gradients import KeyedGradient, RowGradient, TableGradient, has_rows
 from gradquorum.torch.weights.keyed import KeyedWeight
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
@@ -55,6 +47,8 @@ class Table:
         self.dtype = weight.dtype
         self.row_bytes = self.shape[1] * self.dtype.itemsize
         self.dense_bytes = self.shape[0] * self.row_bytes
+        self.is_used = False
+        """Whether this rank needs the gradient averaged. DDP leaves it alone if no rank has used the table."""
 
     @property
     def needs_exchange(self) -> bool:
@@ -68,6 +62,12 @@ class Table:
             keying = self.weight.own.table.keying
             description += f" {keying.admit_after} {keying.evict_after}"
         return description
+
+    def require_gradient(self) -> None:
+        """Count the table as used, as DDP does without `find_unused_parameters`. A missing dense gradient is zero."""
+        self.is_used = True
+        if self.weight.grad is None and self.layout is Layout.DENSE:
+            self.assign(Rows(np.empty(0, np.int64), torch.empty(0, self.shape[1], dtype=self.dtype, device="cpu")))
 
     def local_gradient(self) -> Rows | Tensor | None:
         """Return this rank's gradient: as `Rows` if it is row-sparse, and otherwise as a plain tensor.
@@ -111,17 +111,29 @@ class Table:
         return dense
 
     def assign(self, mean: Rows | Tensor) -> None:
-        """Set the table's `.grad` to the mean over the ranks."""
+        """Set the table's gradient. As in DDP, references to the present `.grad` see the new values."""
+        old, new = self.weight.grad, self._as_gradient(mean)
+        if old is None or old.requires_grad or old.layout is not new.layout:
+            self.weight.grad = new
+        elif isinstance(old, RowGradient):
+            old.take_over(new if isinstance(new, RowGradient) else TableGradient.around(new))
+        elif old.is_sparse:
+            old.data = new
+        elif old.is_contiguous():
+            self.weight.grad = new  # It was all-reduced in place, so the two share their memory.
+        else:
+            old.copy_(new)
+
+    def _as_gradient(self, mean: Rows | Tensor) -> Tensor:
         is_sparsified = type(self.weight) is SparsifiedWeight
         if isinstance(mean, Tensor):
             # Unlike a plain tensor, a `TableGradient` becomes row-sparse again when the program zeroes it in place.
-            self.weight.grad = TableGradient.around(mean) if is_sparsified else mean
-        elif self.layout is Layout.KEYED:
-            self.weight.grad = KeyedGradient(*mean)
-        elif self.layout is Layout.SPARSE:
-            self.weight.grad = as_sparse(*mean, self.shape)
-        else:
-            self.weight.grad = TableGradient.of(*mean, self.shape) if is_sparsified else self.as_dense(mean)
+            return TableGradient.around(mean) if is_sparsified else mean
+        if self.layout is Layout.KEYED:
+            return KeyedGradient(*mean)
+        if self.layout is Layout.SPARSE:
+            return as_sparse(*mean, self.shape)
+        return TableGradient.of(*mean, self.shape) if is_sparsified else self.as_dense(mean)
 
 
 def find_tables(module: nn.Module) -> list[Table]:

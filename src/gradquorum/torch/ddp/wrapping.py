@@ -21,7 +21,7 @@ from torch.nn import parallel
 
 from gradquorum.torch import _compat
 from gradquorum.torch.ddp.agreement import Offer
-from gradquorum.torch.ddp.keyed import broadcast_keyed, stand_ins
+from gradquorum.torch.ddp.keyed import broadcast_keyed, keyed_tables_hidden
 from gradquorum.torch.ddp.reducer import SparseReducer, reject_keyed
 from gradquorum.torch.ddp.tables import Layout, Table, find_tables
 from gradquorum.torch.nn.sparsify import sparsify_table
@@ -68,7 +68,7 @@ class Wrapping(NamedTuple):
 
     def sync_final_model(self, original: Function, ddp: parallel.DistributedDataParallel, *args: object) -> None:
         """Broadcast the model of the rank that trained longest, at the end of DDP's `join()` context."""
-        with stand_ins(ddp.module):  # Hide the keyed (hash) tables, which DDP cannot broadcast.
+        with keyed_tables_hidden(ddp.module):
             original(ddp, *args)
         broadcast_keyed(find_tables(ddp.module), ddp.process_group, _compat.authoritative_rank(ddp))
 
@@ -94,7 +94,7 @@ class Wrapping(NamedTuple):
         # ranks must use PyTorch's optimizers. Ours have different rounding errors, so the ranks would drift apart.
         if reason is None and synchronizing_group is not None and _has_gloo(synchronizing_group):
             offer = Offer(synchronizing_group, module, tables)
-        with stand_ins(module):
+        with keyed_tables_hidden(module):
             construct()
         reason = reason or _why_impossible(ddp, tables)
         if offer is not None:
@@ -110,13 +110,14 @@ class Wrapping(NamedTuple):
             return
         if offer is not None:
             broadcast_keyed(tables, ddp.process_group, 0)
+        if _skips_unused_buckets(ddp):  # A keyed table prevents the fallback. Skipping nothing is always correct.
+            ddp.skip_all_reduce_unused_params = False
         reducer = SparseReducer(ddp, tables, self.release)
         for table in tables:
             if table.layout is Layout.DENSE and type(table.weight) is not SparsifiedWeight:
                 self.sparsify(table.name, table.weight)
         # Otherwise `gradquorum run` may switch a table back to dense gradients, for example during evaluation.
         reducer.pin_tables()
-        ledger.expect_exchanges(ddp.process_group.size())
 
     def _decline(self, tables: Sequence[Table], reason: str) -> None:
         """Leave the tables to plain DDP, and record why. Raise if a keyed table is being trained."""
@@ -128,6 +129,10 @@ class Wrapping(NamedTuple):
 
 def _has_gloo(group: dist.ProcessGroup) -> bool:
     return "cpu:gloo" in _compat.backends_of(group)
+
+
+def _skips_unused_buckets(ddp: parallel.DistributedDataParallel) -> bool:
+    return bool(ddp.find_unused_parameters and getattr(ddp, "skip_all_reduce_unused_params", False))
 
 
 def _group_of(arguments: Mapping[str, Any]) -> dist.ProcessGroup | None:
@@ -144,6 +149,9 @@ def _why_impossible(ddp: parallel.DistributedDataParallel, tables: Sequence[Tabl
         return "static_graph is set"
     if option := _compat.unusual_ddp_option(ddp):
         return f"{option} is set"
+    # Which parameters are skipped depends on the buckets, and those depend on the tables' sizes.
+    if _skips_unused_buckets(ddp) and not any(table.needs_exchange for table in tables):
+        return "skip_all_reduce_unused_params is set"
     if not _has_gloo(ddp.process_group):
         return "the backend for the CPU is not Gloo"
     if tables and not passes_check():

@@ -86,6 +86,10 @@ class RowGradient(Tensor):
     def rows(self, rows: Tensor) -> None:
         self.content.rows = rows
 
+    def take_over(self, other: RowGradient) -> None:
+        """Give this gradient and its aliases the values of `other`, without a copy."""
+        vars(self.content).update(vars(other.content))
+
     def _ignores_other_rows(self, operator: Any, others: list[Any], kwargs: dict[str, Any]) -> bool:
         """Return whether running an operation on only the stored rows gives the correct result."""
         return True

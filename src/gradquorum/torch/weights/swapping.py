@@ -16,6 +16,7 @@ from torch.autograd.graph import get_gradient_edge
 
 from gradquorum.core.system.signals import HeldSignals
 from gradquorum.torch import _compat
+from gradquorum.torch.weights.node_hooks import renew_node_hooks
 
 Gradients = tuple[Tensor | None, ...]
 
@@ -83,6 +84,7 @@ def become(tensor: Tensor, content: Tensor, grad: Tensor | None) -> bool:
         _compat.swap_contents(tensor, content)
         content.grad = None
         _compat.renew_gradient_hooks(tensor)
+        renew_node_hooks(tensor)
         if content.requires_grad and _compat.num_holders(content) > 1:
             _forward_gradients(content, tensor)
     return True

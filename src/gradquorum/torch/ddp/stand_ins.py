@@ -1,0 +1,123 @@
+"""Represents the tables in DDP's reducer, so that the reducer alone decides when gradients are averaged.
+
+The reducer has a one-element stand-in at each table's index, and is told of the stand-in whatever it would have seen of
+the table. So it starts, finishes and raises as under plain DDP.
+"""
+
+from __future__ import annotations
+
+import functools
+import weakref
+from collections.abc import Callable, Sequence
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+from gradquorum.torch import _compat
+from gradquorum.torch.ddp.tables import Table
+from gradquorum.torch.weights.node_hooks import NodeHooks
+
+
+class StandIns:
+    """Gives a wrapper a new reducer, with stand-ins for the tables.
+
+    Args:
+        ddp: the wrapper.
+        reduced: the parameters of plain DDP's reducer.
+        tables: the tables among them.
+        on_reduced: a bound method, which is called at the end of each backward pass in which the reducer finishes. So
+            its collectives follow the reducer's on every rank. Its object is referenced weakly.
+    """
+
+    def __init__(
+        self,
+        ddp: DistributedDataParallel,
+        reduced: Sequence[_compat.Reduced],
+        tables: Sequence[Table],
+        on_reduced: Callable[[], None],
+    ) -> None:
+        parameters = [one.parameter for one in reduced]
+        indices = {id(parameter): index for index, parameter in enumerate(parameters)}
+        self._tables = {indices[id(table.weight)]: table for table in tables}
+        others = [one for index, one in enumerate(parameters) if index not in self._tables]
+        self._has_others = bool(others)
+        self._graphs: dict[int, Tensor] = {}
+        """For each table, an output whose graph leads to the stand-in."""
+        replaced = list(reduced)
+        for index in self._tables:
+            # With the dtype of another parameter, a stand-in shares its bucket, and costs no collective.
+            stand_in = nn.Parameter(torch.zeros(1, dtype=(others or parameters)[0].dtype, device="cpu"))
+            replaced[index] = _compat.Reduced(reduced[index].name, stand_in, False)
+            with torch.enable_grad():
+                self._graphs[index] = stand_in.sum()
+        _compat.rebuild_reducer(ddp, replaced)
+        self._reducer = ddp.reducer
+        self._finds_unused = ddp.find_unused_parameters
+        self._on_reduced = weakref.WeakMethod(on_reduced)
+        self.hooks = NodeHooks(parameters, self._note_gradient)
+        self.reset()
+
+    def reset(self) -> None:
+        """Stop expecting a backward pass."""
+        self._is_expecting = False
+        self._awaited: set[int] = set()
+        """The tables for which the reducer waits."""
+        self._has_reducer_started = False
+        self._running_passes: set[int] = set()
+        self.has_local_gradients = False
+        """Whether an expected backward pass has produced gradients that are not averaged yet."""
+
+    def prepare_for_backward(self, outputs: list[Tensor]) -> None:
+        """Make the reducer expect a backward pass from `outputs`."""
+        self.reset()
+        for table in self._tables.values():
+            self.hooks.renew(table.weight)  # It may have been converted, or swapped while it was frozen.
+        self._awaited = set(self._tables)
+        if self._finds_unused:
+            self._awaited = self.hooks.reachable(self._awaited, outputs)
+            outputs = [*outputs, *(self._graphs[index] for index in self._awaited)]
+        self._reducer.prepare_for_backward(outputs)
+        self._is_expecting = True
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _note_gradient(self, index: int) -> None:
+        table = self._tables.get(index)
+        if table is not None and table.weight.grad is not None:
+            table.is_used = True
+        if not self._is_expecting:
+            return
+        self.has_local_gradients = True
+        if table is None:
+            self._has_reducer_started = True  # The reducer has its own hook on this parameter.
+        else:
+            self._mark_ready(index)
+        # Reentrant checkpointing nests backward passes.
+        if (current := _compat.backward_id()) not in self._running_passes:
+            self._running_passes.add(current)
+            # The reducer finishes in a callback too. One that is queued by a callback runs after all others.
+            end_pass = functools.partial(self._end_pass, current)
+            _compat.after_backward(functools.partial(_compat.after_backward, end_pass))
+
+    def _mark_ready(self, index: int) -> None:
+        """Tell the reducer of a table's gradient, if it waits for one.
+
+        Plain DDP rejects a second or unexpected gradient, because it has already sent the first. We send later.
+        """
+        if not (self._awaited or self._has_others or self._has_reducer_started):
+            # The outputs led to no parameter, so nothing else would start the reducer.
+            self._awaited.add(index)
+            self._reducer.prepare_for_backward([self._graphs[index]])
+        if index in self._awaited:
+            self._awaited.remove(index)
+            self._has_reducer_started = True
+            _compat.mark_ready(self._reducer, index)
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _end_pass(self, ended: int) -> None:
+        self._running_passes.discard(ended)
+        if self._running_passes or not self._has_reducer_started or _compat.is_reducing(self._reducer):
+            return
+        self.reset()
+        if (on_reduced := self._on_reduced()) is not None:
+            on_reduced()
