@@ -84,8 +84,8 @@ class Patches(ExitStack):
     def intercept(self, function: ImportedFunction, around: Function) -> None:
         """Patch a function as `wrap` does, in every module that has already imported the function."""
         self.rebind(function)
+        self.callback(setattr, function, "around", function.around)
         function.around = around
-        self.callback(setattr, function, "around", None)
 
     def wrap_inside(self, decorated: Function, around: Function) -> bool:
         """Patch the function underneath the decorators of `decorated`. Return False if that is not possible.

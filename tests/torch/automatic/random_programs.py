@@ -14,11 +14,15 @@ from tests.torch.weights import pairs, programs
 
 def random_lines(seed):
     rng, run, seen = random.Random(seed), programs.Run(is_ours=False, seed=seed), []
+    if seed % 2:
+        run.best = run.model.state_dict()
     for _ in range(40):
         outputs = rng.choices([programs.LOOKUPS, programs.OTHER_OUTPUTS], [12, 1])[0]
         on_gradient = rng.choices([programs.QUICK_ON_GRADIENT, programs.OTHERS_ON_GRADIENT], [8, 1])[0]
         seen.append(run.step(rng.choice(outputs), rng.choice(on_gradient), rng.random() < 0.8))
         line = rng.choice(rng.choices([programs.QUICK, programs.OTHERS, ["kept", "kept.clear()"]], [2, 1, 1])[0])
+        if run.best and rng.random() < 0.2:
+            line = rng.choice(programs.ON_STATE_DICT)
         seen.append({line: programs.snapshot(run.evaluate(line))})
     return tree_map_only(np.ndarray, torch.from_numpy, seen), run.model.state_dict()
 

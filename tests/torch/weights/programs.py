@@ -241,6 +241,37 @@ kept.append(noise); noise.data = w; noise
 noise.data = state['exp_avg']; noise
 """.strip().split("\n")
 
+ON_STATE_DICT = """
+saved
+saved[ids], F.embedding(ids, saved), F.embedding_bag(ids[None], saved)
+F.embedding(ids, saved, max_norm=0.5)
+saved.tolist()
+np.array(saved)
+torch.tensor(saved)
+to_dlpack_and_back(saved)
+scripted(saved, ids)
+saved - w, saved.data_ptr() == w.data_ptr()
+[*map(ord, f"{saved}"[:99])]
+reloaded(run.best)
+copy.deepcopy(run.best), copy.copy(saved)
+torch.func.functional_call(model, run.best, ids)
+model.load_state_dict(run.best); None
+saved[ids] = noise[0]
+saved.mul_(0.9); None
+saved.lerp_(w.data, 0.5); None
+saved.numpy()[:20] = 0.25
+saved.data = noise
+saved.set_(noise); None
+saved.t_(); run.step(); run.step(); saved.t_()
+saved.requires_grad_(); run.step(); grad = torch.autograd.grad(saved[ids].sum(), saved); saved.detach_(), grad
+kept.append(saved[:60])
+kept.append(nn.Parameter(saved))
+kept.append(noise); noise.data = saved
+kept.append(run.best); run.best = model.state_dict()
+run.best = model.state_dict()
+""".strip().split("\n")
+"""Statements that use `run.best`, a kept `state_dict`. The table's tensor in it is `saved`."""
+
 
 class Tagged(torch.Tensor):
     """A third-party tensor subclass, like those that fastai uses for batches."""
@@ -283,6 +314,7 @@ class Run:
         self.model = nn.Sequential(nn.Embedding(ROWS, DIM), nn.LayerNorm(DIM)).double()
         self.optimizer = self.optim.AdamW(self.model.parameters(), lr=0.02, eps=1e-4)
         self.second = self.optim.Adam(self.sparsify(self.model)[0].parameters(), eps=1e-4)
+        self.best = {}
 
     def evaluate(self, line):
         """Run a line of statements, and return the value of the last one."""
@@ -293,6 +325,7 @@ class Run:
             "run": self,
             "table": self.model[0],
             "w": weight,
+            "saved": self.best.get("0.weight"),
             "g": weight.grad,
             "group": self.optimizer.param_groups[0],
             "state": self.optimizer.state.get(weight),
@@ -356,5 +389,5 @@ class Both:
 
     def finish(self):
         self.train()
-        self.do("kept")
+        self.do("kept, run.best")
         self.do("model.state_dict(), optimizer.state_dict()['state']")

@@ -38,6 +38,16 @@ def test_no_operation_sees_an_outdated_row(both, line):
     both.finish()
 
 
+@pytest.mark.parametrize("line", programs.ON_STATE_DICT)
+def test_kept_state_dict_shows_no_outdated_row(both, line):
+    programs.torch.compiler.reset()  # After a compilation, a kept `state_dict` prevents deferring.
+    both.do("run.best = model.state_dict()")
+    both.train()
+    assert both.is_deferring
+    both.do(line)
+    both.finish()
+
+
 def test_raising_beta1_close_to_one_matches_pytorch(both):
     """Random programs omit this case: it makes the weights so large that their losses would amplify rounding errors."""
     both.do('group["betas"] = (0.99999, 0.999)')
@@ -48,14 +58,19 @@ def test_raising_beta1_close_to_one_matches_pytorch(both):
 
 
 def test_random_programs_match_pytorch(repeats):
+    programs.torch.compiler.reset()
     waited = []
     for seed in range(repeats(400)):
         rng, both = random.Random(seed), programs.Both(seed)
+        if seed % 2:
+            both.do("run.best = model.state_dict()")
         for _ in range(40):
             outputs = rng.choices([programs.LOOKUPS, programs.OTHER_OUTPUTS], [12, 1])[0]
             on_gradient = rng.choices([programs.QUICK_ON_GRADIENT, programs.OTHERS_ON_GRADIENT], [8, 1])[0]
             both.step(rng.choice(outputs), rng.choice(on_gradient), rng.random() < 0.8)
             waited.append(both.is_deferring)
+            if seed % 2 and rng.random() < 0.15:
+                both.do(rng.choice(programs.ON_STATE_DICT))
             for _ in range(rng.randrange(3)):
                 both.do(
                     rng.choice(rng.choices([programs.QUICK, programs.OTHERS, ["kept", "kept.clear()"]], [2, 1, 1])[0])

@@ -20,6 +20,7 @@ from gradquorum.torch import _compat
 from gradquorum.torch.patches import SWAP_TENSORS, Function, Patches
 from gradquorum.torch.report import TableLog
 from gradquorum.torch.tensors import SUPPORTED_DTYPES
+from gradquorum.torch.weights.bypasses import patch_bypasses
 from gradquorum.torch.weights.gradients import TableGradient
 from gradquorum.torch.weights.self_check import passes_check
 from gradquorum.torch.weights.sparsified import (
@@ -29,6 +30,7 @@ from gradquorum.torch.weights.sparsified import (
     state_to_save,
     unpatch_if_unused,
 )
+from gradquorum.torch.weights.state_dicts import swap_untracked
 from gradquorum.torch.weights.swapping import is_accumulator_kept, run_with_predecessors
 from gradquorum.torch.weights.watched import Attributes
 
@@ -72,6 +74,8 @@ class AdoptedTables:
     def _make_release_patches(self) -> Patches:
         # Tell `gradquorum run` now that a table was sparsified, in case this process dies before its exit report.
         notes.add(notes.TAKEN_OVER)
+        if passes_check():
+            patch_bypasses()  # These patches wrap the compilers too. They are removed last, so they must come first.
         patches = Patches()
         patches.wrap(nn.Module, _compat.CONVERT_METHOD, self._convert)
         patches.intercept(SWAP_TENSORS, self._swap)
@@ -145,7 +149,7 @@ class AdoptedTables:
 
     def _swap(self, original: Function, /, *args: object, **kwargs: object) -> object:
         self._release_all()
-        return original(*args, **kwargs)
+        return swap_untracked(original, *args, **kwargs)
 
     def _convert(self, original: Function, module: nn.Module, /, *args: object, **kwargs: object) -> object:
         """Run a conversion such as `Module.to`, and release the tables that our kernels no longer support."""

@@ -33,6 +33,7 @@ from gradquorum.torch.automatic.closing import report_at_exit
 from gradquorum.torch.automatic.matrices import Matrices
 from gradquorum.torch.patches import SWAP_TENSORS, TO_DLPACK, Function, Patches
 from gradquorum.torch.report import ledger
+from gradquorum.torch.weights.state_dicts import save_and_track
 
 if TYPE_CHECKING:
     from gradquorum.torch.automatic.takeover import Takeover
@@ -72,6 +73,9 @@ class _Switch:
         # `to_dlpack` and `swap_tensors` need wrappers to handle sparsified tables. Install the wrappers now, before the
         # program stores references to the originals. Until a table is sparsified, the wrappers just call the originals.
         self._patches.rebind(TO_DLPACK, SWAP_TENSORS)
+        # A table is a plain parameter before its first step and after an evaluation, which is when programs save it.
+        if _compat.SAVE_METHOD in vars(torch.nn.Module):
+            self._patches.wrap(torch.nn.Module, _compat.SAVE_METHOD, functools.partial(save_and_track, LARGE))
         for kind in Adam, AdamW, Adagrad, SGD, SparseAdam:
             if not self._wrap_step(kind):
                 _logger.warning("torch.optim.%s is not sped up, because its step has been replaced", kind.__name__)
@@ -174,6 +178,7 @@ def enable(*, defer: bool = True, quiet: bool = False) -> AbstractContextManager
     In rare cases, a program behaves differently under `enable` or ``gradquorum run``:
 
     * While a table is being trained, its weight and its gradient are tensor subclasses, so `type(weight)` changes.
+      So does the type of its tensor in a `state_dict` that you keep during training.
     * `enable` patches `to_dlpack` in the globals of every module, which covers imports. If you stored that function
       elsewhere before calling `enable`, it can export out-of-date rows.
     * `torch.compile`, TorchScript or `disable` can raise while another thread uses a table. A second thread can also

@@ -12,6 +12,7 @@ from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.arguments import check_count
 from gradquorum.torch.modules import survey
 from gradquorum.torch.tensors import SUPPORTED_DTYPES
+from gradquorum.torch.weights.kept import unwatch_kept_tensors
 from gradquorum.torch.weights.self_check import passes_check
 from gradquorum.torch.weights.sparsified import SparsifiedWeight, make_plain, make_sparsified, watch_pytorchs_adam
 
@@ -50,7 +51,8 @@ def sparsify(model: M, *, defer: bool = True, min_numel: int | None = None) -> M
 
     Only float32 and float64 tables on the CPU with at least `min_numel` elements are sparsified. A table with another
     dtype or device is skipped with a log message at level INFO. A deep copy of the model is sparsified too. A pickle or
-    a `state_dict` contains plain tensors.
+    a new `state_dict` contains plain tensors. A `state_dict` that you keep follows the weights, as in PyTorch, and
+    updates stay sparse.
 
     Args:
         model: any module, or a single parameter that is a table. Call `sparsify` before wrapping the model in
@@ -136,6 +138,7 @@ def unsparsify(model: M) -> M:
                 "TorchScript or DistributedDataParallel holds it; delete that object, and call unsparsify again",
                 name,
             )
+    unwatch_kept_tensors()
     return model
 
 

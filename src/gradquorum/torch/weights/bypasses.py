@@ -16,10 +16,11 @@ from torch import Tensor
 from torch.nn import Parameter
 
 from gradquorum.torch import _compat
-from gradquorum.torch.patches import TO_DLPACK, Function, Patches
+from gradquorum.torch.patches import SWAP_TENSORS, TO_DLPACK, Function, Patches
 from gradquorum.torch.weights.base import replaced
 from gradquorum.torch.weights.deferred import use_all_tables
 from gradquorum.torch.weights.gradients import TableGradient
+from gradquorum.torch.weights.kept import unwatch_kept_tensors
 from gradquorum.torch.weights.watched import Watched
 
 _patches: Patches | None = None
@@ -37,7 +38,10 @@ def patch_bypasses() -> None:
     with Patches() as patches:
         for owner, name in _compat.exporters():
             patches.wrap(owner, name, _export)
+        for owner, name in _compat.compilers():
+            patches.precede(owner, name, unwatch_kept_tensors)
         patches.intercept(TO_DLPACK, _export)
+        patches.rebind(SWAP_TENSORS)  # See `swap_untracked`.
         patches.wrap(Parameter, "__new__", _make_parameter)
         patches.callback(_compat.watch_data_assignments(_before_assignment))
         _patches = patches.pop_all()

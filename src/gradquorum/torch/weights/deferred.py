@@ -10,6 +10,7 @@ or `prepare_full_access` before user code sees its values.
 
 from __future__ import annotations
 
+import sys
 import weakref
 from collections.abc import Sequence
 
@@ -206,6 +207,12 @@ def is_weight_of(table: AdamTable, tensor: Tensor) -> bool:
     """Return whether a tensor shares the memory of a table's weight, rather than that of a moment."""
     memory = memory_of(tensor)
     return (memory.data_ptr(), memory.shape) == (table.weight.ctypes.data, table.weight.shape)
+
+
+def flush_if_private(deferred: DeferredUpdates, _: object) -> None:
+    """Flush a table that no other process reads. This is a callback for weak references."""
+    if not sys.is_finalizing() and deferred.table is not None and deferred.is_private:
+        deferred.flush()
 
 
 def use_all_tables(what: str) -> None:

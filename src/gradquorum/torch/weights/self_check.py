@@ -95,5 +95,10 @@ def _assumptions() -> Iterator[tuple[str, bool]]:
         weight.deferred.full_access = None  # The subclass sets this when it intercepts a read of the whole table.
         read()
         yield f"a subclass intercepts {name}", weight.deferred.full_access is not None
+    kept = table.state_dict()["weight"]
+    num_unwatched = _compat.num_users(weight.memory())
+    weight.policy.kept.watch(weight)
+    num_added = _compat.num_users(weight.memory()) - num_unwatched
+    yield "watching a kept tensor adds one user to its storage", num_added == (type(kept) is not Tensor)
     make_plain(weight)
     yield "a parameter can become plain again", type(weight) is torch.nn.Parameter

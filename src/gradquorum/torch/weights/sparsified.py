@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import functools
 import logging
-import sys
 import weakref
 from collections.abc import Callable, Sequence
 from typing import Protocol, Self
@@ -31,8 +30,9 @@ from gradquorum.torch.report import FIRST_STEP, TableLog, ledger
 from gradquorum.torch.tensors import as_array
 from gradquorum.torch.weights.base import MemberWeight, memory_of
 from gradquorum.torch.weights.bypasses import patch_bypasses, unpatch_bypasses
-from gradquorum.torch.weights.deferred import DeferredUpdates
+from gradquorum.torch.weights.deferred import DeferredUpdates, flush_if_private
 from gradquorum.torch.weights.gradients import TableGradient, has_rows
+from gradquorum.torch.weights.kept import KeptTensors, unwatch_kept_tensors
 from gradquorum.torch.weights.lockstep import Deferral, Lockstep
 from gradquorum.torch.weights.swapping import become, is_held_by_pytorch
 from gradquorum.torch.weights.watched import Alias, Watched, own_attribute
@@ -45,7 +45,7 @@ _TOUCHES_MANY = "a step touches over a quarter of its rows, so there is no gain 
 _FOREIGN_MEMORY = "NumPy, a file or another process may share its memory\nTo copy it: weight.data = weight.clone()"
 _NOT_DEFERRED = "defer=False keeps all rows up to date"
 _ONE_RANK = "one of the ranks"
-_HELD = "something else holds its memory, such as a state_dict, a view, an array or an autograd graph"
+_HELD = "something else holds its memory, such as a detached tensor, a view, an array or an autograd graph"
 
 _logger = logging.getLogger("gradquorum")
 _in_use: weakref.WeakSet[DeferralPolicy] = weakref.WeakSet()
@@ -155,6 +155,7 @@ def make_plain(weight: SparsifiedWeight) -> bool:
 
 def unpatch_if_unused() -> None:
     """Remove the monkey patches that intercept reads of table memory, unless a table is still sparsified."""
+    unwatch_kept_tensors()
     if not _in_use:
         unpatch_bypasses()
 
@@ -178,6 +179,7 @@ class DeferralPolicy:
         release_if_idle: a callback that makes the table a plain parameter during an evaluation. Only `enable` sets it.
         pinned_by: the DDP reducers that exchange the table's rows. While any exists, `release_if_idle` is not called.
         sharing: the worker pool whose shared memory holds the table, or None. The pool may already be closed.
+        kept: the tensors from `state_dict`s that share the weight's memory, but do not prevent deferring.
     """
 
     def __init__(self) -> None:
@@ -186,6 +188,7 @@ class DeferralPolicy:
         self.release_if_idle: Callable[[SparsifiedWeight], None] | None = None
         self.pinned_by: weakref.WeakSet[object] = weakref.WeakSet()
         self.sharing: Sharing | None = None
+        self.kept = KeptTensors()
         self._moments: list[weakref.ref[Tensor]] = []
         """Weak references to the moments of the last update."""
         self._checked_address: int | None = None
@@ -273,7 +276,7 @@ class DeferralPolicy:
             return None
         earlier = self._moments
         # These callbacks flush when the optimizer drops its moments, which `deferred.table` would otherwise keep alive.
-        self._moments = [weakref.ref(state[name], functools.partial(_flush_if_private, deferred)) for name in MOMENTS]
+        self._moments = [weakref.ref(state[name], functools.partial(flush_if_private, deferred)) for name in MOMENTS]
         if not earlier:
             return None
         return FIRST_STEP if earlier[0]() is None else "several optimizers update it in turn"
@@ -381,13 +384,12 @@ def _touches_many(weight: Tensor, ids: NDArray[np.int64]) -> bool:
 
 
 def _is_held(weight: SparsifiedWeight) -> bool:
-    """Return whether anything other than the weight and its deferred updates shares the weight's memory."""
-    return _compat.num_users(weight) > 1 + (weight.deferred.table is not None)
-
-
-def _flush_if_private(deferred: DeferredUpdates, _: object) -> None:
-    if not sys.is_finalizing() and deferred.table is not None and deferred.is_private:
-        deferred.flush()
+    """Return whether anything unwatched shares the weight's memory. First watch the tensors of kept `state_dict`s."""
+    deferred, kept = weight.deferred, weight.policy.kept
+    with deferred.lock:
+        if deferred.table is None:
+            kept.watch(weight)
+        return _compat.num_users(weight) > 1 + (deferred.table is not None) + kept.num_users
 
 
 def why_dense(weight: SparsifiedWeight) -> str:

@@ -41,6 +41,7 @@ from gradquorum.torch.weights.base import (
 from gradquorum.torch.weights.deferred import DeferredUpdates, is_weight_of
 from gradquorum.torch.weights.reads import LOOKUP_COST, OPERATION_COST
 from gradquorum.torch.weights.row_lookups import LOOKUPS, written_ids
+from gradquorum.torch.weights.state_dicts import track
 
 _NEED_NO_FLUSH = NEED_NO_VALUES | {"stride", "storage_offset", "is_pinned", "is_neg", "is_conj", "new_empty_strided"}
 """The functions that use only a tensor's metadata."""
@@ -137,7 +138,7 @@ class Watched(Tensor):
             return torch.detach(self)
         caller = sys._getframe(1).f_code  # noqa: SLF001
         if caller is _compat.STATE_DICT_CODE:
-            return self.flushed_memory("state_dict")
+            return track(self.flushed_memory("state_dict"))
         return Tensor.detach(self)
 
     @classmethod
@@ -210,7 +211,7 @@ class Watched(Tensor):
 
 
 class Alias(Watched, metaclass=TransparentTensorMeta):
-    """A weight's ``.data``, or one of Adam's moments, while updates are deferred. It has no autograd history."""
+    """A weight's ``.data``, its tensor in a kept `state_dict`, or one of Adam's moments. It has no autograd history."""
 
     def __new__(cls, memory: Tensor, deferred: DeferredUpdates | None = None) -> Self:
         """Watch a plain tensor's memory."""

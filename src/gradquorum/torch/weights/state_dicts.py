@@ -1,0 +1,75 @@
+"""Tracks the tensors that `Module.state_dict` has returned for tables, so that `kept.py` can find them."""
+
+from __future__ import annotations
+
+import weakref
+
+import torch
+from torch import Tensor, nn
+
+from gradquorum.torch import _compat
+from gradquorum.torch.patches import SWAP_TENSORS, Function
+
+
+class Record:
+    """What we know of one tensor from a `state_dict`. The record is dropped when the tensor is freed.
+
+    Attributes:
+        reference: a weak reference to the tensor.
+        storage_id: the `id` of the storage that the tensor had at first.
+        predecessor: the C++ tensor that it had before it became an `Alias`, or None. An operator that another thread
+            started before the swap may still be reading that tensor, without owning a reference.
+        finalizer: a weak reference whose callback flushes the table when its weight is freed, or None.
+    """
+
+    def __init__(self, tensor: Tensor) -> None:
+        key, drop = id(tensor), _records.pop
+        self.reference = weakref.ref(tensor, lambda _: drop(key, None))
+        self.storage_id = id(tensor.untyped_storage())
+        self.predecessor: Tensor | None = None
+        self.finalizer: weakref.ref[object] | None = None
+
+
+_records: dict[int, Record] = {}
+"""Maps a tensor's `id` to its record."""
+
+
+def track(tensor: Tensor) -> Tensor:
+    """Record a tensor that is going into a `state_dict`, and return it."""
+    if type(tensor) is Tensor and tensor.is_cpu and tensor.layout is torch.strided and not _compat.is_transformed():
+        _records[id(tensor)] = Record(tensor)
+    return tensor
+
+
+def tracked(storage_id: int | None = None) -> list[tuple[Tensor, Record]]:
+    """Return the recorded tensors of one storage, or of all storages."""
+    found = []
+    for record in _records.copy().values():
+        if storage_id in (None, record.storage_id) and (tensor := record.reference()) is not None:
+            _compat.revive(tensor)
+            found.append((tensor, record))
+    return found
+
+
+def save_and_track(
+    min_size: int, original: Function, module: nn.Module, destination: dict[str, object], prefix: str, keep_vars: bool
+) -> None:
+    """Add a module's own entries to a `state_dict`, and track the matrices that `enable` may sparsify later."""
+    original(module, destination, prefix, keep_vars)
+    if torch.compiler.is_compiling():
+        return
+    for name, member in _compat.own_members(module):
+        if type(member) is nn.Parameter and member.is_cpu and member.ndim == 2 and member.numel() >= min_size:
+            entry = destination.get(prefix + name)
+            if type(entry) is Tensor:
+                track(entry)
+
+
+def swap_untracked(original: Function, /, *args: object, **kwargs: object) -> object:
+    """Call `swap_tensors`, which rejects a tensor that has a weak reference."""
+    for one in (*args, *kwargs.values()):
+        _records.pop(id(one), None)
+    return original(*args, **kwargs)
+
+
+SWAP_TENSORS.around = swap_untracked
