@@ -292,14 +292,6 @@ class Ledger:
         self.traffic.in_pass.clear()
         return ExchangeLog(num_ranks, any(one.requires_grad and not len(one) for one in weights_by_name.values()))
 
-    def expect_exchanges(self, num_ranks: int) -> None:
-        """Call `add_exchange` for a wrapper that keeps no log."""
-        self._log = self.add_exchange(num_ranks, {})
-
-    def count_exchange(self, num_ranks: int, sent_bytes: float, dense_bytes: float) -> None:
-        """Count an exchange of a wrapper that keeps no log."""
-        self._log.count(sent_bytes, dense_bytes)
-
     def open(self, name: str, shape: tuple[int, ...]) -> _Counts:
         """Return the counts for a new table."""
         if not self.counts:

@@ -18,7 +18,7 @@ from gradquorum.core.system.locks import new_rlock
 from gradquorum.launcher import notes
 from gradquorum.torch import _compat
 from gradquorum.torch.patches import SWAP_TENSORS, Function, Patches
-from gradquorum.torch.report import TableLog
+from gradquorum.torch.report import IS_HELD, TableLog
 from gradquorum.torch.tensors import SUPPORTED_DTYPES
 from gradquorum.torch.weights.bypasses import patch_bypasses
 from gradquorum.torch.weights.gradients import TableGradient
@@ -101,7 +101,7 @@ class AdoptedTables:
             return "this PyTorch fails our check\nRun: gradquorum doctor"
         make_sparsified(weight)
         if not isinstance(weight, SparsifiedWeight):
-            return "DistributedDataParallel, TorchScript, a profiler, a hook, a view or a kept graph holds it"
+            return IS_HELD
         weight.policy.log = log
         weight.policy.defers = self._defers
         weight.policy.release_if_idle = self._try_release

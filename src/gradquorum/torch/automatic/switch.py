@@ -128,7 +128,7 @@ class _Switch:
             takeover.prepare_tables(stepper, matrices)
 
     def _find_matrices(self, optimizer: Optimizer) -> Matrices | None:
-        ledger.has_stepped = True
+        ledger.note_step()
         if type(optimizer).__hash__ is None or "param_groups" not in vars(optimizer):
             return None
         matrices = self._matrices.get(optimizer) or self._matrices.setdefault(optimizer, Matrices())
