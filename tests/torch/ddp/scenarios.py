@@ -560,6 +560,24 @@ def communication_hook(run):
     return sum(sizes)
 
 
+def small_table(sparse, joins, run):
+    """Train one table at the size threshold: with few ids if it is sparse, and otherwise with most of its rows."""
+    model = nn.Sequential(nn.Embedding(ROWS, DIM, sparse=sparse), nn.Linear(DIM, 1)).double()
+    with mock.patch("gradquorum.torch.nn.sparsify.SMALL_TABLE", ROWS * DIM):
+        run.start(model, "SGD" if sparse else "Adam")
+        with run.ddp.join() if joins else contextlib.nullcontext():
+            run.train(
+                3 + run.rank * joins,
+                lambda: run.ddp(torch.randint(ROWS, (2 if sparse else ROWS // 2,))).sin().mean().backward(),
+                set_to_none=False,
+            )
+
+
+for name, sparse, joins in ("sparse", True, False), ("dense", False, False), ("joined", False, True):
+    function = functools.partial(small_table, sparse, joins)
+    scenario(function, name=f"small_{name}_table_is_left_to_ddp", reason="it is faster", ways=["enabled"])
+
+
 def skipped_buckets_and_join(run):
     run.start(find_unused_parameters=True, skip_all_reduce_unused_params=True)
     with run.ddp.join():

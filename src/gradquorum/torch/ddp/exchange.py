@@ -10,8 +10,8 @@ changes the rounding, and the ranks' tables must stay bitwise identical. So eith
 
 from __future__ import annotations
 
-import enum
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -22,6 +22,7 @@ from torch import Tensor
 from gradquorum.api.groups import AccumulatorGroup
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.values.gradients import SparseGradient
+from gradquorum.torch.ddp.costs import ID_BYTES, Count, needs_all_reduce, why_plain_ddp_is_faster
 from gradquorum.torch.ddp.tables import Layout, Rows, Table
 from gradquorum.torch.modules import sparse_spec
 from gradquorum.torch.report import ledger
@@ -32,20 +33,20 @@ from gradquorum.torch.weights.sparsified import SparsifiedWeight
 PROTOCOL = 2
 """The version of the messages, and of the rules that keep the ranks bitwise identical."""
 
-_ID_BYTES = 8
 _ALIGNMENT = 64
 """Each array in a message begins at a multiple of this."""
 
 Gradient = Rows | Tensor | None
 
 
-class _Count(enum.IntEnum):
-    """The special values that a header can have instead of a number of rows."""
+class _Headers(NamedTuple):
+    """What the ranks have announced. The counts and the deferral states are `[ranks, tables]`."""
 
-    NO_GRADIENT = -1
-    DENSE = -2
-    JOINED = -3
-    """The rank has run out of inputs, inside DDP's `join` context."""
+    counts: NDArray[np.int64]
+    deferrals: NDArray[np.int64]
+    is_active: NDArray[np.bool_]
+    """For each rank, whether it still has inputs."""
+    may_fall_back: bool
 
 
 class Exchange:
@@ -63,12 +64,16 @@ class Exchange:
         exiting, which aborts the process.
         """
 
-    def average(self, group: dist.ProcessGroup, *, include_joined: bool) -> None:
+    def average(self, group: dist.ProcessGroup, *, include_joined: bool, may_fall_back: bool) -> str | None:
         """Replace each table's `.grad` by the mean over the ranks, unless it is None or unused on every rank.
 
         Args:
             group: the process group.
             include_joined: whether the divisor includes the ranks that have run out of inputs.
+            may_fall_back: whether this rank could leave the tables to plain DDP from now on.
+
+        Returns:
+            Why all ranks should do that, or None.
 
         Raises:
             InvalidArgumentError: this rank's gradient or another rank's message is invalid.
@@ -76,11 +81,14 @@ class Exchange:
         gradients = [table.local_gradient() for table in self._tables]
         header = []
         for table, gradient in zip(self._tables, gradients, strict=True):
-            header.append((_count(gradient), _deferral(table), table.is_used))
+            header.append((_count(gradient), _deferral(table), table.is_used, may_fall_back))
             table.is_used = False
-        counts, deferrals, is_active = self._gather_headers(group, header)
+        counts, deferrals, is_active, may_fall_back = self._gather_headers(group, header)
         is_counted = is_active | include_joined
         messages, means = self._communicate(group, counts, gradients, int(is_counted.sum()))
+        reason = why_plain_ddp_is_faster(self._tables, counts.T.tolist()) if may_fall_back else None
+        if reason is None:
+            self._count_bytes(group.size(), messages[group.rank()], [one for one in self._tables if one.name in means])
         means |= self._mean_of_rows([message for message, counted in zip(messages, is_counted, strict=True) if counted])
         for table, states in zip(self._tables, deferrals[is_active].T.tolist(), strict=True):
             mean = means.get(table.name)
@@ -90,31 +98,29 @@ class Exchange:
                 mean = Rows(grad.ids, grad.rows)
             if type(weight := table.weight) is SparsifiedWeight:
                 weight.policy.follow_ranks(weight, states, mean.ids if isinstance(mean, Rows) else None)
+        return reason
 
     def shadow(self, group: dist.ProcessGroup) -> None:
         """Run the same collectives as `average`, without gradients. A rank that has run out of inputs calls this."""
-        counts, _, _ = self._gather_headers(group, [(_Count.JOINED, Deferral.IMPOSSIBLE, False)] * len(self._tables))
-        self._communicate(group, counts, [None] * len(self._tables), 1)
+        headers = self._gather_headers(group, [(Count.JOINED, Deferral.IMPOSSIBLE, False, False)] * len(self._tables))
+        self._communicate(group, headers.counts, [None] * len(self._tables), 1)
 
-    def _gather_headers(
-        self, group: dist.ProcessGroup, header: Sequence[tuple[int, int, bool]]
-    ) -> tuple[NDArray[np.int64], NDArray[np.int64], NDArray[np.bool_]]:
-        """Return the row counts and the deferral states, both `[ranks, tables]`, and which ranks have not joined."""
+    def _gather_headers(self, group: dist.ProcessGroup, header: Sequence[tuple[int, int, bool, bool]]) -> _Headers:
         mine = np.array([header] * group.size(), np.int64)
         headers = np.empty_like(mine)
         # Gloo's all-to-all takes one round, whereas its all-gather goes around a ring.
         self._works = [group.alltoall_base(torch.from_numpy(headers), torch.from_numpy(mine), [], [])]
         self._works[0].wait()
-        counts, deferrals, is_used = headers.transpose(2, 0, 1)
+        counts, deferrals, is_used, may_fall_back = headers.transpose(2, 0, 1)
         for table, column in zip(self._tables, counts.T.tolist(), strict=True):
             _check_counts(table, column)
-        is_active = counts[:, 0] != _Count.JOINED
+        is_active = counts[:, 0] != Count.JOINED
         if not is_used.all():
             is_unused = ~is_used.any(0)
             # A leftover gradient that is dense on one rank forces a full update there.
-            deferrals[is_unused & (counts == _Count.DENSE)] = Deferral.IMPOSSIBLE
-            counts[:, is_unused] = _Count.NO_GRADIENT
-        return counts, deferrals, is_active
+            deferrals[is_unused & (counts == Count.DENSE)] = Deferral.IMPOSSIBLE
+            counts[:, is_unused] = Count.NO_GRADIENT
+        return _Headers(counts, deferrals, is_active, bool(may_fall_back.all()))
 
     def _communicate(
         self, group: dist.ProcessGroup, counts: NDArray[np.int64], gradients: Sequence[Gradient], divisor: int
@@ -122,7 +128,7 @@ class Exchange:
         """Run the broadcasts and all-reduces. Return each rank's message, and the means of the all-reduced tables."""
         as_rows, as_dense = [], []
         for index, (table, column) in enumerate(zip(self._tables, counts.T.tolist(), strict=True)):
-            if _needs_all_reduce(table, column):
+            if needs_all_reduce(table, column):
                 as_dense.append(index)
             elif max(column) >= 0:
                 as_rows.append(index)
@@ -147,7 +153,6 @@ class Exchange:
             work.wait()
         for alias in aliases:  # `_works` still references these aliases, so empty them to let the memory be freed.
             alias.set_(torch.UntypedStorage(device="cpu"))
-        self._count_bytes(group.size(), own, [self._tables[index] for index in as_dense])
         return messages, means
 
     def _count_bytes(self, num_ranks: int, message: _Message, all_reduced: Sequence[Table]) -> None:
@@ -193,7 +198,7 @@ class _Message:
     def __init__(self, tables: Sequence[Table], counts: Sequence[int]) -> None:
         self.tables = tables
         sizes = [
-            count * size for table, count in zip(tables, counts, strict=True) for size in (_ID_BYTES, table.row_bytes)
+            count * size for table, count in zip(tables, counts, strict=True) for size in (ID_BYTES, table.row_bytes)
         ]
         starts = np.cumsum([0, *(size + -size % _ALIGNMENT for size in sizes)], dtype=np.int64).tolist()
         self.buffer = torch.empty(starts[-1], dtype=torch.uint8, device="cpu")
@@ -218,10 +223,10 @@ class _Message:
 
 
 def _count(gradient: Gradient) -> int:
-    """Return the header entry for a gradient: its number of rows, or a special `_Count`."""
+    """Return the header entry for a gradient: its number of rows, or a special `Count`."""
     if gradient is None:
-        return _Count.NO_GRADIENT
-    return len(gradient.ids) if isinstance(gradient, Rows) else _Count.DENSE
+        return Count.NO_GRADIENT
+    return len(gradient.ids) if isinstance(gradient, Rows) else Count.DENSE
 
 
 def _deferral(table: Table) -> Deferral:
@@ -233,21 +238,8 @@ def _deferral(table: Table) -> Deferral:
 def _check_counts(table: Table, counts: Sequence[int]) -> None:
     is_keyed = table.layout is Layout.KEYED
     for rank, count in enumerate(counts):
-        if count < min(_Count) or (count == _Count.DENSE if is_keyed else count > table.shape[0]):
+        if count < min(Count) or (count == Count.DENSE if is_keyed else count > table.shape[0]):
             raise InvalidArgumentError(
                 f"{table.name}: rank {rank} sent an invalid row count for this table, {count}; every rank must run the "
                 "same collectives in the same order"
             )
-
-
-def _needs_all_reduce(table: Table, counts: Sequence[int]) -> bool:
-    """Return True if the gradient is dense on some rank, or if an all-reduce is cheaper than sending rows."""
-    if _Count.DENSE in counts:
-        return True
-    # If the program expects a sparse `.grad`, it needs the touched ids, which an all-reduce would lose.
-    if table.layout is not Layout.DENSE:
-        return False
-    # Up to twice the table's size, rows are fewer bytes. But each rank holds all messages and their mean at once, and
-    # must merge them. Beyond the table's size, that takes more memory and time than DDP's gradient and bucket.
-    num_rows = sum(count for count in counts if count > 0)
-    return num_rows * (_ID_BYTES + table.row_bytes) > table.dense_bytes

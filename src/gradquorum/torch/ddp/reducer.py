@@ -20,7 +20,7 @@ from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
 from gradquorum.torch.ddp.exchange import Exchange
 from gradquorum.torch.ddp.stand_ins import StandIns
-from gradquorum.torch.ddp.tables import Table
+from gradquorum.torch.ddp.tables import Layout, Table
 from gradquorum.torch.report import ledger
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
@@ -32,14 +32,21 @@ class SparseReducer:
         ddp: a wrapper that has just been constructed.
         tables: the embedding tables for which all ranks have agreed to use the exchange.
         release: a callback that receives each table's weight when `fall_back_to_ddp` returns the tables to DDP.
+        is_optional: whether the program was written for plain DDP, so that we may fall back just to save time.
     """
 
     def __init__(
-        self, ddp: DistributedDataParallel, tables: Sequence[Table], release: Callable[[Tensor], None]
+        self,
+        ddp: DistributedDataParallel,
+        tables: Sequence[Table],
+        release: Callable[[Tensor], None],
+        *,
+        is_optional: bool,
     ) -> None:
         self._wrapper = weakref.ref(ddp)
         self._tables = tables
         self._release = release
+        self._is_optional = is_optional
         self._all_parameters = _compat.reduced_parameters(ddp)
         reduced = {id(one.parameter) for one in self._all_parameters}
         self._trained = [table for table in tables if id(table.weight) in reduced]
@@ -79,8 +86,27 @@ class SparseReducer:
                 table.require_gradient()
             elif ddp.gradient_as_bucket_view and table.weight.grad is not None:
                 table.is_used = True  # The gradient would be part of a bucket, and so be averaged in any case.
-        if self._exchange is not None:
-            self._exchange.average(ddp.process_group, include_joined=_compat.divides_by_initial_world_size(ddp))
+        if self._exchange is None:
+            return
+        # Only the first pass decides. A new reducer broadcasts its buckets in its second forward pass, and later in a
+        # run, that could be an evaluation on one rank.
+        may_fall_back, self._is_optional = self._is_optional and self._is_replaceable(), False
+        include_joined = _compat.divides_by_initial_world_size(ddp)
+        reason = self._exchange.average(ddp.process_group, include_joined=include_joined, may_fall_back=may_fall_back)
+        if reason is not None:
+            self.fall_back_to_ddp(reason)
+
+    def _is_replaceable(self) -> bool:
+        """Return whether the program would not notice if plain DDP's reducer took over now."""
+        ddp = self._ddp
+        for table in self._trained:
+            if type(table.weight) is SparsifiedWeight and not table.weight.policy.is_automatic:
+                return False
+            # Plain DDP raises if a rank has no sparse gradient.
+            if table.layout is Layout.SPARSE and (ddp.find_unused_parameters or _compat.uses_join(ddp)):
+                return False
+        # New buckets would replace the `.grad` tensors, and a new reducer cannot hook a frozen parameter.
+        return not ddp.gradient_as_bucket_view and all(one.parameter.requires_grad for one in self._all_parameters)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _rebuild_buckets(self) -> bool:

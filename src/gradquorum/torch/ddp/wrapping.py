@@ -112,7 +112,7 @@ class Wrapping(NamedTuple):
             broadcast_keyed(tables, ddp.process_group, 0)
         if _skips_unused_buckets(ddp):  # A keyed table prevents the fallback. Skipping nothing is always correct.
             ddp.skip_all_reduce_unused_params = False
-        reducer = SparseReducer(ddp, tables, self.release)
+        reducer = SparseReducer(ddp, tables, self.release, is_optional=not self.is_explicit)
         for table in tables:
             if table.layout is Layout.DENSE and type(table.weight) is not SparsifiedWeight:
                 self.sparsify(table.name, table.weight)
@@ -124,7 +124,7 @@ class Wrapping(NamedTuple):
         reject_keyed(tables, reason)
         ledger.why_no_exchange = reason
         if self.is_explicit:
-            _logger.warning("DistributedDataParallel sends whole tables, because %s", reason)
+            _logger.warning("DistributedDataParallel leaves the tables to PyTorch, because %s", reason)
 
 
 def _has_gloo(group: dist.ProcessGroup) -> bool:
