@@ -229,10 +229,10 @@ def test_training_does_not_break_a_deepcopy_in_another_thread(compare):
         has_begun, may_finish = threading.Event(), threading.Event()
 
         class PausingMemo(dict):
-            def setdefault(self, *item):  # PyTorch calls this before it copies a storage.
+            def __contains__(self, key):  # `Tensor.__deepcopy__` calls this after its first check of the class.
                 has_begun.set()
                 assert may_finish.wait(60)
-                return super().setdefault(*item)
+                return super().__contains__(key)
 
         kept = run.model.state_dict()
         with ThreadPoolExecutor(1) as thread:

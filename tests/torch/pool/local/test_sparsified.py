@@ -106,19 +106,23 @@ def test_updates_stay_deferred_around_a_pool_and_writes_by_workers_are_rejected(
 
 
 @pytest.mark.parametrize("then", ["nothing", "replaced", "shared"])
-def test_updates_are_deferred_again_after_a_state_dict_from_the_pool_is_freed(then):
+def test_updates_are_deferred_after_a_pool_whose_state_dict_is_kept(then):
     def train_both():
         train(PlainLoop(plain[0], 2), *plain)
         return train(PlainLoop(model, 2), model, optimizer)
 
+    torch.compiler.reset()  # After a compilation, a kept `state_dict` prevents deferring.
     (model, optimizer), plain = make(), make(False)
     train(PlainLoop(plain[0], 2), *plain)
     with gqt.WorkerPool(model, 0, batches_per_step=2) as pool:
         train(pool, model, optimizer)
         state = model.state_dict()
+    assert any(train_both())
+    torch.testing.assert_close(state, plain[0].state_dict())
+    view = state["0.weight"][1:]
     assert not any(train_both())
     torch.testing.assert_close(state, plain[0].state_dict())
-    del state
+    del state, view
     if then == "replaced":
         model[0].weight.data = model[0].weight.data.clone()
     elif then == "shared":
