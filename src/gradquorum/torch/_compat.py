@@ -378,6 +378,7 @@ DDP_NAMES = (
     "distributed.Reducer.prepare_for_backward",
     "distributed.Reducer._autograd_hook",
     "distributed.Reducer._check_reducer_finalized",
+    "distributed.Reducer._get_local_used_map",
     "distributed.Reducer._rebuild_buckets",
     "distributed.Reducer._push_all_rebuilt_params",
     "distributed.Reducer._remove_autograd_hooks",
@@ -426,6 +427,11 @@ def divides_by_initial_world_size(ddp: nn.Module) -> bool:
 def mark_ready(reducer: object, index: int) -> None:
     """Run the hook by which DDP's reducer learns that the running backward pass has reached a parameter."""
     _attribute("_autograd_hook", _DDP)(reducer)(index)
+
+
+def used_parameters(reducer: object) -> list[bool]:
+    """Return for each parameter whether `find_unused_parameters` found it in use on any rank, in the last reduction."""
+    return [bool(count) for count in _attribute("_get_local_used_map", _DDP)(reducer)().tolist()]
 
 
 def is_reducing(reducer: object) -> bool:

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from gradquorum.core.engine import engine_name, get_engine
 from gradquorum.core.engine.records import IdGroups
-from gradquorum.torch.tensors import SUPPORTED_DTYPES, as_sparse, not_compiled, take_saved
+from gradquorum.torch.tensors import SUPPORTED_DTYPES, as_sparse, for_numpy, not_compiled, take_saved
 
 
 class Bags(NamedTuple):
@@ -94,6 +94,7 @@ def coalesced(grad: Any) -> Any:
     is_supported = grad.is_cpu and grad.dtype in SUPPORTED_DTYPES and grad.ndim == 2 and grad.sparse_dim() == 1
     if grad.is_coalesced() or grad.requires_grad or not is_supported or engine_name != "native":
         return grad.coalesce()
+    grad = for_numpy(grad)
     ids, rows = np.ascontiguousarray(grad._indices().numpy()[0]), grad._values()
     if (ids[1:] > ids[:-1]).all():
         return as_sparse(ids, rows, grad.shape)

@@ -51,9 +51,19 @@ def as_sparse(
 ) -> torch.Tensor:
     """Wrap ids and rows as a sparse tensor, without a copy. With `is_coalesced`, ids must be ascending and unique."""
     indices = torch.from_numpy(ids[None])
+    if not len(ids):  # See `for_numpy`.
+        indices, rows = indices.clone(), rows.clone()
     return torch.sparse_coo_tensor(
         indices, rows, shape, device="cpu", is_coalesced=is_coalesced, check_invariants=False
     )
+
+
+def for_numpy(grad: torch.Tensor) -> torch.Tensor:
+    """Return a sparse gradient whose indices and values may be shared with NumPy.
+
+    Autograd accumulates into an empty sparse gradient by resizing it, and memory that NumPy shares cannot be resized.
+    """
+    return grad if grad._nnz() else grad.clone()
 
 
 def like_parameter(grad: torch.Tensor, parameter: torch.Tensor) -> torch.Tensor:

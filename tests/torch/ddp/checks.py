@@ -118,6 +118,9 @@ def tables_are_averaged_if_ddp_cannot_search_the_output(run):
     run.train(backward=lambda: run.ddp(run.ids()).loss.backward())
     states = gathered(run.model.state_dict())
     torch.testing.assert_close(states, [states[0]] * run.size, rtol=0, atol=0)
+    run.model.bag(run.ids()).sum().backward()
+    with pytest.raises(RuntimeError, match="was not averaged"):
+        run.backward()
 
 
 @check

@@ -66,11 +66,16 @@ def compare(scenario):
             assert any(table.num_quick_steps for table in report.tables), (way, report)
 
 
-def work(rank, num_ranks, pattern):
+def configure_process():
+    """Use one thread, silence warnings, and treat the tests' small tables as large ones."""
     torch.set_num_threads(1)
     warnings.simplefilter("ignore")
     logging.disable(logging.WARNING)
     switch.LARGE = sparsify.SMALL_TABLE = adam._SMALL = 256
+
+
+def work(rank, num_ranks, pattern):
+    configure_process()
     store = dist.FileStore("store", num_ranks)
     dist.init_process_group(
         "gloo", store=store, rank=rank, world_size=num_ranks, timeout=datetime.timedelta(seconds=60)

@@ -31,6 +31,7 @@ from gradquorum.torch.steps.adam import AdamStepper
 from gradquorum.torch.steps.arrays import is_supported
 from gradquorum.torch.steps.rows import AdagradStepper, SGDStepper, SparseAdamStepper
 from gradquorum.torch.steps.stepper import AbstractStepper, Group, with_groups
+from gradquorum.torch.tensors import for_numpy
 from gradquorum.torch.weights.gradients import has_rows
 from gradquorum.torch.weights.sparsified import SparsifiedWeight, why_dense
 
@@ -178,7 +179,7 @@ class Takeover:
             self._leave_to_pytorch(entry, "its dtype, its device or its layout needs PyTorch's own code")
             return False
         if grad is not None and grad.is_sparse and not isinstance(stepper, AdamStepper):
-            table.log.count_rows(weight.shape, grad._indices(), may_repeat=True)
+            table.log.count_rows(weight.shape, for_numpy(grad)._indices(), may_repeat=True)
             return True
         reason = _SMALL if is_small(weight) else table.why_paused or self._claims.why_not_sparsify(weight)
         reason = reason or self.adopted.adopt(weight, table.log)

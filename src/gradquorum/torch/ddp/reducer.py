@@ -81,10 +81,10 @@ class SparseReducer:
 
     def _average(self) -> None:
         ddp = self._ddp
+        for table in self._stand_ins.used_tables():
+            table.require_gradient()
         for table in self._trained:
-            if not ddp.find_unused_parameters:
-                table.require_gradient()
-            elif ddp.gradient_as_bucket_view and table.weight.grad is not None:
+            if ddp.gradient_as_bucket_view and table.weight.grad is not None:
                 table.is_used = True  # The gradient would be part of a bucket, and so be averaged in any case.
         if self._exchange is None:
             return
@@ -115,12 +115,11 @@ class SparseReducer:
             self.fall_back_to_ddp("torch.distributed.autograd does not store gradients in .grad")
             return False
         has_rebuilt = bool(self.__getattr__("_rebuild_buckets")())
-        if self._stand_ins.has_local_gradients:
-            raise RuntimeError(
-                "Expected to have finished reduction in the prior iteration before starting a new one, but the last "
-                "backward pass was not averaged over the ranks. It was interrupted, or it reached only tables that the "
-                "outputs of `forward` do not depend on. Compute the loss from those outputs"
-            )
+        self._stand_ins.prepare_for_forward()
+        if has_rebuilt and self._ddp.gradient_as_bucket_view:  # DDP has moved each dense gradient to a new bucket.
+            for table in self._trained:
+                if table.layout is Layout.DENSE and table.weight.grad is not None:
+                    table.weight.grad = table.weight.grad.clone()
         return has_rebuilt
 
     def _push_all_rebuilt_params(self) -> None:

@@ -42,12 +42,14 @@ class StandIns:
         self._tables = {indices[id(table.weight)]: table for table in tables}
         others = [one for index, one in enumerate(parameters) if index not in self._tables]
         self._has_others = bool(others)
+        self._stand_ins: dict[int, Tensor] = {}
         self._graphs: dict[int, Tensor] = {}
         """For each table, an output whose graph leads to the stand-in."""
         replaced = list(reduced)
         for index in self._tables:
             # With the dtype of another parameter, a stand-in shares its bucket, and costs no collective.
             stand_in = nn.Parameter(torch.zeros(1, dtype=(others or parameters)[0].dtype, device="cpu"))
+            self._stand_ins[index] = stand_in
             replaced[index] = _compat.Reduced(reduced[index].name, stand_in, False)
             with torch.enable_grad():
                 self._graphs[index] = stand_in.sum()
@@ -55,6 +57,8 @@ class StandIns:
         self._reducer = ddp.reducer
         self._finds_unused = ddp.find_unused_parameters
         self._on_reduced = weakref.WeakMethod(on_reduced)
+        self._is_blind = False
+        """Whether DDP found no tensor in the latest output, so that it cannot know which tables to wait for."""
         self.hooks = NodeHooks(parameters, self._note_gradient)
         self.reset()
 
@@ -65,8 +69,18 @@ class StandIns:
         """The tables for which the reducer waits."""
         self._has_reducer_started = False
         self._running_passes: set[int] = set()
-        self.has_local_gradients = False
+        self._has_local_gradients = False
         """Whether an expected backward pass has produced gradients that are not averaged yet."""
+
+    def prepare_for_forward(self) -> None:
+        """Raise if a backward pass should have been averaged, and was not."""
+        self._is_blind = False
+        if self._has_local_gradients:
+            raise RuntimeError(
+                "Expected to have finished reduction in the prior iteration before starting a new one, but the last "
+                "backward pass was not averaged over the ranks. It was interrupted, or it reached only tables that the "
+                "outputs of `forward` do not depend on. Return tensors, and compute the loss from them"
+            )
 
     def prepare_for_backward(self, outputs: list[Tensor]) -> None:
         """Make the reducer expect a backward pass from `outputs`."""
@@ -75,6 +89,7 @@ class StandIns:
             self.hooks.renew(table.weight)  # It may have been converted, or swapped while it was frozen.
         self._awaited = set(self._tables)
         if self._finds_unused:
+            self._is_blind = not outputs
             self._awaited = self.hooks.reachable(self._awaited, outputs)
             outputs = [*outputs, *(self._graphs[index] for index in self._awaited)]
         self._reducer.prepare_for_backward(outputs)
@@ -86,8 +101,11 @@ class StandIns:
         if table is not None and table.weight.grad is not None:
             table.is_used = True
         if not self._is_expecting:
+            self._has_local_gradients |= self._is_blind
+            if table is not None:
+                self._run_reducers_hook(index)  # The reducer records the parameters that `no_sync` passes use.
             return
-        self.has_local_gradients = True
+        self._has_local_gradients = True
         if table is None:
             self._has_reducer_started = True  # The reducer has its own hook on this parameter.
         else:
@@ -104,14 +122,28 @@ class StandIns:
 
         Plain DDP rejects a second or unexpected gradient, because it has already sent the first. We send later.
         """
-        if not (self._awaited or self._has_others or self._has_reducer_started):
-            # The outputs led to no parameter, so nothing else would start the reducer.
+        if not self._awaited and not self._has_reducer_started:
+            # The reducer might never start. Let it raise, unless the model has only tables, and we can do without it.
             self._awaited.add(index)
-            self._reducer.prepare_for_backward([self._graphs[index]])
+            if self._is_blind and not self._has_others:
+                self._reducer.prepare_for_backward([self._graphs[index]])
         if index in self._awaited:
             self._awaited.remove(index)
             self._has_reducer_started = True
-            _compat.mark_ready(self._reducer, index)
+            self._run_reducers_hook(index)
+
+    def _run_reducers_hook(self, index: int) -> None:
+        if self._finds_unused:  # The hook counts a parameter as used if it has a gradient.
+            stand_in = self._stand_ins[index]
+            stand_in.grad = torch.zeros_like(stand_in) if self._tables[index].is_used else None
+        _compat.mark_ready(self._reducer, index)
+
+    def used_tables(self) -> list[Table]:
+        """Return the tables whose stand-ins the reducer has just averaged."""
+        if not self._finds_unused:
+            return list(self._tables.values())
+        is_used = _compat.used_parameters(self._reducer)
+        return [table for index, table in self._tables.items() if is_used[index]]
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _end_pass(self, ended: int) -> None:

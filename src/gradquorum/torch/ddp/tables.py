@@ -15,7 +15,7 @@ from gradquorum.torch import _compat
 from gradquorum.torch.bags import coalesced
 from gradquorum.torch.modules import Usage, survey
 from gradquorum.torch.nn.sparsify import is_small
-from gradquorum.torch.tensors import SUPPORTED_DTYPES, as_sparse, gradient_dtype
+from gradquorum.torch.tensors import SUPPORTED_DTYPES, as_sparse, for_numpy, gradient_dtype
 from gradquorum.torch.weights.gradients import KeyedGradient, RowGradient, TableGradient, has_rows
 from gradquorum.torch.weights.keyed import KeyedWeight
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
@@ -64,7 +64,7 @@ class Table:
         return description
 
     def require_gradient(self) -> None:
-        """Count the table as used, as DDP does without `find_unused_parameters`. A missing dense gradient is zero."""
+        """Count the table as used. As in DDP, a missing dense gradient is then zero."""
         self.is_used = True
         if self.weight.grad is None and self.layout is Layout.DENSE:
             self.assign(Rows(np.empty(0, np.int64), torch.empty(0, self.shape[1], dtype=self.dtype, device="cpu")))
@@ -88,7 +88,7 @@ class Table:
         if type(grad) is TableGradient:
             return grad.dense()
         if grad.is_sparse and grad.sparse_dim() == 1:
-            return self._checked_rows(grad.detach())
+            return self._checked_rows(for_numpy(grad.detach()))
         return grad.detach().to_dense().contiguous()
 
     def _checked_rows(self, grad: Tensor) -> Rows:

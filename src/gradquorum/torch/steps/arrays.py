@@ -21,7 +21,7 @@ from gradquorum.core.engine.row_updates import RowUpdate
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.tables.keyed import KeyedTable
 from gradquorum.torch.bags import merged
-from gradquorum.torch.tensors import DTYPES, SUPPORTED_DTYPES, as_array
+from gradquorum.torch.tensors import DTYPES, SUPPORTED_DTYPES, as_array, for_numpy
 from gradquorum.torch.weights.gradients import KeyedGradient, TableGradient, has_rows
 from gradquorum.torch.weights.keyed import USE_OUR_CHECKPOINTS, KeyedWeight
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
@@ -83,6 +83,7 @@ def gradient_of(
         return grad.ids, as_matrix(-grad.rows if negate else grad.rows.contiguous())
     ids = None
     if grad.is_sparse:
+        grad = for_numpy(grad)
         ids = np.ascontiguousarray(grad._indices().numpy()[0])
         if len(ids) and not 0 <= ids.min() <= ids.max() < len(grad):
             raise InvalidArgumentError(

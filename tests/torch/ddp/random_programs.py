@@ -1,0 +1,347 @@
+"""Seeded random DDP programs. `draw_program` turns a seed into plain data, and `train` runs that on one rank."""
+
+import contextlib
+import dataclasses
+import random
+
+import torch
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+
+ROWS, DIM = 400, 4
+LAYERS = {
+    "table": lambda: nn.Embedding(ROWS, DIM),
+    "padded_table": lambda: nn.Embedding(ROWS, DIM, padding_idx=0),
+    "bag": lambda: nn.EmbeddingBag(ROWS, DIM),
+    "sparse_table": lambda: nn.Embedding(ROWS, DIM, sparse=True),
+    "sparse_bag": lambda: nn.EmbeddingBag(ROWS, DIM, sparse=True),
+    "head": lambda: nn.Linear(DIM, DIM),
+    "other_head": lambda: nn.Linear(DIM, DIM, bias=False),
+}
+DENSE_TABLES = ["table", "padded_table", "bag"]
+SPARSE_TABLES = ["sparse_table", "sparse_bag"]
+HEADS = ["head", "other_head"]
+
+
+@dataclasses.dataclass
+class Batch:
+    """What one rank computes in a micro-batch.
+
+    Attributes:
+        losses: for each loss, the layers that it applies, in order.
+        checkpointed: a layer that runs under reentrant checkpointing.
+        blocked: a layer whose output goes through a `Function` that returns None as the gradient.
+        penalized: a table that the last loss also uses outside `forward`.
+    """
+
+    seed: int
+    losses: list[list[str]]
+    touches_most_rows: bool = False
+    checkpointed: str | None = None
+    blocked: str | None = None
+    penalized: str | None = None
+
+
+@dataclasses.dataclass
+class MicroBatch:
+    """A forward pass with a batch for each rank, and its backward passes.
+
+    Attributes:
+        context: "sync", "no_sync" or "no_grad".
+        backward: a pass for the "sum" of the losses, for the sum "twice", for "each" loss, for the "first", or "none".
+    """
+
+    context: str
+    backward: str
+    batches: list[Batch]
+
+
+@dataclasses.dataclass
+class Step:
+    """The micro-batches of one optimizer step.
+
+    Attributes:
+        zero_grad: "to_none", "in_place" or "never".
+        clamps: whether the step clamps the `.grad` tensors, which the program keeps until it sets them to None.
+    """
+
+    zero_grad: str
+    clamps: bool
+    micro_batches: list[MicroBatch]
+
+
+@dataclasses.dataclass
+class Program:
+    """A model and its training loop.
+
+    Attributes:
+        output: how `forward` returns the losses: summed in a "tensor", in a "tuple" or in a "dataclass".
+        options: the arguments of DDP.
+        join: the arguments of DDP's `join`, or None if the program does not call it.
+        num_steps: how many of the steps each rank runs.
+    """
+
+    layers: list[str]
+    dtype: torch.dtype
+    optimizer: str
+    output: str
+    options: dict
+    join: dict | None
+    num_steps: list[int]
+    steps: list[Step]
+
+    @property
+    def num_ranks(self):
+        return len(self.num_steps)
+
+    def with_unaveraged_passes(self):
+        """Return the micro-batches with a second backward pass that plain DDP does not wait for."""
+        kinds = {"twice"}
+        if self.options["find_unused_parameters"] and self.output == "tuple":
+            kinds.add("each")  # DDP joins the tuple's graphs, so the first pass reaches all parameters.
+        return [one for step in self.steps for one in step.micro_batches if one.backward in kinds]
+
+    def __str__(self):
+        lines = [f"{name}: {value}" for name, value in vars(self).items() if name != "steps"]
+        for index, step in enumerate(self.steps):
+            lines.append(f"step {index}: zero_grad={step.zero_grad}, clamps={step.clamps}")
+            for micro_batch in step.micro_batches:
+                lines.append(f"  {micro_batch.context}, backward={micro_batch.backward}")
+                for rank, batch in enumerate(micro_batch.batches):
+                    if index < self.num_steps[rank]:
+                        fields = ", ".join(f"{name}={value}" for name, value in vars(batch).items() if value)
+                        lines.append(f"    rank {rank}: {fields}")
+        return "\n".join(lines)
+
+
+def draw_program(seed):
+    return Author(seed).program()
+
+
+class Author:
+    """Draws one program. Most authors follow the rules of plain DDP, but a careless one sometimes breaks them."""
+
+    def __init__(self, seed):
+        self.random = random.Random(seed)
+        self.num_ranks = self.pick({2: 2, 3: 1})
+        self.is_careless = self.chance(0.2)
+        self.finds_unused = self.chance(0.6)
+        self.skips_unused = self.finds_unused and self.chance(0.2)
+        self.joins = self.chance(0.3)
+        self.zero_grad = self.pick({"to_none": 3, "in_place": 3, "never": 1})
+        self.clamps = self.chance(0.35)
+        tables = DENSE_TABLES
+        if not self.joins and self.chance(0.4):  # A joined rank cannot match a sparse all-reduce.
+            tables = DENSE_TABLES + SPARSE_TABLES
+        self.layers = self.random.sample(tables, self.random.randint(1, 3)) + HEADS[: self.random.randint(0, 2)]
+        self.random.shuffle(self.layers)
+        self.usual_layers = self.layers
+        if self.may(self.finds_unused) and self.chance(0.5):
+            self.usual_layers = self.some_layers()
+
+    def chance(self, probability):
+        return self.random.random() < probability
+
+    def pick(self, weights):
+        return self.random.choices(list(weights), list(weights.values()))[0]
+
+    def maybe_one_of(self, names):
+        return self.random.choice(names) if names and self.chance(0.15) else None
+
+    def may(self, is_allowed):
+        return is_allowed or (self.is_careless and self.chance(0.2))
+
+    def some_layers(self):
+        """Draw at least one layer. Plain DDP needs a gradient for each table with `sparse=True`."""
+        unused = [name for name in self.layers if self.may(name not in SPARSE_TABLES) and self.chance(0.4)]
+        return [name for name in self.layers if name not in unused] or [self.random.choice(self.layers)]
+
+    def program(self):
+        options = {"find_unused_parameters": self.finds_unused, "gradient_as_bucket_view": self.chance(0.35)}
+        if self.skips_unused:
+            options["skip_all_reduce_unused_params"] = True
+        if not (self.skips_unused and self.joins) and self.chance(0.4):  # A joined rank skips no bucket.
+            options["bucket_cap_mb"] = self.random.choice([1e-5, 1e-4, 1e-2])
+        join = None
+        num_steps = [self.random.randint(3, 6)] * self.num_ranks
+        if self.joins:
+            join = {"divide_by_initial_world_size": self.chance(0.5)}
+            num_steps[1:] = [self.random.randint(0, 6) for _ in num_steps[1:]]
+            self.random.shuffle(num_steps)
+            if self.finds_unused:  # Plain DDP's results vary from run to run if a rank then joins without any step.
+                num_steps = [max(count, 1) for count in num_steps]
+        return Program(
+            layers=self.layers,
+            dtype=self.random.choice([torch.float32, torch.float64]),
+            optimizer=self.random.choice(["SGD", "Adam"]),
+            output=self.random.choice(["tensor", "tuple", "dataclass"]),
+            options=options,
+            join=join,
+            num_steps=num_steps,
+            steps=[self.step() for _ in range(max(num_steps))],
+        )
+
+    def step(self):
+        contexts = [self.pick({"no_sync": 2, "sync": 1}) for _ in range(self.pick({0: 3, 1: 2, 2: 1}))]
+        backwards = {"sum": 20, "each": 8, "twice": 1, "first": 2 * self.is_careless}
+        micro_batches = [self.micro_batch(context, self.pick(backwards)) for context in [*contexts, "sync"]]
+        if self.chance(0.25):
+            # A joined rank expects a backward pass after each forward pass outside `no_sync`.
+            context = "no_sync" if self.joins else self.random.choice(["sync", "no_sync", "no_grad"])
+            micro_batches.insert(self.random.randint(0, len(micro_batches)), self.micro_batch(context, "none"))
+        zero_grad = self.zero_grad
+        if self.chance(0.2):
+            zero_grad = self.random.choice(["to_none", "in_place", "never"])
+        return Step(zero_grad, self.clamps, micro_batches)
+
+    def micro_batch(self, context, backward):
+        share_of_large = self.pick({0: 8, 0.5: 1, 1: 1})
+        batches = [self.batch(context, self.chance(share_of_large)) for _ in range(self.num_ranks)]
+        return MicroBatch(context, backward, batches)
+
+    def batch(self, context, touches_most_rows):
+        layers = list(self.usual_layers)
+        # With `skip_all_reduce_unused_params`, the results are undefined unless the unused layers are always the same.
+        if not self.skips_unused and self.may(self.finds_unused or context != "sync") and self.chance(0.6):
+            layers = self.some_layers()
+        self.random.shuffle(layers)
+        cut = self.random.randint(1, len(layers))
+        losses = [part for part in (layers[:cut], layers[cut:]) if part]
+        batch = Batch(self.random.randrange(1, 10_000), losses, touches_most_rows)
+        # The search for unused parameters cannot see into a checkpoint.
+        if not self.skips_unused and self.may(not self.finds_unused):
+            batch.checkpointed = self.maybe_one_of(layers)
+        if self.may(not self.finds_unused):
+            batch.blocked = self.maybe_one_of([name for name in layers if self.may(name not in SPARSE_TABLES)])
+        # A parameter may become ready only once.
+        safe = [name for name in losses[-1] if name != batch.checkpointed]
+        tables = [name for name in self.layers if name not in HEADS]
+        batch.penalized = self.maybe_one_of([name for name in tables if self.may(name in safe)])
+        return batch
+
+
+@dataclasses.dataclass
+class Output:
+    losses: list[torch.Tensor]
+
+
+class BlockGradient(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, tensor):
+        return tensor.clone()
+
+    @staticmethod
+    def backward(ctx, gradient):
+        return None
+
+
+class Model(nn.Module):
+    def __init__(self, program):
+        super().__init__()
+        self.layers = nn.ModuleDict({name: LAYERS[name]() for name in program.layers})
+        self.output = program.output
+        self.dtype = program.dtype
+        self.to(program.dtype)
+
+    def forward(self, batch):
+        losses = [self.loss(names, batch) for names in batch.losses]
+        if self.output == "tensor":
+            return sum(losses)
+        return tuple(losses) if self.output == "tuple" else Output(losses)
+
+    def loss(self, names, batch):
+        ids = draw_ids(batch)
+        # A reentrant checkpoint needs an input that requires a gradient.
+        hidden = torch.ones(len(ids), DIM, dtype=self.dtype, requires_grad=batch.checkpointed in names)
+        for name in names:
+            if name == batch.checkpointed:
+                hidden = checkpoint(self.add_layer, name, hidden, ids, batch, use_reentrant=True)
+            else:
+                hidden = self.add_layer(name, hidden, ids, batch)
+        return hidden.sin().sum(1).mean()
+
+    def add_layer(self, name, hidden, ids, batch):
+        result = self.layers[name](hidden if name in HEADS else ids)
+        if name == batch.blocked:
+            result = BlockGradient.apply(result)
+        return hidden + result.view(len(ids), -1, DIM).mean(1)
+
+    def penalty(self, batch):
+        """Return a loss term for a whole table, or for some of its rows."""
+        table = self.layers[batch.penalized]
+        if batch.seed % 2 and not table.sparse:
+            return table.weight.square().mean()
+        return table(draw_ids(batch) // 2).square().mean()
+
+
+def draw_ids(batch):
+    generator = torch.Generator().manual_seed(batch.seed)
+    if batch.touches_most_rows:
+        return torch.randint(ROWS, (ROWS, 2), generator=generator)
+    return torch.randint(20, (3, 2), generator=generator) * (ROWS // 20)  # Few distinct ids make batches overlap.
+
+
+def train(program, run):
+    """Run a program with the DDP class and the optimizers of a `Rank`. Return the weights as arrays."""
+    model = Model(program)
+    ddp = run.kind(model, **program.options)
+    optimizers = make_optimizers(program, model, run.optim)
+    kept = {}
+    with contextlib.nullcontext() if program.join is None else ddp.join(**program.join):
+        for step in program.steps[: program.num_steps[run.rank]]:
+            if step.zero_grad != "never":
+                for optimizer in optimizers:
+                    optimizer.zero_grad(set_to_none=step.zero_grad == "to_none")
+            if step.zero_grad == "to_none":
+                kept.clear()
+            for micro_batch in step.micro_batches:
+                run_micro_batch(ddp, micro_batch, micro_batch.batches[run.rank])
+            if step.clamps:
+                keep_and_clamp_gradients(model, kept)
+            for optimizer in optimizers:
+                optimizer.step()
+    ddp(Batch(0, [program.layers]))  # DDP reports an unfinished reduction only in the next forward pass.
+    return {name: weight.numpy().copy() for name, weight in model.state_dict().items()}
+
+
+def make_optimizers(program, model, optim):
+    """Tables with `sparse=True` always get SGD. Adam's large `eps` keeps it from amplifying rounding errors."""
+    for_adam, for_sgd = [], []
+    for name, layer in model.layers.items():
+        if program.optimizer == "Adam" and name not in SPARSE_TABLES:
+            for_adam += layer.parameters()
+        else:
+            for_sgd += layer.parameters()
+    optimizers = []
+    if for_adam:
+        optimizers.append(optim.Adam(for_adam, lr=0.02, eps=0.01))
+    if for_sgd:
+        optimizers.append(optim.SGD(for_sgd, lr=0.02))
+    return optimizers
+
+
+def run_micro_batch(ddp, micro_batch, batch):
+    contexts = {"sync": contextlib.nullcontext, "no_sync": ddp.no_sync, "no_grad": torch.no_grad}
+    with contexts[micro_batch.context]():
+        losses = losses_of(ddp(batch))
+        if batch.penalized:
+            losses[-1] = losses[-1] + ddp.module.penalty(batch)
+        total = sum(losses)
+        passes = {"sum": [total], "twice": [total, total], "each": losses, "first": losses[:1], "none": []}
+        roots = passes[micro_batch.backward]
+        for root in roots:
+            root.backward(retain_graph=len(roots) > 1)
+
+
+def losses_of(output):
+    if isinstance(output, Output):
+        return list(output.losses)
+    return list(output) if isinstance(output, tuple) else [output]
+
+
+def keep_and_clamp_gradients(model, kept):
+    for name, parameter in model.named_parameters():
+        if name not in kept and parameter.grad is not None and not parameter.grad.is_sparse:
+            kept[name] = parameter.grad
+    for gradient in kept.values():
+        gradient.clamp_(-0.03, 0.03)

@@ -1,0 +1,26 @@
+"""Where plain DDP finishes a random program, we give its weights. Where it raises, we raise or the ranks agree."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+compare_random = pytest.importorskip("tests.torch.ddp.compare_random")
+
+pytestmark = [pytest.mark.slow, pytest.mark.linux, pytest.mark.timeout(900)]
+
+SOAK_SEEDS = [pytest.param(range(first, first + 50), marks=pytest.mark.soak) for first in range(0, 500, 50)]
+
+
+@pytest.mark.parametrize("seeds", [range(30), *SOAK_SEEDS], ids=str)
+def test_random_programs_behave_as_under_plain_ddp(seeds):
+    command = [sys.executable, "-m", compare_random.__name__, *map(str, seeds)]
+    done = subprocess.run(command, cwd=Path(__file__).parents[3], capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+    totals = json.loads(done.stdout)
+    assert totals["plain finished"] >= 0.7 * len(seeds), totals
+    for way in compare_random.WAYS:
+        assert totals[f"{way} exchanged"] >= 0.8 * totals["plain finished"], totals
+        assert totals[f"{way} sent rows"] >= 0.5 * totals["plain finished"], totals
