@@ -424,6 +424,14 @@ def divides_by_initial_world_size(ddp: nn.Module) -> bool:
     return bool(getattr(ddp, "_divide_by_initial_world_size", True))
 
 
+def gloo_group_like(group: object, store: object) -> Any:
+    """Return a new Gloo backend with a group's ranks and timeout. Unlike `new_group`, this needs only those ranks."""
+    backend = _attribute("_get_backend", "shard_tables")(group)(torch.device("cpu"))
+    backend = getattr(backend, "wrapped_pg", backend)  # ``TORCH_DISTRIBUTED_DEBUG=DETAIL`` adds a wrapper.
+    timeout = _attribute("_timeout", "shard_tables")(backend.options)
+    return _function("distributed.ProcessGroupGloo", "shard_tables")(store, backend.rank(), backend.size(), timeout)
+
+
 def mark_ready(reducer: object, index: int) -> None:
     """Run the hook by which DDP's reducer learns that the running backward pass has reached a parameter."""
     _attribute("_autograd_hook", _DDP)(reducer)(index)

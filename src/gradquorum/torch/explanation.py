@@ -55,6 +55,7 @@ class ExchangeReport:
         partial_reason: why only some wrappers or some passes were left to plain DDP, or None.
         has_keyed_tables: whether `sent_bytes` includes keyed tables.
         is_once_per_step: whether a table was updated between any two synchronized passes.
+        sharded_tables: the names of the tables that are sharded over the ranks. `sent_bytes` includes their lookups.
     """
 
     num_ranks: int = 0
@@ -65,6 +66,7 @@ class ExchangeReport:
     partial_reason: str | None = None
     has_keyed_tables: bool = False
     is_once_per_step: bool = True
+    sharded_tables: tuple[str, ...] = ()
 
     def __str__(self) -> str:
         if self.reason is not None:
@@ -109,6 +111,11 @@ class Explanation:
         if any(table.rank is not None for table in self.tables + self.keyed_tables):
             lines.append("  the other ranks may hold other tables, and have their own reports")
         if self.exchange is not None:
+            if sharded := self.exchange.sharded_tables:
+                names = ", ".join(sharded[:_MAX_LISTED_TABLES])
+                if others := sharded[_MAX_LISTED_TABLES:]:
+                    names += f" and {len(others):,} more"
+                lines.append(f"  sharded: {printable(names)}; all other parameters are replicated")
             lines.append(f"  {self.exchange}")
         return "\n".join(lines)
 

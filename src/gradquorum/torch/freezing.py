@@ -19,6 +19,7 @@ from gradquorum.torch.nn.frozen_table import FrozenTable
 from gradquorum.torch.nn.fuse import HOOK_KEY
 from gradquorum.torch.nn.keyed import AbstractKeyedEmbedding
 from gradquorum.torch.replicas.copying import copying
+from gradquorum.torch.sharding.weight import ShardedTable
 from gradquorum.torch.weights.base import MemberWeight
 from gradquorum.torch.weights.keyed import KeyedWeight, is_keyed
 from gradquorum.torch.weights.sharded import ShardedWeight
@@ -85,6 +86,8 @@ def freeze(model: nn.Module) -> nn.Module:
 def _check_has_values(usage: Usage) -> None:
     """Raise if a parameter is on ``meta``, or if its values are stored in `Parameters`, our parameter server."""
     weight = usage.weight
+    if type(weight) is ShardedTable:
+        weight.raise_no_values("freeze")
     if weight.is_meta:
         raise InvalidArgumentError(
             f"model: {usage.name}: this parameter is on the meta device and has no values; freeze the model while its "

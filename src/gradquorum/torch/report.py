@@ -189,6 +189,15 @@ class ExchangeLog:
 
     num_ranks: int
     has_keyed_tables: bool
+    sharded_tables: tuple[str, ...]
+
+    def all_reduce_bytes(self, num_bytes: int) -> float:
+        """Return how many bytes a rank sends to all-reduce a tensor, as plain DDP does with a dense gradient."""
+        return 2 * self.all_gather_bytes(num_bytes) / self.num_ranks
+
+    def all_gather_bytes(self, num_bytes: int) -> int:
+        """Return how many bytes a rank sends to give all others a tensor, as plain DDP does with a sparse gradient."""
+        return (self.num_ranks - 1) * num_bytes
 
     def count(self, sent_bytes: float, plain_bytes: float) -> None:
         """Count an exchange. `plain_bytes` is what plain DDP would have sent, without the keyed tables."""
@@ -205,6 +214,7 @@ class _Traffic:
     plain_bytes: float = 0.0
     has_keyed_tables: bool = False
     is_once_per_step: bool = True
+    sharded_tables: set[str] = dataclasses.field(default_factory=set)
     in_pass: set[ExchangeLog] = dataclasses.field(default_factory=set)
     """The wrappers that have exchanged in this pass. An update, a new wrapper or a repeated wrapper ends the pass."""
 
@@ -217,11 +227,13 @@ class _Traffic:
         self.in_pass.add(log)
         self.num_ranks = max(self.num_ranks, log.num_ranks)
         self.has_keyed_tables |= log.has_keyed_tables
+        self.sharded_tables.update(log.sharded_tables)
         self.sent_bytes += sent_bytes
         self.plain_bytes += plain_bytes
 
     def report(self, reason: str | None) -> ExchangeReport | None:
         """Report the mean bytes per pass, or why there was none. Return None if DDP has wrapped no table."""
+        sharded = tuple(sorted(self.sharded_tables))
         if count := self.num_passes:
             means = self.sent_bytes / count, self.plain_bytes / count
             return ExchangeReport(
@@ -231,10 +243,11 @@ class _Traffic:
                 partial_reason=reason,
                 has_keyed_tables=self.has_keyed_tables,
                 is_once_per_step=self.is_once_per_step,
+                sharded_tables=sharded,
             )
         if reason is not None:
             return ExchangeReport(reason=reason)
-        return ExchangeReport(self.num_ranks) if self.num_ranks else None
+        return ExchangeReport(self.num_ranks, sharded_tables=sharded) if self.num_ranks else None
 
 
 class Ledger:
@@ -284,13 +297,18 @@ class Ledger:
         else:
             self.bare.discard(identity)
 
-    def add_exchange(self, num_ranks: int, weights_by_name: Mapping[str, Tensor]) -> ExchangeLog:
+    def add_exchange(
+        self, num_ranks: int, weights_by_name: Mapping[str, Tensor], *, is_sharded: bool = False
+    ) -> ExchangeLog:
         """Record that a DDP wrapper exchanges these tables, and return its log."""
         for weight in weights_by_name.values():
             self.add_replicated(weight)
         self.traffic.num_ranks = max(self.traffic.num_ranks, num_ranks)
         self.traffic.in_pass.clear()
-        return ExchangeLog(num_ranks, any(one.requires_grad and not len(one) for one in weights_by_name.values()))
+        sharded = tuple(weights_by_name) if is_sharded else ()
+        self.traffic.sharded_tables.update(sharded)
+        has_keyed_tables = any(one.requires_grad and not len(one) for one in weights_by_name.values())
+        return ExchangeLog(num_ranks, has_keyed_tables, sharded)
 
     def open(self, name: str, shape: tuple[int, ...]) -> _Counts:
         """Return the counts for a new table."""

@@ -107,6 +107,14 @@ def check_parameters(params: object) -> list[torch.Tensor]:
     return parameters
 
 
+def check_optimizers(optimizer: Any) -> list[Any]:
+    """Validate an `optimizer` argument, and return it as a list without duplicates."""
+    optimizers = [] if optimizer is None else list(optimizer) if isinstance(optimizer, (list, tuple)) else [optimizer]
+    if not all(isinstance(one, torch.optim.Optimizer) for one in optimizers):
+        raise InvalidArgumentError(f"optimizer: expected a torch.optim.Optimizer or a list of them, got {optimizer!r}")
+    return list(dict.fromkeys(optimizers))
+
+
 def check_order(norm_type: float | str) -> float:
     """Validate and return the order of a norm.
 

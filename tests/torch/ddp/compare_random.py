@@ -1,6 +1,6 @@
 """Compares random programs with plain DDP. Prints each program that fails, and then the totals as JSON.
 
-Usage: python -m tests.torch.ddp.compare_random SEED...
+Usage: python -m tests.torch.ddp.compare_random [--sharded] SEED...
 """
 
 import collections
@@ -17,7 +17,7 @@ import torch
 
 import gradquorum.torch as gqt
 from tests.torch.ddp.forked_ranks import CrashedError, ForkedRanks, RaisedError
-from tests.torch.ddp.random_programs import draw_program, train
+from tests.torch.ddp.random_programs import draw_program, for_sharded_tables, train
 from tests.torch.ddp.ranks import configure_process, run_in
 
 WAYS = ("class", "enabled")
@@ -34,7 +34,8 @@ class Result(NamedTuple):
 
 
 def run_rank(program, way):
-    _, weights = run_in(way, functools.partial(train, program))
+    shards = way == "sharded"
+    _, weights = run_in("class" if shards else way, functools.partial(train, program, shards=shards))
     report = gqt.explain().exchange
     if report is None:
         return Result(weights, False, False, None)
@@ -67,7 +68,7 @@ def check_raises_or_stays_identical(ranks, program, way):
         assert not differing, f"plain DDP raises, but our ranks silently differ: {sorted(differing)}"
 
 
-def compare(ranks, program, totals):
+def compare(ranks, program, ways, totals):
     """Yield a message for each way that disagrees with plain DDP, and count what happened in `totals`."""
     try:
         expected = ranks.call(run_rank, program, "plain")
@@ -77,14 +78,14 @@ def compare(ranks, program, totals):
         if unaveraged := program.with_unaveraged_passes():
             for micro_batch in unaveraged:
                 micro_batch.backward = "sum"
-            yield from compare(ranks, program, totals)
+            yield from compare(ranks, program, ways, totals)
             return
         expected = None
         totals["plain raised"] += 1
     except CrashedError:
         totals["plain crashed"] += 1
         return
-    for way in WAYS:
+    for way in ways:
         try:
             if expected is None:
                 check_raises_or_stays_identical(ranks, program, way)
@@ -97,7 +98,10 @@ def compare(ranks, program, totals):
             yield f"{way}: {error}"
 
 
-def main(seeds):
+def main(arguments):
+    options = [word for word in arguments if word == "--sharded"]
+    seeds = [int(word) for word in arguments if word not in options]
+    ways = ["sharded"] if options else WAYS
     configure_process()
     torch.optim.SGD([torch.zeros(1)]).step()  # The first optimizer imports much of PyTorch. Do that before forking.
     gc.freeze()  # This speeds up the search for modules among all objects.
@@ -105,14 +109,14 @@ def main(seeds):
     with contextlib.ExitStack() as stack:
         groups = {size: stack.enter_context(contextlib.closing(ForkedRanks(size))) for size in (2, 3)}
         for seed in seeds:
-            program = draw_program(seed)
-            if messages := list(compare(groups[program.num_ranks], program, totals)):
+            program = for_sharded_tables(draw_program(seed)) if options else draw_program(seed)
+            if messages := list(compare(groups[program.num_ranks], program, ways, totals)):
                 totals["failed"] += 1
-                print(f"Seed {seed} failed. To rerun it: python -m {__spec__.name} {seed}")
+                print(f"Seed {seed} failed. To rerun it: python -m {__spec__.name}", *options, seed)
                 print(*messages, program, "", sep="\n", flush=True)
     print(json.dumps(totals))
     return 1 if totals["failed"] else 0
 
 
 if __name__ == "__main__":
-    sys.exit(main(map(int, sys.argv[1:])))
+    sys.exit(main(sys.argv[1:]))

@@ -2,11 +2,14 @@
 
 import contextlib
 import dataclasses
+import itertools
 import random
 
 import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
+
+import gradquorum.torch as gqt
 
 ROWS, DIM = 400, 4
 LAYERS = {
@@ -31,7 +34,7 @@ class Batch:
         losses: for each loss, the layers that it applies, in order.
         checkpointed: a layer that runs under reentrant checkpointing.
         blocked: a layer whose output goes through a `Function` that returns None as the gradient.
-        penalized: a table that the last loss also uses outside `forward`.
+        penalized: a table that the last loss also uses outside `forward`. With an odd `seed`, it uses all rows.
     """
 
     seed: int
@@ -116,6 +119,19 @@ class Program:
 
 def draw_program(seed):
     return Author(seed).program()
+
+
+def for_sharded_tables(program):
+    """Remove what sharded tables do not support from a program, and return it."""
+    program.join, program.num_steps = None, [len(program.steps)] * program.num_ranks
+    for micro_batch in program.with_unaveraged_passes():
+        micro_batch.backward = "sum"
+    for step in program.steps:
+        step.clamps &= not program.options["gradient_as_bucket_view"]  # Plain DDP would lose the clamping.
+        for micro_batch in step.micro_batches:
+            for batch in micro_batch.batches:
+                batch.seed *= 2
+    return program
 
 
 class Author:
@@ -281,10 +297,10 @@ def draw_ids(batch):
     return torch.randint(20, (3, 2), generator=generator) * (ROWS // 20)  # Few distinct ids make batches overlap.
 
 
-def train(program, run):
+def train(program, run, shards=False):
     """Run a program with the DDP class and the optimizers of a `Rank`. Return the weights as arrays."""
     model = Model(program)
-    ddp = run.kind(model, **program.options)
+    ddp = run.kind(model, **program.options, **({"shard_tables": True} if shards else {}))
     optimizers = make_optimizers(program, model, run.optim)
     kept = {}
     with contextlib.nullcontext() if program.join is None else ddp.join(**program.join):
@@ -301,7 +317,8 @@ def train(program, run):
             for optimizer in optimizers:
                 optimizer.step()
     ddp(Batch(0, [program.layers]))  # DDP reports an unfinished reduction only in the next forward pass.
-    return {name: weight.numpy().copy() for name, weight in model.state_dict().items()}
+    with ddp.gathered() if shards else contextlib.nullcontext():
+        return {name: weight.numpy().copy() for name, weight in model.state_dict().items()}
 
 
 def make_optimizers(program, model, optim):
@@ -322,7 +339,9 @@ def make_optimizers(program, model, optim):
 
 def run_micro_batch(ddp, micro_batch, batch):
     contexts = {"sync": contextlib.nullcontext, "no_sync": ddp.no_sync, "no_grad": torch.no_grad}
-    with contexts[micro_batch.context]():
+    tables = [name for name in (*itertools.chain(*batch.losses), batch.penalized) if name and name not in HEADS]
+    ids = torch.cat([draw_ids(batch), draw_ids(batch) // 2])
+    with contexts[micro_batch.context](), gqt.fetch(ddp, {ddp.module.layers[name]: ids for name in tables}):
         losses = losses_of(ddp(batch))
         if batch.penalized:
             losses[-1] = losses[-1] + ddp.module.penalty(batch)
@@ -341,7 +360,7 @@ def losses_of(output):
 
 def keep_and_clamp_gradients(model, kept):
     for name, parameter in model.named_parameters():
-        if name not in kept and parameter.grad is not None and not parameter.grad.is_sparse:
+        if name not in kept and parameter.grad is not None and "sparse" not in name:
             kept[name] = parameter.grad
     for gradient in kept.values():
         gradient.clamp_(-0.03, 0.03)

@@ -16,7 +16,6 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
-from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.utils._pytree import tree_map_only
 from torch.utils.checkpoint import checkpoint
 
@@ -514,6 +513,8 @@ def disable_in_the_middle(run):
 
 @scenario(is_sparse=False)
 def zero_redundancy_optimizer(run):
+    from torch.distributed.optim import ZeroRedundancyOptimizer  # This import is slow, and warns.
+
     run.start()
     run.optimizer = ZeroRedundancyOptimizer(run.model.parameters(), run.optim.AdamW, lr=0.05, eps=1e-4)
     run.train()

@@ -33,7 +33,7 @@ from gradquorum.torch.checkpoints.tables import LocalTable
 from gradquorum.torch.checkpoints.trees import Decoder, Encoder
 from gradquorum.torch.modules import Usage, check_model, survey
 from gradquorum.torch.pool.ray.lost import metadata_only
-from gradquorum.torch.pool.ray.optimizers import check_optimizers
+from gradquorum.torch.tensors import check_optimizers
 from gradquorum.torch.weights.base import MemberWeight
 from gradquorum.torch.weights.keyed import KeyedWeight, is_keyed
 from gradquorum.torch.weights.sharded import ShardedWeight

@@ -1,7 +1,7 @@
 """The handshake that finds out whether all DDP ranks can exchange sparse rows.
 
 Before DDP's first collective, each rank that runs gradquorum writes an *offer* to the process group's store. The offer
-holds a protocol version and a hash of the names, shapes and dtypes of the rank's embedding tables. A rank that runs
+holds a protocol version and the names, shapes and dtypes of the rank's embedding tables. A rank that runs
 without gradquorum writes no offer.
 
 No rank finishes the collective before all ranks have entered it. So after the collective, every offer is in the store,
@@ -10,16 +10,18 @@ and a missing offer is detected without a timeout.
 
 from __future__ import annotations
 
-import hashlib
+import itertools
 import weakref
 from collections.abc import Sequence
 
 import torch
 import torch.distributed as dist
 
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.values.text import printable
 from gradquorum.torch import _compat
 from gradquorum.torch.ddp.exchange import PROTOCOL
-from gradquorum.torch.ddp.tables import Table
+from gradquorum.torch.ddp.tables import Layout, Table
 
 _num_offers: weakref.WeakKeyDictionary[dist.ProcessGroup, int] = weakref.WeakKeyDictionary()
 _unmatched_models: weakref.WeakValueDictionary[int, torch.nn.Module] = weakref.WeakValueDictionary()
@@ -44,14 +46,29 @@ class Offer:
         self._store = _compat.store_of(group)
         # The count tells this offer apart from those made for earlier DDP wrappers.
         _num_offers[group] = _num_offers.get(group, 0) + 1
-        digest = hashlib.sha256("\n".join(table.describe() for table in tables).encode()).hexdigest()
-        self._fields = [str(_num_offers[group]), str(PROTOCOL), digest]
-        self._store.set(_key(group.rank()), " ".join(self._fields))
+        is_sharding = any(table.layout is Layout.SHARDED for table in tables)
+        descriptions = [table.describe() for table in tables]
+        self._fields = [str(_num_offers[group]), str(PROTOCOL), str(is_sharding), *descriptions]
+        self._store.set(_key(group.rank()), "\n".join(self._fields))
         self._store.get(_key(group.rank()))  # Wait until the store has the value. `set` may return earlier.
 
     def first_rank(self) -> int:
         """Return the lowest rank that runs gradquorum."""
         return next(rank for rank in range(self._group.size()) if self._store.check([_key(rank)]))
+
+    def check_shards(self) -> None:
+        """Raise if any rank shards tables, and the ranks' tables differ. Sharded tables have no fallback."""
+        offers = [self._read(rank) for rank in range(self._group.size())]
+        if not any(fields[:3] == [*self._fields[:2], str(True)] for fields in offers):
+            return
+        for rank, fields in enumerate(offers):
+            if fields[:2] == self._fields[:2] and fields[3:] != self._fields[3:]:
+                pairs = itertools.zip_longest(self._fields[3:], fields[3:], fillvalue="no more tables")
+                ours, theirs = next(pair for pair in pairs if pair[0] != pair[1])
+                raise InvalidArgumentError(
+                    f"shard_tables: rank {self._group.rank()} has {ours}, but rank {rank} has {printable(theirs)}; "
+                    "pass the same model and the same shard_tables on all ranks"
+                )
 
     def why_declined(self, own_reason: str | None) -> str | None:
         """Return why the ranks must use plain DDP, or None. Call this after the collective; all ranks then agree.
@@ -70,10 +87,14 @@ class Offer:
         self._group.allreduce([num_declined]).wait()
         return own_reason or ("another rank has other options" if num_declined else None)
 
+    def _read(self, rank: int) -> list[str]:
+        offer: bytes = self._store.get(_key(rank)) if self._store.check([_key(rank)]) else b""
+        text = offer.decode(errors="replace")
+        return text.split("\n" if "\n" in text else None)  # Protocol 1 separates the fields with spaces.
+
     def _why_not(self, rank: int) -> str | None:
         """Return how a rank's offer differs from ours, or None if the offers match."""
-        offer: bytes = self._store.get(_key(rank)) if self._store.check([_key(rank)]) else b""
-        fields = offer.decode(errors="replace").split()
+        fields = self._read(rank)
         if fields[:1] != self._fields[:1]:
             return f"rank {rank} runs without gradquorum"
         if fields[:2] != self._fields[:2]:

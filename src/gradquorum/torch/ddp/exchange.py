@@ -23,10 +23,10 @@ from gradquorum.api.groups import AccumulatorGroup
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.values.gradients import SparseGradient
 from gradquorum.torch.ddp.costs import ID_BYTES, Count, needs_all_reduce, why_plain_ddp_is_faster
-from gradquorum.torch.ddp.tables import Layout, Rows, Table
+from gradquorum.torch.ddp.tables import Layout, Table
 from gradquorum.torch.modules import sparse_spec
 from gradquorum.torch.report import ledger
-from gradquorum.torch.weights.gradients import has_rows
+from gradquorum.torch.weights.gradients import Rows, has_rows
 from gradquorum.torch.weights.lockstep import Deferral
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
@@ -88,7 +88,7 @@ class Exchange:
         messages, means = self._communicate(group, counts, gradients, int(is_counted.sum()))
         reason = why_plain_ddp_is_faster(self._tables, counts.T.tolist()) if may_fall_back else None
         if reason is None:
-            self._count_bytes(group.size(), messages[group.rank()], [one for one in self._tables if one.name in means])
+            self._count_bytes(messages[group.rank()], [one for one in self._tables if one.name in means])
         means |= self._mean_of_rows([message for message, counted in zip(messages, is_counted, strict=True) if counted])
         for table, states in zip(self._tables, deferrals[is_active].T.tolist(), strict=True):
             mean = means.get(table.name)
@@ -155,17 +155,16 @@ class Exchange:
             alias.set_(torch.UntypedStorage(device="cpu"))
         return messages, means
 
-    def _count_bytes(self, num_ranks: int, message: _Message, all_reduced: Sequence[Table]) -> None:
+    def _count_bytes(self, message: _Message, all_reduced: Sequence[Table]) -> None:
         """Record how many bytes this rank sent, and how many plain DDP would have sent, for the report."""
-        num_peers = num_ranks - 1
-        ring = 2 * num_peers / num_ranks  # In an all-reduce, each rank sends this multiple of the tensor's size.
-        plain = reduced = ring * sum(table.dense_bytes for table in all_reduced)
+        log = self._log
+        plain = reduced = log.all_reduce_bytes(sum(table.dense_bytes for table in all_reduced))
         for table in message.tables:
             if table.layout is Layout.DENSE:
-                plain += ring * table.dense_bytes
+                plain += log.all_reduce_bytes(table.dense_bytes)
             elif table.layout is Layout.SPARSE:
-                plain += num_peers * sum(array.nbytes for array in message.parts[table.name])
-        self._log.count(num_peers * message.buffer.numel() + reduced, plain)
+                plain += log.all_gather_bytes(sum(array.nbytes for array in message.parts[table.name]))
+        log.count(log.all_gather_bytes(message.buffer.numel()) + reduced, plain)
 
     def _mean_of_rows(self, messages: Sequence[_Message]) -> dict[str, Rows]:
         accumulator = self._accumulator

@@ -8,7 +8,7 @@ DDP, and broadcast them ourselves.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 
 import torch
 import torch.distributed as dist
@@ -22,11 +22,11 @@ from gradquorum.torch.weights.keyed import KeyedWeight
 
 
 @contextlib.contextmanager
-def keyed_tables_hidden(module: nn.Module) -> Iterator[None]:
-    """Temporarily replace each keyed table of a model with a plain one-element parameter."""
+def tables_hidden(module: nn.Module, sharded: Collection[str] = ()) -> Iterator[None]:
+    """Temporarily replace each keyed table, and each table in `sharded`, with a plain one-element parameter."""
     with contextlib.ExitStack() as undo:
         for usage in survey(module):
-            if type(usage.weight) is KeyedWeight:
+            if type(usage.weight) is KeyedWeight or usage.name in sharded:
                 stand_in = nn.Parameter(torch.zeros(1, device="cpu"), usage.weight.requires_grad)
                 for owner, name in usage.owners:
                     parameters = _compat.own_parameters(owner)

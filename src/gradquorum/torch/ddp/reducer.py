@@ -22,6 +22,7 @@ from gradquorum.torch.ddp.exchange import Exchange
 from gradquorum.torch.ddp.stand_ins import StandIns
 from gradquorum.torch.ddp.tables import Layout, Table
 from gradquorum.torch.report import ledger
+from gradquorum.torch.sharding.group import ShardGroup
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
 
@@ -32,6 +33,7 @@ class SparseReducer:
         ddp: a wrapper that has just been constructed.
         tables: the embedding tables for which all ranks have agreed to use the exchange.
         release: a callback that receives each table's weight when `fall_back_to_ddp` returns the tables to DDP.
+        shards: the sharded tables, or None.
         is_optional: whether the program was written for plain DDP, so that we may fall back just to save time.
     """
 
@@ -40,6 +42,7 @@ class SparseReducer:
         ddp: DistributedDataParallel,
         tables: Sequence[Table],
         release: Callable[[Tensor], None],
+        shards: ShardGroup | None,
         *,
         is_optional: bool,
     ) -> None:
@@ -49,8 +52,11 @@ class SparseReducer:
         self._is_optional = is_optional
         self._all_parameters = _compat.reduced_parameters(ddp)
         reduced = {id(one.parameter) for one in self._all_parameters}
-        self._trained = [table for table in tables if id(table.weight) in reduced]
-        self._stand_ins = StandIns(ddp, self._all_parameters, self._trained, self._average)
+        trained = [table for table in tables if id(table.weight) in reduced]
+        self._trained = [table for table in trained if table.layout is not Layout.SHARDED]
+        """The replicated tables that are trained."""
+        self.shards = shards
+        self._stand_ins = StandIns(ddp, self._all_parameters, trained, self)
         self._reducer = ddp.reducer
         self._exchange = Exchange(self._trained, ddp.process_group.size()) if self._trained else None
         vars(ddp).update(reducer=self, logger=_Logger(ddp.logger, self))
@@ -79,7 +85,15 @@ class SparseReducer:
             if type(table.weight) is SparsifiedWeight:
                 table.weight.policy.pinned_by.add(self)
 
-    def _average(self) -> None:
+    def start_averaging(self) -> None:
+        """Announce the gradients of the sharded tables."""
+        if self.shards is not None:
+            self.shards.start_averaging(requires_gradients=not self._ddp.find_unused_parameters)
+
+    def finish_averaging(self) -> None:
+        """Average the gradients of all tables."""
+        if self.shards is not None:
+            self.shards.finish_averaging()
         ddp = self._ddp
         for table in self._stand_ins.used_tables():
             table.require_gradient()
@@ -146,7 +160,7 @@ class SparseReducer:
 
     def fall_back_to_ddp(self, reason: str) -> None:
         """Switch all parameters back to DDP's own reducer. Every rank must call this before the same step."""
-        reject_keyed(self._tables, reason)
+        check_may_fall_back(self._tables, reason)
         self._stand_ins.hooks.remove()
         for table in self._trained:
             self._release(table.weight)
@@ -173,9 +187,13 @@ class _Logger:
         getattr(ddp.logger, _compat.SET_HOOK_NAME)(name)
 
 
-def reject_keyed(tables: Sequence[Table], reason: str) -> None:
-    """Raise if a keyed (hash) embedding table is being trained, because plain DDP cannot synchronize it."""
+def check_may_fall_back(tables: Sequence[Table], reason: str) -> None:
+    """Raise if there is a table that plain DDP cannot synchronize."""
     for table in tables:
+        if table.layout is Layout.SHARDED:
+            raise InvalidArgumentError(
+                f"{table.name}: a table cannot be sharded if {reason}; change that, or omit shard_tables"
+            )
         if table.needs_exchange:
             raise InvalidArgumentError(
                 f"{table.name}: a keyed table needs a DistributedDataParallel that can exchange rows, but {reason}; "

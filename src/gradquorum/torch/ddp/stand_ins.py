@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import functools
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
+from typing import Protocol
 
 import torch
 from torch import Tensor, nn
@@ -19,6 +20,16 @@ from gradquorum.torch.ddp.tables import Table
 from gradquorum.torch.weights.node_hooks import NodeHooks
 
 
+class Listener(Protocol):
+    """Averages the tables' gradients."""
+
+    def start_averaging(self) -> None:
+        """Begin without blocking, because all tables have their gradients. This call may be repeated."""
+
+    def finish_averaging(self) -> None:
+        """Average, because the reducer has finished. So these collectives follow the reducer's on every rank."""
+
+
 class StandIns:
     """Gives a wrapper a new reducer, with stand-ins for the tables.
 
@@ -26,8 +37,7 @@ class StandIns:
         ddp: the wrapper.
         reduced: the parameters of plain DDP's reducer.
         tables: the tables among them.
-        on_reduced: a bound method, which is called at the end of each backward pass in which the reducer finishes. So
-            its collectives follow the reducer's on every rank. Its object is referenced weakly.
+        listener: is told how far a backward pass has come. It is referenced weakly.
     """
 
     def __init__(
@@ -35,7 +45,7 @@ class StandIns:
         ddp: DistributedDataParallel,
         reduced: Sequence[_compat.Reduced],
         tables: Sequence[Table],
-        on_reduced: Callable[[], None],
+        listener: Listener,
     ) -> None:
         parameters = [one.parameter for one in reduced]
         indices = {id(parameter): index for index, parameter in enumerate(parameters)}
@@ -56,7 +66,7 @@ class StandIns:
         _compat.rebuild_reducer(ddp, replaced)
         self._reducer = ddp.reducer
         self._finds_unused = ddp.find_unused_parameters
-        self._on_reduced = weakref.WeakMethod(on_reduced)
+        self._listener: Listener = weakref.proxy(listener)
         self._is_blind = False
         """Whether DDP found no tensor in the latest output, so that it cannot know which tables to wait for."""
         self.hooks = NodeHooks(parameters, self._note_gradient)
@@ -106,16 +116,14 @@ class StandIns:
                 self._run_reducers_hook(index)  # The reducer records the parameters that `no_sync` passes use.
             return
         self._has_local_gradients = True
+        # Reentrant checkpointing nests backward passes.
+        if (current := _compat.backward_id()) not in self._running_passes:
+            self._running_passes.add(current)
+            _compat.after_backward(functools.partial(self._end_pass, current))
         if table is None:
             self._has_reducer_started = True  # The reducer has its own hook on this parameter.
         else:
             self._mark_ready(index)
-        # Reentrant checkpointing nests backward passes.
-        if (current := _compat.backward_id()) not in self._running_passes:
-            self._running_passes.add(current)
-            # The reducer finishes in a callback too. One that is queued by a callback runs after all others.
-            end_pass = functools.partial(self._end_pass, current)
-            _compat.after_backward(functools.partial(_compat.after_backward, end_pass))
 
     def _mark_ready(self, index: int) -> None:
         """Tell the reducer of a table's gradient, if it waits for one.
@@ -148,8 +156,13 @@ class StandIns:
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _end_pass(self, ended: int) -> None:
         self._running_passes.discard(ended)
-        if self._running_passes or not self._has_reducer_started or _compat.is_reducing(self._reducer):
-            return
-        self.reset()
-        if (on_reduced := self._on_reduced()) is not None:
-            on_reduced()
+        if self._has_reducer_started and not self._running_passes and not self._awaited:
+            self._listener.start_averaging()
+            # The reducer finishes in a callback too. One that is queued by a callback runs after all others.
+            _compat.after_backward(self._after_reducer)
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _after_reducer(self) -> None:
+        if not _compat.is_reducing(self._reducer):
+            self.reset()
+            self._listener.finish_averaging()

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import enum
-from typing import NamedTuple
+from collections.abc import Collection
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from gradquorum.core.errors import InvalidArgumentError
@@ -16,7 +15,7 @@ from gradquorum.torch.bags import coalesced
 from gradquorum.torch.modules import Usage, survey
 from gradquorum.torch.nn.sparsify import is_small
 from gradquorum.torch.tensors import SUPPORTED_DTYPES, as_sparse, for_numpy, gradient_dtype
-from gradquorum.torch.weights.gradients import KeyedGradient, RowGradient, TableGradient, has_rows
+from gradquorum.torch.weights.gradients import KeyedGradient, RowGradient, Rows, TableGradient, has_rows
 from gradquorum.torch.weights.keyed import KeyedWeight
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
@@ -27,13 +26,7 @@ class Layout(enum.Enum):
     DENSE = enum.auto()
     SPARSE = enum.auto()
     KEYED = enum.auto()
-
-
-class Rows(NamedTuple):
-    """A gradient that is zero except in some rows. The ids are ascending and unique."""
-
-    ids: NDArray[np.int64]
-    values: Tensor
+    SHARDED = enum.auto()
 
 
 class Table:
@@ -53,14 +46,16 @@ class Table:
     @property
     def needs_exchange(self) -> bool:
         """Whether the table requires our exchange, because plain DDP cannot train it."""
-        return self.layout is Layout.KEYED and self.weight.requires_grad
+        return self.layout is Layout.SHARDED or (self.layout is Layout.KEYED and self.weight.requires_grad)
 
     def describe(self) -> str:
         """Return a description of the properties that must be equal on every rank."""
-        description = f"{self.name!r} {self.layout.name} {self.shape} {self.dtype}"
+        description = (
+            f"{self.name!r} ({self.layout.name.lower()}, {list(self.shape)}, {self.dtype}, {self.weight.device})"
+        )
         if isinstance(self.weight, KeyedWeight):
             keying = self.weight.own.table.keying
-            description += f" {keying.admit_after} {keying.evict_after}"
+            description += f" with admit_after={keying.admit_after} and evict_after={keying.evict_after}"
         return description
 
     def require_gradient(self) -> None:
@@ -136,15 +131,17 @@ class Table:
         return TableGradient.of(*mean, self.shape) if is_sparsified else self.as_dense(mean)
 
 
-def find_tables(module: nn.Module) -> list[Table]:
+def find_tables(module: nn.Module, sharded: Collection[str] = ()) -> list[Table]:
     """Return the tables to exchange: all keyed tables, and any other trainable table that gains from the exchange.
 
-    Parameters that DDP was told to ignore are left out.
+    Parameters that DDP was told to ignore are left out. `sharded` names the tables that will be sharded.
     """
     ignored = set(getattr(module, _compat.DDP_IGNORED, ()))
     tables = []
     for usage in survey(module):
-        if usage.name not in ignored and (layout := _layout_of(usage)):
+        if usage.name in sharded:
+            tables.append(Table(usage.name, usage.weight, Layout.SHARDED))
+        elif usage.name not in ignored and (layout := _layout_of(usage)):
             tables.append(Table(usage.name, usage.weight, layout))
     return tables
 

@@ -9,24 +9,32 @@ tables, to the process group's store. If all offers match, a `SparseReducer` the
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import inspect
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.distributed.algorithms.join import JoinHook
 from torch.nn import parallel
+from torch.optim import Optimizer
 
+from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
 from gradquorum.torch.ddp.agreement import Offer
-from gradquorum.torch.ddp.keyed import broadcast_keyed, keyed_tables_hidden
-from gradquorum.torch.ddp.reducer import SparseReducer, reject_keyed
+from gradquorum.torch.ddp.keyed import broadcast_keyed, tables_hidden
+from gradquorum.torch.ddp.reducer import SparseReducer, check_may_fall_back
 from gradquorum.torch.ddp.tables import Layout, Table, find_tables
 from gradquorum.torch.nn.sparsify import sparsify_table
 from gradquorum.torch.patches import Function
 from gradquorum.torch.report import ledger
+from gradquorum.torch.sharding.choosing import choose_tables
+from gradquorum.torch.sharding.group import ShardGroup
+from gradquorum.torch.sharding.moving import distribute, gathered
+from gradquorum.torch.tensors import check_optimizers
 from gradquorum.torch.weights.self_check import passes_check
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
@@ -45,11 +53,13 @@ class Wrapping(NamedTuple):
         release: called with a table's weight before the table falls back to DDP's all-reduce. It may undo the
             conversion.
         is_explicit: whether the program uses our subclass, so that every rank can be expected to run gradquorum.
+        shard_tables: the argument of our subclass.
     """
 
     sparsify: Callable[[str, Tensor], object]
     release: Callable[[Tensor], None]
     is_explicit: bool
+    shard_tables: bool | Iterable[nn.Module] = False
 
     def init(self, original: Function, ddp: parallel.DistributedDataParallel, /, *args: Any, **kwargs: Any) -> None:
         """Construct a wrapper."""
@@ -68,7 +78,7 @@ class Wrapping(NamedTuple):
 
     def sync_final_model(self, original: Function, ddp: parallel.DistributedDataParallel, *args: object) -> None:
         """Broadcast the model of the rank that trained longest, at the end of DDP's `join()` context."""
-        with keyed_tables_hidden(ddp.module):
+        with tables_hidden(ddp.module):
             original(ddp, *args)
         broadcast_keyed(find_tables(ddp.module), ddp.process_group, _compat.authoritative_rank(ddp))
 
@@ -87,18 +97,26 @@ class Wrapping(NamedTuple):
         if not isinstance(module, nn.Module):
             construct()
             return
-        tables = find_tables(module)
+        sharded = choose_tables(module, self.shard_tables, synchronizing_group.size() if synchronizing_group else 1)
+        sharded_names = {usage.name for usage in sharded}
+        tables = find_tables(module, sharded_names)
         reason = _compat.why_no_ddp_exchange()
         offer = None
         # Make an offer even if the model has no tables, to learn whether some rank runs without gradquorum. If so, all
         # ranks must use PyTorch's optimizers. Ours have different rounding errors, so the ranks would drift apart.
         if reason is None and synchronizing_group is not None and _has_gloo(synchronizing_group):
             offer = Offer(synchronizing_group, module, tables)
-        with keyed_tables_hidden(module):
-            construct()
+        try:
+            with tables_hidden(module, sharded_names):
+                construct()
+        finally:
+            if offer is not None:  # PyTorch's own error would describe the parameters that hide the tables.
+                offer.check_shards()
         reason = reason or _why_impossible(ddp, tables)
         if offer is not None:
             reason = offer.why_declined(reason)
+        elif sharded:
+            reason = reason or "init_sync is False"
         elif not self.is_explicit and not any(table.needs_exchange for table in tables):
             reason = reason or "a wrapper that is a copy or has init_sync=False cannot check the other ranks' setup"
         if ledger.is_reporting_rank is None:  # The first wrapper decides whether this rank prints the exit report.
@@ -108,11 +126,12 @@ class Wrapping(NamedTuple):
         if reason is not None:
             self._decline(tables, reason)
             return
+        shards = distribute(sharded, ddp.process_group) if sharded else None
         if offer is not None:
             broadcast_keyed(tables, ddp.process_group, 0)
-        if _skips_unused_buckets(ddp):  # A keyed table prevents the fallback. Skipping nothing is always correct.
+        if _skips_unused_buckets(ddp):  # These tables have no fallback. Skipping nothing is always correct.
             ddp.skip_all_reduce_unused_params = False
-        reducer = SparseReducer(ddp, tables, self.release, is_optional=not self.is_explicit)
+        reducer = SparseReducer(ddp, tables, self.release, shards, is_optional=not self.is_explicit)
         for table in tables:
             if table.layout is Layout.DENSE and type(table.weight) is not SparsifiedWeight:
                 self.sparsify(table.name, table.weight)
@@ -120,8 +139,8 @@ class Wrapping(NamedTuple):
         reducer.pin_tables()
 
     def _decline(self, tables: Sequence[Table], reason: str) -> None:
-        """Leave the tables to plain DDP, and record why. Raise if a keyed table is being trained."""
-        reject_keyed(tables, reason)
+        """Leave the tables to plain DDP, and record why. Raise if it cannot synchronize them."""
+        check_may_fall_back(tables, reason)
         ledger.why_no_exchange = reason
         if self.is_explicit:
             _logger.warning("DistributedDataParallel leaves the tables to PyTorch, because %s", reason)
@@ -180,14 +199,60 @@ class DistributedDataParallel(parallel.DistributedDataParallel):
     call `gradquorum.torch.explain`. With ``init_sync=False`` and after unpickling, the ranks cannot check each other's
     setup, so all of them must use this class.
 
+    Args:
+        *args: PyTorch's arguments.
+        shard_tables: True stores each row of a large, keyed or ``meta`` table on only one rank. A list of embeddings
+            shards exactly those. All ranks must then make the same lookups in the same order, or use
+            `gradquorum.torch.fetch`. Train with `gradquorum.torch.optim`, and save with `save_checkpoint`.
+        **kwargs: PyTorch's keyword arguments.
+
     Raises:
-        InvalidArgumentError: the model trains a keyed table, and one of the conditions above forces the fallback to
-            PyTorch's all-reduce, which does not support keyed tables.
+        InvalidArgumentError: a table cannot be sharded, or the ranks disagree about that. Or a table is keyed or
+            sharded, and one of the conditions above forces the fallback to PyTorch's all-reduce.
     """
 
-    @functools.wraps(parallel.DistributedDataParallel.__init__, assigned=())  # type: ignore[misc]
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
-        _EXPLICIT.init(super(DistributedDataParallel, type(self)).__init__, self, *args, **kwargs)
+    def __init__(self, *args: Any, shard_tables: bool | Iterable[nn.Module] = False, **kwargs: Any) -> None:
+        wrapping = _EXPLICIT._replace(shard_tables=shard_tables)
+        wrapping.init(super(DistributedDataParallel, type(self)).__init__, self, *args, **kwargs)
+
+    __init__.__signature__ = _SIGNATURE.replace(  # type: ignore[attr-defined]
+        parameters=[*_SIGNATURE.parameters.values(), inspect.signature(__init__).parameters["shard_tables"]]
+    )
+
+    def gathered(
+        self, optimizer: Optimizer | Sequence[Optimizer] | None = None
+    ) -> contextlib.AbstractContextManager[None]:
+        """Give every rank the whole tables for a ``with`` block. All ranks must enter the block.
+
+        In the block, you can evaluate, save, load and change the model as usual, but not train it. Afterward the tables
+        have rank 0's values, unless the block raised. Without sharded tables, this does nothing.
+
+        Args:
+            optimizer: an optimizer, or a list of them, whose state is gathered too.
+        """
+        optimizers = check_optimizers(optimizer)
+        shards = _shards_of(self)
+        return gathered(shards, optimizers) if shards else contextlib.nullcontext()
+
+    def uneven_lookups(self) -> contextlib.AbstractContextManager[None]:
+        """Let each rank make any lookups, or none, in a ``with`` block. All ranks must enter the block.
+
+        A rank that reaches the end of the block serves rows until all ranks have reached it. Run no other collective
+        in the block. So call `module` instead of the wrapper, which may broadcast buffers. Without sharded tables, this
+        does nothing.
+        """
+        shards = _shards_of(self)
+        return shards.uneven_lookups() if shards else contextlib.nullcontext()
+
+    def join_hook(self, **kwargs: object) -> JoinHook:
+        """Return PyTorch's hook for `join`. Raise if tables are sharded, because every step needs all ranks."""
+        if _shards_of(self):
+            raise InvalidArgumentError(
+                "join: sharded tables need all ranks in every step; give the ranks the same number of batches, as "
+                "DistributedSampler does"
+            )
+        hook: JoinHook = super().join_hook(**kwargs)
+        return hook
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         _EXPLICIT.setstate(super(DistributedDataParallel, type(self)).__setstate__, self, state)
@@ -195,3 +260,8 @@ class DistributedDataParallel(parallel.DistributedDataParallel):
     def _sync_final_model(self, is_last_joiner: bool) -> None:
         original = getattr(super(DistributedDataParallel, type(self)), _compat.SYNC_FINAL_MODEL)
         _EXPLICIT.sync_final_model(original, self, is_last_joiner)
+
+
+def _shards_of(ddp: parallel.DistributedDataParallel) -> ShardGroup | None:
+    reducer = vars(ddp).get("reducer")
+    return reducer.shards if isinstance(reducer, SparseReducer) else None

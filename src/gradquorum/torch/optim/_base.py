@@ -16,6 +16,7 @@ from torch.optim import Optimizer
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.tables import optimizers
 from gradquorum.torch.automatic.switch import find_tables_if_enabled
+from gradquorum.torch.sharding.optimizers import check_state_is_whole, groups_with_shards
 from gradquorum.torch.steps.stepper import AbstractStepper, Group, with_groups
 from gradquorum.torch.weights.keyed import OPTIMIZERS, KeyedWeight
 from gradquorum.torch.weights.module_table import check_optimizer_state
@@ -83,8 +84,9 @@ class FusedOptimizer:
         """Validate all parameters first, and then update them."""
         stepper = self._stepper_class(cast(Optimizer, self), self._step_unfused)
         find_tables_if_enabled(stepper)
-        for action in stepper.prepare(self.param_groups):
-            action()
+        with groups_with_shards(stepper.optimizer) as groups:
+            for action in stepper.prepare(groups):
+                action()
 
     # Saving and loading. The next two methods do their work in hooks, so that the user's post-hooks see the result.
 
@@ -148,6 +150,7 @@ class FusedOptimizer:
 
     def _saved_state(self, parameter: Tensor, state: dict[str, Any]) -> dict[str, Any]:
         """Return a parameter's whole state in plain tensors, after applying any deferred updates."""
+        check_state_is_whole(parameter, state)
         if type(parameter) is KeyedWeight:
             return parameter.own.whole_state(state)
         return state_to_save(parameter, state)

@@ -24,6 +24,7 @@ from gradquorum.torch.modules import EMBEDDINGS, check_model
 from gradquorum.torch.nn.embeddings import AbstractEmbedding
 from gradquorum.torch.replicas.copying import copy_with
 from gradquorum.torch.replicas.parameters import UNFREEZE_FIRST, find_tables, match_members
+from gradquorum.torch.sharding.weight import fetching, groups_in
 from gradquorum.torch.weights.base import MemberWeight, lost_write
 from gradquorum.torch.weights.dense import DenseLayers, DenseWeight, HeldForward, has_values
 from gradquorum.torch.weights.table import Fetched, TableWeight
@@ -136,11 +137,14 @@ def fetch(
     If you submit gradients through ``worker = group.worker(name)``, call `worker.begin()` before you enter the block.
     `begin` sets the step of the next gradient, and values that were fetched before it may be from an earlier step.
 
+    For a model with tables that are sharded over the ranks of `DistributedDataParallel`, all ranks must call `fetch`,
+    but they may name different tables. Lookups in the block are local, and raise for an id that was not fetched.
+
     You can also call `fetch` in the loss function of a `WorkerPool` on Ray. It then prefetches rows from the tables
     that are split across actors. For an ordinary model, including the model of a pool on one machine, it is a no-op.
 
     Args:
-        replica: a replica from `make_replica`, or the model of a pool.
+        replica: a replica from `make_replica`, the model of a pool, or a model with sharded tables.
         ids: a mapping from the replica's embedding modules to the ids, of any shape, that they will be called with. It
             can also be an iterable of such pairs, in which a module may appear several times.
 
@@ -155,6 +159,8 @@ def fetch(
         >>> with gqt.fetch(replica, zip(replica, ids)):
         ...     total = sum(table(column) for table, column in zip(replica, ids))
     """
+    if isinstance(replica, torch.nn.Module) and (groups := groups_in(replica)):
+        return fetching(groups, _pairs(ids))
     if torch.compiler.is_compiling() and _find_dense(replica) is None and not _find_tables(replica):
         return contextlib.nullcontext()  # The compiler of PyTorch 2.6 cannot trace a generator.
     return _fetching(replica, ids)
@@ -193,26 +199,35 @@ def _fetching(replica: torch.nn.Module, ids: Mapping[Any, Any] | Iterable[tuple[
         _forget_fetched(weights)
 
 
+def _pairs(ids: object) -> Iterator[tuple[torch.nn.Module, object]]:
+    """Yield each embedding in the argument of `fetch`, with its ids."""
+    if isinstance(ids, torch.Tensor) or not isinstance(ids, Iterable):
+        raise InvalidArgumentError(f"ids: expected a mapping of embeddings to ids, or pairs, got {type(ids).__name__}")
+    for pair in ids.items() if isinstance(ids, Mapping) else ids:
+        module, given = pair if isinstance(pair, tuple | list) and len(pair) == 2 else (pair, None)
+        if not isinstance(module, (AbstractEmbedding, *EMBEDDINGS)):
+            raise _not_an_embedding(module)
+        yield module, given
+
+
+def _not_an_embedding(module: object) -> InvalidArgumentError:
+    return InvalidArgumentError(
+        f"ids: expected (embedding, ids) pairs for embeddings that this model looks up by row, got {module!r}"
+    )
+
+
 def _check_ids(ids: Any, weights: list[TableWeight], *, is_replica: bool) -> dict[str, NDArray[np.int64]]:
     """Validate the ids for `fetch`, and return them by member.
 
     If an embedding's weight is not in `weights`, raise an error for a replica, and skip the embedding for other models.
     """
-    if isinstance(ids, torch.Tensor) or not isinstance(ids, Iterable):
-        raise InvalidArgumentError(f"ids: expected a mapping of embeddings to ids, or pairs, got {type(ids).__name__}")
     own = {id(weight): weight for weight in weights}
     parts: dict[str, list[Any]] = {}
-    for pair in ids.items() if isinstance(ids, Mapping) else ids:
-        module, given = pair if isinstance(pair, tuple | list) and len(pair) == 2 else (pair, None)
-        is_embedding = isinstance(module, (AbstractEmbedding, *EMBEDDINGS))
-        weight = own.get(id(module.weight)) if is_embedding else None
-        if weight is None and is_embedding and not is_replica:
-            continue
-        if weight is None:
-            raise InvalidArgumentError(
-                f"ids: expected (embedding, ids) pairs for embeddings that this model looks up by row, got {module!r}"
-            )
-        parts.setdefault(weight.member, []).append(weight.check_ids(given).ravel())
+    for module, given in _pairs(ids):
+        if (weight := own.get(id(module.weight))) is not None:
+            parts.setdefault(weight.member, []).append(weight.check_ids(given).ravel())
+        elif is_replica:
+            raise _not_an_embedding(module)
     return {member: np.concatenate(each) for member, each in parts.items()}
 
 

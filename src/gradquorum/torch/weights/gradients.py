@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Sequence
-from typing import Any, Self, SupportsIndex, TypeGuard
+from typing import Any, NamedTuple, Self, SupportsIndex, TypeGuard
 
 import numpy as np
 import torch
@@ -45,6 +45,13 @@ _ROW_BY_ROW = frozenset(
 _DETACH = torch.ops.aten.detach.default
 _OF_ALL_ROWS = frozenset({"linalg_vector_norm", "norm", "sum", "any", "_is_any_true"})
 """The reductions that can run on the stored rows."""
+
+
+class Rows(NamedTuple):
+    """A gradient that is zero except in some rows. The ids are ascending and unique."""
+
+    ids: NDArray[np.int64]
+    values: Tensor
 
 
 @dataclasses.dataclass
@@ -285,8 +292,8 @@ class TableGradient(RowGradient, metaclass=TransparentTensorMeta):
             return _STATISTICS[name](args[0])
         if name == "_amp_foreach_non_finite_check_and_unscale_" and args[2].isfinite():
             return operator(*replaced(cls, lambda one: one.rows if has_rows(one) else one.dense(), args))
-        if name in _ONE_BY_ONE and not kwargs and not any(isinstance(one, list) for one in args[1:]):
-            results = [_ONE_BY_ONE[name](one, *args[1:]) for one in args[0]]
+        if name in ONE_BY_ONE and not kwargs and not any(isinstance(one, list) for one in args[1:]):
+            results = [ONE_BY_ONE[name](one, *args[1:]) for one in args[0]]
             return None if name.endswith("_") else results
         # An in-place view operation changes the shape or storage, so the gradient must adopt the result.
         if torch.Tag.inplace_view in operator.tags and type(args[0]) is cls:
@@ -300,7 +307,7 @@ class TableGradient(RowGradient, metaclass=TransparentTensorMeta):
 
 
 _DATA: Any = Tensor.data
-_ONE_BY_ONE: dict[str, Callable[..., Tensor]] = {
+ONE_BY_ONE: dict[str, Callable[..., Tensor]] = {
     "_foreach_norm": lambda one, order=2, dtype=None: torch.linalg.vector_norm(one, order, dtype=dtype),
     **{f"_foreach_{name}": getattr(Tensor, name) for name in ("mul_", "div_", "zero_", "clamp_min_", "clamp_max_")},
 }

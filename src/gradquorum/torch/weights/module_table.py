@@ -25,6 +25,7 @@ from gradquorum.tables.initializers import DISTRIBUTIONS
 from gradquorum.tables.keyed import KeyedRows, KeyedTable
 from gradquorum.tables.optimizers import RowOptimizer
 from gradquorum.tables.settings import Keying, TableSpec
+from gradquorum.tables.share import Share
 from gradquorum.tables.table import Part, TableLayout
 from gradquorum.torch.weights.copies import WatchedCopies
 
@@ -58,9 +59,11 @@ class ModuleTable:
         """The optimizer state dict that is attached, or an empty dict."""
 
     @classmethod
-    def of(cls, spec: TableSpec, keying: Keying, clock: int = 0, parts: Iterable[Part] = ()) -> ModuleTable:
+    def of(
+        cls, spec: TableSpec, keying: Keying, clock: int = 0, parts: Iterable[Part] = (), share: Share | None = None
+    ) -> ModuleTable:
         """Create a table with the shape and dtype of `spec`. Each of `parts` is a dict of ids and data to load."""
-        table = KeyedTable(TableLayout(spec, keying=keying), get_engine())
+        table = KeyedTable(TableLayout(spec, None, share or Share(), keying), get_engine())
         table.clear(keying, clock)
         for part in parts:
             table.restore(part)
@@ -76,10 +79,10 @@ class ModuleTable:
         part = {"ids": found.ids, "rows": found.rows, "last": found.last}
         self.replace(self.of(self.table.layout.spec, self.table.keying, found.clock, [part]))
 
-    def copy(self, dtype: Any = None) -> ModuleTable:
-        """Return a copy without the optimizer's state."""
+    def copy(self, dtype: Any = None, share: Share | None = None) -> ModuleTable:
+        """Return a copy without the optimizer's state. With `share`, copy only those ids."""
         table, spec = self.table, self.table.layout.spec
-        return self.of(spec._replace(dtype=dtype or spec.dtype), table.keying, table.clock, table.parts(1 << 14))
+        return self.of(spec._replace(dtype=dtype or spec.dtype), table.keying, table.clock, table.parts(1 << 14), share)
 
     def replace(self, other: ModuleTable) -> None:
         """Take over the table of `other`. The optimizer keeps its state, as when a plain parameter is loaded."""

@@ -26,7 +26,7 @@ from gradquorum.torch._compat import unguarded
 from gradquorum.torch.tensors import check_order
 from gradquorum.torch.weights.base import NEED_NO_VALUES, find, name_of
 from gradquorum.torch.weights.lookups import embed, embed_bags
-from gradquorum.torch.weights.table import CONVERSIONS, TableWeight
+from gradquorum.torch.weights.table import CONVERSIONS, AbstractTableWeight, TableWeight
 
 _HOOKS = frozenset({"register_hook", "register_post_accumulate_grad_hook"})
 _OWN_GRAD: Any = TableWeight.grad
@@ -104,7 +104,7 @@ class ShardedWeight(TableWeight):
     def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         name, kwargs = name_of(function), kwargs or {}
         if function in (functional.embedding, functional.embedding_bag) and isinstance(args[1], cls):
-            return args[1].embed(function, args[0], kwargs)
+            return embed_sharded(args[1], function, args[0], kwargs)
         if name in NEED_NO_VALUES - _HOOKS or name in ("__format__", "share_memory_"):
             return super().__torch_function__(function, types, args, kwargs)
         weight = find(cls, (*args, *kwargs.values()))[0]
@@ -121,19 +121,6 @@ class ShardedWeight(TableWeight):
         elif name in _HOOKS:
             raise hooks_error(weight.member)
         return weight.raise_no_values(name)
-
-    def embed(self, function: Any, ids: Any, options: dict[str, Any]) -> Any:
-        """Implement `functional.embedding` or `functional.embedding_bag`. `options` has their keyword arguments."""
-        if options["max_norm"] is not None or options["scale_grad_by_freq"]:
-            raise options_error(self.member)
-        padding_idx = options["padding_idx"]
-        if padding_idx is not None and padding_idx < 0:
-            padding_idx += self.table.shape[0]
-        if function is functional.embedding:
-            return embed(self, ids, padding_idx)
-        names = "offsets", "per_sample_weights", "mode", "include_last_offset"
-        offsets, factors, mode, include_last_offset = (options[name] for name in names)
-        return embed_bags(self, ids, offsets, factors, mode, include_last_offset, padding_idx)
 
     def raise_no_values(self, what: str) -> NoReturn:
         """Raise the error for an operation that needs the table's values."""
@@ -223,6 +210,20 @@ class ShardedGradient(torch.Tensor):
 
     def __repr__(self) -> str:
         return f"<gradient of {self.weight.member!r}, on the shards>"
+
+
+def embed_sharded(weight: AbstractTableWeight, function: Any, ids: Any, options: dict[str, Any]) -> Any:
+    """Implement `functional.embedding` or `functional.embedding_bag`. `options` has their keyword arguments."""
+    if options["max_norm"] is not None or options["scale_grad_by_freq"]:
+        raise options_error(weight.member)
+    padding_idx = options["padding_idx"]
+    if padding_idx is not None and padding_idx < 0:
+        padding_idx += weight.table.shape[0]
+    if function is functional.embedding:
+        return embed(weight, ids, padding_idx)
+    names = "offsets", "per_sample_weights", "mode", "include_last_offset"
+    offsets, factors, mode, include_last_offset = (options[name] for name in names)
+    return embed_bags(weight, ids, offsets, factors, mode, include_last_offset, padding_idx)
 
 
 def hooks_error(name: str) -> InvalidArgumentError:

@@ -7,6 +7,8 @@ Each array is a *member* of that object. A *keyed* table is a hash table that ad
 from __future__ import annotations
 
 import contextlib
+import functools
+from collections.abc import Callable
 from typing import Any, NamedTuple, Self
 
 import numpy as np
@@ -111,6 +113,10 @@ class AbstractTableWeight(MemberWeight):
             rows = rows if self.fetched is None else rows.copy()
             rows[padding] = 0
         return groups, _Rows.apply(self, rows, groups.distinct, padding)
+
+    def gradient_maker(self) -> Callable[[NDArray[np.int64], torch.Tensor], torch.Tensor]:
+        """Return a function that turns ids and rows into a gradient. It stays valid if this weight is swapped."""
+        return functools.partial(_as_gradient, self.table, self.device)
 
     def _find(self, ids: NDArray[np.int64], initialize_missing: bool) -> tuple[IdGroups, NDArray[Any]]:
         """Group the ids and return the unique ids' rows. Use the prefetched rows if they include every id."""
@@ -238,22 +244,26 @@ class _Rows(torch.autograd.Function):
     def forward(
         ctx: Any, weight: AbstractTableWeight, rows: NDArray[Any], ids: NDArray[np.int64], padding: int | None
     ) -> Any:
-        ctx.saved = weight.table, weight.device, ids, padding
+        ctx.saved = weight.gradient_maker(), ids, padding
         ctx.set_materialize_grads(False)
         return torch.from_numpy(rows)
 
     @staticmethod
     def backward(ctx: Any, grad: Any) -> tuple[Any, ...]:
-        table, device, ids, padding = take_saved(ctx)
+        make_gradient, ids, padding = take_saved(ctx)
         if grad is None:
             return None, None, None, None
         if padding is None:
             ids = ids.copy()  # The user may modify the gradient in place.
         else:
             ids, grad = np.delete(ids, padding), torch.cat([grad[:padding], grad[padding + 1 :]])
-        if table.is_keyed:
-            return KeyedGradient(ids, grad.detach().to(device)), None, None, None
-        return as_sparse(ids, grad, table.shape).to(device), None, None, None
+        return make_gradient(ids, grad), None, None, None
+
+
+def _as_gradient(table: TableSpec, device: torch.device, ids: NDArray[np.int64], rows: torch.Tensor) -> torch.Tensor:
+    if table.is_keyed:
+        return KeyedGradient(ids, rows.detach().to(device))
+    return as_sparse(ids, rows, table.shape).to(device)
 
 
 def pick_rows(known: NDArray[np.int64], rows: NDArray[Any], ids: NDArray[np.int64]) -> NDArray[Any] | None:

@@ -28,14 +28,6 @@ DENSE_HINT = "to keep an nn.Embedding in this process instead, create it with sp
 """The workaround at the end of error messages about tables that the shards do not support."""
 
 
-def check_optimizers(optimizer: Any) -> list[Any]:
-    """Validate the pool's `optimizer` argument, and return it as a list without duplicates."""
-    optimizers = [] if optimizer is None else list(optimizer) if isinstance(optimizer, (list, tuple)) else [optimizer]
-    if not all(isinstance(one, torch.optim.Optimizer) for one in optimizers):
-        raise InvalidArgumentError(f"optimizer: expected a torch.optim.Optimizer or a list of them, got {optimizer!r}")
-    return list(dict.fromkeys(optimizers))
-
-
 def group_of(optimizer: Any, weight: Any) -> dict[str, Any] | None:
     """Return the parameter group that contains a weight, or None."""
     return next((group for group in optimizer.param_groups if any(one is weight for one in group["params"])), None)

@@ -31,8 +31,8 @@ from gradquorum.targets.ray.options import Target
 from gradquorum.torch.pool.pickling import bytes_of
 from gradquorum.torch.pool.placement import AbstractLink, AbstractPlacement, write_error
 from gradquorum.torch.pool.ray.lookahead import Lookahead
-from gradquorum.torch.pool.ray.optimizers import check_optimizers
 from gradquorum.torch.pool.ray.tables import ShardedTables, choose_tables
+from gradquorum.torch.tensors import check_optimizers
 from gradquorum.torch.weights.gradients import as_slices
 from gradquorum.torch.weights.keyed import is_keyed
 from gradquorum.torch.weights.sharded import reporting_deaths

@@ -1,0 +1,16 @@
+"""Tables that are sharded by row over the ranks of `DistributedDataParallel`.
+
+The rank that stores a row is its *owner*. A rank's rows of a table are its *shard*, an ordinary sparsified or keyed
+table that our optimizers update as in one process. The model keeps only a placeholder.
+
+The modules are listed from the lowest layer up.
+
+channel.py     the collectives, and the check that all ranks run the same one
+shard.py       this rank's rows of one table
+gradient.py    the placeholder's `.grad`
+group.py       lookups, averaging and norms, for all tables of a wrapper
+weight.py      the placeholder
+optimizers.py  lets an optimizer update shards
+choosing.py    decides which tables are sharded
+moving.py      turns whole tables into shards, and back
+"""

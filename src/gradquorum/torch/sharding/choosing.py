@@ -1,0 +1,80 @@
+"""Decides which tables `shard_tables` means."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import torch
+from torch import nn
+
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.torch import _compat
+from gradquorum.torch.modules import Usage, survey
+from gradquorum.torch.nn.sparsify import is_small
+from gradquorum.torch.sharding.group import GROUPS
+from gradquorum.torch.tensors import SUPPORTED_DTYPES, gradient_dtype
+from gradquorum.torch.weights.keyed import KeyedWeight
+from gradquorum.torch.weights.sparsified import SparsifiedWeight
+
+
+def choose_tables(model: nn.Module, shard_tables: bool | Iterable[nn.Module], num_ranks: int) -> list[Usage]:
+    """Return the tables to shard, in the model's order.
+
+    Raises:
+        InvalidArgumentError: a table that is listed or on ``meta`` cannot be sharded, or one is sharded already.
+    """
+    usages = survey(model)
+    ignored = set(getattr(model, _compat.DDP_IGNORED, ()))
+    usages = [usage for usage in usages if usage.name not in ignored]
+    taken = {id(shard.weight) for group in GROUPS for shard in group.shards}
+    if name := next((usage.name for usage in usages if id(usage.weight) in taken), None):
+        raise InvalidArgumentError(f"module: another wrapper has sharded {name!r}; keep using that wrapper")
+    if shard_tables is False:
+        return []
+    tables = [usage for usage in usages if usage.embeddings or type(usage.weight) is KeyedWeight]
+    if shard_tables is True:
+        chosen = [one for one in tables if one.weight.is_meta or (_is_large(one) and not _why_not(one, num_ranks))]
+    else:
+        chosen = _listed(tables, shard_tables)
+    for usage in chosen:
+        if reason := _why_not(usage, num_ranks):
+            raise InvalidArgumentError(
+                f"shard_tables: {usage.name!r} cannot be sharded, because {reason}; to replicate it, create it on the "
+                "CPU and do not list it"
+            )
+    return chosen
+
+
+def _is_large(usage: Usage) -> bool:
+    return type(usage.weight) is KeyedWeight or not is_small(usage.weight)
+
+
+def _listed(tables: list[Usage], modules: Iterable[nn.Module]) -> list[Usage]:
+    if not isinstance(modules, Iterable):
+        raise InvalidArgumentError(f"shard_tables: expected True, False or a list of embeddings, got {modules!r}")
+    names = {id(owner): usage.name for usage in tables for owner, _ in usage.owners}
+    listed = set()
+    for module in modules:
+        if id(module) not in names:
+            raise InvalidArgumentError(f"shard_tables: expected embeddings that this wrapper covers, got {module!r}")
+        listed.add(names[id(module)])
+    return [usage for usage in tables if usage.name in listed]
+
+
+def _why_not(usage: Usage, num_ranks: int) -> str | None:
+    weight = usage.weight
+    if weight.dtype not in SUPPORTED_DTYPES or gradient_dtype(weight) is not weight.dtype:
+        return "it is neither float32 nor float64"
+    if not (weight.is_cpu or weight.is_meta):
+        return f"it is on {weight.device}"
+    if type(weight) is KeyedWeight:
+        return None
+    if type(weight) not in (nn.Parameter, SparsifiedWeight) or weight.layout is not torch.strided:
+        return "it is not a plain parameter"
+    if not usage.is_table:
+        return "another kind of layer shares it"
+    if any(module.max_norm is not None or module.scale_grad_by_freq for module in usage.embeddings):
+        return "it has max_norm or scale_grad_by_freq"
+    if len(weight) < num_ranks or not weight.numel():
+        return "some ranks would get nothing of it"
+    return None

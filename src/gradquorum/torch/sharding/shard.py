@@ -1,0 +1,245 @@
+"""This rank's rows of one table."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor, nn
+
+from gradquorum.core.engine.dense_adam import Floats
+from gradquorum.core.engine.keys import INIT_CHUNK_ELEMENTS
+from gradquorum.core.engine.partition import parts_of
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.system import pages
+from gradquorum.tables.initializers import Initializer
+from gradquorum.tables.settings import TableSpec
+from gradquorum.tables.share import Share, Slots, slices
+from gradquorum.torch.report import ledger
+from gradquorum.torch.sharding.channel import Channel, Ints
+from gradquorum.torch.tensors import as_array, as_sparse
+from gradquorum.torch.weights.gradients import KeyedGradient, Rows, TableGradient
+from gradquorum.torch.weights.keyed import KeyedWeight
+from gradquorum.torch.weights.module_table import ModuleTable
+from gradquorum.torch.weights.sparsified import SparsifiedWeight
+
+State = dict[str, Any]
+"""An optimizer's state for one parameter."""
+
+_CHUNK_ELEMENTS = 1 << 21
+"""Whole tables travel in pieces of about this size."""
+
+
+class AbstractShard(ABC):
+    """Stores the rows that this rank owns, under their *local ids*.
+
+    Attributes:
+        name: the table's name in the model.
+        weight: the model's parameter. It is a placeholder, except inside `gathered`.
+        share: the ids that this rank owns.
+        spec: the shape and dtype of the whole table.
+        local: the parameter that holds the rows, which only optimizers and checkpoints see.
+        is_sparse: whether the table's gradient would be sparse in one process.
+        max_rows: an upper bound on the number of rows.
+    """
+
+    spec: TableSpec
+    local: Tensor
+    is_sparse: bool
+    max_rows: int
+
+    def __init__(self, name: str, weight: Tensor, channel: Channel) -> None:
+        self.name = name
+        self.weight = weight
+        self.share = Share(channel.rank, channel.size)
+        self._channel = channel
+
+    @abstractmethod
+    def local_ids(self, ids: Ints) -> Ints:
+        """Return the ids under which the owners store these rows."""
+
+    @abstractmethod
+    def owns(self, local_ids: Ints) -> bool:
+        """Return whether all these ids belong to this shard."""
+
+    @abstractmethod
+    def read(self, local_ids: Ints, counts: Ints, initialize_missing: NDArray[np.bool_]) -> Floats:
+        """Return copies of the rows that the ranks ask for. The last two arguments have an entry for each rank."""
+
+    @abstractmethod
+    def as_gradient(self, rows: Rows) -> Tensor:
+        """Return rows with local ids as a gradient of `local`."""
+
+    @abstractmethod
+    def scatter(self) -> None:
+        """Take this rank's rows from the whole table in rank 0's `weight`. This is a collective."""
+
+    @abstractmethod
+    def gather(self) -> Tensor:
+        """Return the whole table as a parameter. This is a collective."""
+
+    @abstractmethod
+    def select_state(self, whole: State) -> State:
+        """Return the optimizer state of `local`, given that of the whole table."""
+
+    @abstractmethod
+    def gather_state(self, state: State) -> State:
+        """Undo `select_state`. This is a collective."""
+
+
+class FixedShard(AbstractShard):
+    """A shard of an `nn.Embedding` or `nn.EmbeddingBag`. A row's local id is its slot."""
+
+    local: SparsifiedWeight
+
+    def __init__(self, name: str, weight: Tensor, channel: Channel, is_sparse: bool) -> None:
+        super().__init__(name, weight, channel)
+        self.is_sparse = is_sparse
+        self.slots = Slots(len(weight), self.share)
+        self.max_rows = len(self.slots)
+        memory = torch.empty(self.max_rows, weight.shape[1], dtype=weight.dtype, device="cpu")
+        pages.prefer_huge(memory.data_ptr(), memory.nbytes)
+        self.spec = TableSpec(tuple(weight.shape), as_array(memory).dtype)
+        self.local = SparsifiedWeight.on(memory)
+        self.local.policy.log.name = f"shard of {name}"
+
+    def local_ids(self, ids: Ints) -> Ints:
+        return self.slots.of(ids)
+
+    def owns(self, local_ids: Ints) -> bool:
+        return bool(local_ids.view(np.uint64).max(initial=0) < self.max_rows)  # Negative ids are huge as unsigned.
+
+    def read(self, local_ids: Ints, counts: Ints, initialize_missing: NDArray[np.bool_]) -> Floats:
+        return self.local.read_rows(local_ids)
+
+    def as_gradient(self, rows: Rows) -> Tensor:
+        shape = self.max_rows, self.spec.shape[1]
+        return as_sparse(*rows, shape) if self.is_sparse else TableGradient.of(*rows, shape)
+
+    def draw(self, initializer: Initializer) -> None:
+        """Fill the table with values that depend only on rank 0's random generator. This is a collective."""
+        seed = int(torch.randint(2**63 - 1, (), device="cpu"))
+        seed = int(self._channel.announce(f"the initialization of {self.name}", flags=seed).flags[0, 0])
+        rows = self._rows()
+        for some in slices(len(rows), INIT_CHUNK_ELEMENTS // rows.shape[1]):
+            rows[some] = initializer.draw(seed, self.name, self.slots.ids(some), rows.shape[1])
+
+    def assign(self, ids: Ints, rows: Floats) -> None:
+        """Overwrite those of the given rows that this rank owns."""
+        owned = self.share.find(ids)
+        self._rows()[self.slots.of(ids[owned])] = rows[owned]
+
+    def scatter(self) -> None:
+        whole = self.weight.detach().numpy()
+        if (whole.shape, whole.dtype) != self.spec:
+            raise InvalidArgumentError(
+                f"{self.name}: expected {self.spec.dtype} {list(self.spec.shape)}, got {whole.dtype} "
+                f"{list(whole.shape)}; convert or resize a table before you shard it"
+            )
+        for some in self._chunks(len(whole)):
+            self.assign(np.arange(some.start, some.stop), self._channel.broadcast(whole[some], 0))
+
+    def gather(self) -> Tensor:
+        return nn.Parameter(self._gathered(self._rows()))
+
+    def select_state(self, whole: State) -> State:
+        columns = _columns_of(whole)
+        for name, column in columns.items():
+            if len(column) != self.spec.shape[0]:
+                raise InvalidArgumentError(
+                    f"{self.name}: expected {self.spec.shape[0]} rows in the optimizer's {name}, got {len(column)}; "
+                    "load a state that was saved for this table. Nothing has changed"
+                )
+        ids = torch.from_numpy(self.slots.ids(slice(0, self.max_rows)))
+        return whole | {name: column.to_dense()[ids] for name, column in columns.items()}
+
+    def gather_state(self, state: State) -> State:
+        return state | {name: self._gathered(one.to_dense().numpy()) for name, one in _columns_of(state).items()}
+
+    def _rows(self) -> Floats:
+        return as_array(self.local.flushed_memory("an access to the whole table"))
+
+    def _chunks(self, num_rows: int) -> Iterator[slice]:
+        return slices(num_rows, _CHUNK_ELEMENTS // self.spec.shape[1])
+
+    def _gathered(self, column: Floats) -> Tensor:
+        whole = torch.empty(self.spec.shape[0], *column.shape[1:], dtype=self.local.dtype, device="cpu")
+        for rank in range(self._channel.size):
+            slots = Slots(len(whole), self.share._replace(shard=rank))
+            for some in self._chunks(len(slots)):
+                as_array(whole)[slots.ids(some)] = self._channel.broadcast(column[some], rank)
+        return whole
+
+
+class KeyedShard(AbstractShard):
+    """A shard of a keyed table. Its local ids are the table's ids."""
+
+    local: KeyedWeight
+    is_sparse = True
+    max_rows = 1 << 40
+
+    def __init__(self, name: str, weight: KeyedWeight, channel: Channel) -> None:
+        super().__init__(name, weight, channel)
+        self.spec = weight.table
+        self.local = KeyedWeight(ModuleTable.of(self.spec, weight.own.table.keying, share=self.share))
+        ledger.add_replicated(self.local)  # The report must not list it as a table outside the wrapper.
+
+    def local_ids(self, ids: Ints) -> Ints:
+        return ids
+
+    def owns(self, local_ids: Ints) -> bool:
+        return bool((parts_of(local_ids, self.share.num_shards) == self.share.shard).all())
+
+    def read(self, local_ids: Ints, counts: Ints, initialize_missing: NDArray[np.bool_]) -> Floats:
+        rows = self.local.read_rows(local_ids, bool(initialize_missing.any()))
+        if initialize_missing.any() and counts[~initialize_missing].any():
+            is_evaluated = np.repeat(~initialize_missing, counts)
+            rows[is_evaluated] = self.local.read_rows(local_ids[is_evaluated], False)
+        return rows
+
+    def as_gradient(self, rows: Rows) -> Tensor:
+        return KeyedGradient(*rows)
+
+    def scatter(self) -> None:
+        assert isinstance(self.weight, KeyedWeight)
+        whole = self.weight.own
+        # Loading validates the ids, and returns any attached state to its optimizer.
+        whole.load_state_dict(self._broadcast(whole.state_dict(), 0))
+        self.local.own.replace(whole.copy(self.spec.dtype, self.share))
+
+    def gather(self) -> Tensor:
+        state = self.local.own.state_dict()
+        per_id = {key: column for key, column in _columns_of(state).items() if key != "init"}
+        whole = ModuleTable.of(self.spec, self.local.own.table.keying)
+        whole.load_state_dict(state | self._concatenated(per_id))
+        return KeyedWeight(whole)
+
+    def select_state(self, whole: State) -> State:
+        if "ids" not in whole:
+            return whole
+        owned = self.share.find(whole["ids"].numpy())
+        return whole | {name: column[owned] for name, column in _columns_of(whole).items()}
+
+    def gather_state(self, state: State) -> State:
+        state = self.local.own.whole_state(state)
+        if "ids" not in state:
+            return dict(state)
+        columns = self._concatenated(_columns_of(state))
+        order = columns["ids"].argsort()
+        return state | {name: column[order] for name, column in columns.items()}
+
+    def _broadcast(self, tensors: dict[str, Tensor], source: int) -> dict[str, Tensor]:
+        return {key: torch.from_numpy(self._channel.broadcast(one.numpy(), source)) for key, one in tensors.items()}
+
+    def _concatenated(self, tensors: dict[str, Tensor]) -> dict[str, Tensor]:
+        by_rank = [self._broadcast(tensors, rank) for rank in range(self._channel.size)]
+        return {key: torch.cat([part[key] for part in by_rank]) for key in tensors}
+
+
+def _columns_of(state: State) -> dict[str, Tensor]:
+    """Return the entries that have a value for each row, in the same order on every rank."""
+    return {name: one for name in sorted(state) if isinstance(one := state[name], Tensor) and one.ndim}

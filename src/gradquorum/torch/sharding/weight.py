@@ -1,0 +1,182 @@
+"""The placeholder that a model has in place of a sharded table."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, NoReturn, Self, SupportsIndex
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+
+from gradquorum.core.engine.dense_adam import Floats
+from gradquorum.core.engine.records import IdGroups
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.tables.initializers import Initializer, Normal, Uniform
+from gradquorum.torch import _compat
+from gradquorum.torch.sharding.channel import Ints
+from gradquorum.torch.sharding.gradient import Parts
+from gradquorum.torch.sharding.group import GROUPS, Request, ShardGroup
+from gradquorum.torch.sharding.shard import AbstractShard, FixedShard
+from gradquorum.torch.tensors import DTYPES, not_compiled
+from gradquorum.torch.weights.base import NEED_NO_VALUES, find, name_of
+from gradquorum.torch.weights.gradients import Rows
+from gradquorum.torch.weights.lookups import embed
+from gradquorum.torch.weights.sharded import embed_sharded
+from gradquorum.torch.weights.table import CONVERSIONS, AbstractTableWeight
+
+_INITIALIZERS: dict[str, Callable[..., Initializer]] = {
+    "normal_": lambda tensor, mean=0.0, std=1.0, generator=None: Normal(mean, std),
+    "uniform_": lambda tensor, a=0.0, b=1.0, generator=None: Uniform(a, b),
+    "constant_": lambda tensor, val: Uniform(val, val),
+    "zero_": lambda tensor: Uniform(0, 0),
+}
+"""The functions behind `nn.init` that need no other rank's rows, with PyTorch's names for their arguments."""
+
+
+class ShardedTable(AbstractTableWeight):
+    """A parameter with the shape of the whole table. It supports lookups and initialization, and other uses raise.
+
+    Attributes:
+        group: the sharded tables of the same wrapper.
+        shard: this rank's rows.
+        passes_for_meta: whether `state_dict` returns a ``meta`` tensor instead of raising. Checkpoints set this.
+    """
+
+    OWN_ATTRIBUTES = "group", "shard", "member", "table", "passes_for_meta"
+
+    group: ShardGroup
+    shard: AbstractShard
+    passes_for_meta = False
+
+    def __new__(cls, group: ShardGroup, shard: AbstractShard) -> Self:
+        """Create the placeholder. Its memory is a single NaN."""
+        (num_rows, dim), dtype = shard.spec
+        nans = torch.full((), math.nan, dtype=DTYPES[dtype], device="cpu").expand(max(num_rows, 0), dim)
+        self = _compat.make_subclass(cls, nans, False)
+        self.group, self.shard, self.member, self.table = group, shard, shard.name, shard.spec
+        return self
+
+    def _find(self, ids: Ints, initialize_missing: bool) -> tuple[IdGroups, Floats]:
+        return self.group.find(self.shard, Request(ids, initialize_missing))
+
+    def gradient_maker(self) -> Callable[[Ints, Tensor], Tensor]:
+        group, shard = self.group, self.shard
+        return lambda ids, rows: group.gradient(shard, Parts(Rows(ids, rows.detach())))
+
+    @classmethod
+    @not_compiled
+    def __torch_function__(
+        cls, function: Callable[..., Any], types: Sequence[type], args: Sequence[Any] = (), kwargs: Any = None
+    ) -> Any:
+        name, kwargs = name_of(function), kwargs or {}
+        weight: ShardedTable = find(cls, (*args, *kwargs.values()))[0]
+        with _compat.unguarded():
+            if function in (functional.embedding, functional.embedding_bag) and args[1] is weight:
+                return embed_sharded(weight, function, args[0], kwargs)
+            if name == "__getitem__" and _are_ids(args[1]) and not weight.table.is_keyed:
+                return embed(weight, args[1], None)
+            if name == "full_like" and len(args) == 2:  # Adagrad's constructor must not allocate the whole table.
+                return function(weight.new_empty(()), args[1], **kwargs).expand(weight.shape)
+            if name in NEED_NO_VALUES or name == "__format__":
+                return function(*args, **kwargs)
+            if name in CONVERSIONS:
+                # Convert an empty tensor, to learn whether the conversion does anything.
+                empty = weight.new_empty(0)
+                result = function(*(empty if one is weight else one for one in args), **kwargs)
+                if result is empty:
+                    return weight
+                if args[0] is not weight or isinstance(result, str):
+                    return result
+            if name == "data=" and args[0] is args[1]:  # `Module.to` does this.
+                return None
+            if weight.passes_for_meta and name == "detach":
+                return torch.empty_like(weight, device="meta")
+            if weight.passes_for_meta and name == "copy_" and args[1].is_meta:
+                return weight
+        if name in _INITIALIZERS and isinstance(weight.shard, FixedShard) and kwargs.get("generator") is None:
+            weight.group.forget_fetched(weight.shard)
+            weight.shard.draw(_INITIALIZERS[name](*args, **kwargs))
+            return weight
+        return weight.raise_no_values(name)
+
+    @classmethod
+    def __torch_dispatch__(
+        cls, operator: Callable[..., Any], types: Sequence[type], args: Sequence[Any] = (), kwargs: Any = None
+    ) -> Any:
+        """Reject code that bypasses `__torch_function__`. This also makes `torch.compile` leave lookups uncompiled."""
+        name, kwargs = name_of(operator), kwargs or {}
+        if name not in NEED_NO_VALUES:
+            find(cls, (*args, *kwargs.values()))[0].raise_no_values(name)
+        with _compat.unguarded(), _compat.undispatched():
+            return operator(*args, **kwargs)
+
+    def raise_no_values(self, what: str) -> NoReturn:
+        """Raise the error for an operation that needs the whole table."""
+        raise InvalidArgumentError(
+            f"{what}: expected a tensor with values, got {self.member!r}, which is sharded over the ranks; save and "
+            "load it with gq.torch.save_checkpoint and load_checkpoint, or use it inside `with model.gathered():`. "
+            "Both need all ranks"
+        )
+
+    def check_may_be_left_out(self, what: str) -> NoReturn:
+        self.raise_no_values(what)
+
+    def num_rows(self) -> NoReturn:
+        self.raise_no_values("len")
+
+    def export_rows(self, since: int | None) -> NoReturn:
+        self.raise_no_values("export_rows")
+
+    def assign(self, ids: object, rows: object) -> NoReturn:
+        self.raise_no_values("assign")
+
+    def contains(self, ids: Ints) -> NoReturn:
+        self.raise_no_values("contains")
+
+    def remove(self, ids: Ints) -> NoReturn:
+        self.raise_no_values("remove")
+
+    def __reduce_ex__(self, protocol: SupportsIndex) -> NoReturn:
+        self.raise_no_values("pickling")
+
+    def __deepcopy__(self, memo: dict[int, object]) -> NoReturn:
+        self.raise_no_values("deepcopy")
+
+    def __repr__(self) -> str:
+        return f"<weight {self.member!r} of shape {list(self.shape)}, sharded over {self.group.channel.size} ranks>"
+
+
+def _are_ids(index: object) -> bool:
+    """Return whether indexing gives copies of whole rows. A single id gives a view, which the program may write to."""
+    return type(index) is Tensor and index.dtype in (torch.int64, torch.int32) and index.ndim > 0
+
+
+def groups_in(model: nn.Module) -> list[ShardGroup]:
+    """Return the groups of a model's sharded tables. A table does not count while it is gathered."""
+    if not GROUPS:
+        return []
+    return list(dict.fromkeys(one.group for one in model.parameters() if type(one) is ShardedTable))
+
+
+@contextlib.contextmanager
+def fetching(groups: Sequence[ShardGroup], pairs: Iterable[tuple[nn.Module, object]]) -> Iterator[None]:
+    """Implement `gradquorum.torch.fetch`, given embeddings and their ids. Replicated tables are skipped."""
+    requests: dict[ShardGroup, dict[AbstractShard, Request]] = {group: {} for group in groups}
+    for module, given in pairs:
+        weight = module.weight
+        if type(weight) is not ShardedTable:
+            continue
+        if weight.group not in requests:
+            raise InvalidArgumentError(f"ids: expected embeddings of this model, got one with {weight.member!r}")
+        ids = weight.check_ids(given).ravel()
+        if earlier := requests[weight.group].get(weight.shard):
+            ids = np.concatenate([earlier.ids, ids])
+        requests[weight.group][weight.shard] = Request(ids, module.training or not weight.table.is_keyed)
+    with contextlib.ExitStack() as stack:
+        for group in groups:
+            stack.enter_context(group.fetch(requests[group]))
+        yield
