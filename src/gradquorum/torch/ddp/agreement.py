@@ -10,6 +10,7 @@ and a missing offer is detected without a timeout.
 
 from __future__ import annotations
 
+import functools
 import itertools
 import weakref
 from collections.abc import Sequence
@@ -58,10 +59,9 @@ class Offer:
 
     def check_shards(self) -> None:
         """Raise if any rank shards tables, and the ranks' tables differ. Sharded tables have no fallback."""
-        offers = [self._read(rank) for rank in range(self._group.size())]
-        if not any(fields[:3] == [*self._fields[:2], str(True)] for fields in offers):
+        if not any(fields[:3] == [*self._fields[:2], str(True)] for fields in self._offers):
             return
-        for rank, fields in enumerate(offers):
+        for rank, fields in enumerate(self._offers):
             if fields[:2] == self._fields[:2] and fields[3:] != self._fields[3:]:
                 pairs = itertools.zip_longest(self._fields[3:], fields[3:], fillvalue="no more tables")
                 ours, theirs = next(pair for pair in pairs if pair[0] != pair[1])
@@ -87,6 +87,11 @@ class Offer:
         self._group.allreduce([num_declined]).wait()
         return own_reason or ("another rank has other options" if num_declined else None)
 
+    @functools.cached_property
+    def _offers(self) -> list[list[str]]:
+        """The fields of each rank's offer: its number, the protocol, whether it shards, and then the tables."""
+        return [self._read(rank) for rank in range(self._group.size())]
+
     def _read(self, rank: int) -> list[str]:
         offer: bytes = self._store.get(_key(rank)) if self._store.check([_key(rank)]) else b""
         text = offer.decode(errors="replace")
@@ -94,7 +99,7 @@ class Offer:
 
     def _why_not(self, rank: int) -> str | None:
         """Return how a rank's offer differs from ours, or None if the offers match."""
-        fields = self._read(rank)
+        fields = self._offers[rank]
         if fields[:1] != self._fields[:1]:
             return f"rank {rank} runs without gradquorum"
         if fields[:2] != self._fields[:2]:

@@ -50,9 +50,8 @@ class Table:
 
     def describe(self) -> str:
         """Return a description of the properties that must be equal on every rank."""
-        description = (
-            f"{self.name!r} ({self.layout.name.lower()}, {list(self.shape)}, {self.dtype}, {self.weight.device})"
-        )
+        properties = self.layout.name.lower(), list(self.shape), self.dtype, self.weight.device.type
+        description = f"{self.name!r} ({', '.join(map(str, properties))})"
         if isinstance(self.weight, KeyedWeight):
             keying = self.weight.own.table.keying
             description += f" with admit_after={keying.admit_after} and evict_after={keying.evict_after}"
