@@ -20,6 +20,7 @@ BENCHMARKS = (
     "trainers",
     "overhead",
     "ddp",
+    "sharding",
     "ddp_overhead",
     "dense_adam",
     "step",

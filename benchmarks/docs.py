@@ -8,24 +8,25 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
-from benchmarks import bench_dense_adam, bench_trainers, plot, readme, rivals, scaling
+from benchmarks import bench_dense_adam, bench_sharding, bench_trainers, plot, readme, rivals
 from benchmarks.report import Figure, environment_line, figures_tables
-from benchmarks.scaling import POOL_COST, RAY_STEPS
 
 ROOT = Path(__file__).parents[1]
 STEPS, ROUNDS = "benchmarks/results/steps.json", "benchmarks/results/rounds.json"
 KEYED = "benchmarks/results/keyed.json"
 DENSE_ADAM = "benchmarks/results/dense_adam.json"
+SHARDING = "benchmarks/results/sharding.json"
 STANDALONE = {
     "trainers": "benchmarks/results/trainers.json",
     "overhead": "benchmarks/results/overhead.json",
     "ddp": "benchmarks/results/ddp.json",
+    "sharding": SHARDING,
     "ddp_overhead": "benchmarks/results/ddp_overhead.json",
     "dense_adam": DENSE_ADAM,
     "step": STEPS,
-    "pool_cost": POOL_COST,
+    "pool_cost": "benchmarks/results/pool_cost.json",
     "keyed": KEYED,
-    "ray_step": RAY_STEPS,
+    "ray_step": "benchmarks/results/ray_steps.json",
     "tf_cluster": "benchmarks/results/tf_cluster.json",
 }
 """The results file of each benchmark that can be rerun alone. The other benchmarks share the file `ROUNDS`."""
@@ -35,6 +36,7 @@ SECTIONS = {
     "End-to-end training": "trainers",
     "Overhead": "overhead",
     "DistributedDataParallel": "ddp",
+    "Sharded tables": "sharding",
     "Overhead under DistributedDataParallel": "ddp_overhead",
     "Dense tables with Adam": "dense_adam",
     "Training steps": "step",
@@ -49,6 +51,7 @@ SECTIONS = {
 }
 """The benchmark under each heading of the summary and of docs/benchmarks.md."""
 _PICTURES = {
+    "sharding": ["![CPU time, bytes and memory per rank](sharding.svg)\n"],
     "dense_adam": ["![Step time vs. table size](rows.svg)\n"],
     "step": ["![Step time by phase](steps.svg)\n", "![Loss vs. time](losses.svg)\n"],
     "shapes": ["![Speedup by shape](shapes.svg)\n"],
@@ -63,7 +66,7 @@ def missing(benchmarks: Collection[str]) -> list[str]:
         lines.append("matplotlib is not installed")
     if "step" in benchmarks and importlib.util.find_spec("fbgemm_gpu") is None:
         lines.append("fbgemm-gpu-cpu is not installed")
-    if "keyed" in benchmarks and importlib.util.find_spec("torchrec") is None:
+    if {"keyed", "sharding"} & set(benchmarks) and importlib.util.find_spec("torchrec") is None:
         lines.append("torchrec is not installed")
     return lines
 
@@ -104,7 +107,7 @@ def stored() -> dict[str, Any]:
 
 def pages(runs: dict[str, Any]) -> dict[str, str]:
     """Return the text of each page, by path, with its generated blocks filled from `runs`."""
-    by_mark = {"scaling": scaling.describe(runs, scaling.Node())}
+    by_mark = {}
     headings_by_source: dict[str, list[str]] = {}
     for heading, benchmark in SECTIONS.items():
         run = runs.get(STANDALONE.get(benchmark, ROUNDS))
@@ -156,6 +159,8 @@ def write() -> list[str]:
         "docs/losses.svg": (plot.draw_losses, comparisons),
         "docs/shapes.svg": (plot.draw, _data(runs[ROUNDS], "shapes")),
     }
+    if SHARDING in runs:
+        pictures["docs/sharding.svg"] = bench_sharding.draw, _data(runs[SHARDING], "sharding")
     for path, (draw, data) in pictures.items():
         draw(data, str(ROOT / path))
     return [*files, *pictures]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -10,6 +11,9 @@ from benchmarks.step.names import ALONE, DDP, FBGEMM, FUSED, HOGWILD, OURS
 
 STEP_PANELS = ("towers, Adagrad", "dlrm, Adagrad")
 _PHASE_COLORS = {"gradient": "#b0b7c3", "optimizer": "#e8833a", "apply, merge, wake-up": "#2f6fde"}
+
+Panels = dict[str, dict[str, dict[str, dict[int, float]]]]
+"""Values by model, measurement, variant and number of ranks."""
 
 
 def _pyplot() -> Any:
@@ -38,6 +42,23 @@ def draw_rows(rows: list[int], lines: dict[str, list[float]], path: str) -> str:
         axis.set_major_formatter("{x:,.10g}")
     axes.spines[["top", "right"]].set_visible(False)
     axes.legend(frameon=False)
+    return _save(figure, path)
+
+
+def draw_ranks(panels: Panels, ranks: Sequence[int], path: str) -> str:
+    """Plot three measurements vs. the number of ranks, with a row of panels for each model."""
+    figure, grid = _pyplot().subplots(len(panels), 3, figsize=(11, 6), layout="constrained")
+    colors = dict(zip(("replicated", "TorchRec", "sharded"), _PHASE_COLORS.values(), strict=True))
+    handles = {}
+    for row, (title, measurements) in zip(grid, panels.items(), strict=True):
+        for axes, (measurement, lines) in zip(row, measurements.items(), strict=False):
+            for label, points in lines.items():
+                variant, optimizer = label.split(", ")
+                style = "o-" if optimizer == "Adam" else "s--"
+                (handles[label],) = axes.plot(list(points), list(points.values()), style, color=colors[variant])
+            axes.set(title=title, xlabel="ranks", xticks=ranks, ylabel=measurement, ylim=(0, 1.1 * axes.dataLim.y1))
+            axes.spines[["top", "right"]].set_visible(False)
+    figure.legend(handles.values(), handles.keys(), loc="outside lower center", ncols=4, frameon=False)
     return _save(figure, path)
 
 

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import dataclasses
+import datetime
+import gc
+import importlib
 import io
 import multiprocessing
 import os
@@ -20,7 +23,12 @@ from torch.nn.parallel import DistributedDataParallel
 import gradquorum.torch
 from benchmarks.ddp.cases import NO_EXCHANGE, ONE_PROCESS, SPARSE, UNDER_ENABLE, Case, HardCase
 from benchmarks.ddp.models import MODELS, Model
+from benchmarks.ddp.teams import AnyCase
+from benchmarks.sharding.cases import TORCHREC
+from benchmarks.sharding.training import AbstractTrainer, OurTrainer
 from benchmarks.variants import TUNED
+
+_TIMEOUT = datetime.timedelta(minutes=2)
 
 
 def _wrapped(model: Model, variant: str) -> torch.nn.Module:
@@ -115,8 +123,20 @@ class HardCaseTrainer:
         }
 
 
+def _trainer(case: AnyCase, variant: str, rank: int) -> Trainer | HardCaseTrainer | AbstractTrainer:
+    if isinstance(case, Case):
+        return Trainer(case, variant, [rank])
+    if isinstance(case, HardCase):
+        return HardCaseTrainer(case, rank)
+    if variant == TORCHREC:
+        from benchmarks.sharding.with_torchrec import TorchRecTrainer
+
+        return TorchRecTrainer(case)
+    return OurTrainer(case, variant)
+
+
 def _serve(
-    case: Case | HardCase, variant: str, rank: int, num_ranks: int, store: str, pipe: tuple[Connection, Connection]
+    case: AnyCase, variant: str, rank: int, num_ranks: int, store: str, pipe: tuple[Connection, Connection]
 ) -> None:
     """Receive step counts and run a turn for each, until the count is zero."""
     theirs, ours = pipe
@@ -129,14 +149,19 @@ def _serve(
     else:
         torch.set_num_threads(1)
         os.environ["GLOO_SOCKET_IFNAME"] = "lo"
-        dist.init_process_group("gloo", store=dist.FileStore(store, num_ranks), rank=rank, world_size=num_ranks)
-        trainer = HardCaseTrainer(case, rank) if isinstance(case, HardCase) else Trainer(case, variant, [rank])
+        dist.init_process_group(
+            "gloo", store=dist.FileStore(store, num_ranks), rank=rank, world_size=num_ranks, timeout=_TIMEOUT
+        )
+        trainer = _trainer(case, variant, rank)
     for num_steps in iter(ours.recv, 0):
         ours.send(trainer.turn(num_steps))
 
 
-def fork(case: Case | HardCase, variant: str, num_ranks: int, store: str) -> list[Connection]:
+def fork(case: AnyCase, variant: str, num_ranks: int, store: str) -> list[Connection]:
     """Start the processes of a variant, and return a connection to each."""
+    if variant == TORCHREC:
+        importlib.import_module("benchmarks.sharding.with_torchrec")
+    gc.freeze()  # Otherwise a garbage collection in a rank would copy the pages of all imported modules.
     context = multiprocessing.get_context("fork")
     connections = []
     for rank in range(1 if variant == ONE_PROCESS else num_ranks):

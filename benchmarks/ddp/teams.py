@@ -10,7 +10,10 @@ from typing import Any
 
 from benchmarks import huge_pages
 from benchmarks.ddp.cases import Case, HardCase
+from benchmarks.sharding.cases import ShardingCase
 from benchmarks.variants import UNMODIFIED
+
+AnyCase = Case | HardCase | ShardingCase
 
 _NUM_WARM_UP_STEPS = 2
 """The first step allocates the optimizer's state, and DDP rebuilds its buckets in the second."""
@@ -45,13 +48,15 @@ class Team:
 
     def finish(self) -> None:
         """Tell the ranks to exit, and wait for them."""
-        self.begin_turn(0)
+        for connection in self._connections:
+            with contextlib.suppress(ConnectionError):  # The rank may have died.
+                connection.send(0)
         for connection in self._connections:
             with connection:
                 wait([connection])
 
 
-def _fork(case: Case | HardCase, variant: str, num_ranks: int, store: str) -> list[Connection]:
+def _fork(case: AnyCase, variant: str, num_ranks: int, store: str) -> list[Connection]:
     from benchmarks.ddp import ranks
 
     return ranks.fork(case, variant, num_ranks, store)
@@ -66,18 +71,17 @@ class Launcher(contextlib.ExitStack):
         self._without = self.enter_context(huge_pages.process_without())
 
     @contextlib.contextmanager
-    def started(self, case: Case | HardCase, variants: Sequence[str], num_ranks: int) -> Iterator[dict[str, Team]]:
+    def started(self, case: AnyCase, variants: Sequence[str], num_ranks: int) -> Iterator[dict[str, Team]]:
         """Start the ranks of each variant, and warm them up."""
-        with tempfile.TemporaryDirectory() as folder:
+        with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
             forks = {}
             for variant in variants:
                 parent = self._without if variant == UNMODIFIED else self._with_huge_pages
                 forks[variant] = parent.submit(_fork, case, variant, num_ranks, f"{folder}/{variant}")
             teams = {variant: Team(fork.result()) for variant, fork in forks.items()}
             for team in teams.values():
+                stack.callback(team.finish)
                 team.begin_turn(_NUM_WARM_UP_STEPS)
             for team in teams.values():
                 team.end_turn()
             yield teams
-            for team in teams.values():
-                team.finish()

@@ -1,0 +1,1 @@
+"""Replicated tables, sharded tables and TorchRec, on the ranks that `benchmarks.ddp` starts."""
