@@ -31,8 +31,8 @@ class ShardingCase:
 
     @property
     def num_warm_up_steps(self) -> int:
-        """Adam warms up for longer, because it often updates all rows in its first steps."""
-        return 12 if self.optimizer == "Adam" else 2
+        """Adam warms up for longer, because it often updates all rows in its first 20 steps."""
+        return 18 if self.optimizer == "Adam" else 2
 
     def variants(self, num_ranks: int) -> tuple[str, ...]:
         """Return what to compare. To save time, bags and lookups without `fetch` run only on the most ranks."""
