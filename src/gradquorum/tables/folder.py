@@ -178,7 +178,8 @@ def _row_files_in(folder: str) -> list[str]:
     return [name for name in os.listdir(folder) if re.fullmatch(PART_NAME, name)]
 
 
-def _half_written_in(folder: str) -> list[str]:
+def half_written_in(folder: str) -> list[str]:
+    """Return the names of the temporary files. During a save, they include its manifest."""
     return [name for name in os.listdir(folder) if name.endswith(HALF_WRITTEN)]
 
 
@@ -192,7 +193,7 @@ def _remove_unlisted(folder: str, missing_ok: bool) -> None:
         rows = _row_files_in(folder)
         # Delete temporary manifests first. A concurrent save may have written some of `rows`. If that save has already
         # renamed its manifest, `listed` protects its files. If not, its rename will fail.
-        for name in _half_written_in(folder):
+        for name in half_written_in(folder):
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(os.path.join(folder, name))
         listed = set() if missing_ok and not has_checkpoint(folder) else read_manifest(folder).files
@@ -203,7 +204,7 @@ def _remove_unlisted(folder: str, missing_ok: bool) -> None:
 def _rename_orphans(folder: str) -> None:
     """Rename the row files of a folder that has no manifest, so that they are not deleted as leftovers."""
     # If there is a temporary manifest, the row files come from an interrupted first save, and may be deleted.
-    if not _half_written_in(folder):
+    if not half_written_in(folder):
         for name in _row_files_in(folder):
             os.rename(os.path.join(folder, name), os.path.join(folder, name + _ORPHAN_SUFFIX))
 
@@ -212,7 +213,7 @@ def can_resume(folder: str) -> bool:
     """Return whether the folder has a checkpoint. Warn if it has row files but no manifest."""
     if has_checkpoint(folder):
         return True
-    if (rows := _row_files_in(folder)) and not _half_written_in(folder):
+    if (rows := _row_files_in(folder)) and not half_written_in(folder):
         _logger.warning(
             "%s has %d row files but no %s, so training starts from scratch. If you have that file, stop and put "
             "it back; otherwise the first save renames the row files to *%s",

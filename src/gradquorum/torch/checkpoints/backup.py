@@ -24,6 +24,7 @@ from gradquorum.tables.share import slices
 from gradquorum.targets.ray.client.store import ShardStore
 from gradquorum.torch.checkpoints import custom
 from gradquorum.torch.checkpoints.trees import bytes_of, has_plain_values
+from gradquorum.torch.sharding.weight import ShardedTable
 from gradquorum.torch.weights.base import MemberWeight
 from gradquorum.torch.weights.keyed import KeyedWeight
 from gradquorum.torch.weights.sharded import ShardedWeight
@@ -82,7 +83,9 @@ class _Backup:
             return
         self._seen[id(thing)] = thing
         children: Sequence[object] = ()
-        if isinstance(thing, KeyedWeight):
+        if isinstance(thing, ShardedTable):
+            children = [thing.shard.local]
+        elif isinstance(thing, KeyedWeight):
             self._add_keyed_table(thing.own.table)
         elif isinstance(thing, Tensor):
             # A `MemberWeight` is a parameter whose values are stored elsewhere, for example on the shards.

@@ -1,7 +1,7 @@
-"""`save_checkpoint` and `load_checkpoint`, for a model in this process or in a `WorkerPool` on Ray.
+"""`save_checkpoint` and `load_checkpoint`, for a model in this process, on DDP's ranks, or in a `WorkerPool` on Ray.
 
 On Ray, the embedding tables are spread over actors called *shards*. Sharded tables and keyed (hash) tables get their
-own files in the checkpoint. So does a table with sparse gradients, if no table is sharded and `LocalTable.of` supports
+own files in the checkpoint. So does a table with sparse gradients, if no table is on Ray and `LocalTable.of` supports
 its dtype, device and optimizer. In this module, `members` means the tables with their own files. Everything else is
 stored as `state_dict`s.
 """
@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, cast
 
 import torch
@@ -26,13 +26,17 @@ from gradquorum.tables import folder as folders
 from gradquorum.tables.checkpoint import Manifest
 from gradquorum.tables.settings import check_folder
 from gradquorum.targets.ray.client.store import ShardStore
+from gradquorum.torch.checkpoints import shards
 from gradquorum.torch.checkpoints.backup import backed_up
 from gradquorum.torch.checkpoints.model import ModelState
 from gradquorum.torch.checkpoints.optimizers import OptimizerStates, innermost_of, unshare_states
+from gradquorum.torch.checkpoints.ranks import Ranks
 from gradquorum.torch.checkpoints.tables import LocalTable
 from gradquorum.torch.checkpoints.trees import Decoder, Encoder
 from gradquorum.torch.modules import Usage, check_model, survey
 from gradquorum.torch.pool.ray.lost import metadata_only
+from gradquorum.torch.sharding.shard import FixedShard
+from gradquorum.torch.sharding.weight import ShardedTable
 from gradquorum.torch.tensors import check_optimizers
 from gradquorum.torch.weights.base import MemberWeight
 from gradquorum.torch.weights.keyed import KeyedWeight, is_keyed
@@ -51,6 +55,10 @@ def save_checkpoint(
     Tables and other large tensors are written in chunks. In a pool on Ray, the shards write their own tables. The save
     is atomic: the folder always holds either the old checkpoint or the new one. `gradquorum.load_tables` can also open
     the checkpoint.
+
+    If `DistributedDataParallel` has sharded tables, call this on all ranks, with a folder that they share. Each rank
+    writes its own rows, and rank 0 writes everything else, including its `extra`. The wrapper and its module give the
+    same checkpoint. An error on one rank raises on all.
 
     Args:
         folder: the destination. It is created if necessary, and any checkpoint in it is replaced. On Ray, it must be
@@ -74,10 +82,11 @@ def save_checkpoint(
         ...     gq.torch.load_checkpoint(folder, restored), len(restored)
         ({'epoch': 3}, 1)
     """
-    path = check_folder("folder", folder)
     check_model(model)
     try:
-        _save(path, model, check_optimizers(optimizer), extra)
+        with shards.on_all_ranks("save_checkpoint", model) as ranks:
+            path = check_folder("folder", folder)
+            _save(path, shards.unwrapped(model), check_optimizers(optimizer), extra, ranks)
     except OSError as error:
         if error.errno is None:
             raise
@@ -99,8 +108,10 @@ def load_checkpoint(
     the load. Keyed tables, and most tables with ``sparse=True``, are loaded before any load hook runs, so a hook cannot
     rename or skip them.
 
+    If `DistributedDataParallel` has sharded tables, call this on all ranks. If one rank rejects the checkpoint, all do.
+
     Args:
-        folder: a checkpoint that was saved by a single process, or by a pool with any number of shards.
+        folder: a checkpoint that was saved by a single process, by any number of ranks, or by a pool.
         model: a model with the same structure as the saved one. If its tables are on the ``meta`` device because only
             the shards hold their values, the model's `WorkerPool` must be open.
         optimizer: optimizers that match the saved ones, or None to load only the model. On Ray, the optimizer state
@@ -111,21 +122,24 @@ def load_checkpoint(
         InvalidArgumentError: the checkpoint is corrupt, or belongs to a different model or optimizer.
         ResourceExhaustedError: the tables do not fit into memory.
     """
-    path = check_folder("folder", folder)
     check_model(model)
-    if not os.path.exists(path) or not folders.can_resume(path):
-        raise FileNotFoundError(f"{path}: no checkpoint found, because {checkpoint.MANIFEST} is missing")
-    return _load(path, model, check_optimizers(optimizer))
+    with shards.on_all_ranks("load_checkpoint", model) as ranks:
+        path = check_folder("folder", folder)
+        if not os.path.exists(path) or not folders.can_resume(path):
+            raise FileNotFoundError(f"{path}: no checkpoint found, because {checkpoint.MANIFEST} is missing")
+        return _load(path, model, check_optimizers(optimizer), ranks)
 
 
 @folders.waiting_for_lock
 @torch.inference_mode(False)
-def _save(folder: str, model: nn.Module, optimizers: list[Optimizer], extra: object) -> None:
+def _save(folder: str, model: nn.Module, optimizers: list[Optimizer], extra: object, ranks: Ranks | None) -> None:
+    shards.prepare_states(model, optimizers)
     usages = survey(model)
     sharded = _sharded_tables(usages)
     local = {}
     if not sharded:
-        local = _local_tables([one for one in usages if one.has_sparse_gradients], optimizers)
+        wanted = [one for one in usages if one.has_sparse_gradients or isinstance(one.weight, ShardedTable)]
+        local = _local_tables(wanted, optimizers, {})
     members = [*sharded, *(table.weight for table in local.values())]
     with _hidden_from_state_dict(members):
         model_state = ModelState(model, members)
@@ -133,11 +147,15 @@ def _save(folder: str, model: nn.Module, optimizers: list[Optimizer], extra: obj
     content = Encoder(model_state.tables(usages)).to_arrays(values | {"extra": extra})
 
     def write() -> Manifest:
+        if ranks:
+            return ranks.write(folder, local)
         return Manifest(0, {name: table.write(folder) for name, table in local.items()})
 
     if sharded:
         with sharded[0].current() as params:
             cast(ShardStore, store_of(params)).save(folder, is_automatic=False, rest=content)
+    elif ranks and ranks.rank > 0:
+        write()
     else:
         with HeldSignals() as signals:
             signals.hold()  # Delay signals: a signal handler that also saves would deadlock on this save's lock.
@@ -146,34 +164,47 @@ def _save(folder: str, model: nn.Module, optimizers: list[Optimizer], extra: obj
 
 @folders.waiting_for_lock
 @torch.inference_mode(False)
-def _load(folder: str, model: nn.Module, optimizers: list[Optimizer]) -> object:
-    usages = survey(model)
-    sharded = _sharded_tables(usages)
+def _load(folder: str, model: nn.Module, optimizers: list[Optimizer], ranks: Ranks | None) -> object:
+    on_ranks = shards.prepare_states(model, optimizers)
+    sharded = _sharded_tables(survey(model))
     with contextlib.ExitStack() as stack:
         stack.enter_context(HeldSignals()).hold()  # Ctrl-C must not leave the model partially loaded.
         manifest = stack.enter_context(folders.opened(folder, None))
+        model = shards.as_saved(model, folder, manifest)
+        usages = survey(model)
+        if ranks:
+            ranks.check_same_checkpoint(folder, manifest)
+            ranks.check_same([type(one).__name__ for one in (model, *optimizers)])
         local = {}
         if not sharded:
             wanted = [one for one in usages if one.name in manifest.tables or is_keyed(one.weight)]
-            local = _local_tables(wanted, optimizers)
+            local = _local_tables(wanted, optimizers, manifest.tables)
             remedy = "pass a model and optimizers like those that were saved, or no optimizer to load only the model"
             checkpoint.check_layouts(folder, manifest, {name: table.layout for name, table in local.items()}, remedy)
         members = [*sharded, *(table.weight for table in local.values())]
+        # One process saves most tables in its `state_dict`, and each rank picks its rows from there.
+        with_files = set(map(id, members))
+        saved_whole = {id(one): cast(FixedShard, one.shard) for one in on_ranks if id(one) not in with_files}
+        members += on_ranks
         stack.enter_context(_hidden_from_state_dict(members))
         stack.enter_context(metadata_only())  # Allow `state_dict` even if a table was lost when a shard died.
 
-        unshare_states(optimizers, members)
+        dense = {id(one.weight) for one in usages if one.name in local and not one.has_sparse_gradients}
+        unshare_states(optimizers, [one for one in members if id(one) not in dense])
         decoder = Decoder(folder, manifest)
         model_state = ModelState(model, members)
         optimizer_states = OptimizerStates(model, optimizers, members)
-        model_state.read(folder, decoder)
-        optimizer_states.read(folder, decoder)
+        model_state.read(folder, decoder, saved_whole)
+        optimizer_states.read(folder, decoder, saved_whole)
         extra = decoder.read(extra=None)["extra"]
         decoder.verify()
         destinations = {name: table.destination() for name, table in local.items()}
         checkpoint.verify_tables(destinations, folder, manifest)
 
-        if model_state.may_raise() or optimizer_states.may_raise():
+        may_raise = model_state.may_raise() or optimizer_states.may_raise()
+        if ranks:  # No rank gets past this unless all have verified their files.
+            may_raise = any(ranks.gather(may_raise, bool))
+        if may_raise:
             stack.enter_context(backed_up(folder, model, optimizers, [model_state.current, optimizer_states.current]))
         # Load the tables first, because modules and hooks may compute something from the loaded values.
         if sharded:
@@ -183,6 +214,9 @@ def _load(folder: str, model: nn.Module, optimizers: list[Optimizer]) -> object:
         decoder.fill()
         model_state.apply(folder)
         optimizer_states.apply({id(one.weight): one.loaded_state(destinations[name]) for name, one in local.items()})
+        if ranks:
+            shards.finish_load(on_ranks, optimizers)
+            ranks.check()  # If a hook has raised on another rank, this one restores its backup too.
         for table in local.values():
             table.finish_load()
     return extra
@@ -196,15 +230,17 @@ def _hidden_from_state_dict(members: Iterable[Tensor]) -> Iterator[None]:
     """
     with contextlib.ExitStack() as undo:
         for weight in members:
-            if isinstance(weight, (KeyedWeight, ShardedWeight)):
+            if isinstance(weight, (KeyedWeight, ShardedWeight, ShardedTable)):
                 undo.callback(setattr, weight, "passes_for_meta", weight.passes_for_meta)
                 weight.passes_for_meta = True
         yield
 
 
-def _local_tables(usages: Iterable[Usage], optimizers: list[Optimizer]) -> dict[str, LocalTable]:
+def _local_tables(
+    usages: Iterable[Usage], optimizers: list[Optimizer], saved: Mapping[str, checkpoint.SavedTable]
+) -> dict[str, LocalTable]:
     inner = [innermost_of(one) for one in optimizers]
-    return {usage.name: table for usage in usages if (table := LocalTable.of(usage, inner))}
+    return {usage.name: table for usage in usages if (table := LocalTable.of(usage, inner, saved.get(usage.name)))}
 
 
 def _sharded_tables(usages: list[Usage]) -> list[ShardedWeight]:
@@ -222,7 +258,7 @@ def _sharded_tables(usages: list[Usage]) -> list[ShardedWeight]:
                 f"model: {name}: this parameter is on the meta device and has no values; save and load while its Ray "
                 "pool is open, or create it on the CPU"
             )
-        elif isinstance(weight, MemberWeight) and not isinstance(weight, KeyedWeight):
+        elif isinstance(weight, MemberWeight) and not isinstance(weight, (KeyedWeight, ShardedTable)):
             raise InvalidArgumentError(
                 f"model: {name}: the values are stored in Parameters, not in the model; use Parameters.save and load"
             )

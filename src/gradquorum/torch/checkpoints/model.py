@@ -11,7 +11,7 @@ tensors in place if it can.
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from torch import Tensor, nn
@@ -19,8 +19,9 @@ from torch import Tensor, nn
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
 from gradquorum.torch.checkpoints import custom
-from gradquorum.torch.checkpoints.trees import Decoder
+from gradquorum.torch.checkpoints.trees import Decoder, OwnRows
 from gradquorum.torch.modules import Usage
+from gradquorum.torch.sharding.shard import FixedShard
 from gradquorum.torch.tensors import SUPPORTED_DTYPES
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
@@ -41,7 +42,7 @@ class ModelState:
         self.current: StateDict = model.state_dict()
         member_ids = set(map(id, members))
         tensor_ids = set(map(id, (*model.parameters(), *model.buffers())))
-        ids = {key: id(value) for key, value in model.state_dict(keep_vars=True).items()}
+        self._ids = ids = {key: id(value) for key, value in model.state_dict(keep_vars=True).items()}
         self._members = {key: self.current[key] for key in ids if ids[key] in member_ids}
         self._rest = {key: value for key, value in self.current.items() if key not in self._members}
         self._tensors = {key: value for key, value in self._rest.items() if ids.get(key) in tensor_ids}
@@ -66,12 +67,20 @@ class ModelState:
                 tables[usage.name] = rows
         return tables
 
-    def read(self, folder: str, decoder: Decoder) -> None:
-        """Read the saved state, and raise if the model would certainly reject it. The model is not modified."""
+    def read(self, folder: str, decoder: Decoder, shards: Mapping[int, FixedShard]) -> None:
+        """Read the saved state, and raise if the model would certainly reject it. The model is not modified.
+
+        `shards` has the sharded tables that were saved whole, by the Python `id` of their parameters.
+        """
+        sharded = {key: shards[one] for key, one in self._ids.items() if one in shards}
+        own_rows = {key: OwnRows(shard, shard.local.flushed_memory("a load")) for key, shard in sharded.items()}
         # A module with custom loading code may read its old values, so its tensors are not overwritten in place.
         converted = self._prefixes(custom.converts_state)
         in_place = {key: one for key, one in self._tensors.items() if not key.startswith(converted)}
-        saved, versions = decoder.read(model=in_place, versions=None).values()
+        saved, versions = decoder.read(model=in_place | own_rows, versions=None).values()
+        for key, wanted in own_rows.items():
+            if saved.pop(key, None) is not wanted.current:
+                raise InvalidArgumentError(f"{folder}: {key}: the checkpoint has no such table; {_WRONG_MODEL}")
         unchecked = self._prefixes(custom.may_accept_other_keys)
         for key in (*self._rest, *saved):
             expected = _describe(self._rest, key)

@@ -22,8 +22,10 @@ from gradquorum.tables.checkpoint import SPLIT_BYTES
 from gradquorum.tables.optimizers import Adagrad, SparseAdam
 from gradquorum.torch import _compat
 from gradquorum.torch.checkpoints import custom
-from gradquorum.torch.checkpoints.trees import Decoder, Encoder, has_plain_values
+from gradquorum.torch.checkpoints.trees import Decoder, Encoder, OwnRows, has_plain_values
 from gradquorum.torch.pool.ray.optimizers import state_rule
+from gradquorum.torch.sharding.shard import FixedShard, per_row_entries
+from gradquorum.torch.sharding.weight import ShardedTable
 from gradquorum.torch.weights.sparsified import flush_moments
 
 StateDict = dict[str, Any]
@@ -52,7 +54,7 @@ def unshare_states(optimizers: Sequence[Optimizer], members: Iterable[Tensor]) -
     Loading overwrites large tensors in place. Without the copy, it could change a `state_dict` that the program kept.
     """
     skipped = set(map(id, members))
-    for optimizer in _with_hooks(optimizers):
+    for optimizer in with_hooks(optimizers):
         for parameter in list(optimizer.state):
             state = optimizer.state[parameter]
             if id(parameter) in skipped or type(state) is not dict:
@@ -83,7 +85,7 @@ class OptimizerStates:
     def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer], members: Iterable[Tensor]) -> None:
         self._model = model
         self._inner = [_inner_of(one) for one in optimizers]
-        self._wrappers = {at: one for at, one in enumerate(optimizers) if _has_own_state(one)}
+        self._wrappers = {at: one for at, one in enumerate(optimizers) if has_own_state(one)}
         self._members = {id(weight): weight for weight in members}
         self._saved: StateDict = {}
         self._failures: dict[int, str] = {}
@@ -116,8 +118,11 @@ class OptimizerStates:
             )
         return {**self.current, "wrappers": wrappers, "owners": self._owners()}
 
-    def read(self, folder: str, decoder: Decoder) -> None:
-        """Read the saved states without loading them. Raise if they were saved from other optimizers than these."""
+    def read(self, folder: str, decoder: Decoder, shards: Mapping[int, FixedShard]) -> None:
+        """Read the saved states without loading them. Raise if they were saved from other optimizers than these.
+
+        `shards` is as in `ModelState.read`.
+        """
         if not self._inner:
             return
         if (owners := decoder.read(owners=None)["owners"]) != self._owners():
@@ -125,6 +130,10 @@ class OptimizerStates:
                 f"{folder}: expected the state of the optimizers {self._owners()}, but the checkpoint has {owners}; to "
                 "load only the model, pass no optimizer"
             )
+        for optimizer, current in zip(self._inner, self.current["optimizers"], strict=True) if shards else ():
+            for _, parameter, key in _keys_in(optimizer, current):
+                if shard := shards.get(id(parameter)):
+                    current["state"][key] = OwnRows(shard, innermost_of(optimizer).state[parameter])
         if self._wrappers:
             self._saved = decoder.read(**self.current)
         else:
@@ -141,7 +150,7 @@ class OptimizerStates:
         """
         wrappers = self._saved.get("wrappers") or {}
         with contextlib.ExitStack() as stack:
-            for optimizer in _with_hooks(self._inner):
+            for optimizer in with_hooks(self._inner):
                 stack.enter_context(_adding_columns(optimizer, columns))
             for at, inner in enumerate(self._inner):
                 before = getattr(innermost_of(inner), "state", None)
@@ -154,7 +163,7 @@ class OptimizerStates:
     @contextlib.contextmanager
     def _without_columns(self) -> Iterator[None]:
         with contextlib.ExitStack() as undo:
-            for optimizer in _with_hooks(self._inner):
+            for optimizer in with_hooks(self._inner):
                 undo.enter_context(optimizer.register_state_dict_post_hook(self._drop_columns))
                 for weight in self._members.values():
                     if state := optimizer.state.get(weight):
@@ -167,11 +176,13 @@ class OptimizerStates:
     def _drop_columns(self, optimizer: Optimizer, saved: StateDict) -> None:
         """Remove the state entries that a member's files hold. Keep the rest, such as those that a subclass adds."""
         for group, parameter, key in _keys_in(optimizer, saved):
-            if id(parameter) in self._members and (rule := state_rule(optimizer, group)):
-                stored = {"ids", *rule.state_names}
+            if id(parameter) in self._members:
+                rule, state = state_rule(optimizer, group), saved["state"].pop(key, {})
+                stored = {"ids", *rule.state_names} if rule else set()
                 if isinstance(rule, (Adagrad, SparseAdam)):
                     stored.add("step")
-                state = saved["state"].pop(key, {})
+                if type(parameter) is ShardedTable:
+                    stored.update(per_row_entries(state))
                 if others := {name: value for name, value in state.items() if name not in stored}:
                     saved["state"][key] = others
 
@@ -185,7 +196,7 @@ class OptimizerStates:
         return owners
 
 
-def _has_own_state(optimizer: Optimizer) -> bool:
+def has_own_state(optimizer: Optimizer) -> bool:
     """Return whether an optimizer is a wrapper that does more than forward calls."""
     inner = _inner_of(optimizer)
     if inner is optimizer or any(kind.__name__ in _STATELESS_WRAPPERS for kind in type(optimizer).__mro__):
@@ -195,7 +206,7 @@ def _has_own_state(optimizer: Optimizer) -> bool:
     return custom.supports_hooks(optimizer) and optimizer.state is not inner.state
 
 
-def _with_hooks(optimizers: Iterable[Optimizer]) -> list[Optimizer]:
+def with_hooks(optimizers: Iterable[Optimizer]) -> list[Optimizer]:
     """Return the given optimizers and all nested ones, except those that do not support `state_dict` hooks."""
     found = list(optimizers)
     for optimizer in found:

@@ -7,9 +7,10 @@ files of its own, so that it can be loaded one file at a time.
 
 from __future__ import annotations
 
+import dataclasses
 import math
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from enum import Enum
 from typing import Any
 
@@ -22,6 +23,7 @@ from torch import Tensor
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.system import pages
 from gradquorum.tables import checkpoint
+from gradquorum.torch.sharding.shard import FixedShard
 
 Arrays = dict[str, NDArray[Any]]
 
@@ -142,6 +144,19 @@ class Encoder:
         )
 
 
+@dataclasses.dataclass
+class OwnRows:
+    """Tells `Decoder.read` that a value was saved for a whole table, and that only a shard's rows are wanted.
+
+    Attributes:
+        shard: this rank's shard of the table.
+        current: the shard's rows or optimizer state, which `fill` overwrites.
+    """
+
+    shard: FixedShard
+    current: object
+
+
 class Decoder:
     """Decodes the output of an `Encoder`.
 
@@ -155,6 +170,7 @@ class Decoder:
         self._arrays = checkpoint.read_rest(folder, manifest)
         self._tree = msgspec.json.decode(self._array("tree").tobytes())
         self._unfilled: list[tuple[checkpoint.SplitArray, Tensor]] = []
+        self._unfilled_shards: list[tuple[list[Any], FixedShard, Tensor]] = []
         self._tensors: defaultdict[str, list[Tensor]] = defaultdict(list)
         """The tensors that each split array is loaded into. Item `i` is for its `i`-th occurrence in a `state_dict`."""
         self._num_occurrences: Counter[str] = Counter()
@@ -193,6 +209,8 @@ class Decoder:
         """Raise `InvalidArgumentError` if a file that `fill` will read is damaged."""
         for saved, _ in self._unfilled:
             deque(checkpoint.read_split(self._folder, saved), maxlen=0)
+        for node, _, _ in self._unfilled_shards:
+            deque(self._read_rows(node), maxlen=0)
 
     def fill(self) -> None:
         """Load the data of the large tensors that `read` has returned."""
@@ -201,6 +219,40 @@ class Decoder:
             for at, rows in checkpoint.read_split(self._folder, saved):
                 whole[at] = torch.from_numpy(rows)
                 del rows  # Otherwise two files would be in memory while the next one is read.
+        for node, shard, tensor in self._unfilled_shards:
+            for ids, chunk in self._read_rows(node):
+                owned = shard.share.find(ids)
+                tensor[shard.local_ids(ids[owned])] = chunk[owned].to(tensor.dtype)
+
+    def _read_rows(self, node: list[Any]) -> Iterator[tuple[NDArray[np.int64], Tensor]]:
+        """Yield the ids and rows of a saved tensor, one file at a time. A file may end in the middle of a row."""
+        _, name, dtype, (_, *row_shape) = node
+        row_bytes = math.prod(row_shape) * vars(torch)[dtype].itemsize
+        files = checkpoint.read_split(self._folder, self._split[name]) if name in self._split else None
+        start, unread = 0, np.empty(0, np.uint8)
+        for _, array in files or [(None, self._arrays[name])]:
+            unread = np.concatenate([unread, array.reshape(-1).view(np.uint8)])
+            if count := len(unread) // row_bytes:
+                rows = torch.from_numpy(unread[: count * row_bytes]).view(vars(torch)[dtype])
+                yield np.arange(start, start + count), rows.view(count, *row_shape)
+                start, unread = start + count, unread[count * row_bytes :]
+
+    def _own_rows(self, node: list[Any], wanted: OwnRows) -> Tensor:
+        """Return the tensor for a shard's rows of a saved tensor. `fill` loads its data later, unless it is sparse."""
+        shard, tensor, shape = wanted.shard, wanted.current, node[-1]
+        expected = [shard.spec.shape[0], *(tensor.shape if isinstance(tensor, Tensor) else shape)[1:]]
+        if shape != expected:
+            raise InvalidArgumentError(
+                f"{self._folder}: {shard.name}: expected a tensor {expected}, got a tensor {shape}; the checkpoint "
+                "belongs to a different model"
+            )
+        if node[0] == "sparse":
+            whole: Tensor = self._decode(node)
+            return whole.index_select(0, torch.from_numpy(shard.slots.ids(slice(0, shard.max_rows))))
+        if type(tensor) is not Tensor or not has_plain_values(tensor):
+            tensor = self._memory_for(shard.local.dtype, [shard.max_rows, *shape[1:]], None)
+        self._unfilled_shards.append((node, shard, tensor))
+        return tensor
 
     def _array(self, name: str) -> NDArray[Any]:
         if name in self._split:
@@ -230,6 +282,8 @@ class Decoder:
                 return vars(torch)[name]
             case ["array", name]:
                 return self._array(name)
+            case ["tensor" | "sparse", _, _, shape] if shape and isinstance(current, OwnRows):
+                return self._own_rows(node, current)
             case ["sparse", indices, values, shape]:
                 return torch.sparse_coo_tensor(
                     self._loaded_tensor(indices), self._loaded_tensor(values), shape, check_invariants=True
@@ -271,6 +325,8 @@ class Decoder:
 
 def _child(value: object, key: object) -> object:
     """Return ``value[key]``, or None if there is no such item."""
+    if isinstance(value, OwnRows):
+        return OwnRows(value.shard, _child(value.current, key))
     if isinstance(value, dict):
         return value.get(key)
     if isinstance(value, (list, tuple)) and isinstance(key, int) and 0 <= key < len(value):

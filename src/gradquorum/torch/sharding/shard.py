@@ -147,7 +147,7 @@ class FixedShard(AbstractShard):
         return nn.Parameter(self._gathered(self._rows()))
 
     def select_state(self, whole: State) -> State:
-        columns = _columns_of(whole)
+        columns = per_row_entries(whole)
         for name, column in columns.items():
             if len(column) != self.spec.shape[0]:
                 raise InvalidArgumentError(
@@ -158,7 +158,7 @@ class FixedShard(AbstractShard):
         return whole | {name: column.to_dense()[ids] for name, column in columns.items()}
 
     def gather_state(self, state: State) -> State:
-        return state | {name: self._gathered(one.to_dense().numpy()) for name, one in _columns_of(state).items()}
+        return state | {name: self._gathered(one.to_dense().numpy()) for name, one in per_row_entries(state).items()}
 
     def _rows(self) -> Floats:
         return as_array(self.local.flushed_memory("an access to the whole table"))
@@ -213,7 +213,7 @@ class KeyedShard(AbstractShard):
 
     def gather(self) -> Tensor:
         state = self.local.own.state_dict()
-        per_id = {key: column for key, column in _columns_of(state).items() if key != "init"}
+        per_id = {key: column for key, column in per_row_entries(state).items() if key != "init"}
         whole = ModuleTable.of(self.spec, self.local.own.table.keying)
         whole.load_state_dict(state | self._concatenated(per_id))
         return KeyedWeight(whole)
@@ -222,13 +222,13 @@ class KeyedShard(AbstractShard):
         if "ids" not in whole:
             return whole
         owned = self.share.find(whole["ids"].numpy())
-        return whole | {name: column[owned] for name, column in _columns_of(whole).items()}
+        return whole | {name: column[owned] for name, column in per_row_entries(whole).items()}
 
     def gather_state(self, state: State) -> State:
         state = self.local.own.whole_state(state)
         if "ids" not in state:
             return dict(state)
-        columns = self._concatenated(_columns_of(state))
+        columns = self._concatenated(per_row_entries(state))
         order = columns["ids"].argsort()
         return state | {name: column[order] for name, column in columns.items()}
 
@@ -240,6 +240,6 @@ class KeyedShard(AbstractShard):
         return {key: torch.cat([part[key] for part in by_rank]) for key in tensors}
 
 
-def _columns_of(state: State) -> dict[str, Tensor]:
+def per_row_entries(state: State) -> dict[str, Tensor]:
     """Return the entries that have a value for each row, in the same order on every rank."""
     return {name: one for name in sorted(state) if isinstance(one := state[name], Tensor) and one.ndim}

@@ -86,7 +86,7 @@ class ModuleTable:
 
     def replace(self, other: ModuleTable) -> None:
         """Take over the table of `other`. The optimizer keeps its state, as when a plain parameter is loaded."""
-        self._detach_optimizer_state()
+        self.detach_optimizer_state()
         self.table, self._state_owner = other.table, other._state_owner
 
     def __deepcopy__(self, memo: Any) -> ModuleTable:
@@ -118,7 +118,7 @@ class ModuleTable:
         """Move an optimizer's state into the table, if it is not attached yet. Drop the state of ids with no row."""
         if state is self._state_owner or not (rule.state_names or self._state_names):
             return
-        self._detach_optimizer_state()
+        self.detach_optimizer_state()
         self.table.reset_state(rule)
         if "ids" in state:
             self.table.restore_state({name: state[name].cpu().numpy() for name in ("ids", *rule.state_names)})
@@ -139,7 +139,8 @@ class ModuleTable:
             columns = {name: torch.from_numpy(array) for name, array in self.table.export_state().items()}
         return state | columns | {name: columns[name][:, 0] for name in rule.state_names if rule.is_rowwise}
 
-    def _detach_optimizer_state(self) -> None:
+    def detach_optimizer_state(self) -> None:
+        """Move any attached state back into its optimizer's dict."""
         self._state_owner.update(self.whole_state(self._state_owner))
         self._state_owner = {}
 

@@ -1,0 +1,101 @@
+"""What `save_checkpoint` and `load_checkpoint` do besides, if tables are sharded over DDP's ranks."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+
+from torch import nn
+from torch.optim import Optimizer
+
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.system.signals import HeldSignals
+from gradquorum.tables.checkpoint import Manifest
+from gradquorum.torch.checkpoints.optimizers import has_own_state, innermost_of, with_hooks
+from gradquorum.torch.checkpoints.ranks import Ranks
+from gradquorum.torch.checkpoints.trees import Decoder
+from gradquorum.torch.pool.ray.optimizers import group_of
+from gradquorum.torch.sharding.group import GROUPS
+from gradquorum.torch.sharding.optimizers import ShardState, shard_state
+from gradquorum.torch.sharding.shard import AbstractShard
+from gradquorum.torch.sharding.weight import ShardedTable, groups_in
+from gradquorum.torch.weights.keyed import KeyedWeight
+from gradquorum.torch.weights.sparsified import flush_moments
+
+
+@contextlib.contextmanager
+def on_all_ranks(operation: str, model: nn.Module) -> Iterator[Ranks | None]:
+    """Run the block together with the ranks that share the model's tables. Yield None if all its tables are whole."""
+    groups = groups_in(model)
+    if len(groups) > 1:
+        raise InvalidArgumentError(
+            f"model: expected the sharded tables of one wrapper, got those of {len(groups)}; call {operation} for each "
+            "wrapper, with its own folder and optimizers"
+        )
+    with contextlib.ExitStack() as stack:
+        for shard in _shards_in(model):
+            if type(shard.weight) is KeyedWeight:  # This gathered table is temporary, so it must not keep any state.
+                stack.callback(shard.weight.own.detach_optimizer_state)
+        ranks = None
+        if groups:
+            stack.enter_context(HeldSignals()).hold()  # A handler that saves would mix its collectives with ours.
+            ranks = Ranks(groups[0].channel, operation)
+            stack.enter_context(ranks.together())
+        yield ranks
+
+
+def _shards_in(model: nn.Module) -> list[AbstractShard]:
+    """Return the shards of a model's tables, even while they are gathered."""
+    ids = set(map(id, model.parameters()))
+    return [shard for group in GROUPS for shard in group.shards if id(shard.weight) in ids]
+
+
+def unwrapped(model: nn.Module) -> nn.Module:
+    """Return the module of a wrapper with sharded tables, and any other model as it is."""
+    if isinstance(model, nn.parallel.DistributedDataParallel) and _shards_in(model):
+        module: nn.Module = model.module
+        return module
+    return model
+
+
+def as_saved(model: nn.Module, folder: str, manifest: Manifest) -> nn.Module:
+    """Return `unwrapped(model)`, unless the saved names start with ``module.``, as those of other wrappers do."""
+    module = unwrapped(model)
+    if module is model or hasattr(module, "module"):
+        return module
+    saved_modules = Decoder(folder, manifest).read(versions=None)["versions"] or {}
+    return model if "module" in saved_modules else module
+
+
+def prepare_states(model: nn.Module, optimizers: Sequence[Optimizer]) -> list[ShardedTable]:
+    """Return a model's sharded tables, and give each an up-to-date `ShardState` in its optimizers.
+
+    Raises:
+        InvalidArgumentError: an optimizer has the state of a shard, which would be taken for that of a whole table.
+    """
+    if not GROUPS:
+        return []
+    tables = {id(one): one for one in model.parameters() if type(one) is ShardedTable}
+    plain = [innermost_of(one) for one in optimizers if not has_own_state(one)]
+    for optimizer in with_hooks(optimizers):
+        for parameter, state in optimizer.state.items():
+            if state and type(state) is ShardState and id(parameter) not in tables:
+                raise InvalidArgumentError(
+                    "optimizer: it has a sharded state for a table that is gathered, or is not in this model; pass the "
+                    "whole model, outside of `gathered()` or inside `with model.gathered(optimizer):`"
+                )
+        for table in tables.values():
+            if group_of(optimizer, table) is not None:
+                if optimizer not in plain:
+                    raise InvalidArgumentError(f"optimizer: {table.member} is sharded; pass its optimizer unwrapped")
+                flush_moments(shard_state(optimizer, table.shard))
+    return list(tables.values())
+
+
+def finish_load(tables: Sequence[ShardedTable], optimizers: Sequence[Optimizer]) -> None:
+    """Drop the fetched rows, and mark the loaded states as those of shards."""
+    for table in tables:
+        table.group.forget_fetched(table.shard)
+        for optimizer in with_hooks(optimizers):
+            if group_of(optimizer, table) is not None:
+                optimizer.state[table] = ShardState(optimizer.state[table])
