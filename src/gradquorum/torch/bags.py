@@ -86,7 +86,10 @@ class _Sum(torch.autograd.Function):
         saved = take_saved(ctx)
         if grad is None:
             return None, None, None, None
-        return sum_bags(grad.reshape(grad.shape[:-1].numel(), grad.shape[-1]), *saved), None, None, None
+        rows = grad.reshape(grad.shape[:-1].numel(), grad.shape[-1])
+        if torch.is_grad_enabled():  # The pass has ``create_graph=True``.
+            return sum_bags(rows, *saved), None, None, None
+        return torch.from_numpy(saved[0].sum(rows)), None, None, None
 
 
 def coalesced(grad: Any) -> Any:

@@ -71,6 +71,8 @@ class ShardGroup:
         self._log = ledger.add_exchange(channel.size, {shard.name: shard.weight for shard in shards}, is_sharded=True)
         self._fetches: list[dict[AbstractShard, tuple[Fetched, bool]]] = []
         """For each open `fetch` block, its rows and their `initialize_missing`."""
+        self._sorted: dict[int, tuple[Ints, tuple[Ints, Ints, Ints]]] = {}
+        """The latest call of `_sort_by_owner` for each table. A gradient usually has the ids of the last lookup."""
         self._is_uneven = False
         self._finish_averaging: Callable[[], None] | None = None
         GROUPS.add(self)
@@ -252,16 +254,24 @@ class ShardGroup:
     # Ids
 
     def _route(self, ids_by_table: Sequence[Ints]) -> _Route:
-        size = self.channel.size
-        route = _Route([*ids_by_table], [*ids_by_table], np.zeros((size, len(self.shards)), np.int64))
+        counts = np.zeros((self.channel.size, len(self.shards)), np.int64)
+        route = _Route([*ids_by_table], [*ids_by_table], counts)
         for index, ids in enumerate(ids_by_table):
             if len(ids):
-                owners = parts_of(ids, size)
-                # NumPy has a radix sort for narrow integers.
-                order = route.orders[index] = owners.astype(np.min_scalar_type(size)).argsort(kind="stable")
-                route.local_ids[index] = self.shards[index].local_ids(ids.take(order))
-                route.counts[:, index] = np.bincount(owners, minlength=size)
+                route.orders[index], route.local_ids[index], counts[:, index] = self._sort_by_owner(index, ids)
         return route
+
+    def _sort_by_owner(self, index: int, ids: Ints) -> tuple[Ints, Ints, Ints]:
+        """Return one table's entries of a `_Route`."""
+        earlier = self._sorted.get(index)
+        if earlier is not None and np.array_equal(earlier[0], ids):
+            return earlier[1]
+        size = self.channel.size
+        owners = parts_of(ids, size)
+        order = owners.astype(np.min_scalar_type(size)).argsort(kind="stable")  # Narrow integers get a radix sort.
+        result = order, self.shards[index].local_ids(ids.take(order)), np.bincount(owners, minlength=size)
+        self._sorted[index] = ids, result
+        return result
 
     def _check_counts(self, counts: Ints) -> None:
         is_invalid = (counts < 0) | (counts > [shard.max_rows for shard in self.shards])
