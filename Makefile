@@ -12,7 +12,9 @@ BENCH_ARGS ?=
 FUZZ_SECONDS ?= 30
 GUARD_ARGS ?=
 PYTEST_ARGS ?=
+SOAK_ARGS ?=
 RELEASE :=
+SHARE :=
 
 # Tests run in at most eight processes, because each process has its own server. PYTEST_ARGS="-n 0" runs them in one.
 PYTEST_SPREAD := --numprocesses auto --maxprocesses 8 --dist worksteal
@@ -24,7 +26,7 @@ SHELL := /bin/sh
 .DELETE_ON_ERROR:
 .NOTPARALLEL:
 .PHONY: help demo compare tutorial test test-core test-torch test-slow test-frameworks test-ray test-newest test-oldest test-dist test-all lint bench \
-        soak soak-plain soak-frameworks soak-ray soak-released soak-sanitize soak-systems sanitize sanitize-cpp sanitize-python fuzz guard \
+        soak soak-plain soak-frameworks soak-ray soak-released soak-sanitize soak-threads soak-systems sanitize sanitize-cpp sanitize-python fuzz guard \
         accept-instructions docs dist build-main build-all build-newest build-fuzzers build-sanitized build-dist clean FORCE
 
 MAIN := .venv
@@ -43,6 +45,10 @@ NATIVE_INPUTS := pyproject.toml CMakeLists.txt cpp/probe.cpp src/gradquorum/_ver
 ifneq ($(origin CXX),environment)
   CXX := $(firstword $(foreach name,c++ g++ clang++,$(shell command -v $(name) 2>/dev/null)))
 endif
+# Each CMake that a target starts reads this variable. CCACHE_DISABLE=1 turns the cache off.
+ifneq ($(shell command -v ccache),)
+  export CMAKE_CXX_COMPILER_LAUNCHER ?= ccache
+endif
 # The tests require this engine, so that a build without its native extension fails them.
 EXPECTED_ENGINE ?= $(if $(CXX),native,reference)
 
@@ -57,7 +63,8 @@ Test:
   make test      the quick tests, about three minutes; every change must pass them
   make test-all  all tests but the long runs, with PyTorch, JAX, TensorFlow and Ray
   make sanitize  tests under AddressSanitizer, UBSan and ThreadSanitizer
-  make soak      every test, on all supported versions and systems; run before a release
+  make soak      the long runs, other versions and other systems; it resumes where it stopped
+  make coverage  the lines and branches that the tests run
 
 Check and build:
   make lint      ruff, mypy and the import layers
@@ -93,6 +100,7 @@ $(VENVS:=/.interpreter): FORCE
 PIP_INSTALL = $(@D)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile
 INSTALL_PACKAGE = $(PIP_INSTALL) --group build && \
                   $(PIP_INSTALL) --no-build-isolation -Cbuild-dir=build/$(@D) $(1) --editable '.[cli]' && touch $@
+BUILD := $(MAIN)/bin/python -m build --quiet --no-isolation
 
 $(MAIN)/.package: %/.package: %/.interpreter $(NATIVE_INPUTS)
 	@echo "make: installing gradquorum into $(@D)"
@@ -126,10 +134,12 @@ $(CONDA_PYTHON):
 	  "make test-newest NEWEST_PYTHON=/path/to/python3" >&2; exit 1; }
 	$(CONDA_CREATE) python=$(NEWEST_VERSION)
 
-# This build is not optimized, so it compiles several times faster. Its tests are about the interpreter.
-$(NEWEST)/.package: %/.package: %/.interpreter $(NATIVE_INPUTS)
-	@echo "make: installing gradquorum into $(@D)"
-	@$(call INSTALL_PACKAGE,-Ccmake.build-type=None)
+# This installs the sdist as a user does, so a file or a build requirement that is missing there fails it.
+# The build is not optimized, because its tests are about the interpreter.
+$(NEWEST)/.package: %/.package: %/.interpreter $(MAIN)/.group-dist $(shell find src -name '*.py')
+	@echo "make: installing gradquorum into $(@D), from the sdist"
+	@rm -rf build/$(@D) && $(BUILD) --sdist --outdir build/$(@D)
+	@$(PIP_INSTALL) -Ccmake.build-type=None "$$(echo build/$(@D)/*.tar.gz)[cli]" && touch $@
 
 # This environment has the oldest PyTorch and Ray that pyproject.toml allows. PyTorch comes from conda-forge, because PyPI's
 # build is for GPUs. Unlike PyPI's build, it loads OpenMP privately. The Python version is that of $(MAIN), so the extension fits.
@@ -187,7 +197,7 @@ $(1)/.group-$(2): $(1)/.package pyproject.toml
 	@echo "make: installing the $(2) tools into $$(@D)"
 	@$$(PIP_INSTALL) --group $(2) && touch $$@
 endef
-$(foreach venv,$(VENVS),$(foreach group,lint test torch frameworks models rivals ray tutorial docs dist cross,$(eval $(call group_rule,$(venv),$(group)))))
+$(foreach venv,$(VENVS),$(foreach group,lint test torch frameworks models rivals ray tutorial docs dist cross coverage,$(eval $(call group_rule,$(venv),$(group)))))
 
 # --- commands ---------------------------------------------------------------------------------------------------------
 
@@ -221,7 +231,7 @@ endef
 
 # tests/tiers.py sorts the cases into tiers. They run in three groups, in separate processes: many tests fork, which may deadlock
 # beside JAX's threads (collecting the frameworks' folders starts those), and the tests on Ray share a cluster.
-PYTEST := -m pytest $(PYTEST_SPREAD)
+PYTEST := -m pytest $(PYTEST_SPREAD) $(if $(SHARE),-p tests.soak.selection --share=$(SHARE))
 # The tests of the site and the wheel need those builds, so `make docs` and `make dist` run them.
 SITE_TESTS := tests/test_site.py
 DIST_TESTS := tests/install/test_dist.py
@@ -234,6 +244,8 @@ SLOW_FRAMEWORK_TESTS := $(FRAMEWORK_FOLDERS) -m "frameworks and not quick"
 RAY_TESTS := $(NO_FRAMEWORK_FOLDERS) -m "ray and not frameworks"
 ALL_INSTALLED := $(ALL)/.group-test $(ALL)/.group-frameworks $(ALL)/.group-models $(ALL)/.group-ray $(ALL)/.group-tutorial \
                  $(ALL)/.fastai
+# $(1): a folder of tests. $(2): its files, without test_ and .py.
+test_files = $(patsubst %,tests/$(1)/test_%.py,$(2))
 
 test: test-core test-torch
 	@echo "make test: everything passed."
@@ -254,11 +266,19 @@ test-slow: $(MAIN)/.group-test build-fuzzers
 	@echo "make test-slow: everything passed."
 
 # PyTorch's idle threads would spin on the cores that the other processes of the tests need. soak-frameworks keeps the default.
-test-torch test-frameworks test-oldest soak-released: export OMP_WAIT_POLICY := passive
+test-torch test-frameworks test-oldest soak-released coverage: export OMP_WAIT_POLICY := passive
 test-frameworks: $(ALL_INSTALLED)
 	$(call check_engine,$(ALL)/bin/python)
 	$(ALL)/bin/python $(PYTEST) --tier ci --require-all $(SLOW_FRAMEWORK_TESTS) $(PYTEST_ARGS)
 	@echo "make test-frameworks: everything passed."
+
+# These tests are about threads, signals, processes and our own tools, which no version of NumPy or another dependency affects.
+SAME_ON_LOWER_BOUNDS := $(addprefix tests/,benchmarks race soak stress systems typing test_latest.py test_tiers.py) \
+                        $(call test_files,core,available_memory commits gil held_signals helper_threads many_workers) \
+                        $(call test_files,contract,close delivery fork futures logging quorum_order shared_name \
+                          signals_and_finalizers sync_replicas_endings sync_replicas_workers) \
+                        $(call test_files,targets/process,address apply_order budgets chaos closing crashes dead_clients \
+                          dead_servers forks reentrancy)
 
 # `grep` prints each package that installing gradquorum has changed.
 .PHONY: test-estimator soak-estimator build-estimator
@@ -267,12 +287,14 @@ test-estimator: $(ESTIMATOR)/.group-test
 	@! $(ESTIMATOR)/bin/python -m pip freeze | grep --invert-match --line-regexp --fixed-strings --file=- $(ESTIMATOR)/.before
 	$(ESTIMATOR)/bin/python -m pip check
 	$(call check_engine,$(ESTIMATOR)/bin/python)
-	$(ESTIMATOR)/bin/python $(PYTEST) --require-all $(PLAIN_TESTS) $(PYTEST_ARGS)
+	$(ESTIMATOR)/bin/python $(PYTEST) --require-all $(PLAIN_TESTS) $(SAME_ON_LOWER_BOUNDS:%=--ignore=%) $(PYTEST_ARGS)
 	$(ESTIMATOR)/bin/python $(PYTEST) --tier ci --require-all $(ESTIMATOR_TESTS) -m "not ray" $(PYTEST_ARGS)
 	@echo "make test-estimator: everything passed."
 
-soak-estimator: test-estimator
-	$(ESTIMATOR)/bin/python $(PYTEST) --tier ci -rfEs tests/tensorflow tests/parity -m "not ray" $(PYTEST_ARGS)
+soak-estimator: $(ESTIMATOR)/.group-test
+	$(call check_engine,$(ESTIMATOR)/bin/python)
+	$(ESTIMATOR)/bin/python $(PYTEST) --tier ci -rfEs tests/tensorflow tests/parity $(ESTIMATOR_TESTS:%=--ignore=%) \
+	  -m "not ray" $(PYTEST_ARGS)
 
 test-ray: $(ALL_INSTALLED)
 	$(call check_engine,$(ALL)/bin/python)
@@ -305,16 +327,22 @@ test-latest: $(LATEST)/.frameworks
 test-all: test test-slow test-frameworks test-ray guard
 	@echo "make test-all: everything passed."
 
-soak: soak-plain soak-frameworks soak-estimator soak-ray soak-released soak-sanitize soak-systems test-newest test-oldest test-latest guard
-	@echo "make soak: everything passed."
+# The parts that are most likely to find something come first. Give a target more shares if one takes over 45 minutes.
+halves = $(foreach target,$(1),$(target):1/2 $(target):2/2)
+thirds = $(foreach target,$(1),$(target):1/3 $(target):2/3 $(target):3/3)
+SOAK_PARTS := soak-released soak-plain $(call halves,soak-frameworks soak-ray test-oldest test-latest) soak-estimator \
+              soak-sanitize soak-threads build-macos test-macos test-windows-cpp $(call halves,test-windows) \
+              test-arm $(call thirds,test-arm-python)
+soak:
+	@$(PYTHON) -m tests.soak.runner $(SOAK_PARTS) $(SOAK_ARGS)
 
 # $(1): the tests to run in the soak tier.
 define soak_tests
 	$(call check_engine,$(ALL)/bin/python)
-	$(ALL)/bin/python $(PYTEST) --tier soak --require-all $(1) $(PYTEST_ARGS)
+	$(ALL)/bin/python $(PYTEST) --tier soak -p tests.soak.selection --beyond-ci --require-all $(1) $(PYTEST_ARGS)
 endef
 
-soak-plain: $(ALL_INSTALLED) build-fuzzers
+soak-plain: $(ALL_INSTALLED)
 	$(call soak_tests,$(PLAIN_TESTS))
 
 soak-frameworks: $(ALL_INSTALLED)
@@ -327,12 +355,36 @@ soak-released: $(ALL_INSTALLED)
 	$(call check_engine,$(ALL)/bin/python)
 	$(ALL)/bin/python -m tests.released.old_tests $(addprefix --release=,$(RELEASE)) $(PYTEST_SPREAD) $(PYTEST_ARGS)
 
-soak-sanitize: $(MAIN)/.package $(SANITIZED)/.group-test
+soak-sanitize: $(SANITIZED)/.group-test
 	$(call check_engine,$(INSTRUMENTED))
 	$(INSTRUMENTED) $(PYTEST) $(SANITIZER_OPTIONS) $(NATIVE_TESTS) $(PYTEST_ARGS)
+
+soak-threads: $(MAIN)/.package
 	$(call cpp_tests,thread,$(LONG_CPP_TESTS))
 
 soak-systems: test-arm test-arm-python test-windows-cpp test-windows build-macos test-macos
+
+# Failed tests do not stop this, because measuring disturbs the tests of imports, memory and signals.
+# The fuzzers, the installs and mypy run none of our Python.
+.PHONY: coverage coverage-report
+MEASURE = COVERAGE_FILE=$(CURDIR)/build/coverage/data $(ALL)/bin/coverage run --rcfile=tests/measuring/coverage.ini \
+          $(PYTEST) -p tests.measuring.tracer --tier ci --tb=line \
+          $(addprefix --ignore=tests/,fuzz/test_libfuzzer.py install/test_install.py typing) $(PYTEST_ARGS)
+coverage: $(ALL_INSTALLED) $(ALL)/.group-coverage
+	@rm -rf build/coverage && mkdir -p build/coverage
+	@cp tests/measuring/ray_coverage.py $(ALL)/lib/python*/site-packages
+ifdef COVERAGE_TESTS
+	-$(MEASURE) $(COVERAGE_TESTS)
+else
+	-$(MEASURE) $(PLAIN_TESTS)
+	-$(MEASURE) $(FRAMEWORK_TESTS)
+	-$(MEASURE) $(RAY_TESTS)
+endif
+	@$(ALL)/bin/python -m tests.measuring.report
+
+# This installs nothing, because the tests may still be running.
+coverage-report:
+	@$(ALL)/bin/python -m tests.measuring.report
 
 # mypy reads PyTorch's types, and the tests of $(MAIN) must run without any framework.
 lint: $(ALL)/.group-lint
@@ -350,10 +402,10 @@ docs: $(MAIN)/.group-docs $(MAIN)/.group-test
 dist: build-dist test-dist
 	@echo "make dist: built" dist/*
 
-# `build` makes the wheel from the sdist, so a file that is missing there fails it. auditwheel looks for patchelf on the PATH.
+# The wheel shares the build of $(MAIN), and `make test-newest` compiles the sdist. auditwheel looks for patchelf on the PATH.
 build-dist: $(MAIN)/.group-dist
 	rm -rf dist build/dist
-	$(MAIN)/bin/python -m build --quiet --outdir build/dist -Ccmake.define.GRADQUORUM_PYTHON=ON
+	$(BUILD) --sdist --wheel --outdir build/dist -Cbuild-dir=build/$(MAIN)
 	PATH="$(CURDIR)/$(MAIN)/bin:$$PATH" auditwheel repair --wheel-dir dist build/dist/*.whl
 	mv build/dist/*.tar.gz dist
 
@@ -405,20 +457,17 @@ sanitize-python: $(SANITIZED)/.group-test
 
 SANITIZER_OPTIONS := --tier ci --capture=sys -o timeout=600 -m "not reference and not frameworks and not ray" \
                      --ignore=tests/fuzz/test_libfuzzer.py -k "not idle_clients and not 100_readers"
-# $(1): a folder of tests. $(2): its files, without test_ and .py.
-test_files = $(patsubst %,tests/$(1)/test_%.py,$(2))
 
 # These tests pass unusual data to the extension: sizes and layouts, and data from many threads, shared memory, damaged files
 # and fuzzers.
-DATA_TESTS := $(addprefix tests/,core fuzz stress tables install/test_native_*.py) \
-              $(addprefix --ignore=,$(call test_files,core,many_workers stats) $(call test_files,tables,folder training)) \
-              $(call test_files,contract,apply_checks checkpoint_consistency checkpoint_files conversions dense guards \
+DATA_FILES := $(call test_files,contract,apply_checks checkpoint_consistency checkpoint_files conversions dense guards \
                 input_edge_cases keyed keyed_rounds numerical_edge_cases parameters round_contents staleness_weighted weights zero_copy) \
               $(call test_files,targets/process,checkpoint_files memory misbehaving_clients)
-# `make soak` also runs the tests that pass the same data in other orders and with other timing.
-NATIVE_TESTS := $(addprefix tests/,contract core fuzz parity property race stress tables install/test_native_*.py) \
-                $(call test_files,targets/process,apply_order budgets checkpoint_files checkpoints closing dead_clients memory \
-                  misbehaving_clients)
+TIMING_FILES := $(call test_files,core,many_workers stats) $(call test_files,tables,folder training)
+DATA_TESTS := $(addprefix tests/,core fuzz stress tables install/test_native_*.py) $(TIMING_FILES:%=--ignore=%) $(DATA_FILES)
+# `make soak` runs the tests that pass the same data in other orders and with other timing.
+NATIVE_TESTS := $(addprefix tests/,contract parity property race) $(DATA_FILES:%=--ignore=%) $(TIMING_FILES) \
+                $(call test_files,targets/process,apply_order budgets checkpoints closing dead_clients)
 
 INSTRUMENTED = LD_PRELOAD="$$($(CXX) -print-file-name=libasan.so) $$($(CXX) -print-file-name=libstdc++.so)" \
 	ASAN_OPTIONS=detect_leaks=0:allocator_may_return_null=1 UBSAN_OPTIONS=print_stacktrace=1 PYTHONMALLOC=malloc $(SANITIZED)/bin/python

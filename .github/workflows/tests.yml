@@ -14,7 +14,7 @@ concurrency:
   cancel-in-progress: true
 
 jobs:
-  # .ci/run does more, but it needs the compiler for which the instruction counts were accepted.
+  # These are the first checks of a change. scheduled.yml runs all of .ci/run.
   linux:
     strategy:
       fail-fast: false
@@ -31,7 +31,11 @@ jobs:
           python-version: "3.11"
       - name: Install Clang and its fuzzer
         run: sudo apt-get update && sudo apt-get install --yes clang libclang-rt-dev
-      - run: make lint test test-slow sanitize-cpp
+      - name: Install PyTorch's CPU build
+        run: |
+          make .venv-all/.interpreter
+          pipx run uv pip install --python .venv-all --torch-backend cpu --group torch
+      - run: make --keep-going lint test test-slow sanitize-cpp
 
   others:
     strategy:

@@ -40,8 +40,9 @@ def pip_install(sources, site, *settings, **environment):
         "--no-build-isolation",
         "--no-deps",
     ]
-    command += ["--no-index", "--verbose", "--target", site, *settings, sources]
-    env = {name: value for name, value in os.environ.items() if name not in ("CC", "CXX", "LD_PRELOAD")} | environment
+    command += ["--no-index", "--no-compile", "--verbose", "--target", site, *settings, sources]
+    hidden = "CC", "CXX", "CMAKE_CXX_COMPILER_LAUNCHER", "LD_PRELOAD"
+    env = {name: value for name, value in os.environ.items() if name not in hidden} | environment
     return subprocess.run(
         command, env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace"
     )

@@ -42,7 +42,17 @@ def shell(tmp_path_factory):
     path = folder / "venv" / "bin"
     env = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "CC", "CXX"))}
     options = {"cwd": folder, "env": env | {"PATH": os.fspath(path)}}
-    pip = [sys.executable, "-m", "pip", "--python", path / "python", "install", "--only-binary", ":all:"]
+    pip = [
+        sys.executable,
+        "-m",
+        "pip",
+        "--python",
+        path / "python",
+        "install",
+        "--no-compile",
+        "--only-binary",
+        ":all:",
+    ]
     output_of([*pip, f"{wheel}[cli]"], **options)
     assert not any(shutil.which(name, path=path) for name in ("c++", "g++", "clang++", "cc"))
     return lambda command: output_of(command, shell=True, **options)
@@ -89,10 +99,12 @@ def test_wheel_is_manylinux_and_contains_the_whole_package():
     assert [name for name in names if ".so" in name and not name.startswith("gradquorum/_native.")] == []
 
 
-def test_sdist_contains_only_sources():
+def test_sdist_contains_all_sources_and_nothing_built():
     with tarfile.open(built(".tar.gz")) as archive:
         names = [name.partition("/")[2] for name in archive.getnames()]
     assert {"LICENSE", "CMakeLists.txt", "tests/conftest.py", "docs/training.md"} <= set(names)
+    sources = [file for folder in ("src", "cpp") for file in (ROOT / folder).rglob("*") if file.is_file()]
+    assert {str(file.relative_to(ROOT)) for file in sources if file.parent.name != "__pycache__"} <= set(names)
     assert [name for name in names if re.search(r"\.(so|pyc|whl)$|^(build|dist|\.venv[^/]*)/", name)] == []
 
 
