@@ -273,7 +273,7 @@ test-frameworks: $(ALL_INSTALLED)
 	@echo "make test-frameworks: everything passed."
 
 # These tests are about threads, signals, processes and our own tools, which no version of NumPy or another dependency affects.
-SAME_ON_LOWER_BOUNDS := $(addprefix tests/,benchmarks race soak stress systems typing test_latest.py test_tiers.py) \
+SAME_ON_LOWER_BOUNDS := $(addprefix tests/,benchmarks race soak stress systems typing test_interpreters.py test_latest.py test_tiers.py) \
                         $(call test_files,core,available_memory commits gil held_signals helper_threads many_workers) \
                         $(call test_files,contract,close delivery fork futures logging quorum_order shared_name \
                           signals_and_finalizers sync_replicas_endings sync_replicas_workers) \
@@ -330,7 +330,8 @@ test-all: test test-slow test-frameworks test-ray guard
 # The parts that are most likely to find something come first. Give a target more shares if one takes over 45 minutes.
 halves = $(foreach target,$(1),$(target):1/2 $(target):2/2)
 thirds = $(foreach target,$(1),$(target):1/3 $(target):2/3 $(target):3/3)
-SOAK_PARTS := soak-released soak-plain $(call halves,soak-frameworks soak-ray test-oldest test-latest) soak-estimator \
+RELEASES := $(sort $(basename $(notdir $(wildcard tests/released/old_tests/*.toml))))
+SOAK_PARTS := $(RELEASES:%=soak-released-%) soak-plain $(call halves,soak-frameworks soak-ray test-oldest test-latest) soak-estimator \
               soak-sanitize soak-threads build-macos test-macos test-windows-cpp $(call halves,test-windows) \
               test-arm $(call thirds,test-arm-python)
 soak:
@@ -354,6 +355,9 @@ soak-ray: $(ALL_INSTALLED)
 soak-released: $(ALL_INSTALLED)
 	$(call check_engine,$(ALL)/bin/python)
 	$(ALL)/bin/python -m tests.released.old_tests $(addprefix --release=,$(RELEASE)) $(PYTEST_SPREAD) $(PYTEST_ARGS)
+
+soak-released-%:
+	@$(MAKE) --no-print-directory soak-released RELEASE=$*
 
 soak-sanitize: $(SANITIZED)/.group-test
 	$(call check_engine,$(INSTRUMENTED))

@@ -35,8 +35,8 @@ def save(results):
 def make(part):
     """Return whether a part passes."""
     target, _, share = part.partition(":")
-    # The caller's PYTEST_ARGS and RELEASE are overridden, so that a selection of tests never counts as the whole part.
-    command = ["make", "--no-print-directory", target, f"SHARE={share}", "PYTEST_ARGS=--durations=15", "RELEASE="]
+    # The caller's PYTEST_ARGS is overridden, so that a selection of tests never counts as the whole part.
+    command = ["make", "--no-print-directory", target, f"SHARE={share}", "PYTEST_ARGS=--durations=15"]
     with log_of(part).open("w") as log:
         process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
     try:
