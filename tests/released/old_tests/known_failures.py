@@ -2,7 +2,7 @@
 
     [[fails]]     `tests` that must fail, and the `reason`. If one passes, the run fails, so the list stays accurate.
     [[not_run]]   `tests` that are left out, and the `reason`
-    [tuning]      the old values of private constants, if the tests chose their sizes by those constants
+    [[reworded]]  `tests` that compare reworded text, and the `reason`. They may fail an assertion, but not raise.
 
 A test is named as pytest names it: a file, a function with all its cases, or one case.
 
@@ -10,7 +10,6 @@ The wording of messages is not part of the compatibility promise. So `pytest.rai
 here, and check only the type.
 """
 
-import sys
 import tomllib
 
 import pytest
@@ -18,13 +17,6 @@ import pytest
 
 def _listing(config):
     return tomllib.loads((config.rootpath / "known_failures.toml").read_text())
-
-
-@pytest.fixture(autouse=True)
-def old_tuning(pytestconfig, monkeypatch):
-    if "torch" in sys.modules:
-        for name, value in _listing(pytestconfig).get("tuning", {}).items():
-            monkeypatch.setattr(name, value)
 
 
 def _without_match(check):
@@ -51,9 +43,11 @@ def _reason_for(case, reasons):
 
 def pytest_collection_modifyitems(config, items):
     listing = _listing(config)
-    fails, not_run = _reasons(listing, "fails"), _reasons(listing, "not_run")
+    fails, not_run, reworded = (_reasons(listing, kind) for kind in ("fails", "not_run", "reworded"))
     for case in items:
         if reason := _reason_for(case, not_run):
             case.add_marker(pytest.mark.xfail(reason=reason, run=False))
         elif reason := _reason_for(case, fails):
             case.add_marker(pytest.mark.xfail(reason=reason, strict=True))
+        elif reason := _reason_for(case, reworded):
+            case.add_marker(pytest.mark.xfail(reason=reason, raises=AssertionError, strict=False))

@@ -21,6 +21,7 @@ def test_broken_no_more(): ...
         ("fails", "test_old.py::test_broken", {"xfailed": 2, "passed": 1}),
         ("fails", "test_old.py::test_broken[1]", {"xfailed": 1, "failed": 1, "passed": 1}),
         ("fails", "test_old.py::test_broken_no_more", {"failed": 3}),
+        ("reworded", "test_old.py", {"xfailed": 2, "xpassed": 1}),
         ("not_run", "test_old.py", {"xfailed": 3}),
     ],
 )

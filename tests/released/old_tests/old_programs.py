@@ -1,0 +1,28 @@
+"""Run the examples and pages of a release whose own tests use private names. This file is copied beside those tests."""
+
+import runpy
+import sys
+
+import pytest
+from harness import PLAN, ROOT
+
+pytestmark = pytest.mark.filterwarnings("default")
+
+if PLAN["pages"]:
+    from tests import manual, test_docs
+
+    @pytest.mark.parametrize("page", list(filter(test_docs.unnamed_blocks_of, manual.PAGES)), ids=lambda one: one.name)
+    def test_page_prints_what_it_says(page, capsys, tmp_path, monkeypatch):
+        monkeypatch.chdir(tmp_path)
+        test_docs.run_page(page, capsys)
+
+
+if PLAN["examples"]:
+
+    @pytest.mark.parametrize("example", PLAN["examples"])
+    def test_example_runs(example, request, tmp_path, monkeypatch):
+        if "import ray" in (ROOT / example).read_text("utf-8"):
+            request.getfixturevalue("ray_cluster")
+        monkeypatch.chdir(tmp_path)
+        monkeypatch.setattr(sys, "argv", [example])
+        runpy.run_path(str(ROOT / example), run_name="__main__")
