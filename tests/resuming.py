@@ -1,10 +1,9 @@
 """Run a documented program twice. The first run is killed, and the second must resume from the checkpoint."""
 
-import os
 import re
 import signal
-import subprocess
-import sys
+
+from tests.interpreters import run_python
 
 _DRIVER = """
 import os, runpy, signal, sys
@@ -29,14 +28,6 @@ runpy.run_path(sys.argv[0], run_name="__main__")
 def steps_after_kill(program, folder, kill_at, *arguments, cluster=""):
     """Return the steps that the resumed run performs."""
     for kill, code in (kill_at, -signal.SIGKILL), (-1, 0):
-        done = subprocess.run(
-            [sys.executable, "-c", _DRIVER, program, *arguments],
-            env={**os.environ, "KILL_AT": str(kill), "CLUSTER": cluster, "OMP_NUM_THREADS": "1"},
-            cwd=folder,
-            capture_output=True,
-            text=True,
-            timeout=200,
-            start_new_session=True,
-        )
-        assert done.returncode == code, done.stderr
+        variables = {"KILL_AT": kill, "CLUSTER": cluster, "OMP_NUM_THREADS": 1}
+        done = run_python("-c", _DRIVER, program, *arguments, variables=variables, cwd=folder, status=code)
     return [int(step) for step in re.findall(r"^made step (\d+)", done.stdout, re.MULTILINE)]

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 import gradquorum as gq
+from tests.interpreters import run_python
 
 ROOT = Path(__file__).parents[2]
 
@@ -277,10 +278,8 @@ def test_classes_document_their_arguments_and_an_example():
         assert "Example:" in documentation
 
 
-def run_python(code, *options):
-    done = subprocess.run([sys.executable, *options, "-c", code], capture_output=True, text=True, timeout=60)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+def output_of(code, *options):
+    return run_python(*options, "-c", code).stdout
 
 
 def test_import_loads_no_framework_and_nothing_heavy():
@@ -289,7 +288,7 @@ def test_import_loads_no_framework_and_nothing_heavy():
         "import json, logging, sys, numpy; own = {*sys.modules}; from gradquorum import AccumulatorGroup, connect; "
         "print(json.dumps([*{*sys.modules} - own]))"
     )
-    loaded = {name.split(".")[0] for name in json.loads(run_python(code))}
+    loaded = {name.split(".")[0] for name in json.loads(output_of(code))}
     heavy = {
         "torch",
         "tensorflow",
@@ -310,7 +309,7 @@ def test_import_loads_no_framework_and_nothing_heavy():
 
 
 def test_import_loads_no_code_for_statistics_reports_or_checkpoints():
-    loaded = run_python("import sys; from gradquorum import AccumulatorGroup, connect; print(*sys.modules)").split()
+    loaded = output_of("import sys; from gradquorum import AccumulatorGroup, connect; print(*sys.modules)").split()
     lazy = ("gradquorum.core.rounds.stats", "gradquorum.api.report", "gradquorum.core.checkpoint")
     assert [name for name in loaded if name.startswith(lazy)] == []
 
@@ -323,7 +322,7 @@ def test_import_prints_nothing_and_does_not_warn():
 
 
 def test_import_starts_no_thread():
-    assert run_python("import threading; from gradquorum import *; print(threading.active_count())").strip() == "1"
+    assert output_of("import threading; from gradquorum import *; print(threading.active_count())").strip() == "1"
 
 
 def test_version_and_engine_name_are_valid():
@@ -346,7 +345,7 @@ def test_readme_examples_print_the_documented_output():
     examples = examples_of("README.md") + examples_of("docs/accumulator.md")
     assert examples
     for code, output in examples:
-        assert run_python(code, "-W", "error::UserWarning").split() == output.split()
+        assert output_of(code, "-W", "error::UserWarning").split() == output.split()
 
 
 def test_dir_lists_only_public_names():

@@ -10,14 +10,14 @@ import pytest
 from gradquorum.cli import main
 from gradquorum.core.engine import engine_name
 from gradquorum.core.system.support import is_linux, is_windows
+from tests.interpreters import python_path
 from tests.support import TIMEOUT
 
 
 def doctor(*path):
     """Run `doctor` with the given folders at the front of PYTHONPATH."""
     command = [sys.executable, "-m", "gradquorum", "doctor"]
-    folders = filter(None, [*map(str, path), os.environ.get("PYTHONPATH")])
-    environment = os.environ | {"PYTHONPATH": os.pathsep.join(folders)}
+    environment = os.environ | {"PYTHONPATH": python_path(*path)}
     done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, check=False, env=environment)
     return done, {line.split()[0]: line.split(maxsplit=2)[1:] for line in done.stdout.splitlines()[2:-1]}
 

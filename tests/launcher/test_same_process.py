@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.interpreters import python_path
 from tests.launcher.support import PYTHON, RUN, finish, outcome
 from tests.support import TIMEOUT
 
@@ -83,7 +84,7 @@ def test_script_has_the_same_encodings(locale):
 @pytest.mark.parametrize("ending", ["", "import missing"])
 def test_users_own_sitecustomize_runs_as_before(ending):
     Path("package/sitecustomize.py").write_text(f"import sys; sys.setrecursionlimit(1234)\n{ending}")
-    variables = {"PYTHONPATH": Path("package").absolute()}
+    variables = {"PYTHONPATH": python_path(Path("package").absolute())}
     ours = portrait(*RUN, "--quiet", "train.py", variables=variables)
     plain = portrait(*PYTHON, "train.py", variables=variables)
     assert ours.pop("errors") == 2 * plain.pop("errors")  # The launcher's own Python also runs it.

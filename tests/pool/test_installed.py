@@ -9,6 +9,7 @@ import sys
 import pytest
 
 from gradquorum.pool.installed import is_user_source
+from tests.interpreters import python_path
 from tests.support import TIMEOUT
 
 PROGRAM = """
@@ -54,6 +55,6 @@ def test_pool_does_not_warn_with_cloudpickle_outside_site_packages(tmp_path):
     installed = importlib.metadata.distribution("cloudpickle")
     for folder in {file.parts[0] for file in installed.files}:
         shutil.copytree(installed.locate_file(folder), tmp_path / folder)
-    env = {**os.environ, "PYTHONPATH": os.pathsep.join([str(tmp_path), *sys.path])}
+    env = {**os.environ, "PYTHONPATH": python_path(tmp_path, *sys.path)}
     ended = subprocess.run([sys.executable, "-c", PROGRAM], env=env, capture_output=True, text=True, timeout=TIMEOUT)
     assert (ended.stderr, ended.stdout) == ("", f"{tmp_path}/cloudpickle/__init__.py\n")

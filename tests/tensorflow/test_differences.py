@@ -5,14 +5,13 @@ accumulators.
 """
 
 import re
-import subprocess
-import sys
 import textwrap
 
 import numpy as np
 import pytest
 
 import gradquorum as gq
+from tests.interpreters import TENSORFLOW, run_python
 
 pytestmark = [
     pytest.mark.frameworks,
@@ -229,7 +228,7 @@ def test_wrong_value_dtype_raises_where_tensorflow_crashes(tf, gqtf):
         print("alive")
         """
     )
-    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=100, check=False)
+    done = run_python("-c", script, preload=TENSORFLOW, status=None)
     assert done.returncode != 0
     assert "alive" not in done.stdout
     acc = gqtf.SparseConditionalAccumulator(tf.float32)

@@ -3,8 +3,6 @@
 import contextlib
 import os
 import signal
-import subprocess
-import sys
 import textwrap
 import threading
 
@@ -12,6 +10,7 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
+from tests.interpreters import TENSORFLOW, run_python
 from tests.support import TARGETS, TIMEOUT, wait_until
 
 pytestmark = [
@@ -141,10 +140,7 @@ def test_worker_process_applies_a_gradient_from_its_own_session(server, shared, 
             session.run(acc.apply_grad([3, 3], [[1.0], [2.0]]))
         """
     )
-    done = subprocess.run(
-        [sys.executable, "-c", script, name, server.address], capture_output=True, text=True, timeout=100, check=False
-    )
-    assert done.returncode == 0, done.stderr
+    run_python("-c", script, name, server.address, preload=TENSORFLOW)
     assert shared.take_grad(1, timeout=0).values.tolist() == [[3.0]]
 
 
@@ -161,9 +157,7 @@ def test_delivery_is_confirmed_if_the_program_exits_right_after_a_take(server, s
         """
     )
     shared.apply_grad([1], np.float32([[5.0]]))
-    done = subprocess.run(
-        [sys.executable, "-c", script, name, server.address], capture_output=True, text=True, timeout=100, check=False
-    )
+    done = run_python("-c", script, name, server.address)
     assert done.stdout == "[[5.0]]\n", done.stderr
     wait_until(lambda: not server._service.registry._accumulators[name].state.num_in_flight)
     assert shared.num_undelivered == 0
@@ -205,10 +199,7 @@ def test_accumulators_work_after_disable_v2_behavior(server, shared, name):
             print(*session.run([sparse.num_accumulated(), remote.num_accumulated(), dense.num_accumulated()]))
         """
     )
-    done = subprocess.run(
-        [sys.executable, "-c", script, name, server.address], capture_output=True, text=True, timeout=100, check=False
-    )
-    assert done.returncode == 0, done.stderr
+    done = run_python("-c", script, name, server.address, preload=TENSORFLOW)
     assert done.stdout == "[[3.0]] [[3.0]] [1.0, 2.0]\n0 0 0\n"
     assert "gradquorum" not in done.stderr  # TensorFlow did not warn about any of our calls.
     assert shared.global_step == 1

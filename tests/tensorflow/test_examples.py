@@ -1,9 +1,6 @@
 """The TensorFlow examples work as documented, and the manual's learning rate table matches a measurement."""
 
-import os
 import re
-import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -11,6 +8,7 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
+from tests.interpreters import TENSORFLOW, run_python
 from tests.manual import block
 from tests.tensorflow.learning_rate import measure
 
@@ -20,11 +18,8 @@ pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore::Deprec
 
 
 def run(name, *arguments):
-    environment = {**os.environ, "TF_CPP_MIN_LOG_LEVEL": "3", "CUDA_VISIBLE_DEVICES": "-1"}
-    command = [sys.executable, str(ROOT / "examples" / name), *arguments]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=110, env=environment, check=False)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+    variables = {"TF_CPP_MIN_LOG_LEVEL": "3", "CUDA_VISIBLE_DEVICES": "-1"}
+    return run_python(ROOT / "examples" / name, *arguments, preload=TENSORFLOW, variables=variables).stdout
 
 
 @pytest.mark.usefixtures("tf")

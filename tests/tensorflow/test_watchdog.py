@@ -1,12 +1,10 @@
 """Sampling the stacks of other threads does not disturb the program."""
 
 import gc
-import subprocess
-import sys
 
 import pytest
 
-from tests.support import TIMEOUT
+from tests.interpreters import TENSORFLOW, run_python
 
 pytestmark = pytest.mark.frameworks
 
@@ -39,9 +37,7 @@ os._exit(0)
 
 
 def test_sampling_survives_garbage_collections_that_release_the_gil(gqtf):
-    command = [sys.executable, "-c", SAMPLES_WHILE_COLLECTIONS_RELEASE_THE_GIL]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=3 * TIMEOUT)
-    assert done.returncode == 0, done.stderr
+    run_python("-c", SAMPLES_WHILE_COLLECTIONS_RELEASE_THE_GIL, preload=TENSORFLOW)
 
 
 @pytest.mark.parametrize("is_enabled", [True, False])

@@ -1,13 +1,12 @@
 """Exporters. Each takes a model, example inputs and a path, and returns a callable for inputs of any size."""
 
 import functools
-import subprocess
-import sys
 import textwrap
 
 import pytest
 import torch
 
+from tests.interpreters import run_python
 from tests.torch import torchscript
 
 QUIET = pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning")
@@ -47,9 +46,7 @@ WAYS = {
 }
 
 
-def run_without_gradquorum(code, folder):
+def run_without_gradquorum(code, folder, preload=()):
     """Run code in a process that cannot import gradquorum, and return its output."""
     code = "import sys; sys.modules['gradquorum'] = None\n" + textwrap.dedent(code)
-    done = subprocess.run([sys.executable, "-c", code], cwd=folder, capture_output=True, text=True, timeout=120)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+    return run_python("-c", code, preload=preload, cwd=folder).stdout

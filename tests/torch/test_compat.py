@@ -1,12 +1,11 @@
 """A PyTorch that lacks a private name loses only the features that need it."""
 
 import importlib
-import subprocess
-import sys
 
 import pytest
 
 from gradquorum.api.legacy_names import MOVED
+from tests.interpreters import TORCH, run_python
 
 torch = pytest.importorskip("torch")
 
@@ -32,8 +31,7 @@ with pytest.raises(ImportError, match="keyed tables.*DisableTorchFunctionSubclas
 
 @pytest.mark.linux
 def test_missing_private_names_leave_optimizers_working_and_are_named_in_errors():
-    done = subprocess.run([sys.executable, "-c", WITHOUT_NAMES], capture_output=True, text=True, timeout=120)
-    assert done.returncode == 0, done.stderr
+    run_python("-c", WITHOUT_NAMES, preload=TORCH)
 
 
 WITHOUT_TORCHSCRIPT = """
@@ -62,8 +60,7 @@ with pytest.MonkeyPatch.context() as patch:
 @pytest.mark.linux
 @pytest.mark.slow
 def test_lookups_work_without_torchscript():
-    done = subprocess.run([sys.executable, "-c", WITHOUT_TORCHSCRIPT], capture_output=True, text=True, timeout=120)
-    assert done.returncode == 0, done.stderr
+    run_python("-c", WITHOUT_TORCHSCRIPT, preload=TORCH)
 
 
 def test_new_options_of_the_backward_pass_reach_pytorch():

@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.launcher.support import PYTHON, RUN, finish
+from tests.interpreters import TORCH, run_python
+from tests.launcher.support import RUN, finish
 from tests.manual import ROOT, block
 
 pytestmark = [pytest.mark.frameworks, pytest.mark.linux]
@@ -30,8 +31,9 @@ dist.destroy_process_group()
 def test_example_gives_the_same_result_with_fewer_bytes_under_gradquorum_run(num_steps, least):
     example = ROOT / "examples" / "ddp_wordnet.py"
     assert "gradquorum" not in example.read_text()
-    plain, ours = (finish(*start, example, f"--steps={num_steps}", f"--data={WORDNET}") for start in (PYTHON, RUN))
-    assert plain.returncode == ours.returncode == 0, plain.stderr + ours.stderr
+    program = example, f"--steps={num_steps}", f"--data={WORDNET}"
+    plain, ours = run_python(*program, preload=TORCH), finish(*RUN, *program)
+    assert ours.returncode == 0, ours.stderr
     expected, share = (float(re.search(r"([\d.]+)%", done.stdout)[1]) for done in (plain, ours))
     assert least < share == pytest.approx(expected, abs=0.02)
     assert ours.stderr.count("sparse updates") == 2
@@ -43,5 +45,6 @@ def test_example_gives_the_same_result_with_fewer_bytes_under_gradquorum_run(num
 
 def test_documented_import_change_enables_row_exchange_and_sparse_updates():
     lines = [line[1:] for line in block("ddp-import").splitlines() if not line.startswith("-")]
-    done = finish(*PYTHON, "-c", ONE_RANK.format(block="\n".join(lines)), variables={"GLOO_SOCKET_IFNAME": "lo"})
+    code = ONE_RANK.format(block="\n".join(lines))
+    done = run_python("-c", code, preload=TORCH, variables={"GLOO_SOCKET_IFNAME": "lo"})
     assert (done.returncode, done.stdout) == (0, "5 4\n"), done.stderr

@@ -1,39 +1,24 @@
 """The examples and the manual's snippets work as described, and the adapters are imported lazily."""
 
 import functools
-import os
 import re
 import signal
-import subprocess
-import sys
 import textwrap
 from pathlib import Path
 
 import pytest
 
 import gradquorum as gq
+from tests.interpreters import TORCH, run_python
 from tests.manual import block
 from tests.resuming import steps_after_kill
 
 pytestmark = pytest.mark.frameworks
 ROOT = Path(__file__).parents[2]
-TIMEOUT = 280
 
 
-def run(*command, **environment):
-    command = [sys.executable, "-W", "error", *map(str, command)]
-    return subprocess.Popen(
-        command, env={**os.environ, **environment}, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
-    )
-
-
-def output_of(process, status=0):
-    try:
-        output, errors = process.communicate(timeout=TIMEOUT)
-    finally:
-        process.kill()
-    assert process.returncode == status, errors
-    return output
+def output_of(*arguments, preload=TORCH, status=0, **variables):
+    return run_python("-W", "error", *arguments, preload=preload, variables=variables, status=status).stdout
 
 
 KILLED_IN_THE_THIRD_SAVE = """
@@ -53,7 +38,7 @@ runpy.run_path(sys.argv[0], run_name="__main__")
 
 def test_torch_sparsify_uses_sparse_updates_and_matches_pytorch():
     pytest.importorskip("torch")
-    output = output_of(run(ROOT / "examples" / "torch_sparsify.py", 10, OMP_NUM_THREADS="1"))
+    output = output_of(ROOT / "examples" / "torch_sparsify.py", 10, OMP_NUM_THREADS="1")
     assert output.count("9 sparse updates") == 2
     assert float(re.search(r"differ by at most (\S+)", output)[1]) < 1e-5
 
@@ -62,7 +47,7 @@ def test_torch_sparsify_uses_sparse_updates_and_matches_pytorch():
 @pytest.mark.linux
 def test_torch_recommender_learns(tmp_path):
     pytest.importorskip("torch")
-    lines = output_of(run(ROOT / "examples" / "torch_recommender.py", tmp_path / "whole")).splitlines()
+    lines = output_of(ROOT / "examples" / "torch_recommender.py", tmp_path / "whole").splitlines()
     assert len(lines) == 6
     assert float(lines[-1].rpartition("validation ")[2]) < 0.2  # The loss is 2 before training.
 
@@ -73,9 +58,9 @@ def test_torch_recommender_learns(tmp_path):
 def test_torch_recommender_ends_with_bitwise_identical_results_after_a_kill(tmp_path):
     torch = pytest.importorskip("torch")
     example = ROOT / "examples" / "torch_recommender.py"
-    whole = output_of(run(example, tmp_path / "whole")).splitlines()
-    output_of(run("-c", KILLED_IN_THE_THIRD_SAVE, example, tmp_path / "resumed"), -signal.SIGKILL)
-    assert output_of(run(example, tmp_path / "resumed")).splitlines() == whole[2:]
+    whole = output_of(example, tmp_path / "whole").splitlines()
+    output_of("-c", KILLED_IN_THE_THIRD_SAVE, example, tmp_path / "resumed", status=-signal.SIGKILL)
+    assert output_of(example, tmp_path / "resumed").splitlines() == whole[2:]
     expected, got = (torch.load(tmp_path / name)["model"] for name in ("whole", "resumed"))
     torch.testing.assert_close(got, expected, rtol=0, atol=0)
 
@@ -89,7 +74,7 @@ def test_documented_matrix_factorization_learns(tmp_path):
     code += "    print(((guess - np.indices(guess.shape).sum(0) % 2) ** 2).mean())\n"
     program = tmp_path / "program.py"
     program.write_text("import numpy as np\n" + code)
-    rounds, error = output_of(run(program)).splitlines()
+    rounds, error = output_of(program).splitlines()
     assert rounds == "200 rounds"
     assert float(error) < 0.5  # The error starts above 5.
 
@@ -108,8 +93,8 @@ def test_documented_save_and_resume_continues_from_the_saved_step(tmp_path):
     code = code.replace(start, textwrap.indent(load, 8 * " ") + start)
     program = tmp_path / "program.py"
     program.write_text(f"import os, sys\nos.chdir({str(tmp_path)!r})\n{code}")
-    (last,) = output_of(run(program, "100")).splitlines()
-    first, end = output_of(run(program, "200")).splitlines()
+    (last,) = output_of(program, "100").splitlines()
+    first, end = output_of(program, "200").splitlines()
     assert first == last
     assert (last.split()[0], end.split()[0]) == ("100", "200")
 
@@ -149,7 +134,7 @@ def test_documented_update_clips_gradients_and_steps_the_scheduler():
 @pytest.mark.linux
 def test_torch_dlrm_learns():
     pytest.importorskip("torch")
-    output = output_of(run(ROOT / "examples" / "torch_dlrm.py", OMP_NUM_THREADS="1"))
+    output = output_of(ROOT / "examples" / "torch_dlrm.py", OMP_NUM_THREADS="1")
     assert float(output.removeprefix("accuracy ")) > 0.85  # The dense features alone give 0.62.
 
 
@@ -188,7 +173,7 @@ def test_jax_word_vectors_learns_and_compiles_once_in_each_worker(tmp_path):
     pytest.importorskip("jax")
     code = (ROOT / "examples" / "jax_word_vectors.py").read_text(encoding="utf-8")
     (tmp_path / "program.py").write_text(code.replace("    scores =", '    print("traced")\n    scores ='))
-    *traces, output = output_of(run(tmp_path / "program.py")).splitlines(keepends=True)
+    *traces, output = output_of(tmp_path / "program.py", preload=()).splitlines(keepends=True)
     assert traces in (["traced\n"], ["traced\n"] * 2)
     found = re.fullmatch(r"100 steps; the nearest word is of the same topic for (\d+)% of the words\n", output)
     assert found
@@ -202,4 +187,4 @@ LOADED = "import sys; print(sorted({{'torch', 'jax', 'tensorflow'}} & {{name.spl
 def test_adapter_is_imported_on_first_access(name):
     pytest.importorskip(name)
     code = f"import gradquorum as gq; gq.{name}.apply_grad; {LOADED.format()}"
-    assert output_of(run("-c", code)) == f"['{name}']\n"
+    assert output_of("-c", code, preload=()) == f"['{name}']\n"

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import gradquorum as gq
+from tests.interpreters import TORCH
 
 torch = pytest.importorskip("torch")
 torchscript = pytest.importorskip("tests.torch.torchscript")
@@ -77,7 +78,7 @@ def test_traced_and_exported_models_run_without_gradquorum(tmp_path):
         for served in load("traced.pt"), torch.export.load("exported.pt2").module():
             torch.testing.assert_close(served(*inputs), expected)
     """
-    exporting.run_without_gradquorum(code, tmp_path)
+    exporting.run_without_gradquorum(code, tmp_path, TORCH)
 
 
 @pytest.mark.linux

@@ -5,7 +5,6 @@ import io
 import re
 import runpy
 import shutil
-import subprocess
 import sys
 import textwrap
 from pathlib import Path
@@ -16,6 +15,7 @@ import pytest
 import gradquorum as gq
 from gradquorum.launcher.notes import HUGE_PAGES_SUFFIX
 from gradquorum.targets.ray.local_cluster import confined
+from tests.interpreters import TORCH, run_python
 from tests.manual import sides_of
 
 torch = pytest.importorskip("torch")
@@ -48,10 +48,7 @@ def assert_same_model(*checkpoints):
 
 
 def run(folder, arguments, program=EXAMPLE):
-    command = [sys.executable, program, *arguments.split()]
-    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=800)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+    return run_python(program, *arguments.split(), preload=TORCH, cwd=folder, timeout=800).stdout
 
 
 @pytest.fixture(scope="module")
@@ -102,8 +99,7 @@ def assert_plain_shown(start, output):
     [("gradquorum run", ["-m", "gradquorum", "run"]), pytest.param("python", [], marks=pytest.mark.soak)],
 )
 def test_plain_program_prints_the_documented_output(start, options):
-    done = subprocess.run([sys.executable, *options, PLAIN_EXAMPLE], capture_output=True, text=True, timeout=500)
-    assert done.returncode == 0, done.stderr
+    done = run_python(*options, PLAIN_EXAMPLE, timeout=500)
     # The note about huge pages depends on the system.
     assert_plain_shown(start, done.stdout + done.stderr.replace(HUGE_PAGES_SUFFIX, ""))
 

@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.interpreters import python_path
+
 ROOT = Path(__file__).parents[3]
 
 
@@ -28,6 +30,6 @@ def run(program, num_kills):
     command = [sys.executable, "-m", f"tests.targets.ray.{program}", "--kills", str(num_kills), "--seed", str(seed)]
     # An earlier `ray.init` here enables authentication with a token that the child cannot find, so pass a new token.
     authentication = {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)}
-    environment = {**os.environ, **authentication, "PYTHONPATH": str(ROOT)}
+    environment = {**os.environ, **authentication, "PYTHONPATH": python_path(ROOT)}
     done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=450)
     assert done.returncode == 0, f"seed {seed}\n{done.stdout[-5000:]}\n{done.stderr[-5000:]}"

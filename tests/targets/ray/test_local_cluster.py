@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.interpreters import python_path
+
 ROOT = Path(__file__).parents[3]
 
 # Every Python process of the cluster loads this script. It blocks and logs any traffic that would leave the machine.
@@ -61,7 +63,7 @@ def test_cluster_stays_on_loopback_sends_no_telemetry_and_leaves_home_empty(tmp_
     home, log = tmp_path / "home", tmp_path / "log"
     home.mkdir()
     (tmp_path / "sitecustomize.py").write_text(WATCH)
-    environment = {**os.environ, "HOME": str(home), "PYTHONPATH": str(tmp_path), "WATCH_LOG": str(log)}
+    environment = {**os.environ, "HOME": str(home), "PYTHONPATH": python_path(tmp_path), "WATCH_LOG": str(log)}
     done = subprocess.run([sys.executable, "-c", PROGRAM], env=environment, capture_output=True, text=True, timeout=200)
     assert done.returncode == 0, done.stderr
     seen = json.loads(done.stdout.splitlines()[-1])

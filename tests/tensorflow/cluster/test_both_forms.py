@@ -1,15 +1,13 @@
 """Programs written for TensorFlow's `SyncReplicasOptimizer` run with ours, in one session and on a cluster."""
 
 import contextlib
-import os
-import subprocess
-import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
 
+from tests.interpreters import run_python
 from tests.support import TIMEOUT, wait_until
 
 pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
@@ -283,6 +281,5 @@ for target in None, "graph":
 
 @pytest.mark.usefixtures("tf")
 def test_deterministic_mode_trains():
-    environment = os.environ | {"TF_DETERMINISTIC_OPS": "1", "CUDA_VISIBLE_DEVICES": "-1"}
-    done = subprocess.run([sys.executable, "-c", DETERMINISTIC], env=environment, capture_output=True, text=True)
+    done = run_python("-c", DETERMINISTIC, variables={"TF_DETERMINISTIC_OPS": "1", "CUDA_VISIBLE_DEVICES": "-1"})
     assert (done.returncode, done.stdout) == (0, "1 2 [ 0. -4.]\n" * 2), done.stderr

@@ -4,13 +4,11 @@ Results may differ by rounding. One process runs all programs without gradquorum
 `recorder.py` can also run a single program.
 """
 
-import os
 import re
-import subprocess
-import sys
-from pathlib import Path
 
 import pytest
+
+from tests.interpreters import run_python
 
 torch = pytest.importorskip("torch")
 recorder = pytest.importorskip("tests.torch.automatic.recorder")
@@ -22,13 +20,6 @@ NEED_NEWER_PYTORCH = {"default_meta", "full_graph_that_moves_a_module"}
 """PyTorch 2.6 cannot run these programs, even without gradquorum."""
 
 
-def run_python(*arguments, folder):
-    environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[3]), "GLOO_SOCKET_IFNAME": "lo"}
-    command = [sys.executable, "-X", "faulthandler", *arguments]
-    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=280)
-    assert done.returncode == 0, done.stderr
-
-
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("pattern", [WITHOUT_THE_LONGEST, pytest.param("", marks=pytest.mark.soak)], ids=["ci", "all"])
 def test_enable_preserves_results_and_peak_memory_and_disable_restores_pytorch(pattern, tmp_path, subtests):
@@ -37,7 +28,7 @@ def test_enable_preserves_results_and_peak_memory_and_disable_restores_pytorch(p
     folders = [tmp_path / side for side in ("plain", "enabled")]
     for folder in folders:
         folder.mkdir()
-        run_python("-m", recorder.__name__, folder.name, pattern, folder=folder)
+        run_python("-m", recorder.__name__, folder.name, pattern, cwd=folder, variables={"GLOO_SOCKET_IFNAME": "lo"})
 
     def records(name):
         plain, enabled = (torch.load(folder / f"{name}.pt") for folder in folders)

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from gradquorum.core.system import huge_pages
+from tests.interpreters import TORCH, run_python
 from tests.launcher.support import PYTHON, RUN, finish, outcome
 from tests.manual import ROOT
 from tests.torch.automatic import children
@@ -115,7 +116,8 @@ def test_enable_prints_a_report_without_gradquorum_run():
 def test_example_gives_the_same_result_under_gradquorum_run(num_steps, least):
     example = ROOT / "examples" / "plain_wordnet.py"
     assert "gradquorum" not in example.read_text()
-    plain, ours = (finish(*start, example, f"--steps={num_steps}", f"--data={WORDNET}") for start in (PYTHON, RUN))
+    program = example, f"--steps={num_steps}", f"--data={WORDNET}"
+    plain, ours = run_python(*program, preload=TORCH), finish(*RUN, *program)
     expected, share = (float(re.search(r"([\d.]+)%", done.stdout)[1]) for done in (plain, ours))
     assert least < share == pytest.approx(expected, abs=0.02)
     assert ours.stderr.count("sparse updates") == 2

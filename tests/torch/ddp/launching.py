@@ -5,10 +5,16 @@ from pathlib import Path
 
 import torch
 
+from tests.interpreters import python_path
 from tests.launcher.support import finish
 
 PROGRAMS = Path(__file__).with_name("programs")
-VARIABLES = {"GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1", "PYTHONPATH": str(PROGRAMS)}
+VARIABLES = {
+    "GLOO_SOCKET_IFNAME": "lo",
+    "OMP_NUM_THREADS": "1",
+    "HF_HUB_OFFLINE": "1",
+    "PYTHONPATH": python_path(PROGRAMS),
+}
 NUM_STEPS = 12
 
 

@@ -9,6 +9,7 @@ import gc
 import hashlib
 import json
 import logging
+import os
 import re
 import sys
 import traceback
@@ -21,6 +22,7 @@ import torch.distributed as dist
 from torch.utils._pytree import tree_map_only
 
 import gradquorum.torch as gqt
+from gradquorum.torch import patches
 from gradquorum.torch.automatic import switch
 from gradquorum.torch.ddp import agreement
 from gradquorum.torch.nn import sparsify
@@ -66,12 +68,35 @@ def compare(scenario):
             assert any(table.num_quick_steps for table in report.tables), (way, report)
 
 
+class FewerModules:
+    """A stand-in for `sys` that omits the libraries' modules in which `Patches.rebind` has nothing to replace.
+
+    Each scenario patches PyTorch anew, and searching those thousands of modules would take a quarter of its time.
+    """
+
+    def __init__(self):
+        patched = {id(one.original) for one in vars(patches).values() if isinstance(one, patches.ImportedFunction)}
+        self._omitted = {
+            name
+            for name, module in sys.modules.copy().items()
+            if not name.startswith(("tests.", "gradquorum."))
+            and patched.isdisjoint(map(id, getattr(module, "__dict__", {}).values()))
+        }
+
+    @property
+    def modules(self):
+        return {name: module for name, module in sys.modules.copy().items() if name not in self._omitted}
+
+
 def configure_process():
     """Use one thread, silence warnings, and treat the tests' small tables as large ones."""
     torch.set_num_threads(1)
     warnings.simplefilter("ignore")
     logging.disable(logging.WARNING)
     switch.LARGE = sparsify.SMALL_TABLE = adam._SMALL = 256
+    patches.sys = FewerModules()
+    # The ranks wake each other all the time. Under this policy, a thread that wakes does not preempt a running one.
+    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 
 def work(rank, num_ranks, pattern):

@@ -4,12 +4,13 @@ import contextlib
 
 import pytest
 
+from tests.interpreters import TORCH, run_python
+
 torch = pytest.importorskip("torch")
 gqt = pytest.importorskip("gradquorum.torch")
 forked_ranks = pytest.importorskip("tests.torch.ddp.forked_ranks")
 ranks = pytest.importorskip("tests.torch.ddp.ranks")
 programs = pytest.importorskip("tests.torch.weights.programs")
-run_python = pytest.importorskip("tests.torch.automatic.test_rule").run_python
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 
@@ -44,7 +45,7 @@ def check():
 
 
 def test_checkpoints_kept_on_one_rank_match_plain_ddp_with_sparse_updates(tmp_path):
-    run_python("-m", "tests.torch.ddp.test_kept_checkpoints", folder=tmp_path)
+    run_python("-m", "tests.torch.ddp.test_kept_checkpoints", preload=TORCH, cwd=tmp_path)
 
 
 if __name__ == "__main__":

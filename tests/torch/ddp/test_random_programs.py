@@ -1,11 +1,10 @@
 """Where plain DDP finishes a random program, we give its weights. Where it raises, we raise or the ranks agree."""
 
 import json
-import subprocess
-import sys
-from pathlib import Path
 
 import pytest
+
+from tests.interpreters import TORCH, run_python
 
 compare_random = pytest.importorskip("tests.torch.ddp.compare_random")
 
@@ -16,9 +15,7 @@ SOAK_SEEDS = [pytest.param(range(first, first + 50), marks=pytest.mark.soak) for
 
 @pytest.mark.parametrize("seeds", [range(30), *SOAK_SEEDS], ids=str)
 def test_random_programs_behave_as_under_plain_ddp(seeds):
-    command = [sys.executable, "-m", compare_random.__name__, *map(str, seeds)]
-    done = subprocess.run(command, cwd=Path(__file__).parents[3], capture_output=True, text=True)
-    assert done.returncode == 0, done.stdout + done.stderr
+    done = run_python("-m", compare_random.__name__, *seeds, preload=TORCH, timeout=850)
     totals = json.loads(done.stdout)
     assert totals["plain finished"] >= 0.7 * len(seeds), totals
     for way in compare_random.WAYS:

@@ -4,12 +4,10 @@ fastai patches PyTorch's classes when it is imported, so it runs in a process of
 """
 
 import importlib.util
-import os
-import subprocess
-import sys
 
 import pytest
 
+from tests.interpreters import run_python
 from tests.manual import block, sides_of
 
 torch = pytest.importorskip("torch")
@@ -41,9 +39,8 @@ torch.save(results, "results.pt")
 def test_recipe_gets_sparse_updates_and_matches_fastai_and_pytorch_adam(tmp_path):
     as_written, recipe = sides_of(block("optimizers-fastai"))
     with_pytorch = recipe.replace("opt=optim.", "opt=torch.optim.").replace("sparsify(learner.model)", "")
-    command = [sys.executable, "-c", PROGRAM, as_written, with_pytorch, recipe]
-    environment = {**os.environ, "OMP_NUM_THREADS": "1"}
-    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=500)
+    program = "-c", PROGRAM, as_written, with_pytorch, recipe
+    done = run_python(*program, variables={"OMP_NUM_THREADS": 1}, cwd=tmp_path, timeout=500, status=None)
     if "cannot import name 'script' from 'torch.jit'" in done.stderr and not hasattr(torch.jit, "script"):
         pytest.xfail("fastai itself cannot be imported without TorchScript, as the manual says")
     assert done.returncode == 0, done.stderr

@@ -3,16 +3,13 @@
 import copy
 import importlib
 import io
-import os
 import pickle
-import subprocess
-import sys
 
 import numpy as np
 import pytest
 
 import gradquorum as gq
-from tests.support import TIMEOUT
+from tests.interpreters import TORCH, run_python
 
 torch = pytest.importorskip("torch")
 optim = pytest.importorskip("gradquorum.torch.optim")
@@ -293,10 +290,7 @@ for kind in (optim.SGD, optim.SparseAdam, optim.RowWiseAdagrad):
 def test_pykeen_imported_after_gradquorum_trains_with_our_optimizers(tmp_path):
     if importlib.util.find_spec("pykeen") is None:
         pytest.skip("needs pykeen")
-    environment = {**os.environ, "PYSTOW_HOME": str(tmp_path), "HOME": str(tmp_path)}
-    command = [sys.executable, "-c", WITH_PYKEEN]
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=3 * TIMEOUT)
-    assert done.returncode == 0, done.stderr
+    run_python("-c", WITH_PYKEEN, preload=TORCH, variables={"PYSTOW_HOME": tmp_path, "HOME": tmp_path})
 
 
 def test_pytorch_errors_are_still_raised_and_precede_any_fused_update():

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 import gradquorum as gq
+from tests.interpreters import run_python
 from tests.pool import test_program
 from tests.support import TIMEOUT
 
@@ -62,9 +63,7 @@ def test_workers_follow_module_level_devices_models_and_schedulers(files, reques
 
 @pytest.mark.parametrize("backend", ["eager", pytest.param("inductor", marks=pytest.mark.soak)])
 def test_script_with_pytorchs_decorators_runs_compiled(backend):
-    command = [sys.executable, "-P", Path(__file__).with_name("compiling_script.py"), backend]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=10 * TIMEOUT)
-    assert done.returncode == 0, done.stderr[-6000:]
+    run_python("-P", Path(__file__).with_name("compiling_script.py"), backend, timeout=10 * TIMEOUT)
 
 
 def test_breakpoint_is_hit_without_workers():

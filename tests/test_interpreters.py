@@ -1,0 +1,125 @@
+"""A forked program behaves like one in a new interpreter."""
+
+import os
+import re
+import signal
+import subprocess
+
+import pytest
+
+from tests import interpreters
+from tests.interpreters import ROOT, python_path, run_python
+from tests.pool.support import living
+from tests.support import wait_until
+
+MODULES = ["colorsys"]
+PORTRAIT = """
+import atexit, os, sys, threading, __main__
+print(sys.argv, sys.path, sys.flags, sys.warnoptions, os.getcwd(), input(), os.getenv("ADDED"), os.getenv("REMOVED"))
+print(__name__, globals().get("__file__"), __spec__ and __spec__.name, vars(__main__) is globals())
+print("more than a pipe holds\\r" * 5000, file=sys.stderr)
+atexit.register(print, "at exit")
+threading.Thread(target=lambda: (threading.main_thread().join(), print("in a thread"))).start()
+sys.exit(3)
+"""
+HANGING = """
+import os, resource, signal, time
+resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+def hang(name):
+    open(name, "w").close()
+    time.sleep(600)
+if not os.fork():
+    signal.signal(signal.SIGABRT, signal.SIG_IGN)
+    os.closerange(1, 3)
+    hang("child")
+print(os.getpid(), flush=True)
+hang("parent")
+"""
+both_ways = pytest.mark.parametrize("preload", [[], MODULES], ids=["new", "forked"])
+needs_fork = pytest.mark.skipif(not interpreters.CAN_FORK, reason="programs are not forked on this system")
+
+
+@pytest.fixture(scope="module", autouse=True)
+def leave_no_server():
+    yield
+    interpreters.close_servers()
+
+
+@pytest.mark.parametrize(
+    "program",
+    [["-c", PORTRAIT], ["-m", "portrait"], ["portrait.py"], ["-W", "error", "-P", "portrait.py"]],
+    ids=["code", "module", "script", "options"],
+)
+def test_forked_program_sees_and_prints_the_same(program, tmp_path, monkeypatch):
+    (tmp_path / "portrait.py").write_text(PORTRAIT)
+    monkeypatch.setenv("REMOVED", "1")
+    run_python("-c", "", preload=MODULES)
+    options = {"cwd": tmp_path, "variables": {"ADDED": 7, "REMOVED": None}, "input": "typed", "status": 3}
+    new, forked = (run_python(*program, "-x", 1, preload=preload, **options) for preload in ([], MODULES))
+    assert vars(forked) == vars(new)
+    assert "typed 7 None" in forked.stdout and forked.stdout.endswith("in a thread\nat exit\n")
+
+
+@both_ways
+def test_failure_shows_its_traceback(preload):
+    with pytest.raises(AssertionError, match=r"(?s)exit code 1.*in divide.*ZeroDivisionError"):
+        run_python("-c", "def divide(): 1 / 0\ndivide()", preload=preload)
+
+
+@pytest.mark.posix
+@both_ways
+def test_program_that_kills_its_group_has_a_negative_exit_code(preload):
+    assert run_python("-c", "import os; os.killpg(0, 9)", preload=preload, status=None).returncode == -signal.SIGKILL
+
+
+@pytest.mark.linux
+@both_ways
+def test_hang_shows_its_stack_and_leaves_no_process(preload, tmp_path, monkeypatch):
+    def finish_once_both_hang(*arguments):
+        monkeypatch.undo()
+        wait_until(lambda: len(os.listdir(tmp_path)) == 2)
+        return interpreters._finish(*arguments)
+
+    monkeypatch.setattr(interpreters, "_finish", finish_once_both_hang)
+    with pytest.raises(subprocess.TimeoutExpired, match="in hang") as caught:
+        run_python("-c", HANGING, preload=preload, cwd=tmp_path, timeout=0.1)
+    group = int(caught.value.__notes__[0].split()[0])
+    wait_until(lambda: not living(group))
+    run_python("-c", "", preload=preload)
+
+
+@needs_fork
+def test_programs_share_a_server_unless_a_startup_variable_differs():
+    code = "import os, sys; del sys.modules['colorsys']; print(os.getppid())"
+    settings = {}, {"OMP_NUM_THREADS": 77}, {"OTHER": 1}
+    first, second, third = (run_python("-c", code, preload=MODULES, variables=one).stdout for one in settings)
+    assert first == third != second
+
+
+def test_programs_do_not_share_a_random_seed():
+    code = "import numpy; print(numpy.random.rand())"
+    assert len({run_python("-c", code, preload=["numpy.random"]).stdout for _ in range(2)}) == 2
+
+
+@needs_fork
+def test_failed_preload_shows_its_error():
+    with pytest.raises(RuntimeError, match="No module named 'missing'"):
+        run_python("-c", "", preload=["missing"])
+
+
+def test_system_without_fork_starts_a_new_interpreter(monkeypatch):
+    monkeypatch.setattr(interpreters, "CAN_FORK", False)
+    run_python("-c", "import sys; assert 'colorsys' not in sys.modules", preload=MODULES)
+
+
+@both_ways
+def test_program_inherits_sitecustomize_and_can_import_the_tests(preload, tmp_path, monkeypatch):
+    (tmp_path / "sitecustomize.py").write_text("import sys; sys.is_customized = True")
+    monkeypatch.setenv("PYTHONPATH", python_path(tmp_path))
+    run_python("-c", "import sys, tests.fork_server; sys.is_customized", preload=preload, cwd=tmp_path)
+
+
+def test_no_test_overwrites_the_inherited_python_path():
+    overwrites = re.compile(r'"PYTHONPATH"(:|\] =) (?!python_path\(|None)|setenv\("PYTHONPATH", (?!python_path\()')
+    files = [file for file in (ROOT / "tests").rglob("*.py") if not file.is_relative_to(ROOT / "tests" / "released")]
+    assert [os.fspath(file) for file in files if overwrites.search(file.read_text(encoding="utf-8"))] == []
