@@ -203,7 +203,8 @@ def check_ids(what: str, table: TableSpec, ids: Any) -> NDArray[np.int64]:
         place = np.argwhere((found < 0) | (found >= table.shape[0]))[0]
         raise InvalidArgumentError(
             f"{what}: expected ids from 0 to {table.shape[0] - 1}, got {found[tuple(place)]} at {place.tolist()}; map "
-            "the ids to the rows of the table, or declare more rows; with SparseSpec(..., keyed=True) any id is valid"
+            "the ids to the rows of the table, or declare more rows; with SparseSpec(..., keyed=True) or a "
+            "KeyedEmbedding, any id is valid"
         )
     return found
 

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-import gradquorum.torch as gqt
+from gradquorum.torch import fetch
 
 ROWS, DIM = 400, 4
 LAYERS = {
@@ -341,7 +341,7 @@ def run_micro_batch(ddp, micro_batch, batch):
     contexts = {"sync": contextlib.nullcontext, "no_sync": ddp.no_sync, "no_grad": torch.no_grad}
     tables = [name for name in (*itertools.chain(*batch.losses), batch.penalized) if name and name not in HEADS]
     ids = torch.cat([draw_ids(batch), draw_ids(batch) // 2])
-    with contexts[micro_batch.context](), gqt.fetch(ddp, {ddp.module.layers[name]: ids for name in tables}):
+    with contexts[micro_batch.context](), fetch(ddp, {ddp.module.layers[name]: ids for name in tables}):
         losses = losses_of(ddp(batch))
         if batch.penalized:
             losses[-1] = losses[-1] + ddp.module.penalty(batch)

@@ -21,3 +21,10 @@ def test_random_programs_behave_as_under_plain_ddp(seeds):
     for way in compare_random.WAYS:
         assert totals[f"{way} exchanged"] >= 0.8 * totals["plain finished"], totals
         assert totals[f"{way} sent rows"] >= 0.5 * totals["plain finished"], totals
+
+
+@pytest.mark.parametrize("seeds", [range(20), *SOAK_SEEDS], ids=str)
+def test_random_programs_with_sharded_tables_behave_as_under_plain_ddp(seeds):
+    done = run_python("-m", compare_random.__name__, "--sharded", *seeds, preload=TORCH, timeout=850)
+    totals = json.loads(done.stdout)
+    assert totals["sharded exchanged"] == totals["plain finished"] >= 0.7 * len(seeds), totals

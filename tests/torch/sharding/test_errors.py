@@ -86,12 +86,12 @@ def test_rows_that_were_not_fetched_or_are_outdated_raise():
     backward(wrapper, 1)
     with gqt.fetch(wrapper, [(model.table, [3]), (model.table, [5])]):
         assert model.table(torch.tensor([5, 3, 5])).shape == (3, DIM)
-        with rejects("table.weight: expected ids that were fetched .* got 4"):
+        with rejects("table.weight: expected ids that were fetched, got 4"):
             model.table(torch.tensor([3, 4]))
         with rejects("bag.weight: expected ids that were fetched"):
             model.bag(torch.tensor([[3]]))
         gqt.optim.SGD(wrapper.parameters()).step()
-        with rejects("since the table last changed"):
+        with rejects("fetch again after an optimizer step"):
             model.table(torch.tensor([3]))
 
 
@@ -184,6 +184,19 @@ def test_unsupported_options_are_rejected_before_sharding():
         with rejects(message):
             wrap(model, **options)
         assert type(model.table.weight) is nn.Parameter
+
+
+@on_ranks
+def test_only_sharded_tables_may_be_on_meta():
+    with rejects(r"but 'head\.weight' is"):
+        wrap(Model().to("meta"))
+
+
+@on_ranks
+def test_wrapper_with_buffers_rejects_uneven_calls():
+    wrapper = wrap(nn.Sequential(nn.EmbeddingBag(ROWS, DIM), nn.BatchNorm1d(DIM)))
+    with torch.no_grad(), wrapper.uneven_lookups(), rejects("call ddp.module"):
+        wrapper(batch(2))
 
 
 @on_ranks

@@ -31,6 +31,17 @@ def unbound() -> Iterator[None]:
         yield
 
 
+@contextlib.contextmanager
+def batch_scheduling() -> Iterator[None]:
+    """On Linux, keep the threads that the block starts from preempting a running thread whenever they wake."""
+    with contextlib.ExitStack() as stack:
+        with contextlib.suppress(OSError):  # A sandbox may forbid this.
+            if is_linux() and os.sched_getscheduler(0) == os.SCHED_OTHER:
+                os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+                stack.callback(os.sched_setscheduler, 0, os.SCHED_OTHER, os.sched_param(0))
+        yield
+
+
 def _cores_of_places() -> Iterator[int]:
     """Yield the cores on which the loaded OpenMP runtimes pin threads.
 

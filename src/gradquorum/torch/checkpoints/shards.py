@@ -82,7 +82,7 @@ def prepare_states(model: nn.Module, optimizers: Sequence[Optimizer]) -> list[Sh
             if state and type(state) is ShardState and id(parameter) not in tables:
                 raise InvalidArgumentError(
                     "optimizer: it has a sharded state for a table that is gathered, or is not in this model; pass the "
-                    "whole model, outside of `gathered()` or inside `with model.gathered(optimizer):`"
+                    "whole model, outside of `gathered()` or inside `with ddp.gathered(optimizer):`"
                 )
         for table in tables.values():
             if group_of(optimizer, table) is not None:

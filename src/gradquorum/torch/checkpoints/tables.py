@@ -24,7 +24,7 @@ from gradquorum.tables.share import Slots, slices
 from gradquorum.tables.table import Part, TableLayout
 from gradquorum.torch.modules import Usage
 from gradquorum.torch.pool.ray.optimizers import columns_of, group_of, num_updates_of, state_of, state_rule
-from gradquorum.torch.sharding.shard import per_row_entries
+from gradquorum.torch.sharding.shard import FixedShard, per_row_entries
 from gradquorum.torch.sharding.weight import ShardedTable
 from gradquorum.torch.tensors import SUPPORTED_DTYPES
 from gradquorum.torch.weights.keyed import KeyedWeight
@@ -120,6 +120,8 @@ class LocalTable:
                 self._rows.own.attach_optimizer_state(self._state(), self._rule)
             table = self._rows.own.table
         else:
+            if isinstance(self.shard, FixedShard):  # The next step must round as the first step after a load does.
+                self.shard.local.deferred.record_full_access("save_checkpoint")
             table = _Columns(self.layout, self._columns())
         saved = checkpoint.write_table(folder, table, self.layout._replace(optimizer=self._rule))
         saved.num_updates = num_updates_of(self._state())

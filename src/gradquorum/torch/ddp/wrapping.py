@@ -244,6 +244,17 @@ class DistributedDataParallel(parallel.DistributedDataParallel):
         shards = _shards_of(self)
         return shards.uneven_lookups() if shards else contextlib.nullcontext()
 
+    def will_sync_module_buffers(self) -> bool:
+        """Return whether `forward` broadcasts buffers. Raise inside `uneven_lookups`, where that would hang."""
+        if not super().will_sync_module_buffers():
+            return False
+        shards = _shards_of(self)
+        if shards and shards.is_uneven:
+            raise InvalidArgumentError(
+                "uneven_lookups: the wrapper broadcasts buffers, which needs all ranks; call ddp.module in this block"
+            )
+        return True
+
     def join_hook(self, **kwargs: object) -> JoinHook:
         """Return PyTorch's hook for `join`. Raise if tables are sharded, because every step needs all ranks."""
         if _shards_of(self):

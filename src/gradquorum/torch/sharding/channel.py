@@ -17,6 +17,7 @@ import torch.distributed as dist
 from numpy.typing import ArrayLike, NDArray
 
 from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.system.cores import batch_scheduling
 from gradquorum.core.values.text import printable
 from gradquorum.torch import _compat
 
@@ -27,7 +28,7 @@ _PATIENCE = datetime.timedelta(seconds=30)
 _NAME_BYTES = 120
 _ADVICE = (
     "With sharded tables, all ranks must make the same calls in the same order. If batches use different tables, use "
-    "gq.torch.fetch. To evaluate on some ranks only, enter `with model.uneven_lookups():` on all ranks"
+    "gq.torch.fetch. To evaluate on some ranks only, enter `with ddp.uneven_lookups():` on all ranks"
 )
 
 _logger = logging.getLogger("gradquorum")
@@ -57,7 +58,9 @@ class Channel:
         token = torch.tensor(secrets.randbits(63), device="cpu")
         dist.broadcast(token, dist.get_global_rank(group, 0), group)
         store = dist.PrefixStore(f"gradquorum/shards/{int(token)}", _compat.store_of(group))
-        self._group = _compat.gloo_group_like(group, store)
+        # Gloo's I/O thread spins while another thread holds a connection's lock, so it must not preempt that thread.
+        with batch_scheduling():
+            self._group = _compat.gloo_group_like(group, store)
         self._header = np.dtype(
             [("name", f"S{_NAME_BYTES}"), ("checksum", np.int64), ("numbers", np.int64, (2, num_tables))]
         )

@@ -36,6 +36,9 @@ def choose_tables(model: nn.Module, shard_tables: bool | Iterable[nn.Module], nu
         chosen = [one for one in tables if one.weight.is_meta or (_is_large(one) and not _why_not(one, num_ranks))]
     else:
         chosen = _listed(tables, shard_tables)
+    names = {usage.name for usage in chosen}
+    if name := next((usage.name for usage in usages if usage.weight.is_meta and usage.name not in names), None):
+        raise InvalidArgumentError(f"module: only sharded tables may be on meta, but {name!r} is; create it on the CPU")
     for usage in chosen:
         if reason := _why_not(usage, num_ranks):
             raise InvalidArgumentError(

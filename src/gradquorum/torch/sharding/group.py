@@ -61,6 +61,7 @@ class ShardGroup:
     """The sharded tables of one wrapper. All ranks must call the same methods in the same order.
 
     Attributes:
+        is_uneven: whether this rank is inside `uneven_lookups`.
         is_gathered: whether the model's parameters are whole tables now.
     """
 
@@ -73,7 +74,7 @@ class ShardGroup:
         """For each open `fetch` block, its rows and their `initialize_missing`."""
         self._sorted: dict[int, tuple[Ints, tuple[Ints, Ints, Ints]]] = {}
         """The latest call of `_sort_by_owner` for each table. A gradient usually has the ids of the last lookup."""
-        self._is_uneven = False
+        self.is_uneven = False
         self._finish_averaging: Callable[[], None] | None = None
         GROUPS.add(self)
 
@@ -103,8 +104,8 @@ class ShardGroup:
         if not len(missing):
             return InvalidArgumentError(f"{shard.name}: call train() or eval() before gq.torch.fetch, not in its block")
         return InvalidArgumentError(
-            f"{shard.name}: expected ids that were fetched since the table last changed, got {missing[0]}; pass "
-            "gq.torch.fetch all ids that its block looks up in sharded tables"
+            f"{shard.name}: expected ids that were fetched, got {missing[0]}; pass gq.torch.fetch all ids as the table "
+            "gets them, including any offsets, and fetch again after an optimizer step"
         )
 
     @contextlib.contextmanager
@@ -125,11 +126,11 @@ class ShardGroup:
     @contextlib.contextmanager
     def uneven_lookups(self) -> Iterator[None]:
         """Let any lookups pair with each other in the block, and then serve rows until all ranks have left it."""
-        was_uneven, self._is_uneven = self._is_uneven, True
+        was_uneven, self.is_uneven = self.is_uneven, True
         try:
             yield
         finally:
-            self._is_uneven = was_uneven
+            self.is_uneven = was_uneven
         nothing = self._route([_NO_IDS] * len(self.shards))
         while not was_uneven:
             headers = self.channel.announce(_UNEVEN, flags=_Flag.FINISHED)
@@ -141,7 +142,7 @@ class ShardGroup:
         groups = {shard: get_engine().group_ids(request.ids) for shard, request in requests.items()}
         route = self._route([groups[shard].distinct if shard in groups else _NO_IDS for shard in self.shards])
         flags = [shard in requests and requests[shard].initialize_missing for shard in self.shards]
-        headers = self.channel.announce(_UNEVEN if self._is_uneven else operation, route.counts, flags)
+        headers = self.channel.announce(_UNEVEN if self.is_uneven else operation, route.counts, flags)
         sent_before = self.channel.sent_bytes
         rows = self._serve(route, headers)
         if not torch.is_grad_enabled():  # The report gives the traffic of training.
@@ -184,7 +185,7 @@ class ShardGroup:
         mismatch. With `requires_gradients`, a missing dense gradient counts as zero, as in DDP.
         """
         if self.is_gathered:
-            raise InvalidArgumentError("backward: the tables are gathered; train outside of `with model.gathered():`")
+            raise InvalidArgumentError("backward: the tables are gathered; train outside of `with ddp.gathered():`")
         if self._finish_averaging is not None:
             return
         unsent, has_gradient = [], []

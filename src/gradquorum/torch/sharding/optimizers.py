@@ -59,7 +59,7 @@ def _to_update(optimizer: Optimizer, parameter: Tensor, shards: list[Tensor]) ->
     if type(parameter) is not ShardedTable:
         if type(parameter.grad) is ShardedTableGradient or type(optimizer.state.get(parameter)) is ShardState:
             raise InvalidArgumentError(
-                "step: the tables are gathered; train outside of `with model.gathered():`. Nothing has changed"
+                "step: the tables are gathered; train outside of `with ddp.gathered():`. Nothing has changed"
             )
         return parameter
     shard = parameter.shard
@@ -86,7 +86,7 @@ def check_state_is_whole(parameter: Tensor, state: State) -> None:
     if state and is_sharded and not getattr(parameter, "passes_for_meta", False):
         raise InvalidArgumentError(
             "the optimizer's state is sharded over the ranks; save it with gq.torch.save_checkpoint, or inside "
-            "`with model.gathered(optimizer):`. Both need all ranks"
+            "`with ddp.gathered(optimizer):`. Both need all ranks"
         )
 
 

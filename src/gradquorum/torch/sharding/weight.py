@@ -101,7 +101,7 @@ class ShardedTable(AbstractTableWeight):
             weight.group.forget_fetched(weight.shard)
             weight.shard.draw(_INITIALIZERS[name](*args, **kwargs))
             return weight
-        return weight.raise_no_values(name)
+        return weight.raise_no_values("state_dict or detach" if name == "detach" else name)
 
     @classmethod
     def __torch_dispatch__(
@@ -116,10 +116,11 @@ class ShardedTable(AbstractTableWeight):
 
     def raise_no_values(self, what: str) -> NoReturn:
         """Raise the error for an operation that needs the whole table."""
+        advice = ". To initialize it, pass nn.init the weight without .data" if what == "data" else ""
         raise InvalidArgumentError(
             f"{what}: expected a tensor with values, got {self.member!r}, which is sharded over the ranks; save and "
-            "load it with gq.torch.save_checkpoint and load_checkpoint, or use it inside `with model.gathered():`. "
-            "Both need all ranks"
+            "load it with gq.torch.save_checkpoint and load_checkpoint, or use it inside `with ddp.gathered():`. "
+            f"Both need all ranks{advice}"
         )
 
     def check_may_be_left_out(self, what: str) -> NoReturn:
