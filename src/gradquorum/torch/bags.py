@@ -61,35 +61,36 @@ def _select_weights(weights: NDArray[Any] | None, places: NDArray[Any]) -> NDArr
     return None if weights is None else weights.take(places)
 
 
-def sum_bags(rows: Any, bags: Bags, transposed: Bags, shape: tuple[int, ...] | None = None) -> Any:
-    """Return the sums of bags as a tensor `[*shape, dim]`, which autograd can differentiate any number of times.
+def sum_bags(rows: Any, bags: Bags, transposed: Bags) -> Any:
+    """Return the sums of bags as a tensor `[bags, dim]`, which autograd can differentiate any number of times.
 
-    `shape` defaults to `[num_bags]`. `transposed` is the result of `Bags.transposed`, for the backward pass.
+    `transposed` is the result of `Bags.transposed`, for the backward pass.
     """
-    return _Sum.apply(rows, bags, transposed, shape)
+    return _Sum.apply(rows, bags, transposed)
+
+
+def sum_bags_backward(grad: torch.Tensor, transposed: Bags, bags: Bags) -> Any:
+    """Return the gradient of the rows, given that of the sums, `[..., dim]`."""
+    grad = grad.reshape(grad.shape[:-1].numel(), grad.shape[-1])
+    if torch.is_grad_enabled():  # The pass has ``create_graph=True``.
+        return sum_bags(grad, transposed, bags)
+    return torch.from_numpy(transposed.sum(grad))
 
 
 class _Sum(torch.autograd.Function):
     @staticmethod
-    def forward(ctx: Any, rows: Any, bags: Bags, transposed: Bags, shape: tuple[int, ...] | None) -> Any:
+    def forward(ctx: Any, rows: Any, bags: Bags, transposed: Bags) -> Any:
         ctx.saved = transposed, bags
         ctx.set_materialize_grads(False)
-        sums = bags.sum(rows)
-        # Reshape in NumPy. A reshaped tensor would be a view, which autograd forbids the caller to modify in place.
-        if shape is not None:
-            sums = sums.reshape(*shape, sums.shape[1])
-        return torch.from_numpy(sums)
+        return torch.from_numpy(bags.sum(rows))
 
     @staticmethod
     @not_compiled
     def backward(ctx: Any, grad: Any) -> tuple[Any, ...]:
         saved = take_saved(ctx)
         if grad is None:
-            return None, None, None, None
-        rows = grad.reshape(grad.shape[:-1].numel(), grad.shape[-1])
-        if torch.is_grad_enabled():  # The pass has ``create_graph=True``.
-            return sum_bags(rows, *saved), None, None, None
-        return torch.from_numpy(saved[0].sum(rows)), None, None, None
+            return None, None, None
+        return sum_bags_backward(grad, *saved), None, None
 
 
 def coalesced(grad: Any) -> Any:

@@ -246,7 +246,7 @@ class DistributedDataParallel(parallel.DistributedDataParallel):
 
     def will_sync_module_buffers(self) -> bool:
         """Return whether `forward` broadcasts buffers. Raise inside `uneven_lookups`, where that would hang."""
-        if not super().will_sync_module_buffers():
+        if not super().will_sync_module_buffers():  # type: ignore[no-untyped-call]
             return False
         shards = _shards_of(self)
         if shards and shards.is_uneven:
@@ -262,7 +262,7 @@ class DistributedDataParallel(parallel.DistributedDataParallel):
                 "join: sharded tables need all ranks in every step; give the ranks the same number of batches, as "
                 "DistributedSampler does"
             )
-        hook: JoinHook = super().join_hook(**kwargs)
+        hook: JoinHook = super().join_hook(**kwargs)  # type: ignore[no-untyped-call]
         return hook
 
     def __setstate__(self, state: dict[str, Any]) -> None:

@@ -41,10 +41,8 @@ def embed(weight: AbstractTableWeight, input: Any, padding_idx: int | None, is_t
         values = embed(weight, input.values(), padding_idx, is_training)
         return torch.nested.nested_tensor_from_jagged(values, input.offsets(), input.lengths())
     given = weight.check_ids(input)
-    groups, rows = weight.look_up(given, padding_idx, initialize_missing=is_training)
-    # `groups.places` maps each id to its row in `rows`. A lookup is a sum over bags of one id each.
-    picks = Bags(groups.places, None)
-    return sum_bags(rows, picks, picks.transposed(groups), given.shape).to(weight.device, weight.dtype)
+    _, rows = weight.look_up(given, padding_idx, initialize_missing=is_training, per_id=True)
+    return rows.to(weight.device, weight.dtype)
 
 
 def embed_bags(

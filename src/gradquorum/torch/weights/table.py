@@ -24,7 +24,8 @@ from gradquorum.tables.keyed import KeyedRows
 from gradquorum.tables.settings import TableSpec, check_ids, check_member
 from gradquorum.torch import _compat
 from gradquorum.torch._compat import unguarded
-from gradquorum.torch.tensors import DTYPES, as_sparse, take_saved
+from gradquorum.torch.bags import Bags, sum_bags_backward
+from gradquorum.torch.tensors import DTYPES, as_sparse, not_compiled, take_saved
 from gradquorum.torch.weights.base import NEED_NO_VALUES, MemberWeight, find, lost_write, name_of, written_by
 from gradquorum.torch.weights.gradients import KeyedGradient
 
@@ -101,9 +102,9 @@ class AbstractTableWeight(MemberWeight):
         return check_ids(self.member, self.table, ids)
 
     def look_up(
-        self, ids: NDArray[np.int64], padding_idx: int | None, initialize_missing: bool
+        self, ids: NDArray[np.int64], padding_idx: int | None, initialize_missing: bool, *, per_id: bool = False
     ) -> tuple[IdGroups, Any]:
-        """Group equal ids, and return the groups and a tensor with one row per group.
+        """Group equal ids, and return the groups and a tensor with one row per group, or with `per_id`, per id.
 
         The ids must already be validated. The tensor's gradient is accumulated in this weight's `.grad`.
         """
@@ -112,7 +113,7 @@ class AbstractTableWeight(MemberWeight):
         if self.table.is_keyed and padding is not None:
             rows = rows if self.fetched is None else rows.copy()
             rows[padding] = 0
-        return groups, _Rows.apply(self, rows, groups.distinct, padding)
+        return groups, _Rows.apply(self, rows, groups, padding, ids.shape if per_id else None)
 
     def gradient_maker(self) -> Callable[[NDArray[np.int64], torch.Tensor], torch.Tensor]:
         """Return a function that turns ids and rows into a gradient. It stays valid if this weight is swapped."""
@@ -242,22 +243,35 @@ class _Rows(torch.autograd.Function):
 
     @staticmethod
     def forward(
-        ctx: Any, weight: AbstractTableWeight, rows: NDArray[Any], ids: NDArray[np.int64], padding: int | None
+        ctx: Any,
+        weight: AbstractTableWeight,
+        rows: NDArray[Any],
+        groups: IdGroups,
+        padding: int | None,
+        shape: tuple[int, ...] | None,
     ) -> Any:
-        ctx.saved = weight.gradient_maker(), ids, padding
+        ctx.saved = weight.gradient_maker(), groups, padding, shape
         ctx.set_materialize_grads(False)
+        if shape is not None:
+            # A reshaped tensor would be a view, which autograd forbids the caller to modify in place.
+            rows = Bags(groups.places, None).sum(torch.from_numpy(rows)).reshape(*shape, rows.shape[1])
         return torch.from_numpy(rows)
 
     @staticmethod
+    @not_compiled
     def backward(ctx: Any, grad: Any) -> tuple[Any, ...]:
-        make_gradient, ids, padding = take_saved(ctx)
+        make_gradient, groups, padding, shape = take_saved(ctx)
         if grad is None:
-            return None, None, None, None
+            return None, None, None, None, None
+        ids = groups.distinct
+        if shape is not None:
+            picks = Bags(groups.places, None)
+            grad = sum_bags_backward(grad, picks.transposed(groups), picks)
         if padding is None:
             ids = ids.copy()  # The user may modify the gradient in place.
         else:
             ids, grad = np.delete(ids, padding), torch.cat([grad[:padding], grad[padding + 1 :]])
-        return make_gradient(ids, grad), None, None, None
+        return make_gradient(ids, grad), None, None, None, None
 
 
 def _as_gradient(table: TableSpec, device: torch.device, ids: NDArray[np.int64], rows: torch.Tensor) -> torch.Tensor:
