@@ -21,6 +21,7 @@ from torch.utils.checkpoint import checkpoint
 
 import gradquorum.torch as gqt
 from tests.torch import torchscript
+from tests.torch.ddp.random_programs import BlockGradient
 from tests.torch.weights import programs
 
 ROWS, DIM = 400, 4
@@ -278,21 +279,11 @@ scenario(functools.partial(kept_gradients_see_the_mean, False), name="kept_gradi
 scenario(functools.partial(kept_gradients_see_the_mean, True), name="kept_sparse_gradients", is_sparse=False)
 
 
-class NoGradient(torch.autograd.Function):
-    @staticmethod
-    def forward(ctx, rows):
-        return rows.clone()
-
-    @staticmethod
-    def backward(ctx, grad):
-        return None
-
-
 @scenario
 def gradient_of_none_counts_as_zero(run):
     def compute(model, ids):
         rows = model.table(ids[:, 0])
-        return (NoGradient.apply(rows) if run.step % 2 else rows) * model.bag(ids)
+        return (BlockGradient.apply(rows) if run.step % 2 else rows) * model.bag(ids)
 
     run.start().train(backward=lambda: run.backward(compute))
 

@@ -44,7 +44,8 @@ def launcher():
 @functools.cache
 def _ranks(num_ranks):
     configure_process()
-    importlib.import_module("gradquorum.torch.optim")  # Otherwise each rank would import PyTorch's compiler.
+    for name in "optim", *gqt.__all__:  # Otherwise each new rank would import these.
+        getattr(gqt, name)
     gc.freeze()
     return ForkedRanks(num_ranks)
 

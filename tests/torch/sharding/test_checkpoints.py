@@ -175,7 +175,7 @@ def test_load_drops_fetched_rows_and_adam_defers_again(tmp_path):
     for source in "ranks", "plain":
         with gqt.fetch(wrapper, {table: ids}):
             gqt.load_checkpoint(tmp_path / source, *training)
-            with rejects("fetched since"):
+            with rejects("expected ids that were fetched, got 50"):
                 table(ids)
         train(*training)
         assert table.weight.shard.local.deferred.table is not None

@@ -1,8 +1,10 @@
 """Sharded tables train the model that one process trains on the mean loss of all ranks."""
 
 import copy
+import gc
 import io
 import itertools
+import weakref
 
 import pytest
 import torch
@@ -145,6 +147,17 @@ def test_listed_tables_are_sharded_beside_replicated_ones():
     for one in models:
         train(one, gqt.optim.Adam(one.parameters(), 0.05))
     assert_same_model(*models)
+
+
+@pytest.mark.parametrize("kind", ["dense", "keyed"])
+@on_ranks
+def test_deleting_a_model_with_gradients_frees_its_shards(kind):
+    wrapper = wrap(Model(kind))
+    train(wrapper, gqt.optim.Adagrad(wrapper.parameters()), range(2))
+    group = weakref.ref(wrapper.module.table.weight.group)
+    del wrapper
+    gc.collect()
+    assert group() is None
 
 
 @on_ranks

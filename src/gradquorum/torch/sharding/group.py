@@ -105,7 +105,7 @@ class ShardGroup:
             return InvalidArgumentError(f"{shard.name}: call train() or eval() before gq.torch.fetch, not in its block")
         return InvalidArgumentError(
             f"{shard.name}: expected ids that were fetched, got {missing[0]}; pass gq.torch.fetch all ids as the table "
-            "gets them, including any offsets, and fetch again after an optimizer step"
+            "gets them, including any offsets, and fetch again after an optimizer step or a load"
         )
 
     @contextlib.contextmanager

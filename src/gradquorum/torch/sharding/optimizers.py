@@ -70,7 +70,7 @@ def _to_update(optimizer: Optimizer, parameter: Tensor, shards: list[Tensor]) ->
         raise InvalidArgumentError(
             f"step: the gradient of {shard.name!r} has not reached the ranks that own its rows; call the "
             "DistributedDataParallel module and not the inner model, and run the last backward pass outside no_sync. "
-            "Nothing has changed"
+            "If a batch does not use all parameters, pass find_unused_parameters=True. Nothing has changed"
         )
     shards.append(shard.local)
     optimizer.state[shard.local] = shard_state(optimizer, shard)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from typing import Any
@@ -39,7 +40,6 @@ class AbstractShard(ABC):
 
     Attributes:
         name: the table's name in the model.
-        weight: the model's parameter. It is a placeholder, except inside `gathered`.
         share: the ids that this rank owns.
         spec: the shape and dtype of the whole table.
         local: the parameter that holds the rows, which only optimizers and checkpoints see.
@@ -54,9 +54,16 @@ class AbstractShard(ABC):
 
     def __init__(self, name: str, weight: Tensor, channel: Channel) -> None:
         self.name = name
-        self.weight = weight
+        # The weight's gradient refers to this shard, and Python cannot collect a cycle that leads through `.grad`.
+        self._weight = weakref.ref(weight)
         self.share = Share(channel.rank, channel.size)
         self._channel = channel
+
+    @property
+    def weight(self) -> Tensor:
+        """The model's parameter: a placeholder, except inside `gathered`. Once it is freed, this is an empty tensor."""
+        weight = self._weight()
+        return torch.empty(0, device="cpu") if weight is None else weight
 
     @abstractmethod
     def local_ids(self, ids: Ints) -> Ints:
