@@ -48,6 +48,9 @@ endif
 # Each CMake that a target starts reads this variable. CCACHE_DISABLE=1 turns the cache off.
 ifneq ($(shell command -v ccache),)
   export CMAKE_CXX_COMPILER_LAUNCHER ?= ccache
+  # With these, clones in other folders share the cache.
+  export CCACHE_BASEDIR ?= $(CURDIR)
+  export CCACHE_NOHASHDIR ?= 1
 endif
 # The tests require this engine, so that a build without its native extension fails them.
 EXPECTED_ENGINE ?= $(if $(CXX),native,reference)
