@@ -110,6 +110,14 @@ def look_up_once_more_on_rank_1():
     loss.backward()
 
 
+def fetch_after_rank_1_has_skipped_the_head():
+    wrapper = wrap(nn.Sequential(nn.Embedding(ROWS, DIM), nn.Linear(DIM, 1)))
+    wrapper.module[1].requires_grad_(dist.get_rank() == 0)
+    for _ in range(2):
+        with gqt.fetch(wrapper, {wrapper.module[0]: batch(1)}):
+            wrapper(batch(1)).sum().backward()
+
+
 def shard_only_on_rank_0():
     wrap(shard_tables=dist.get_rank() == 0)
 
@@ -118,6 +126,7 @@ def shard_only_on_rank_0():
     ("program", "message"),
     [
         (look_up_once_more_on_rank_1, "lookup in table.weight, but rank 0 has reached the end of a backward pass"),
+        (fetch_after_rank_1_has_skipped_the_head, "Pass find_unused_parameters=True"),
         (shard_only_on_rank_0, r"(?=.*'table.weight' \(dense)(?=.*'table.weight' \(sharded)"),
     ],
 )

@@ -17,6 +17,7 @@ from gradquorum.core.engine.dense_adam import Floats
 from gradquorum.core.engine.partition import parts_of
 from gradquorum.core.engine.records import IdGroups
 from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.torch import _compat
 from gradquorum.torch.bags import merged
 from gradquorum.torch.report import ledger
 from gradquorum.torch.sharding.channel import Channel, Headers, Ints
@@ -139,6 +140,12 @@ class ShardGroup:
             self._serve(nothing, headers)
 
     def _look_up(self, operation: str, requests: Mapping[AbstractShard, Request]) -> dict[AbstractShard, Fetched]:
+        # DDP would raise in its next forward pass, but `fetch` comes first, and the other ranks may be in its reducer.
+        if self._finish_averaging is not None and not _compat.is_in_backward():
+            raise RuntimeError(
+                f"Expected to have finished reduction before {operation}, but some parameters still lack a gradient. "
+                "Pass find_unused_parameters=True to DistributedDataParallel"
+            )
         groups = {shard: get_engine().group_ids(request.ids) for shard, request in requests.items()}
         route = self._route([groups[shard].distinct if shard in groups else _NO_IDS for shard in self.shards])
         flags = [shard in requests and requests[shard].initialize_missing for shard in self.shards]
