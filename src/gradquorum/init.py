@@ -1,4 +1,4 @@
-"""Initializers for `Parameters`, our class that stores and updates tables.
+"""Initializers for `Parameters`.
 
 A random initial value depends only on the seed, the table's name, the row's id and the column.
 """

@@ -1,8 +1,4 @@
-"""Prometheus metrics for the accumulators in a server process (`gradquorum.Server`). Requires the ``metrics`` extra.
-
-A *round* is the gradients that one `take_grad` call averages. After updating the parameters, the program *publishes*
-the next step, which tells the workers that the new parameters are ready.
-"""
+"""Prometheus metrics for the accumulators in a server process (`gradquorum.Server`). Requires the ``metrics`` extra."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Optimizers for `gradquorum.Parameters`, our class that stores and updates tables like a parameter server.
+"""Optimizers for `gradquorum.Parameters`.
 
 These optimizers update only the rows that a gradient touches. For PyTorch models, see `gradquorum.torch.optim`.
 """

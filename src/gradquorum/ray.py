@@ -2,9 +2,7 @@
 
 To create one, pass ``target="ray"`` to the accumulator's constructor, or pass a `Target` for more control.
 
-The rows of the gradients are partitioned across Ray actors, the *shards*. A *round* is the gradients that one
-`take_grad` call averages. An `AccumulatorGroup`, or *group*, accumulates the gradients of several parameters, which are
-its *members*. A plain accumulator has one member.
+The rows of the gradients are partitioned across Ray actors, the shards.
 """
 
 from __future__ import annotations
@@ -36,9 +34,9 @@ W = TypeVar("W", bound=Worker)
 class Pipeline:
     """Sends gradients to an accumulator asynchronously. Ray calls overlap, and queued gradients are sent in batches.
 
-    Each gradient gets a *receipt*, which says whether the accumulator accepted it. Exiting a ``with`` block waits for
-    all receipts. Gradients may be processed out of submission order. Duplicates are still detected if you call
-    `submit_apply` with `worker` (the worker's name) and `sequence` (the gradient's sequence number).
+    Exiting a ``with`` block waits for all receipts. Gradients may be processed out of submission order. Duplicates are
+    still detected if you call `submit_apply` with `worker` (the worker's name) and `sequence` (the gradient's sequence
+    number).
 
     Args:
         accumulator: an accumulator or group on Ray.

@@ -1,11 +1,4 @@
-"""The sparse and dense accumulators.
-
-An *apply* is an `apply_grad` call, and a *take* is a `take_grad` call. A *round* is the gradients of one step. The
-*chief* is the process that takes each round and updates the parameters. It then *publishes* the next step, which tells
-the workers that the new parameters are ready.
-
-An accumulator object is a *handle*: several handles, in one process or in many, can share one accumulator's state.
-"""
+"""The sparse and dense accumulators."""
 
 from __future__ import annotations
 
@@ -198,8 +191,8 @@ class ConditionalAccumulatorBase(AbstractAccumulator[R], Generic[R]):
 class SparseConditionalAccumulator(ConditionalAccumulatorBase[SparseGradient]):
     """An accumulator that collects sparse gradients from many workers and returns their mean once enough have arrived.
 
-    Workers call `apply_grad`, and the chief calls `take_grad`. The gradients of one step are called a *round*. Each row
-    of the result is the sum of the round's rows for that id, divided according to `reduction_type`:
+    Workers call `apply_grad`, and the chief calls `take_grad`. Each row of the result is the sum of the round's rows
+    for that id, divided according to `reduction_type`:
 
     * ``"MEAN"`` divides by the number of gradients that contain the id.
     * ``"MEAN_BY_COUNT"`` divides by the number of gradients in the round.

@@ -1,4 +1,4 @@
-"""Automatic checkpointing of `Parameters`, our class that stores and updates tables like a parameter server.
+"""Automatic checkpointing of `Parameters`.
 
 A `Parameters` object creates an `Autosave` if it is given a `checkpoint` folder.
 """

@@ -1,10 +1,4 @@
-"""The base class of accumulators and of *groups*, which accumulate the gradients of several parameters together.
-
-Each object is a *handle*, one open reference to an accumulator. The handle validates arguments and forwards them to
-`_target`, which keeps the accumulator's state in this process, on a server or on Ray.
-
-A *round* is the gradients of one step. A *take* is a `take_grad` call, which waits for a round and reduces it.
-"""
+"""The base class of accumulators and groups."""
 
 from __future__ import annotations
 
@@ -79,7 +73,7 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
     """
 
     _last_recording: Recording | None = None
-    """The final statistics. Our training loop, `SyncReplicas`, saves them here so that `stats` works after closing."""
+    """The final statistics. `SyncReplicas` saves them here so that `stats` works after closing."""
 
     def __init__(
         self, spec: RoundSpec, shared_name: str | None, name: str, target: TargetLike | AbstractTarget | None
@@ -360,7 +354,7 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
         The table lists the slowest worker first. `gradquorum.typing.Stats` describes the fields.
 
         Statistics are always collected, starting when the accumulator is created, and are not saved in checkpoints. If
-        our training loop, `SyncReplicas`, has closed this handle, this method returns the final statistics.
+        `SyncReplicas` has closed this handle, this method returns the final statistics.
 
         Raises:
             ClosedError: this handle was closed, other than by `SyncReplicas`.

@@ -1,9 +1,4 @@
-"""Access to shared accumulators: `connect` and `attach`.
-
-An accumulator's *target* is where its state is stored: in this process, on a `Server` or on Ray. A `Server` shares
-accumulators between the processes of one machine. A *group* is an `AccumulatorGroup`: one accumulator for several
-parameters.
-"""
+"""Access to shared accumulators: `connect` and `attach`."""
 
 from __future__ import annotations
 

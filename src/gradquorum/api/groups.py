@@ -23,9 +23,9 @@ from gradquorum.core.values.receipts import ApplyReceipt
 class AccumulatorGroup(AbstractAccumulator[GroupGradient]):
     """An accumulator for several tables, called its *members*. A gradient is accepted or dropped as a whole.
 
-    Separate accumulators can drift apart, because a worker's gradient can be on time for one and stale for another.
-    A group prevents this: its members share one gradient count and one step counter, and `take` returns all their
-    means together. The gradients that one `take` averages are a *round*.
+    Separate accumulators can drift apart, because a worker's gradient can be on time for one and stale for another. A
+    group prevents this: its members share one gradient count and one step counter, and `take` returns all their means
+    together.
 
     Args:
         members: a mapping from each member's name to its `SparseSpec` or `DenseSpec`.
@@ -172,7 +172,7 @@ class AccumulatorGroup(AbstractAccumulator[GroupGradient]):
     ) -> Generator[GroupGradient, None, None]:
         """Yield the result of each round, and publish the next step after each iteration of the caller's loop.
 
-        Publishing tells the workers that the updated parameters are ready. See `SparseConditionalAccumulator.rounds`.
+        See `SparseConditionalAccumulator.rounds`.
         """
         return self._rounds(num_required, num_rounds, timeout)
 

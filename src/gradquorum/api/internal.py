@@ -1,12 +1,4 @@
-"""Functions through which the rest of gradquorum reaches the private attributes of accumulators and workers.
-
-A *group* is an accumulator for several tables, its *members*. A plain accumulator has one member. An accumulator's
-*target* is where its state is stored: in this process, on a server or on Ray. Several objects, called *handles*, can
-share that state.
-
-A *round* is the gradients that one `take_grad` call averages. A worker object, from `accumulator.worker(name)`, submits
-gradients under that name.
-"""
+"""Functions through which the rest of gradquorum reaches the private attributes of accumulators and workers."""
 
 from __future__ import annotations
 

@@ -1,8 +1,5 @@
 """`Parameters`: the tables that an `AccumulatorGroup` trains, with their optimizer.
 
-A group is an accumulator for several tables, called its *members*. A *round* is the gradients of one step. To *publish*
-a step is to tell the workers that its parameters are ready.
-
 Every `Parameters` object has a `_reader` for lookups. Only the process that created the parameters also has a `_store`,
 which writes them.
 """
@@ -40,12 +37,12 @@ R = TypeVar("R")
 class Parameters:
     """A parameter table for each member of a group, with an optimizer that updates only the rows in a gradient.
 
-    Workers call `lookup` and submit their gradients to the group. The *chief* is the process that creates this object.
-    It calls `update`, or passes the object as ``update=`` to `SyncReplicas`, which runs the training loop.
+    Workers call `lookup` and submit their gradients to the group. The chief creates this object. It calls `update`, or
+    passes the object as ``update=`` to `SyncReplicas`, which runs the training loop.
 
     If the group is in a server process (`gradquorum.Server`), the tables are in shared memory. If the group is on Ray,
-    the tables are split across actors called *shards*. In both cases, several `Parameters` objects, or *handles*, can
-    refer to the same tables. Pickling this object gives a read-only handle.
+    the tables are split across shards. In both cases, several `Parameters` objects, or *handles*, can refer to the same
+    tables. Pickling this object gives a read-only handle.
 
     `load` can roll the group back to an earlier step. A gradient computed before the load then appears to come from a
     future step. So a group with `Parameters` also drops gradients for future steps as stale.

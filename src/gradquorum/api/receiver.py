@@ -12,8 +12,7 @@ from gradquorum.core.values.receipts import ApplyReceipt
 class AbstractReceiver:
     """The base class of accumulators, groups, and the worker objects that submit gradients to them.
 
-    A *group* is an accumulator for several named parameters. This class is not an `ABC`, because that would slow down
-    `isinstance`.
+    This class is not an `ABC`, because that would slow down `isinstance`.
     """
 
     _spec: RoundSpec

@@ -1,4 +1,4 @@
-"""`load_tables`: read-only access to a checkpoint of `Parameters`, the class that stores and updates tables."""
+"""`load_tables`: read-only access to a checkpoint of `Parameters`."""
 
 from __future__ import annotations
 

@@ -1,9 +1,4 @@
-"""The server that shares accumulators between the processes of one machine.
-
-A *handle* is an object, such as a `SparseConditionalAccumulator`, through which a process uses an accumulator on the
-server. An *apply* is an `apply_grad` call, and a *take* is a `take_grad` call. A *round* is the gradients that one take
-averages. A *group* is an accumulator for several tensors at once.
-"""
+"""The server that shares accumulators between the processes of one machine."""
 
 from __future__ import annotations
 

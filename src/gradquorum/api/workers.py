@@ -1,8 +1,6 @@
 """Worker handles, which `accumulator.worker(name)` returns.
 
-To *apply* a gradient is to submit it to the accumulator. A handle labels each gradient with the worker's name, a
-sequence number, and a `local_step`: the step of the parameters from which the gradient was computed. The chief
-*publishes* a step to tell the workers that the parameters of that step are ready.
+A handle labels each gradient with the worker's name, a sequence number, and a `local_step`.
 """
 
 from __future__ import annotations
@@ -26,7 +24,7 @@ _logger = logging.getLogger("gradquorum")
 
 
 class AbstractWorker(AbstractReceiver):
-    """A worker's handle to an accumulator, or to an `AccumulatorGroup`, which accumulates for several parameters.
+    """A worker's handle to an accumulator or a group.
 
     If an apply raises, you can safely retry it. The retry has the same sequence number, so the gradient counts once.
     Exiting a ``with`` block calls `leave`.

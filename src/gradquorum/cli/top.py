@@ -1,10 +1,6 @@
 """`gradquorum top`: a live view of the accumulators and workers of a server or a Ray cluster.
 
-A server shares accumulators between the processes of one machine. In the JSON output, the field `rounds` has one entry
-per accumulator.
-
-The *published* step is the step whose parameters the workers can read now. A worker is *missing* if it has no gradient
-in the current step. If a `take_grad` call is interrupted, its mean stays *undelivered* until the next call returns it.
+In the JSON output, the field `rounds` has one entry per accumulator.
 """
 
 from __future__ import annotations

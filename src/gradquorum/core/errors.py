@@ -2,9 +2,6 @@
 
 An exception stores its details, such as counts and worker names, as attributes. The attributes survive pickling, so
 exceptions can be sent between processes.
-
-`Parameters` is our class that stores and updates tables, like a parameter server. On Ray, its tables are split across
-actors called *shards*. `SyncReplicas` is our training loop for many workers.
 """
 
 import concurrent.futures

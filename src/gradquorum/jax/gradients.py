@@ -1,11 +1,4 @@
-"""`apply_grad` and `take_grad` for JAX. They work both inside and outside traced functions.
-
-An `AccumulatorGroup` accumulates several named gradients together, its *members*. A single accumulator has one member,
-named "". A member's *spec* gives its shape and dtype, and says whether it is sparse. A *round* is the set of gradients
-that one `take_grad` call *merges*, that is, averages or sums.
-
-BCOO is JAX's sparse COO matrix format. In a shape such as `[n, *row]`, `*row` stands for the dimensions of one row.
-"""
+"""`apply_grad` and `take_grad` for JAX. They work both inside and outside traced functions."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
 """Gradient accumulation for optax: a transformation that merges the gradients of several micro-batches.
 
-The gradients are accumulated outside JAX, in a mutable buffer called the *window*. The optimizer state refers to the
-window, and traced code reaches it through a host callback. The window's `Form` describes the gradients' shapes and
-dtypes. The form also holds an `AccumulatorGroup`, an accumulator for several arrays.
+The gradients are accumulated outside JAX, in a `Window`. The optimizer state refers to the window, and traced code
+reaches it through a host callback.
 """
 
 from __future__ import annotations

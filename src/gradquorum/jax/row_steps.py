@@ -1,8 +1,6 @@
 """Optimizer steps that change only the touched rows of a table and of its state.
 
-Our version of `optax.MultiSteps` averages or sums the gradients of several micro-batches. It then uses `RowStepper` to
-run the user's optax transformation (optimizer), called `inner`. A transformation is *row-wise* if it gives the same
-result on the touched rows alone as on the whole table.
+`MultiSteps` uses `RowStepper` to run the user's optax transformation, called `inner`.
 
 Under `jax.jit`, gradients are padded to a fixed size. The padding rows have ids that are out of range.
 """

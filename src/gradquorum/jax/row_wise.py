@@ -4,8 +4,7 @@ The check needs only shapes and dtypes. It traces the transformation twice: with
 rows. The transformation is *row-wise* if both traces apply the same operations, and no untouched row affects a touched
 row or a result such as a global norm. An unknown operation fails the check.
 
-The caller is `MultiSteps`, our version of `optax.MultiSteps`. If the check fails, `MultiSteps` passes whole tables to
-the transformation, which is slower but gives the same result.
+If the check fails, `MultiSteps` passes whole tables to the transformation, which is slower but gives the same result.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""The gradient buffer of `MultiSteps`, our version of `optax.MultiSteps` for sparse gradients.
+"""The gradient buffer of `MultiSteps`.
 
 A *window* holds the gradients that have accumulated since the last optimizer step. It keeps them outside JAX, in an
-`AccumulatorGroup`, which is an accumulator for several named arrays. `MultiSteps.update` returns a new optimizer
-state, but the old and new states share one window. A state's `mini_step` field counts the gradients in the window.
+`AccumulatorGroup`. `MultiSteps.update` returns a new optimizer state, but the old and new states share one window. A
+state's `mini_step` field counts the gradients in the window.
 """
 
 from __future__ import annotations
@@ -112,7 +112,7 @@ def check_layout(expected: list[Leaf], got: list[Leaf]) -> None:
 
 
 def is_sparse(leaf: Any) -> bool:
-    """Return whether a gradient is a BCOO matrix, JAX's sparse COO format."""
+    """Return whether a gradient is a BCOO matrix."""
     return isinstance(leaf, BCOO)
 
 

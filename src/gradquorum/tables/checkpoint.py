@@ -1,7 +1,7 @@
 """The files of a parameter checkpoint: the rows with their optimizer state, and a manifest that lists the files.
 
 Each table is saved in one or more files, its *parts*. A part holds some ids, their rows, and their optimizer state.
-A *column* is one array with an entry per id: either the rows, or one kind of optimizer state, such as momentum.
+Each shard writes and reads only its share of ids.
 
 On a cluster, the tables are divided among processes, the *shards*. Each shard writes and reads only its share of ids.
 
@@ -94,7 +94,7 @@ class SavedTable(msgspec.Struct, omit_defaults=True):
     num_nonfinite: _Count | None = None
     """The number of NaNs and infinities in the rows and the optimizer state. Release 0.2.0 did not store it."""
     keying: Keying | None = None
-    """The settings of a keyed (hash) table, which adds a row for each new id. None for a fixed-size table."""
+    """The settings of a keyed table. None for a fixed-size table."""
     clock: Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)] = 0
     """The number of updates to a keyed table. It is the time base for evicting ids that are no longer updated."""
 

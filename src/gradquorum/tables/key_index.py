@@ -1,12 +1,7 @@
 """The hash index of a keyed table, which finds the row of each id. It has one writer and lock-free readers.
 
-The index is a hash table with linear probing. Each of its *cells* is empty or points to an *entry*, the record of one
-id. An id's *slot* is the position of its row in the table's arrays. A *sweep* rebuilds the cells, to grow the index or
-to free the entries of evicted ids. An id is evicted if it has not been updated for too long.
-
-The index lives in shared memory, in a `GrowingFile`. That file has a header of int64 words, and one numbered region for
-each growable array. The arrays never move. Before the writer reuses an entry or a slot, it increases
-`KeyIndex.version`. A read is therefore valid if the version is the same before and after the read.
+The index lives in shared memory, in a `GrowingFile`. Its arrays never move. Before the writer reuses an entry or a
+slot, it increases `KeyIndex.version`. A read is therefore valid if the version is the same before and after the read.
 """
 
 from __future__ import annotations

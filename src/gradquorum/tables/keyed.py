@@ -1,19 +1,11 @@
-"""A keyed table: a dynamic (hash) embedding table with arbitrary 64-bit ids, admission and eviction.
+"""A keyed table with arbitrary 64-bit ids, admission and eviction.
 
 The table's `clock` counts its updates (optimizer steps). An id is *admitted* (gets a row) once it has appeared in
 `admit_after` updates. An id is evicted once it has been absent from `evict_after` consecutive updates. Admission and
 eviction depend only on the id's own history, so results are bitwise identical regardless of sharding and checkpoints.
 
-The table stores several arrays, its *columns*: one for the embedding rows, and one for each kind of optimizer state. An
-id's *slot* is its position in these arrays. Each column is a region of one shared-memory file. The file begins with a
-header of int64 words.
-
-The hash index, `KeyIndex`, has one numbered entry per id. The entry holds `last`, the value of `clock` just after the
-id was last updated. It also holds the id's *place*:
-
-* A positive place is the id's slot.
-* A place of -n means that the id has appeared in n updates, but is not admitted yet.
-* A place of 0 means that the id is not in the table. Slot 0 is therefore reserved, and its row stays zero.
+Each column is a region of one shared-memory file. The file begins with a header of int64 words. An id's entry holds
+`last`, the value of `clock` just after the id was last updated.
 """
 
 from __future__ import annotations

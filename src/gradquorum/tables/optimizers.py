@@ -1,9 +1,6 @@
 """The optimizers of `gradquorum.optim`, which update only the rows that a gradient touches.
 
-They are used by `Parameters`, our parameter server class. For PyTorch models, see `gradquorum.torch.optim` instead.
-
-An optimizer holds only immutable hyperparameters. Each table stores its own optimizer state. The *global step* is the
-number of the current training step.
+An optimizer holds only immutable hyperparameters. Each table stores its own optimizer state.
 """
 
 import math

@@ -1,8 +1,5 @@
 """Validation of the arguments of `Parameters`. The code that runs afterwards assumes valid input.
 
-`Parameters` stores and updates tables, like a parameter server. It gets their gradients from an `AccumulatorGroup`,
-and keeps one table for each member of that group.
-
 In the functions here, `what` is the argument or method name that an error message starts with.
 """
 

@@ -1,7 +1,4 @@
-"""Finds where the row of an id is stored, in a table that is divided among processes.
-
-Each of these processes is a *shard*. The ids of one shard are its *share*. A row's *slot* is its index on its shard.
-"""
+"""Finds where the row of an id is stored, in a table that is divided among processes."""
 
 from __future__ import annotations
 

@@ -1,14 +1,7 @@
 """A *sweep*: an incremental rebuild of a keyed table's hash index, while the table stays in use.
 
-A sweep grows the index, or frees the entries and slots of *evicted* ids, which have not been updated for too long.
-Lookups treat an evicted id as absent even before a sweep.
-
-The index (the class `KeyIndex`) is a hash table. Each of its cells points to an entry in a separate array, `entries`.
-An entry holds an id, the time of the id's last update, and the id's *place*:
-
-* A positive place is the id's row number in the table, also called its *slot*.
-* A negative place means that the id has no row yet.
-* A place of 0 means that the id was removed.
+A sweep grows the index, or frees the entries and slots of evicted ids. Lookups treat an evicted id as absent even
+before a sweep.
 """
 
 from __future__ import annotations
@@ -59,8 +52,7 @@ class Sweep:
     def __init__(self, file: GrowingFile, region: int, engine: AbstractEngine, salt: int, room: int) -> None:
         """Start a new index in the unused `region` of `file`, with capacity for the live ids plus `room` more.
 
-        `file` holds several arrays, and `region` selects one. `engine` is the C++ or NumPy code that inserts ids, and
-        `salt` seeds its hash function.
+        `salt` seeds the hash function.
         """
         self._file, self._region, self._engine, self._salt = file, region, engine, salt
         self.cells = np.empty(0, np.int64)

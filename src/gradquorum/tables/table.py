@@ -1,10 +1,4 @@
-"""A parameter table with its optimizer state. It expects validated input, and does no locking.
-
-A table stores several arrays, its *columns*: one for the parameter values, named `rows`, and one for each kind of
-optimizer state. An id's *slot* is its index in these arrays.
-
-On a cluster, a table is divided among processes called *shards*. A shard's *share* is the set of ids that it holds.
-"""
+"""A parameter table with its optimizer state. It expects validated input, and does no locking."""
 
 from __future__ import annotations
 
@@ -37,7 +31,7 @@ class TableLayout(NamedTuple):
     """The optimizer, or None for a read-only table."""
     share: Share = Share()
     keying: Keying | None = None
-    """The settings of a keyed table, which adds a row for each new id."""
+    """The settings of a keyed table."""
 
     @property
     def kind(self) -> str:

@@ -1,8 +1,6 @@
-"""The tables that this process stores for one `Parameters` object, our equivalent of a parameter server.
+"""The tables that this process stores for one `Parameters` object.
 
-The process stores either whole tables or a share of each table's rows. There is one table for each *member*, a named
-parameter of the model. A *keyed* table is a hash table that adds a row for each new id. A *merged* gradient is the mean
-or sum of the workers' gradients. The caller handles locking.
+The process stores either whole tables or a share of each table's rows. The caller handles locking.
 """
 
 from __future__ import annotations

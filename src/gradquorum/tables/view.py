@@ -1,10 +1,7 @@
-"""Read access to the tables of `Parameters`, our equivalent of a parameter server.
+"""Read access to the tables of `Parameters`.
 
-The tables are in this process or in shared memory. One process creates and updates them, while workers look up rows.
-Each lookup also returns the tables' current training step, which the accumulator later uses to detect a stale gradient.
-
-A *keyed* table is a hash embedding table, which adds a row for each new id. A *load* replaces all rows with those of a
-checkpoint.
+The tables are in this process or in shared memory. Each lookup also returns the tables' current training step, which
+the accumulator later uses to detect a stale gradient.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Drops outdated gradients after a call to `Parameters.assign`.
 
 `assign` overwrites rows of a table, so gradients that were computed from the old values are outdated.
-`SyncReplicas.run`, our synchronous training loop, drops those gradients before it trains. The *chief* is the caller of
-`run`. *Backup* workers are those that the quorum does not need.
+`SyncReplicas.run` drops those gradients before it trains.
 """
 
 from __future__ import annotations

@@ -1,9 +1,4 @@
-"""The quorum rule of `SyncReplicas`: a fixed number of gradients, all workers, or all but a few workers.
-
-`SyncReplicas` runs a synchronous training loop. Its workers submit their gradients to an accumulator, called `group`
-here. The *quorum* is the number of gradients that a step waits for. A worker is *live* from when it joins until it
-leaves or dies.
-"""
+"""The quorum rule of `SyncReplicas`: a fixed number of gradients, all workers, or all but a few workers."""
 
 from __future__ import annotations
 

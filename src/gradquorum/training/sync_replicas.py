@@ -1,9 +1,4 @@
-"""`SyncReplicas`: the chief waits for N of M workers, updates the parameters and publishes the next step.
-
-The *chief* is the caller of `run`. A *round* is the set of gradients for one step. To *take* a round is to get its
-*merged* gradient (by default the mean) from the accumulator. To *publish* a step is to tell the workers that the
-step's parameters are ready. The *global step* is the step whose gradients the accumulator is collecting.
-"""
+"""`SyncReplicas`: the chief waits for N of M workers, updates the parameters and publishes the next step."""
 
 from __future__ import annotations
 
@@ -68,9 +63,8 @@ class SyncReplicas:
     round moves straight on to the next one. Once a worker leaves, normally or with an exception, the chief stops
     waiting for it. No ordering of events can leave a worker stuck without a next step.
 
-    The *group* is the accumulator or `AccumulatorGroup` that collects the gradients. An `AccumulatorGroup` has one
-    named *member* for each parameter. You can keep the parameters yourself, or in `Parameters`, our class that stores
-    and updates tables.
+    The *group* is the accumulator or `AccumulatorGroup` that collects the gradients. You can keep the parameters
+    yourself, or in `Parameters`.
 
     The same code works with threads and with processes. If the group is shared between processes or is on Ray, this
     object can be pickled. The unpickled copy supports `worker` but not `run`. Alternatively, a worker process can open

@@ -1,14 +1,7 @@
 """Updates parameters with a user's function, a PyTorch optimizer or an optax transformation.
 
-`SyncReplicas`, our synchronous training loop, wraps its `update` argument in an `AbstractUpdate`, and calls that
-wrapper in each step.
-
 Frameworks are detected without importing them. A PyTorch optimizer is recognized by its class, if PyTorch is already
 loaded, and an optax `GradientTransformation` by its `init` and `update` functions.
-
-An `AccumulatorGroup` collects the gradients of several parameters. Each parameter has a *member* of the same name in
-the group. A member's *spec* gives its shape and dtype. In this module, the argument `group` can also be a single
-accumulator, which counts as a group with one member.
 """
 
 from __future__ import annotations
@@ -53,8 +46,7 @@ class AbstractUpdate(ABC):
 def make_update(group: AbstractAccumulator[Any], update: Any, params: Any) -> AbstractUpdate | Parameters:
     """Wrap the `update` argument of `SyncReplicas`.
 
-    A `Parameters` object, our table store with a built-in optimizer, is returned as is. It fetches its own gradients
-    from the accumulator, so it needs no wrapper.
+    A `Parameters` object is returned as is. It fetches its own gradients from the accumulator, so it needs no wrapper.
 
     Raises:
         InvalidArgumentError: `update` has an unsupported type, or `params` does not match `update` or the members.

@@ -1,7 +1,4 @@
-"""One worker of `SyncReplicas`, our synchronous training loop. The worker runs in a thread or a separate process.
-
-A *round* is the gradients of one step. The *chief* is the thread that merges each round and updates the parameters.
-It then *publishes* the next step, which tells the workers that the new parameters are ready.
+"""One worker of `SyncReplicas`. The worker runs in a thread or a separate process.
 
 A worker's *turn* lasts from its `begin` to its `apply`. Our PyTorch integration caches dense parameters during a turn.
 The thread-local `turn.token` identifies the turn, so changing the token invalidates that cache.
@@ -45,7 +42,7 @@ class ReplicaWorker(AbstractReceiver):
 
     Iterate over the worker to get the steps; see the example in `SyncReplicas`. If the loop body applies no gradient,
     the loop repeats the step. To count toward the quorum without sending rows, call ``apply(([], []))`` for a sparse
-    accumulator. For an `AccumulatorGroup`, which collects the gradients of several parameters, call ``apply({})``.
+    accumulator. For an `AccumulatorGroup`, call ``apply({})``.
 
     When training is closed, the ``with`` block exits without an exception. Any other exception propagates as usual,
     and is also reported. If the worker is in the chief's process, `SyncReplicas.run` re-raises the exception.

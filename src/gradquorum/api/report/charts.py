@@ -1,8 +1,4 @@
-"""The charts in the HTML report of a training run, as inline SVG. Their colors come from the page's CSS classes.
-
-A *take* is a `take_grad` call. The *chief* is the process that makes these calls. Each step has three main *phases*:
-the chief waits for a quorum, averages the gradients, and updates the parameters.
-"""
+"""The charts in the HTML report of a training run, as inline SVG. Their colors come from the page's CSS classes."""
 
 from __future__ import annotations
 

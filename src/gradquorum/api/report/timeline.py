@@ -1,8 +1,4 @@
-"""Computes the bars of the timeline in the HTML training report, from an accumulator's timestamps (a `Recording`).
-
-A *take* is a `take_grad` call. The *chief* is the process that calls it. Each step of the chief has up to three
-*phases*: "wait" for a quorum, "merge" (average) the gradients, and "update" the parameters.
-"""
+"""Computes the bars of the timeline in the HTML training report, from an accumulator's timestamps (a `Recording`)."""
 
 from __future__ import annotations
 

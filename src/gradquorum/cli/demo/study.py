@@ -1,8 +1,8 @@
 """`gradquorum demo --study`: compares waiting for all workers, waiting for a quorum, and asynchronous training.
 
-Each of these three *regimes* runs with and without stragglers (randomly delayed gradients). A `Trial` is one training
-run. Its seed determines all randomness: in every regime, worker i sees the same batches, and its k-th gradient has the
-same delay. Only the delays are simulated: the threads, the waiting and the wall time are real.
+A `Trial` is one training run. Its seed determines all randomness: in every regime, worker i sees the same batches, and
+its k-th gradient has the same delay. Only the delays are simulated: the threads, the waiting and the wall time are
+real.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""`gradquorum demo --study`: validates the options, runs the study, and writes its results.
-
-The study compares three *regimes*: waiting for all workers, waiting for a quorum, and asynchronous training. It runs
-each regime under each *delay model* in `settings.stragglers`. A delay model says how the workers are slowed down.
-"""
+"""`gradquorum demo --study`: validates the options, runs the study, and writes its results."""
 
 from __future__ import annotations
 

@@ -1,9 +1,4 @@
-"""The output of `gradquorum demo --study`: a printed summary, JSON, and plots if matplotlib is installed.
-
-The study compares three *regimes*: waiting for all workers, waiting for a quorum, and asynchronous training. It runs
-each regime with several seeds under each *delay model* (`Stragglers`), which says how the workers are slowed down. A
-`Curve` is the learning curve of one run, and a `Spread` is a median and a range across seeds.
-"""
+"""The output of `gradquorum demo --study`: a printed summary, JSON, and plots if matplotlib is installed."""
 
 from __future__ import annotations
 

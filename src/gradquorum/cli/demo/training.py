@@ -1,9 +1,6 @@
-"""Trains word vectors with many workers. One thread, the *chief*, updates the vectors after a quorum of gradients.
+"""Trains word vectors with many workers. The chief updates the vectors after a quorum of gradients.
 
 Read this part of the demo first: `Worker` has all the code of a worker, and `Training.run` has the chief's loop.
-
-The model is word2vec's skip-gram. A training example is a *pair*: a center word and a nearby context word. The
-*group* is an `AccumulatorGroup`, which averages the gradients of both tables (center and context vectors).
 """
 
 from __future__ import annotations
@@ -157,8 +154,7 @@ class Training:
     server hosts the group in the chief's process, and the tables are in shared memory. With "ray", they are actors of a
     local Ray cluster, and other actors hold the group and the tables. Leaving a `with` block frees the tables.
 
-    The group accepts a worker's gradient for both tables or for neither. A *round* is the set of gradients for one
-    step.
+    The group accepts a worker's gradient for both tables or for neither.
 
     The group averages with MEAN_BY_COUNT, which divides each row's sum by the number of gradients in the round. That
     gives the gradient of the mean loss over all pairs of the round. The default, MEAN, divides by the number of

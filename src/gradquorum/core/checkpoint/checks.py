@@ -1,9 +1,6 @@
 """Consistency checks of an accumulator's state, as read from a checkpoint.
 
-The saved gradients and workers must agree with each other, and with the accumulator's configuration (`spec`).
-
-A *round* is the gradients of one step. Its *log* lists them, as `Contribution` entries. An entry is normally one
-gradient. To save memory, the oldest gradients may have been summed into a single entry, the *merged prefix*.
+The saved gradients and workers must agree with each other, and with the accumulator's spec.
 """
 
 from __future__ import annotations
@@ -94,10 +91,7 @@ def check_deferred(deferred: Sequence[Contribution], spec: RoundSpec) -> None:
 
 
 def check_workers(workers: Sequence[Worker], log: Sequence[Contribution], spec: RoundSpec) -> None:
-    """Check an undelivered round's list of workers against the round's log.
-
-    A round is *undelivered* if it has reached its quorum, but no `take_grad` call has returned it yet.
-    """
+    """Check an undelivered round's list of workers against the round's log."""
     named, most = _by_worker(log), spec.options.max_per_worker
     fits = len(set(workers)) == len(workers) and named.keys() <= set(workers)
     fits = fits and len(workers) <= (len(named) if _is_unmerged(log) else num_gradients_of(log))

@@ -1,10 +1,6 @@
 """Files of arrays, written atomically and verified on read. Checkpoints of an accumulator use these files.
 
 They are safetensors files (see `container.py`), which hold only arrays and text, so reading a file runs no code.
-
-A checkpoint is a *snapshot* file with the accumulator's whole state. Later changes may be appended to a second file,
-the *journal*. A `Link` in the snapshot's metadata identifies the journal records that belong to the snapshot. The
-metadata may also hold the *spec*, the accumulator's configuration.
 """
 
 from __future__ import annotations

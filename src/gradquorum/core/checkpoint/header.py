@@ -1,8 +1,4 @@
-"""The schema of the JSON header of a saved accumulator. The field names are part of the file format.
-
-A *log* lists the gradients of one step. Their values are stored in separate arrays, not in the header. A *state* is the
-result of `state_dict()`: a dict of these arrays and the header.
-"""
+"""The schema of the JSON header of a saved accumulator. The field names are part of the file format."""
 
 from __future__ import annotations
 

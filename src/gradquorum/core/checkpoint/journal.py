@@ -1,9 +1,5 @@
 """A checkpoint's journal, which saves new gradients without rewriting the whole checkpoint.
 
-The server process that hosts an accumulator writes the accumulator's whole state to a *snapshot* file. It then appends
-each change to the journal as a *record*. A *round* is the gradients of one step. The *open* round is the one that is
-still collecting gradients.
-
 A record is an 8-byte length, the 4-byte CRC-32 of that length, and a payload in the format of `container.py`. The
 payload has the same layout as a snapshot, but lists only the new gradients and the workers whose state has changed.
 """

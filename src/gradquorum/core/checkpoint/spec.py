@@ -1,4 +1,4 @@
-"""The accumulator's configuration, or *spec*, as a checkpoint stores it. The field names are part of the file format.
+"""The accumulator's spec, as a checkpoint stores it. The field names are part of the file format.
 
 In memory, a spec is a `RoundSpec`. Checkpoints store it as a `SavedSpec`. A `SavedSpec` omits default values, so
 adding a new option does not change any stored spec.
@@ -33,7 +33,7 @@ _FORMAT_1_OPTIONS = {
 
 
 class SavedMember(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
-    """The stored dtype, shape and reduction of one *member*, a parameter whose gradients the accumulator collects."""
+    """The stored dtype, shape and reduction of one member."""
 
     name: str
     sparse: bool

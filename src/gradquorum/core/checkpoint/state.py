@@ -1,10 +1,8 @@
 """Serialization of an accumulator's state to named arrays, and back.
 
-The array ``"header"`` is JSON as uint8 (see `header.py`). It holds the metadata, such as the format version, the global
-step and the *spec*, which is the accumulator's configuration.
+The array ``"header"`` is JSON as uint8 (see `header.py`).
 
-The other arrays hold the gradients. A *contribution* is one gradient or the sum of several. A *log* is the list of one
-round's contributions. The name of an array says where it belongs:
+The other arrays hold the gradients. The name of an array says where it belongs:
 
 * ``"log.3.0.rows"``: the array ``rows`` of member 0, in contribution 3 of the current round.
 * ``"deferred.3.0.rows"``: likewise, in the log of stale gradients that ``staleness=Defer()`` keeps for the next round.

@@ -1,14 +1,9 @@
 """The engine interface. An engine does the arithmetic on gradients and nothing else.
 
-An accumulator collects gradients for one or more parameters, its *members*. The engine makes one reducer per member.
-The reducer turns each gradient into a *block*: its sorted, unique ids and their rows. The accumulator keeps a member's
-blocks in a list, the *log*. The reducer's `merge` computes the sum or mean of a log.
-
 An engine never waits, and knows nothing of steps, workers or locks. Blocks are opaque to the higher layers. They are
 immutable, so any number of threads may merge the same blocks. Ids and shapes are validated before they reach an engine.
 
-There are two engines, in C++ and in NumPy. They give bitwise identical results, except for NaN payloads. Both sum in
-the *accumulate dtype*, which may be wider than the gradients' dtype. They compute as follows:
+The engines give bitwise identical results, except for NaN payloads. They compute as follows:
 
 * Within one gradient, the rows of an id are summed in order of appearance, in the accumulate dtype. The sum starts from
   the first row and not from zero, so -0 stays -0.

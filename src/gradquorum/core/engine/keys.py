@@ -1,7 +1,7 @@
 """The hash index and the random row initialization of keyed tables, in NumPy.
 
-A keyed table is an embedding table that adds a row for each new 64-bit id. Each id has an *entry*, a record in the
-array `entries`. The hash index, stored in the array `cells`, finds the entry of an id by linear probing.
+Each id has an *entry*, a record in the array `entries`. The hash index, stored in the array `cells`, finds the entry of
+an id by linear probing.
 
 An empty cell is 0. A used cell is ``(tag << 32) | (i + 1)``, where `tag` is the upper 32 bits of the id's salted hash,
 and `i` is the entry's position in `entries`. ``cpp/include/gradquorum/keyed.hpp`` describes the memory layout.

@@ -1,8 +1,6 @@
 """The native engine, which wraps the C++ kernels. Its results are bitwise identical to those of the NumPy engine.
 
-An *engine* does the arithmetic on gradients and tables. `interface.py` documents its methods. A *reducer* sums or
-averages the gradients of one parameter. The reducer turns each gradient into a *block*, a C++ object. A sparse block
-holds sorted, unique ids and their rows.
+`interface.py` documents its methods.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Partitioning of ids over shards, and the packed layout in which the parts of a gradient are sent.
 
-A table's rows can be divided among several processes, called *shards*. A *part* of a gradient is the ids and rows that
-belong to one shard. An id's *slot* is its row number within its shard.
+A *part* of a gradient is the ids and rows that belong to one shard. An id's *slot* is its row number within its shard.
 """
 
 from __future__ import annotations

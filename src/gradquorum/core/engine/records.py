@@ -1,9 +1,5 @@
 """Records that the C++ kernels and their NumPy fallback share, and their conversion to arrays for checkpoints.
 
-An accumulator collects gradients for one or more parameters, its *members*. A *block* holds one gradient of a member,
-or the sum of several. A gradient's *weight* is the scalar by which it is multiplied in a sum. A *late* gradient was
-computed at an earlier step. By default it is dropped as stale, but the `Weighted` policy accepts it at a lower weight.
-
 Rows keep the gradients' dtype until they are summed. Sums have the `accumulate_dtype`, which may be wider. A complex
 row is stored as a real row of twice the width. When serialized, bfloat16 is viewed as uint16, so that every array has a
 plain NumPy dtype.

@@ -3,9 +3,7 @@
 The native engine does the same arithmetic in C++. The tests compare it with this code, which is also the fallback if
 the C++ extension is missing.
 
-`interface.py` documents the methods. A *reducer* sums and averages the gradients of one parameter. A *block* holds one
-gradient, or the sum of several. Sums are computed in the *accumulate dtype*, which may be wider than the gradients'
-dtype. Complex values are viewed as pairs of real values.
+`interface.py` documents the methods.
 """
 
 from __future__ import annotations

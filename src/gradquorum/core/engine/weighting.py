@@ -1,11 +1,6 @@
 """Reducers for ``staleness=Weighted(...)``, which gives stale gradients less weight instead of dropping them.
 
-A stale gradient that is kept is called *late*. Its weight depends on how many steps late it is. An on-time gradient
-has weight 1.
-
-A *reducer* sums and averages the gradients of one parameter. A *block* holds one gradient, or the sum of several. The
-*engine* is the C++ or NumPy code that does the arithmetic. The reducers here wrap the engine's own reducers, so sums
-are rounded in the same way with and without `Weighted`.
+The reducers here wrap the engine's own reducers, so sums are rounded in the same way with and without `Weighted`.
 
 The rows of each gradient are multiplied by its weight, and then summed. The denominator depends on `reduction_type`:
 

@@ -1,11 +1,8 @@
 """Compaction: summing an accumulator's gradients before the quorum is reached, to save memory.
 
-An accumulator collects the gradients of a step in a list, the *log*. The log's *distinct size* is the size that it
-would have with only one row per id. If many gradients touch the same rows, the log grows far beyond that size. A
-`Compactor` then compacts, or *merges*, the log: it replaces the entries so far by their sum.
-
-Each entry is a `Contribution`. It has one *block* for each parameter of the accumulator. A block holds one gradient, or
-the sum of several.
+The log's *distinct size* is the size that it would have with only one row per id. If many gradients touch the same
+rows, the log grows far beyond that size. A `Compactor` then compacts, or *merges*, the log: it replaces the entries so
+far by their sum.
 """
 
 from __future__ import annotations

@@ -6,9 +6,6 @@ process that holds the accumulator's state, an `AccumulatorState`.
 If the accumulator lives in a server process, a client sends the operation as a message. The server validates the fields
 against their type annotations, so give each field the narrowest type. A field holds a number, a bool, None or a
 worker's id. The client decodes the reply as the return type of `run`.
-
-The *open round* is the gradients collected for the current step. A *take* is a `take_grad` call. A *handle* identifies
-the accumulator object that makes the call. To *publish* a step is to tell the workers that its parameters are ready.
 """
 
 from __future__ import annotations
@@ -144,7 +141,7 @@ class Discard(Operation[int], frozen=True):
 
 
 class BindParameters(Operation[None], frozen=True):
-    """Record that the accumulator feeds a `Parameters` object, which stores and updates the tables.
+    """Record that the accumulator feeds a `Parameters` object.
 
     From now on, the accumulator rejects a gradient if its step is above the global step or its row shape is wrong.
     """

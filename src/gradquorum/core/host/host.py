@@ -1,11 +1,6 @@
 """`AccumulatorHost`, which connects an accumulator's state machine to the C++ or NumPy code that sums gradients.
 
 Every accumulator has an `AccumulatorHost`, whether the accumulator is in this process, on a server or on Ray.
-
-An accumulator collects the gradients of one or more parameters, its members. Each member has a *reducer*, the object
-that does the arithmetic. In `apply_grad`, each reducer copies its member's gradient into a *block*, which has sorted,
-unique ids. The blocks of one call form a `Contribution`, which is appended to a list, the *log*. `take_grad` merges the
-log into one result.
 """
 
 from __future__ import annotations
@@ -52,8 +47,6 @@ class AccumulatorHost:
 
     The `AccumulatorState` has a lock, but this class needs none. After the first gradient, only the set `coroutines`
     changes, and set operations are atomic.
-
-    Several accumulator objects can share one `AccumulatorState`. A `handle` argument says which object is calling.
     """
 
     def __init__(
@@ -72,7 +65,7 @@ class AccumulatorHost:
         self._names = tuple(spec.members)
         self._specs = tuple(spec.members.values())
         self._policy = spec.policy
-        """The staleness policy, which drops, down-weights or defers a *late* gradient (one for an earlier step)."""
+        """The staleness policy, which drops, down-weights or defers a late gradient."""
         self._defers = self._policy.defers
         self._reducer_specs = spec.reducer_specs()
         self._reducers: list[Any] = list(reducers) if reducers is not None else make_reducers(spec)

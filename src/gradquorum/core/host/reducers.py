@@ -1,8 +1,6 @@
-"""Construction of *reducers*, the objects that sum and average gradients in C++ or in NumPy.
+"""Construction of reducers.
 
-An accumulator has one reducer for each *member*, that is, for each parameter whose gradients it collects. A client of a
-remote accumulator has reducers too: they sum the rows of repeated ids before a gradient is sent. A *spec* is the
-configuration of the accumulator or of a member.
+A client of a remote accumulator has reducers too: they sum the rows of repeated ids before a gradient is sent.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Validation of scalar arguments: counts, flags, worker names, timeouts, and the weights of a weighted mean.
-
-The parameter `what` is the argument's name, for error messages.
-"""
+"""Validation of scalar arguments: counts, flags, worker names, timeouts, and the weights of a weighted mean."""
 
 from __future__ import annotations
 

@@ -1,10 +1,4 @@
-"""Conversion of lists and framework tensors to NumPy arrays.
-
-`what` and `where` are prefixes for error messages. `what` names the argument that is being converted. `where` names the
-model parameter that a gradient belongs to, and may be empty.
-
-An array is *borrowed* if it shares the caller's memory.
-"""
+"""Conversion of lists and framework tensors to NumPy arrays."""
 
 from __future__ import annotations
 

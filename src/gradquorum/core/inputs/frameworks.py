@@ -1,7 +1,6 @@
 """Conversion of PyTorch and JAX arrays to NumPy. It is zero-copy for arrays in CPU memory.
 
-This module imports no framework: a caller who passes a framework's array has already imported that framework. The
-parameter `what` is the argument's name, for error messages.
+This module imports no framework: a caller who passes a framework's array has already imported that framework.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """Validation of gradients that are passed as one object: `IndexedSlices`, a tuple, a sparse tensor, a list or a dict.
 
-A list holds the *parts* of one sparse gradient, which are concatenated. A dict holds one gradient for each
-*member* (named parameter) of an `AccumulatorGroup`. A *spec* declares a parameter's dtype and shape. The argument
-`where` is a prefix for error messages.
+A list holds the *parts* of one sparse gradient, which are concatenated.
 """
 
 from __future__ import annotations
@@ -67,8 +65,6 @@ def check_group(members: Mapping[str, SparseSpec | DenseSpec], gradients: Any) -
 
 def check_slices(spec: SparseSpec, where: str, gradient: Any, local_step: Any) -> tuple[CheckedSparse, int | None]:
     """Validate one sparse gradient, given whole or as a list of parts, and return it and the validated `local_step`.
-
-    `local_step` is the training step for which the worker computed the gradient.
 
     Raises:
         InvalidArgumentError: the gradient has an unsupported type, or a check fails (docs/guarantees.md, "Checks").

@@ -1,9 +1,4 @@
-"""Specs: the validated configuration of an accumulator or an accumulator group.
-
-A *group* is an accumulator for several named parameters, called its *members*. A plain accumulator has one member
-without a name. A *round* is the gradients that one `take_grad` call averages. The *engine* is the code that does the
-arithmetic, in C++ or in NumPy.
-"""
+"""Specs: the validated configuration of an accumulator or an accumulator group."""
 
 from __future__ import annotations
 
@@ -262,7 +257,7 @@ class RoundSpec(_RoundSpec):
 
     @property
     def policy(self) -> AbstractStaleness:
-        """The policy for stale gradients, which were computed from the parameters of an earlier step."""
+        """The policy for stale gradients."""
         return as_policy(self.options.staleness)
 
     def reducer_specs(self) -> list[ReducerSpec]:

@@ -1,14 +1,4 @@
-"""Staleness policies, which handle late gradients: gradients computed from the parameters of an earlier step.
-
-A gradient's *lag* is the number of steps by which it is late: the accumulator's `global_step` minus the gradient's
-`local_step`. A *take* is a `take_grad` call. A *round* is the gradients that one take averages. The policies are:
-
-=====================  =====================================================================================
-``"strict"``           Only lag 0 counts; all other gradients are dropped. This is TensorFlow's rule.
-`Window` ``(k)``       A gradient with a lag up to k counts in full; an older gradient is dropped.
-`Weighted` ``(w)``     A late gradient has the weight `w(lag)`, in the sum and in the denominator of a mean.
-`Defer` ``()``         A late gradient is kept and counts in full in the next round.
-=====================  =====================================================================================
+"""Staleness policies, which handle late gradients.
 
 Late gradients still undergo the accumulator's usual checks: for row shapes, duplicates, NaN and infinity
 (`on_nonfinite`), the limit per worker (`max_per_worker`) and the memory limit (`max_bytes`).

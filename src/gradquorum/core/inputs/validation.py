@@ -2,9 +2,6 @@
 
 The checks run in TensorFlow's order, and use its error message where it has one. They are numbered as in the
 section "Checks" of docs/guarantees.md.
-
-A *member* is one parameter whose gradients an accumulator collects. Its *spec* declares its dtype and shape. A *round*
-is the set of gradients for one step. The argument `where` is a prefix for error messages: "" or the member's name.
 """
 
 from __future__ import annotations

@@ -1,12 +1,8 @@
 """The counters and timestamps that an accumulator records for monitoring. `stats.py` computes statistics from them.
 
-The class `AccumulatorState` holds an accumulator's state across all steps. It records every gradient and every *take*
-(a `take_grad` call) in an `Activity`. To stay cheap, `Activity` only reads the clock and appends. `AccumulatorState`
-changes its own state first and records afterwards, so Ctrl-C in between can lose one record, but never a gradient. All
-timestamps come from the monotonic clock of the process that hosts the accumulator.
-
-The *global step* is the accumulator's step counter. To *publish* a step is to tell the workers that the parameters of
-that step are ready.
+To stay cheap, `Activity` only reads the clock and appends. `AccumulatorState` changes its own state first and records
+afterwards, so Ctrl-C in between can lose one record, but never a gradient. All timestamps come from the monotonic clock
+of the process that hosts the accumulator.
 """
 
 from __future__ import annotations
@@ -168,8 +164,7 @@ class Activity:
     def record_apply(self, worker: Worker | None, status: ApplyStatus, step: int, lag: int | None) -> None:
         """Record whether a gradient that arrived at global step `step` was accepted, stale, and so on.
 
-        `lag` is the number of steps by which the gradient is late. It is None if the worker did not pass `local_step`,
-        the step for which it computed the gradient.
+        `lag` is None if the worker did not pass `local_step`.
         """
         try:
             history = self._histories[worker]

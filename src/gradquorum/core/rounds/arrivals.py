@@ -1,16 +1,11 @@
 """Arrival times of gradients, and estimates of how other quorum sizes would have performed.
 
-A *round* is the gradients of one step. A stale gradient is recorded in the round that it was computed for. Arrival
-times are measured from the moment when the previous round reached its quorum. So they include the time needed to
-average the previous round and update the parameters.
+A stale gradient is recorded in the round that it was computed for. Arrival times are measured from the moment when the
+previous round reached its quorum. So they include the time needed to average the previous round and update the
+parameters.
 
 Depending on its options, an accumulator carries stale or surplus gradients over to the next round. They count in the
 next round with an arrival time of 0.
-
-For one recorded round, let ``T(1) <= T(2) <= ... <= T(m)`` be the arrival times of its m gradients. A quorum of N would
-have waited ``T(N)``, and all later gradients would have been late. This assumes that the workers would have behaved the
-same under any quorum. In reality, a slow worker whose gradient is dropped also starts its next gradient late, so
-the arrival times depend on the quorum.
 """
 
 from __future__ import annotations
@@ -156,7 +151,13 @@ class ArrivalReport(NamedTuple):
 
 
 def arrival_report(times: Sequence[Sequence[float]]) -> ArrivalReport:
-    """Build a report from the arrival times of each round, given in seconds and in ascending order."""
+    """Build a report from the arrival times of each round, given in seconds and in ascending order.
+
+    For one recorded round, let ``T(1) <= T(2) <= ... <= T(m)`` be the arrival times of its m gradients. A quorum of N
+    would have waited ``T(N)``, and all later gradients would have been late. This assumes that the workers would have
+    behaved the same under any quorum. In reality, a slow worker whose gradient is dropped also starts its next gradient
+    late, so the arrival times depend on the quorum.
+    """
     quorums = []
     for need in range(1, max(map(len, times), default=0) + 1):
         reached = [arrived for arrived in times if len(arrived) >= need]

@@ -1,10 +1,7 @@
 """The accumulator's memory budget (`max_bytes`), and the `apply_grad` calls that wait for memory.
 
-An *apply* is an `apply_grad` call, and a *take* is a `take_grad` call. Gradients hold memory until a take has returned
-their mean. With ``on_full="block"``, an apply whose gradient does not fit waits until a take frees enough memory.
-
-Several Python objects can refer to the same accumulator. A *handle* identifies one of these objects, so that closing
-the object cancels only its own calls.
+Gradients hold memory until a take has returned their mean. With ``on_full="block"``, an apply whose gradient does not
+fit waits until a take frees enough memory.
 """
 
 from __future__ import annotations

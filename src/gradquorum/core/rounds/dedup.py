@@ -2,7 +2,6 @@
 
 A worker may give each gradient a sequence number. The accumulator keeps one `Marks` record for each such worker, with
 the numbers that it has recently seen. A gradient that repeats a number is a duplicate, and does not count again.
-The *status* of a number says what happened to its gradient, such as accepted or dropped as stale.
 """
 
 from __future__ import annotations

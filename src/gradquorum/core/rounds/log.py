@@ -1,9 +1,4 @@
-"""`Log`, the list in which an accumulator collects the gradients of one step.
-
-The accumulator's state machine, `AccumulatorState`, appends each accepted gradient to a log. Once a quorum has arrived,
-it hands the log to a `take_grad` call and starts a new log. If the accumulator was created with ``staleness=Defer()``,
-stale gradients are not dropped: a second log keeps them for the next step.
-"""
+"""`Log`, the list in which an accumulator collects the gradients of one step."""
 
 from __future__ import annotations
 

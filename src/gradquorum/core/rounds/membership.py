@@ -1,17 +1,6 @@
 """The accumulator's workers, and how many more gradients they can add.
 
-A worker is *live* from when it joins until it leaves. The accumulator's state machine, `AccumulatorState`, uses this
-module to fail a `take_grad` call if the live workers can no longer reach its quorum. That check needs two of the
-accumulator's options. `expected_workers` is how many workers will join, and `max_per_worker` is how many gradients each
-may add per step.
-
-Several methods take two lists of gradients, of type `Log`. `log` holds the gradients of the current step. `deferred`
-holds the stale gradients that the option ``staleness=Defer()`` keeps for the next step instead of dropping them. A
-log's `num_from_departed` caches how many of its gradients came from workers that have left. None means that the count
-must be recomputed.
-
-Python handles Ctrl-C only at function calls and in loops. The statements after ``# Commit.`` contain neither, so Ctrl-C
-cannot leave them half done.
+`AccumulatorState` uses this module to fail a take if the live workers can no longer reach its quorum.
 """
 
 from __future__ import annotations
@@ -27,8 +16,9 @@ Worker = int | str
 class Membership:
     """The workers that have joined, and which of them are still live.
 
-    Each join or leave updates `num_from_departed` in `log` and `deferred`, so that `max_gradients` need not recount.
-    All state is guarded by the `AccumulatorState`'s lock.
+    Several methods take `log`, the open round, and `deferred`, the gradients kept for the next round. Each join or
+    leave updates `num_from_departed` in `log` and `deferred`, so that `max_gradients` need not recount. All state is
+    guarded by the `AccumulatorState`'s lock.
     """
 
     def __init__(self, expected_workers: int | None, max_per_worker: int | None) -> None:

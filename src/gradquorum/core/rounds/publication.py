@@ -1,11 +1,8 @@
 """The published step, and the workers that wait for it to advance.
 
 The accumulator's step counter advances as soon as a quorum is reached, before the parameters are updated. So the
-counter cannot tell workers when the new parameters are ready. Instead, the process that updates the parameters
-*publishes* the step after the update, and workers wait for that.
-
-Several Python objects can share one accumulator. A *handle* identifies one of these objects. Closing an object cancels
-the waits that were started through it.
+counter cannot tell workers when the new parameters are ready. Instead, the chief publishes the step after the update,
+and workers wait for that.
 """
 
 from __future__ import annotations
@@ -30,7 +27,7 @@ _CANCELLED = "wait_published was cancelled"
 
 
 class Publication:
-    """The published step of one accumulator. It shares the lock of `AccumulatorState`, the accumulator's state machine.
+    """The published step of one accumulator. It shares the lock of `AccumulatorState`.
 
     ``_lock`` guards ``_line``, the queue of waiters, and writes to ``step``. Reading ``step`` needs no lock.
     """

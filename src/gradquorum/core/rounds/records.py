@@ -1,11 +1,4 @@
-"""The arguments and results of `AccumulatorState`, the accumulator's state machine.
-
-A *round* is the gradients of one step. The current, or *open*, round collects them in a list, the *log*. At the quorum,
-the round is *detached*: it stops collecting. A `take_grad` call then merges the gradients into their mean or sum. The
-round is *delivered* when that call returns the result.
-
-An accumulator can collect gradients for several parameters, which are called its *members*.
-"""
+"""The arguments and results of `AccumulatorState`, the accumulator's state machine."""
 
 from __future__ import annotations
 
@@ -91,9 +84,8 @@ class ApplyOptions(Struct, frozen=True, eq=False, gc=False):
 class Contribution(Struct, eq=False, weakref=True):
     """An entry of a log: one accepted gradient, or the sum of several.
 
-    It has one *block* for each member, which holds that member's data. With ``copy=False``, a block may borrow the
-    caller's array. The result of `apply_grad` then holds a weak reference to the contribution. That reference tells the
-    caller when the array is no longer in use.
+    With ``copy=False``, a block may borrow the caller's array. The result of `apply_grad` then holds a weak reference
+    to the contribution. That reference tells the caller when the array is no longer in use.
 
     Attributes:
         blocks: the block of each member.
@@ -169,7 +161,7 @@ class Merged(Struct, frozen=True, eq=False):
 
 
 class Prefix(Struct, eq=False, weakref=True):
-    """The oldest entries of a log, which a thread is replacing by their sum to save memory. This is *compaction*.
+    """The oldest entries of a log, which a thread is compacting.
 
     Only one compaction runs at a time. `AccumulatorState` holds only a weak reference to this object. If an exception
     interrupts the thread, the object is thus freed, and another compaction can start.
@@ -214,7 +206,7 @@ class Overview(NamedTuple):
     num_bytes: int
     """The memory of all gradients that the accumulator holds, including those of the open round."""
     workers: tuple[int | str, ...]
-    """The *live* workers, which have joined and have not left."""
+    """The live workers."""
     missing: tuple[int | str, ...]
     """The live workers that have no gradient in the open round."""
 

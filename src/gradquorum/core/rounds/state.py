@@ -1,13 +1,12 @@
 """`AccumulatorState`, the accumulator's state machine: a list of gradients and a few counters, under one lock.
 
-`AccumulatorState` decides whether the gradient of an *apply* (an `apply_grad` call) counts, and which gradients each
-*take* (a `take_grad` call) gets. It never reads a gradient's values: its caller, `AccumulatorHost`, does the
-arithmetic. `AccumulatorState` never calls a callback or a logger while it holds the lock.
+`AccumulatorState` decides whether the gradient of an apply counts, and which gradients each take gets. It never reads a
+gradient's values: its caller, `AccumulatorHost`, does the arithmetic. `AccumulatorState` never calls a callback or a
+logger while it holds the lock.
 
-The gradients of the current step, the *open round*, collect in a list called the *log*. Takes wait in a queue, each as
-a `Ticket`. The call that completes a quorum *detaches* the open round: it hands the log to the oldest take and starts a
-new log, so no later gradient can slip in. The take then sums the round and delivers the result to the user. If an
-exception interrupts the take, its ticket is *abandoned*, and the next take gets the round.
+Takes wait in a queue, each as a `Ticket`. The call that completes a quorum detaches the open round: it hands the log to
+the oldest take and starts a new log, so no later gradient can slip in. The take then sums the round and delivers the
+result to the user. If an exception interrupts the take, its ticket is *abandoned*, and the next take gets the round.
 
 No interruption leaves a state transition half done. In the main thread, a signal handler can run and raise (Ctrl-C)
 after any call of a C function and on entry to any Python function, even inside ``with self._lock``. A finalizer can run
@@ -81,12 +80,10 @@ _ACCEPTED, _STALE, _DEFERRED = ApplyStatus.ACCEPTED, ApplyStatus.STALE, ApplySta
 class AccumulatorState:
     """The state machine of one accumulator or `AccumulatorGroup`. All methods may be called from any thread.
 
-    Several of the user's accumulator objects can share one `AccumulatorState`. Each object has its own `Handle`, so
-    that the objects can be closed separately.
+    Each accumulator object has its own `Handle`, so that the objects can be closed separately.
 
-    ``step`` is the global step. A gradient's `local_step` is the step of the parameters that it was computed from. Its
-    *lag* is ``step - local_step``, and a *late* gradient has a positive lag. The `staleness` policy decides whether a
-    late gradient counts in the open round, is deferred to the next round, or is dropped as stale.
+    ``step`` is the global step. The `staleness` policy decides whether a late gradient counts in the open round, is
+    deferred to the next round, or is dropped as stale.
 
     Guarded by ``_lock``: every attribute that is assigned outside ``__init__``. Public attributes may be read without
     the lock, and ``abandoned`` may be appended to without the lock.
@@ -118,10 +115,10 @@ class AccumulatorState:
         self._version = 0
         """A counter that increases with every commit."""
         self._unknown_shapes: RowShapes = (None,) * num_members
-        """The row shapes of an empty log: None for each member (parameter) of the accumulator group."""
+        """The row shapes of an empty log: None for each member."""
         self._declared_row_shapes = declared_row_shapes or self._unknown_shapes
         self._has_parameters = False
-        """Whether this accumulator feeds a `Parameters` object, our parameter server; see `bind_parameters`."""
+        """Whether this accumulator feeds a `Parameters` object; see `bind_parameters`."""
         self._max_per_worker = max_per_worker
         self._is_bounded = max_bytes is not None
         """Whether there is a memory budget."""
@@ -152,7 +149,7 @@ class AccumulatorState:
         self._serial = 0
         """A counter of the rounds that were detached or discarded."""
         self.compact_above_bytes = compact_from_bytes
-        """The log size above which an apply considers *compaction*, which sums the entries to save memory."""
+        """The log size above which an apply considers compaction."""
         self._compaction: weakref.ref[Prefix] | None = None
         """The log's entries that are being compacted.
 
@@ -231,8 +228,6 @@ class AccumulatorState:
 
     def offer(self, handle: Handle, contribution: Contribution, local_step: int | None) -> ApplyReceipt | None:
         """Accept or reject one gradient and return the outcome. Return None if the gradient exceeds the memory budget.
-
-        A `Contribution` is an entry of the log: one gradient, or a sum that compaction made.
 
         Raises:
             RowShapeConflict: the gradient's row shape differs from the round's.
@@ -680,8 +675,6 @@ class AccumulatorState:
     def publish(self, handle: Handle, step: int | None, *, only_increase: bool = False) -> int:
         """Publish a step, by default the global step, and return the published step.
 
-        Publishing tells the workers that the parameters of that step are ready.
-
         With `only_increase`, ignore a step that is below the published step or above the global step.
         """
         with self._lock:
@@ -695,7 +688,7 @@ class AccumulatorState:
             return step
 
     def bind_parameters(self, handle: Handle) -> None:
-        """Record that this accumulator feeds a `Parameters` object, which stores and updates the tables.
+        """Record that this accumulator feeds a `Parameters` object.
 
         From now on, rows must have the declared shapes. A gradient whose `local_step` is above the global step is
         stale, because the parameters that it was computed from have since been rolled back.
@@ -720,7 +713,7 @@ class AccumulatorState:
     # Workers
 
     def join(self, handle: Handle, worker: Worker) -> None:
-        """Mark a worker as *live*: it has joined and has not left."""
+        """Mark a worker as live."""
         with self._lock:
             self._recover()
             self._check_open(handle)

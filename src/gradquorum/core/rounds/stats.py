@@ -1,8 +1,6 @@
 """The statistics of an accumulator and its workers.
 
-The process that asks for statistics computes them from a `Recording`, which is a copy of the accumulator's counters and
-timestamps. A *take* is a `take_grad` call. To *publish* a step is to tell the workers that the parameters of that step
-are ready.
+The process that asks for statistics computes them from a `Recording`.
 """
 
 from __future__ import annotations

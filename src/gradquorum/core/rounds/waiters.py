@@ -1,13 +1,7 @@
 """The queues in which calls to an accumulator wait.
 
 Each blocked call puts its own `Waiter` into a queue. Another call later stores a result or an error in the waiter, and
-wakes the blocked call. A *take* is a `take_grad` call.
-
-The class `AccumulatorState` holds an accumulator's state. The *state lock* is the lock that guards it.
-
-Ctrl-C can interrupt Python only at a function call or between two iterations of a loop. A ``# Commit.`` comment
-marks a series of statements that Ctrl-C cannot leave half done. The series has no loop, and can call a function only in
-its last statement.
+wakes the blocked call.
 """
 
 from __future__ import annotations
@@ -31,7 +25,7 @@ _SIGNAL_POLL_SECONDS = 0.5
 
 
 class Handle:
-    """Identifies the accumulator object that makes a call. Several such objects can share one `AccumulatorState`."""
+    """Identifies the accumulator object that makes a call."""
 
     __slots__ = ("__weakref__", "closed")
 

@@ -1,8 +1,6 @@
 """A seqlock that lets forked children read shared memory safely while their parent process writes it.
 
-A seqlock is a version counter that is odd during a write. A reader checks the counter before and after it reads, and
-retries if a write overlapped. This seqlock also holds a *payload*: a few bytes that tell readers where to find the data
-that the lock protects.
+This seqlock also holds a *payload*: a few bytes that tell readers where to find the data that the lock protects.
 """
 
 from __future__ import annotations

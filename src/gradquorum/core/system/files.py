@@ -1,8 +1,4 @@
-"""Reading, syncing and replacing files, with the same results on every system.
-
-Windows cannot replace a file that is open, or open a file that is being replaced. The program that is using the
-file, such as a checkpoint reader or a virus scanner, usually finishes quickly, so on Windows we retry for a while.
-"""
+"""Reading, syncing and replacing files, with the same results on every system."""
 
 from __future__ import annotations
 
@@ -44,7 +40,11 @@ def replace(source: str | os.PathLike[str], target: str | os.PathLike[str]) -> N
 
 
 def _retry_if_busy(path: str | os.PathLike[str], use: Callable[[], R]) -> R:
-    """Call `use`, and retry on Windows while another program may have the file open."""
+    """Call `use`, and retry on Windows while another program may have the file open.
+
+    Windows cannot replace a file that is open, or open a file that is being replaced. The program that is using the
+    file, such as a checkpoint reader or a virus scanner, usually finishes quickly.
+    """
     deadline = Deadline(_PATIENCE_SECONDS)
     while True:
         try:

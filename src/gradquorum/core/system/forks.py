@@ -1,10 +1,4 @@
-"""Fork hooks, and detection of how this process was forked.
-
-A worker pool keeps model parameters in shared memory, where a forked child could overwrite them. So gradquorum normally
-gives the child a copy. Copying is too slow for callers that fork often, such as PyTorch's `DataLoader`. This module
-recognizes those callers by inspecting the call stack. Their children get a copy-on-write mapping instead of a large
-copy. Unlike a copy, that mapping still shows the parent's later writes, except in pages that the child has written.
-"""
+"""Fork hooks, and detection of how this process was forked."""
 
 from __future__ import annotations
 
@@ -36,7 +30,12 @@ def may_be_forked_child() -> bool:
 
 
 def must_avoid_copies() -> bool:
-    """Return whether the fork in progress comes from a data loader or `subprocess`, and so must avoid large copies."""
+    """Return whether the fork in progress comes from a data loader or `subprocess`, and so must avoid large copies.
+
+    A forked child normally gets a copy of a worker pool's shared memory (see `segments.py`). Copying is too slow for
+    callers that fork often, so their children get a copy-on-write mapping instead. Unlike a copy, that mapping still
+    shows the parent's later writes, except in pages that the child has written.
+    """
     return _is_called_by(*_LOADERS, "subprocess.")
 
 

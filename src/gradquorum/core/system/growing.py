@@ -1,8 +1,7 @@
 """Shared-memory arrays that grow without a copy, so that rows never move while another process reads them.
 
 The arrays are placed far apart in one huge in-memory file (a memfd). Each array has its own *region* of 16 TiB, but
-only the used part consumes memory. Keyed tables, our hash embedding tables, keep their rows and their hash index in
-these arrays.
+only the used part consumes memory. Keyed tables keep their rows and their hash index in these arrays.
 """
 
 from __future__ import annotations

@@ -2,14 +2,7 @@
 
 The memory is a Linux memfd, or *memory file*. It has no path in any file system, so nothing is left behind when the
 processes exit, even after a crash. In contrast, `multiprocessing.shared_memory` creates a file that must be unlinked,
-and its resource tracker unlinks that file as soon as any attached process exits. The memfd is *sealed*: its size cannot
-change. Otherwise another process could shrink it, and this process would crash with SIGBUS on reading the lost pages.
-
-A *handle* consists of a process id, a file descriptor in that process, and the memfd's unique name. Another process
-opens the descriptor through /proc, and verifies the name. So a handle can be unpickled any number of times, for as long
-as the handle's process keeps the memfd open. A handle works in a forked or spawned child, and in an unrelated process
-of the same user. We avoid `multiprocessing.reduction.DupFd`: to reach a process that is already running, it needs a
-thread and a socket in the sender, and its handle can be used only once.
+and its resource tracker unlinks that file as soon as any attached process exits.
 """
 
 from __future__ import annotations
@@ -53,6 +46,9 @@ at_fork(after_in_child=_after_fork)
 
 def make_sealed(name: str, num_bytes: int, *, reserve: bool) -> int:
     """Create a zero-filled memfd of fixed size, and return its descriptor. The caller must close it.
+
+    The memfd is *sealed*: its size cannot change. Otherwise another process could shrink it, and this process would
+    crash with SIGBUS on reading the lost pages.
 
     Args:
         name: the name that `/proc` shows. It need not be unique.
@@ -210,7 +206,13 @@ class MemoryFile:
 
 
 class MemoryHandle(NamedTuple):
-    """The address by which another process finds a memory file."""
+    """The address by which another process finds a memory file.
+
+    That process opens the descriptor through /proc, and verifies the name. So a handle can be unpickled any number of
+    times, for as long as the handle's process keeps the memfd open. A handle works in a forked or spawned child, and in
+    an unrelated process of the same user. We avoid `multiprocessing.reduction.DupFd`: to reach a process that is
+    already running, it needs a thread and a socket in the sender, and its handle can be used only once.
+    """
 
     process: int
     """The id of the process that has the memory file open."""

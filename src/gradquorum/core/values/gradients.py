@@ -1,8 +1,4 @@
-"""Gradient types: the rows that workers submit, and the results of `take_grad`.
-
-A *round* is the gradients that one `take_grad` call averages or sums. The *global step* is the accumulator's step
-counter. An `AccumulatorGroup` accumulates the gradients of several named parameters, which are its *members*.
-"""
+"""Gradient types: the rows that workers submit, and the results of `take_grad`."""
 
 from __future__ import annotations
 

@@ -1,9 +1,4 @@
-"""The receipt that `apply_grad` returns, which tells a worker what happened to its gradient.
-
-A *round* is the gradients that one `take_grad` call averages. The *global step* is the accumulator's step counter. A
-gradient is *late* if it was computed at an earlier step. By default, a late gradient is dropped as stale. A *staleness
-policy*, such as `Weighted` or `Defer`, can keep it instead.
-"""
+"""The receipt that `apply_grad` returns, which tells a worker what happened to its gradient."""
 
 import copy
 import enum
