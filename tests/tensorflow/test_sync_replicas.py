@@ -60,12 +60,13 @@ def wait_for_step(session, m, step):
 
 
 def test_signatures_match_tensorflows(tf, gqtf):
+    added = "sparse_reduction_type", "chief_timeout", "target"
     ours, theirs = gqtf.SyncReplicasOptimizer, tf.compat.v1.train.SyncReplicasOptimizer
     names = {name for name in dir(theirs) if not name.startswith("_")}
     assert {name for name in dir(ours) if not name.startswith("_")} == names
     for name in filter(lambda name: callable(getattr(theirs, name)), [*names, "__init__"]):
         mine, other = (inspect.signature(getattr(each, name)).parameters.values() for each in (ours, theirs))
-        mine = [p for p in mine if p.name not in ("chief_timeout", "target") or p.kind != p.KEYWORD_ONLY]
+        mine = [p for p in mine if p.name not in added or p.kind != p.KEYWORD_ONLY]
         assert [(p.name, p.kind, p.default) for p in mine] == [(p.name, p.kind, p.default) for p in other]
 
 
@@ -277,6 +278,12 @@ def test_invalid_arguments_are_rejected_and_leave_the_graph_unchanged(v1, gqtf, 
         with pytest.raises(ValueError, match=words):
             call()
     assert v1.get_default_graph().version == version
+
+
+@pytest.mark.parametrize("reduction", ["sum", "MEAN_BY_WEIGHT", None, np.array(["SUM"])])
+def test_constructor_rejects_an_unknown_sparse_reduction_type(v1, gqtf, reduction):
+    with pytest.raises(ValueError, match="sparse_reduction_type: expected one of MEAN, SUM, MEAN_BY_COUNT, got"):
+        gqtf.SyncReplicasOptimizer(v1.train.GradientDescentOptimizer(1.0), 2, sparse_reduction_type=reduction)
 
 
 def test_eager_mode_is_rejected(tf, gqtf):

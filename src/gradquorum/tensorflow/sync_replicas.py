@@ -10,7 +10,7 @@ import functools
 import threading
 from collections import Counter
 from collections.abc import Hashable, Iterable, Sequence
-from typing import Literal
+from typing import Literal, get_args
 
 import tensorflow as tf
 
@@ -18,13 +18,22 @@ from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.arguments import check_timeout
 from gradquorum.core.inputs.arrays import as_integer
 from gradquorum.tensorflow.cluster.replica import ClusterReplica
-from gradquorum.tensorflow.optimizer.replica import AbstractReplica, Gradient, Means, Pairs, ReplicaSpec, signature
+from gradquorum.tensorflow.optimizer.replica import (
+    AbstractReplica,
+    Gradient,
+    Means,
+    Pairs,
+    ReplicaSpec,
+    SparseReduction,
+    signature,
+)
 from gradquorum.tensorflow.optimizer.update import apply_averages, build_delayed, without_deduplication
 from gradquorum.tensorflow.optimizer.watchdog import watch
 from gradquorum.tensorflow.placement import GRAPH_TARGET, is_in_cluster, on_device
 from gradquorum.tensorflow.session.replica import SessionReplica
 
 _TensorFlowClass = tf.compat.v1.train.SyncReplicasOptimizer
+_SPARSE_REDUCTIONS = get_args(SparseReduction)
 
 
 class SyncReplicasOptimizer(_TensorFlowClass):  # type: ignore[misc, valid-type]
@@ -32,8 +41,8 @@ class SyncReplicasOptimizer(_TensorFlowClass):  # type: ignore[misc, valid-type]
 
     This is a subclass of TensorFlow's class, and a drop-in replacement for it. A *replica* is a worker or thread that
     computes gradients. A *round* is the set of gradients for one update. Gradients that arrive after their round is
-    full are dropped. Within a sparse gradient, rows with the same id are summed first. Each row is then averaged over
-    the gradients that contain it.
+    full are dropped. Within a sparse gradient, rows with the same id are summed first. By default, each row is then
+    averaged over the gradients that contain it.
 
     As in TensorFlow, one replica is the *chief*, which runs the updates. Each training step submits its gradients and
     then waits for a *token* from a queue. The chief refills that queue after each update.
@@ -81,6 +90,10 @@ class SyncReplicasOptimizer(_TensorFlowClass):  # type: ignore[misc, valid-type]
         variables_to_average: the variables to average; None for all trainable ones.
         use_locking: has no effect, as in TensorFlow. Pass it to `opt` instead.
         name: name scope of the operations.
+        sparse_reduction_type: how a round's sparse gradients are combined. ``"MEAN"`` divides a row by the number of
+            gradients that contain it, ``"MEAN_BY_COUNT"`` by `replicas_to_aggregate`, and ``"SUM"`` does not divide.
+            With unsorted or repeated ids, the result of TensorFlow's class is close to a sum, so ``"SUM"`` suits a
+            learning rate that was tuned with that class. Dense gradients are always averaged.
         chief_timeout: in a cluster, the seconds that a step waits while no chief is running. None waits forever.
             After the timeout, the waiting steps of all workers raise `tf.errors.InvalidArgumentError` with the cause:
             the chief has failed, was killed or has not started. A chief that dies without reporting an error is noticed
@@ -111,6 +124,7 @@ class SyncReplicasOptimizer(_TensorFlowClass):  # type: ignore[misc, valid-type]
         use_locking: bool = False,
         name: str = "sync_replicas",
         *,
+        sparse_reduction_type: SparseReduction = "MEAN",
         chief_timeout: float | None = None,
         target: Literal["graph"] | None = None,
     ) -> None:
@@ -121,10 +135,15 @@ class SyncReplicasOptimizer(_TensorFlowClass):  # type: ignore[misc, valid-type]
                 f"opt: expected a tf.compat.v1.train.Optimizer, got {type(opt).__name__}; with a Keras optimizer use "
                 "gradquorum.SyncReplicas"
             )
+        if not isinstance(sparse_reduction_type, str) or sparse_reduction_type not in _SPARSE_REDUCTIONS:
+            raise InvalidArgumentError(
+                f"sparse_reduction_type: expected one of {', '.join(_SPARSE_REDUCTIONS)}, got {sparse_reduction_type!r}"
+            )
         if target not in (None, GRAPH_TARGET):
             raise InvalidArgumentError(f"target: expected None or {GRAPH_TARGET!r}, got {target!r}")
         if total_num_replicas is None:
             total_num_replicas = replicas_to_aggregate
+        self._sparse_reduction = sparse_reduction_type
         self._target = target
         self._chief_timeout = _as_timeout(chief_timeout)
         self._replicas: dict[Hashable, AbstractReplica] = {}
@@ -185,6 +204,7 @@ class SyncReplicasOptimizer(_TensorFlowClass):  # type: ignore[misc, valid-type]
                     global_step=global_step,
                     num_required=self._replicas_to_aggregate,
                     num_tokens=self._tokens_per_step,
+                    sparse_reduction=self._sparse_reduction,
                     chief_timeout=self._chief_timeout,
                     build_update=functools.partial(build_delayed, functools.partial(self._build_update, given)),
                 )

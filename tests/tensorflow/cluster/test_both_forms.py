@@ -63,6 +63,32 @@ def test_subclass_has_the_attributes_of_tensorflows_class(v1, gqtf, program):
             assert session.run(train) == session.run(sync._local_step) == expected
 
 
+@pytest.mark.parametrize("reduction", ["MEAN", "SUM", "MEAN_BY_COUNT"])
+def test_sparse_reduction_of_a_partitioned_table_with_a_backup_worker_matches_numpy(v1, gqtf, program, reduction):
+    partitioner = v1.fixed_size_partitioner(2)
+    table = v1.get_variable("parts", [6, 2], "float64", v1.zeros_initializer(), partitioner=partitioner)
+    bias = v1.Variable(np.zeros(2))
+    ids, rows = v1.placeholder("int64", [4]), v1.placeholder("float64", [4, 2])
+    loss = v1.reduce_sum((v1.nn.embedding_lookup(table, ids, partition_strategy="div") + bias) * rows)
+    sync = gqtf.SyncReplicasOptimizer(v1.train.AdagradOptimizer(1.0, 1.0), 3, 4, sparse_reduction_type=reduction)
+    train = sync.minimize(loss, program.step)
+    variables = [v1.identity(table), bias]
+    # The second batch misses a partition. The fourth is the backup worker's, and arrives after the update.
+    all_ids = np.array([[5, 0, 5, 1], [1, 0, 0, 0], [3, 5, 0, 3], [4, 0, 2, 4]])
+    all_rows = np.random.default_rng(0).normal(size=(4, 4, 2))
+    with program.session(sync, num_tokens=3) as session:
+        assert [session.run(train, {ids: all_ids[i], rows: all_rows[i]}) for i in range(3)] == [0, 0, 0]
+        wait_until(lambda: session.run(program.step) == 1)
+        assert session.run(train, {ids: all_ids[3], rows: all_rows[3]}) == 1
+        actual = session.run(variables)
+
+    sums = np.zeros((6, 2))
+    np.add.at(sums, all_ids[:3], all_rows[:3])
+    divisor = {"MEAN": [[3], [2], [1], [1], [1], [2]], "SUM": 1, "MEAN_BY_COUNT": 3}[reduction]
+    for values, gradient in zip(actual, [sums / divisor, sums.sum(0) / 3], strict=True):
+        np.testing.assert_allclose(values, -gradient / np.sqrt(1 + gradient**2), atol=1e-12)
+
+
 def test_local_step_starts_at_the_restored_global_step(v1, gqtf, program):
     class Restore(v1.train.SessionRunHook):
         def after_create_session(self, session, coord):

@@ -41,7 +41,7 @@ import tensorflow as tf
 from gradquorum.tensorflow.cluster.kernels import NEVER_STALE, SparseKernel
 from gradquorum.tensorflow.cluster.staging import StagingArea
 from gradquorum.tensorflow.optimizer.ops import local_variable, only_if
-from gradquorum.tensorflow.optimizer.replica import Means, Pairs, signature
+from gradquorum.tensorflow.optimizer.replica import Means, Pairs, SparseReduction, signature
 from gradquorum.tensorflow.placement import host_of, on_device
 
 _NO_TICKET = -1
@@ -189,9 +189,9 @@ class ClusterRound:
             with tf.control_dependencies([only_if(has_begun + has_failed > 0, self._restart)]):
                 return self._write({_Field.HAS_BEGUN: 1})
 
-    def take(self) -> Means:
+    def take(self, reduction: SparseReduction) -> Means:
         """Build the mean gradients of the `chosen` tickets, by the names of their variables."""
-        return {name: mean for area in self._areas for name, mean in area.take(self.chosen).items()}
+        return {name: mean for area in self._areas for name, mean in area.take(self.chosen, reduction).items()}
 
     def publish(self) -> tf.Operation:
         """Build the end of an update, which opens the next round. Call this after `take`."""

@@ -35,7 +35,7 @@ class ClusterReplica(AbstractReplica):
                 self.chief_initializer = self._round.join().op
             self._leave = self._round.add_tokens(1)
             self._monitor = ChiefMonitor(self._round, spec.chief_timeout)
-            means = self._round.take()
+            means = self._round.take(spec.sparse_reduction)
         with tf.device(spec.global_step.device):
             # `chosen` identifies the gradients that the update uses. Evaluating it waits until enough have arrived.
             update = spec.build_update(means, self._round.chosen)

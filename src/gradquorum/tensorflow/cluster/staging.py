@@ -13,7 +13,7 @@ import tensorflow as tf
 
 from gradquorum.tensorflow.cluster.checks import Checks, without_static_shape
 from gradquorum.tensorflow.cluster.rows import accumulate_dtype, average_repeats, sum_repeats
-from gradquorum.tensorflow.optimizer.replica import Gradient, Means, Pairs
+from gradquorum.tensorflow.optimizer.replica import Gradient, Means, Pairs, SparseReduction
 from gradquorum.tensorflow.placement import host_of, on_device
 
 
@@ -48,7 +48,7 @@ class StagingArea:
             values = [tf.raw_ops.Snapshot(input=tensor) for tensor in tensors]
             return tf.raw_ops.MapStage(key=tf.unstack(header)[0], indices=self._indices, values=values, **self._map)
 
-    def take(self, tickets: tf.Tensor) -> Means:
+    def take(self, tickets: tf.Tensor, reduction: SparseReduction) -> Means:
         """Build the operations that average these tickets' gradients. Return the means by variable name.
 
         Each ticket must have been staged. Otherwise `MapUnstage` waits for the ticket, and cannot be canceled.
@@ -59,7 +59,7 @@ class StagingArea:
                 self.cleared = tf.raw_ops.MapClear(**self._map)
             by_variable = zip(*(tf.nest.pack_sequence_as(self._dtypes, tensors) for tensors in runs), strict=True)
             return {
-                variable.name: _mean(gradient, variable, parts)
+                variable.name: _reduce(gradient, variable, parts, reduction)
                 for (gradient, variable), parts in zip(self._pairs, by_variable, strict=True)
             }
 
@@ -88,15 +88,20 @@ def _prepare(gradient: Gradient, variable: tf.Variable) -> Sequence[tf.Tensor]:
             return sum_repeats(ids, _widened(without_static_shape(gradient.values)))
 
 
-def _mean(like: Gradient, variable: tf.Variable, parts: Sequence[Sequence[tf.Tensor]]) -> Gradient:
-    """Return the mean of several results of `_prepare`, as a gradient of the same kind and dtype as `like`."""
+def _reduce(
+    like: Gradient, variable: tf.Variable, parts: Sequence[Sequence[tf.Tensor]], reduction: SparseReduction
+) -> Gradient:
+    """Combine several results of `_prepare` into a gradient of the same kind and dtype as `like`."""
     dtype = like.dtype.base_dtype
     if not isinstance(like, tf.IndexedSlices):
         mean = tf.add_n([_widened(value) for (value,) in parts]) / len(parts)
         mean.set_shape(variable.shape)
         return tf.cast(mean, dtype)
     all_ids, all_values = zip(*parts, strict=True)
-    ids, values = average_repeats(tf.concat(all_ids, 0), tf.concat(all_values, 0))
+    merge = average_repeats if reduction == "MEAN" else sum_repeats
+    ids, values = merge(tf.concat(all_ids, 0), tf.concat(all_values, 0))
+    if reduction == "MEAN_BY_COUNT":
+        values /= len(parts)
     values.set_shape(tf.TensorShape([None]).concatenate(variable.shape[1:]))
     return tf.IndexedSlices(tf.cast(values, dtype), ids, _shape_of(variable))
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
-from typing import NamedTuple, TypeAlias
+from typing import Literal, NamedTuple, TypeAlias
 
 import tensorflow as tf
 
@@ -19,6 +19,7 @@ Pairs = Sequence[tuple[Gradient, tf.Variable]]
 """Gradients with their variables. No gradient is None."""
 Means = dict[str, Gradient]
 """The mean gradients of a round, by the names of their variables."""
+SparseReduction = Literal["MEAN", "SUM", "MEAN_BY_COUNT"]
 
 
 def signature(pairs: Pairs) -> tuple[tuple[str, str, str, bool], ...]:
@@ -39,6 +40,7 @@ class ReplicaSpec(NamedTuple):
     num_required: int
     num_tokens: int
     """The number of tokens that the chief enqueues after each update."""
+    sparse_reduction: SparseReduction
     chief_timeout: float | None
     """In a cluster, the seconds that a step waits for a failed or missing chief. None waits forever."""
     build_update: Callable[[Means, tf.Tensor], tf.Operation]

@@ -23,7 +23,7 @@ import tensorflow as tf
 
 from gradquorum.tensorflow.backend import AbstractBackend, set_static_shapes
 from gradquorum.tensorflow.optimizer.ops import local_variable, only_if
-from gradquorum.tensorflow.optimizer.replica import Gradient, Means, Pairs, signature
+from gradquorum.tensorflow.optimizer.replica import Gradient, Means, Pairs, ReplicaSpec, SparseReduction, signature
 from gradquorum.tensorflow.session.dense import SessionDenseBackend
 from gradquorum.tensorflow.session.sparse import SessionSparseBackend
 
@@ -33,10 +33,9 @@ _COLLECTION = ("gradquorum/replica rounds",)  # The key is not a string, so grap
 class SessionRound:
     """Builds the operations of the replicas and the chief. Use `open_round` to get an instance.
 
-    The argument `pairs` is a list of `(gradient, variable)` tuples.
-
     Attributes:
-        key: `num_required` and a description of the variables. Replicas with equal keys share this object.
+        signature: describes the variables.
+        settings: the quorum and the sparse reduction. Replicas with equal signatures and settings share this object.
         has_chief: whether the program has requested the chief's session hook or `QueueRunner` from the
             `SyncReplicasOptimizer`. The hook or the runner runs the updates in a background thread.
         sessions_with_chief: the sessions in which the chief's `QueueRunner` has been started.
@@ -44,12 +43,15 @@ class SessionRound:
         initializer: resets the counts of gradients and updates, and each accumulator's round number, to 0.
     """
 
-    def __init__(self, pairs: Pairs, num_required: int) -> None:
-        self.key = num_required, signature(pairs)
+    def __init__(self, spec: ReplicaSpec) -> None:
+        self.signature = signature(spec.pairs)
+        self.settings = spec.num_required, spec.sparse_reduction
         self.has_chief = False
         self.sessions_with_chief: weakref.WeakSet[tf.compat.v1.Session] = weakref.WeakSet()
-        self._num_required = num_required
-        self._accumulators = {variable.name: _Accumulator(gradient, variable) for gradient, variable in pairs}
+        self._num_required = spec.num_required
+        self._accumulators = {
+            variable.name: _Accumulator(gradient, variable, spec.sparse_reduction) for gradient, variable in spec.pairs
+        }
         self._mutex = tf.raw_ops.MutexV2()
         self._num_accepted = local_variable("num_accepted", 0, tf.int64)
         self._num_updates = local_variable("num_updates", 0, tf.int64)
@@ -125,25 +127,33 @@ class SessionRound:
             return tf.raw_ops.ConsumeMutexLock(mutex_lock=lock)
 
 
-def open_round(pairs: Pairs, num_required: int) -> SessionRound:
-    """Return the default graph's `SessionRound` for these variables and `num_required`, creating it if needed."""
-    rounds: list[SessionRound] = tf.compat.v1.get_collection_ref(_COLLECTION)
-    key = num_required, signature(pairs)
-    for round_ in rounds:
-        if round_.key == key:
+def rounds_of_variables(spec: ReplicaSpec) -> list[SessionRound]:
+    """Return the graph's rounds for a replica's variables, whatever their settings."""
+    wanted = signature(spec.pairs)
+    return [round_ for round_ in spec.global_step.graph.get_collection(_COLLECTION) if round_.signature == wanted]
+
+
+def open_round(spec: ReplicaSpec) -> SessionRound:
+    """Return the graph's round for a replica's variables and settings, creating it if needed."""
+    for round_ in rounds_of_variables(spec):
+        if round_.settings == (spec.num_required, spec.sparse_reduction):
             return round_
-    rounds.append(SessionRound(pairs, num_required))
-    return rounds[-1]
+    round_ = SessionRound(spec)
+    spec.global_step.graph.add_to_collection(_COLLECTION, round_)
+    return round_
 
 
 class _Accumulator:
     """The sparse or dense accumulator of one variable."""
 
-    def __init__(self, gradient: Gradient, variable: tf.Variable) -> None:
+    def __init__(self, gradient: Gradient, variable: tf.Variable, sparse_reduction: SparseReduction) -> None:
         self._shape = variable.shape
         self._is_sparse = isinstance(gradient, tf.IndexedSlices)
-        kind = SessionSparseBackend if self._is_sparse else SessionDenseBackend
-        self._backend: AbstractBackend = kind(gradient.dtype.base_dtype, self._shape, None, "accumulator", "MEAN")
+        arguments = gradient.dtype.base_dtype, self._shape, None, "accumulator"
+        if self._is_sparse:
+            self._backend: AbstractBackend = SessionSparseBackend(*arguments, sparse_reduction)
+        else:
+            self._backend = SessionDenseBackend(*arguments, "MEAN")
 
     def reset(self) -> tf.Operation:
         return self._backend.set_global_step(0, None)

@@ -33,7 +33,7 @@ class SessionReplica(AbstractReplica):
     def __init__(self, spec: ReplicaSpec) -> None:
         self._spec = spec
         with spec.own_scope():  # Ignore the caller's device and control dependencies.
-            self._round = open_round(spec.pairs, spec.num_required)
+            self._round = open_round(spec)
             self.tokens = self._round.tokens
             self._local_round = local_variable("local_round", 0, tf.int64)
             """The number of the round for which this replica computes gradients."""
