@@ -8,7 +8,7 @@ import subprocess
 import pytest
 
 import gradquorum as gq
-from gradquorum.targets.process.protocol.address import _is_answered
+from gradquorum.targets.process.protocol.sockets import is_answered
 from tests.support import STRICT_PYTHON, TIMEOUT, accept, wait_until
 from tests.targets.process.rows import ROWS, sparse
 
@@ -103,7 +103,7 @@ def test_serve_works_and_exits_with_0_with_stdout_on_a_full_disk(tmp_path):
     command = [*STRICT_PYTHON, "-m", "gradquorum", "serve", "--address", str(tmp_path / "server")]
     with open("/dev/full", "w") as full, subprocess.Popen(command, stdout=full, stderr=subprocess.PIPE) as process:
         try:
-            wait_until(lambda: _is_answered(str(tmp_path / "server")), "the server")
+            wait_until(lambda: is_answered(str(tmp_path / "server")), "the server")
             assert sparse(str(tmp_path / "server")).num_accumulated() == 0
             process.terminate()
             assert process.wait(TIMEOUT) == 0

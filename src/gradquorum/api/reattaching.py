@@ -1,8 +1,7 @@
 """Moves accumulator handles to other processes, by pickling or by fork.
 
-A *handle* is the user's accumulator or `AccumulatorGroup` object. Its *target* is where the accumulator's state is
-stored: in this process, on a server or on Ray. State on a server or on Ray is never copied to the other process.
-Instead, that process opens its own connection, and finds the accumulator by its `shared_name`.
+State on a server or on Ray is never copied to the other process. Instead, that process opens its own connection, and
+finds the accumulator by its `shared_name`.
 """
 
 from __future__ import annotations
@@ -79,7 +78,7 @@ def reattach(
         UnavailableError: no server is running at the address.
     """
     if authkey is not None:
-        from gradquorum.targets.process.protocol.address import remember_key
+        from gradquorum.targets.process.protocol.keys import remember_key
 
         remember_key(str(address), authkey)
     target = open_shared(address, shared_name, spec, create=False)
@@ -94,6 +93,6 @@ def _authkey_for_spawn(address: str) -> bytes | None:
     context = sys.modules.get("multiprocessing.context")
     if context is None or context.get_spawning_popen() is None or address == "ray":
         return None
-    from gradquorum.targets.process.protocol.address import known_key
+    from gradquorum.targets.process.protocol.keys import known_key
 
     return known_key(address)

@@ -19,7 +19,7 @@ from gradquorum.core.values.receipts import ApplyStatus
 from gradquorum.pool.loop import AbstractPool, AbstractWork, Chief, Steps
 from gradquorum.pool.pickling import Call, Packer, reduce_generator, unpack
 from gradquorum.pool.worker import AbstractJob, Answer, Parcel, Task, seeded
-from gradquorum.targets.process.protocol.address import known_key, remember_key
+from gradquorum.targets.process.protocol.keys import known_key, remember_key
 
 _logger = logging.getLogger("gradquorum")
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import gradquorum as gq
-from gradquorum.targets.process.protocol import address
+from gradquorum.targets.process.protocol import keys
 from gradquorum.targets.process.protocol.address import Address
 from tests.support import cut_off
 
@@ -255,7 +255,7 @@ def test_refresh_updates_the_mtime_of_the_servers_files(tmp_path):
 
 def test_client_rejects_another_users_server_without_an_explicit_key(tmp_path, monkeypatch):
     with gq.Server(tmp_path / "server") as server:
-        monkeypatch.setattr(address, "_ROOT", -1)
+        monkeypatch.setattr(keys, "_ROOT", -1)
         monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
         with pytest.raises(gq.UnavailableError, match="belongs to another user"):
             gq.SparseConditionalAccumulator("float32", target=server.address)

@@ -12,8 +12,10 @@ import threading
 import pytest
 
 import gradquorum as gq
-from gradquorum.targets.process.protocol.address import _MARK, Address, dial, find_key
+from gradquorum.targets.process.protocol.address import Address
 from gradquorum.targets.process.protocol.channel import BrokenChannel, Channel
+from gradquorum.targets.process.protocol.keys import _MARK, find_key
+from gradquorum.targets.process.protocol.sockets import dial
 from tests.support import STRICT_PYTHON, TIMEOUT
 
 pytestmark = pytest.mark.linux

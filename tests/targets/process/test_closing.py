@@ -14,7 +14,7 @@ import pytest
 import gradquorum as gq
 from gradquorum.targets.process.client.session import Client
 from gradquorum.targets.process.client.target import ProcessTarget
-from gradquorum.targets.process.protocol import address
+from gradquorum.targets.process.protocol import sockets
 from gradquorum.targets.process.protocol.channel import BrokenChannel, Channel
 from gradquorum.targets.process.server.sessions import Session
 from gradquorum.targets.process.server.take import ServerTake
@@ -220,8 +220,8 @@ def test_dial_retries_while_the_backlog_is_full(full, monkeypatch):
         naps.append(seconds)
         listener.accept()[0].close()
 
-    monkeypatch.setattr(address.time, "sleep", accept_one)
-    with address.dial(path) as sock:
+    monkeypatch.setattr(sockets.time, "sleep", accept_one)
+    with sockets.dial(path) as sock:
         assert sock.getpeername() == path
     assert len(naps) >= 1
 
@@ -229,10 +229,10 @@ def test_dial_retries_while_the_backlog_is_full(full, monkeypatch):
 def test_dial_times_out_if_the_backlog_stays_full(full, monkeypatch):
     path, _ = full
     now = [0.0]
-    monkeypatch.setattr(address, "monotonic", lambda: now[0])
-    monkeypatch.setattr(address.time, "sleep", lambda seconds: now.append(now.pop() + 7.0))
+    monkeypatch.setattr(sockets, "monotonic", lambda: now[0])
+    monkeypatch.setattr(sockets.time, "sleep", lambda seconds: now.append(now.pop() + 7.0))
     with pytest.raises(gq.UnavailableError, match="no server"):
-        address.dial(path)
+        sockets.dial(path)
     assert 30 <= now[0] < 45
 
 

@@ -30,18 +30,13 @@ from gradquorum.core.system.threads import KeyLocks, after_other_threads
 from gradquorum.targets.futures import LongWait
 from gradquorum.targets.process.client.connection import Connection
 from gradquorum.targets.process.protocol import messages as m
-from gradquorum.targets.process.protocol.address import (
-    as_path,
-    check_key,
-    dial,
-    find_key,
-    known_key,
-    outlives_this_process,
-    remember_key,
-)
 from gradquorum.targets.process.protocol.channel import ANSWER_SECONDS, AUTHENTICATE_SECONDS, BrokenChannel, Channel
 from gradquorum.targets.process.protocol.codec import FROM_SERVER, encode, encode_request, from_overviews, to_error
+from gradquorum.targets.process.protocol.keys import check_key, find_key, known_key, remember_key
+from gradquorum.targets.process.protocol.paths import as_path
 from gradquorum.targets.process.protocol.reentrancy import check_outside
+from gradquorum.targets.process.protocol.routes import outlives_this_process
+from gradquorum.targets.process.protocol.sockets import dial
 from gradquorum.targets.status import Status
 
 _MAX_IDLE = 16

@@ -29,8 +29,8 @@ from gradquorum.core.errors import no_descriptor
 from gradquorum.core.system.clock import monotonic
 from gradquorum.core.system.locks import new_lock, try_acquire
 from gradquorum.core.system.sockets import AT_ONCE, has_unread
-from gradquorum.targets.process.protocol.address import is_from_signal_handler, sockets
 from gradquorum.targets.process.protocol.messages import MAX_MESSAGE_BYTES
+from gradquorum.targets.process.protocol.sockets import is_from_signal_handler, sockets
 
 ANSWER_SECONDS = 30.0
 """The peer is considered dead after this many seconds of silence."""
