@@ -6,5 +6,6 @@ Terms used in this package and in `gradquorum.torch.pool`:
 * A *backend* starts the workers and exchanges messages with them: in-process, as local processes, or as Ray actors.
 * A *job* is the code and data that a worker needs for one training loop, such as the model and the loss function.
 * A *task* is one batch of a step, and its *slot* is its index within the step.
+* The *script* is the chief's `__main__` module.
 * A *parcel* is serialized data that many workers need, such as the job or a model's buffer. Each worker gets it once.
 """

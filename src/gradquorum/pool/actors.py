@@ -1,9 +1,4 @@
-"""Runs each worker of a worker pool as a Ray actor.
-
-The user's process sends requests to the workers. Besides batches, a request may carry *parcels*: serialized data that
-many workers need. One special parcel is the *job*, the code and data for one training loop. Large parcels are sent
-through Ray's object store.
-"""
+"""Runs each worker of a worker pool as a Ray actor. Large parcels are sent through Ray's object store."""
 
 from __future__ import annotations
 

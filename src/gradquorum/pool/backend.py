@@ -1,4 +1,4 @@
-"""The interface of a *backend*, which starts a pool's workers and exchanges messages with them.
+"""The interface of a backend.
 
 The in-process backend is here too. The others are in `processes.py` and `actors.py`.
 """

@@ -1,9 +1,4 @@
-"""Sends a step's batches to a pool's workers, and collects their results. `Schedule` decides who gets which batch.
-
-This code runs in the chief, the user's process. A *task* is one batch, and its *slot* is its index within the step.
-Before a worker can run a task, it needs the *job*: the training loop's code and data, such as the model. It also needs
-the current *parcels*: serialized data that changes during the loop, such as a buffer of the model.
-"""
+"""Sends a step's batches to a pool's workers, and collects their results. `Schedule` decides who gets which batch."""
 
 from __future__ import annotations
 

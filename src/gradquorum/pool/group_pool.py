@@ -1,7 +1,7 @@
 """`WorkerPool` for any framework.
 
-Workers submit their gradients to a *group*, an `AccumulatorGroup` with one accumulator per parameter. The user's
-training loop reads the mean gradients from the group. The *chief* is the process that runs this loop.
+Workers submit their gradients to an `AccumulatorGroup`. The user's training loop reads the mean gradients from the
+group.
 """
 
 from __future__ import annotations

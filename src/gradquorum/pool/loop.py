@@ -1,9 +1,4 @@
-"""The training loop of a worker pool, and the other code that the public pool classes share.
-
-This code runs in the *chief*, the user's process. Each batch of a step goes to a worker as a *task*. The *job* is the
-code and data that workers need for the whole loop, such as the model. A *parcel* is serialized data for all workers,
-such as the job or a module's buffer that has changed.
-"""
+"""The chief's side of a pool's training loop, and the other code that the public pool classes share."""
 
 from __future__ import annotations
 
@@ -331,7 +326,7 @@ class Chief:
         local_step, weights = work.begin(), work.weigh([batch.weight for batch in step_batches])
         number = self.step  # Read the step only now, because `work.begin` may change it.
 
-        def describe(slot: int) -> str:  # A slot is a batch's index within the step.
+        def describe(slot: int) -> str:
             shown = " ".join(reprlib.repr(work.unpack(step_batches[slot].content)).split())
             return f"batch {step_batches[slot].number} (step {number}, slot {slot}): {shown}"
 

@@ -1,9 +1,8 @@
-"""Serialization between the user's process (the chief) and its pool's workers.
+"""Serialization between the chief and its pool's workers.
 
 Unpickling can run arbitrary code, so no other module of gradquorum does it.
 
 Objects that a worker cannot import, such as a notebook's functions and classes, are sent by value with cloudpickle.
-A *job* is the code and data that workers need for one training loop. The *script* is the chief's `__main__` module.
 """
 
 from __future__ import annotations

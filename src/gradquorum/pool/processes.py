@@ -1,7 +1,7 @@
 """The pool backend that runs workers as local processes.
 
-The *chief* is the user's process. It talks to each worker over a non-blocking socket, so no worker can block the chief.
-Workers are forked from the *template*, a helper process that has already imported the modules that they need.
+The chief talks to each worker over a non-blocking socket, so no worker can block the chief. Workers are forked from the
+template (see `template.py`).
 
 A restarted worker keeps its worker number. The template therefore identifies each process by a unique `serial` number.
 """
@@ -167,8 +167,8 @@ class ProcessBackend(AbstractBackend):
     def send(self, worker: int, request: Request) -> None:
         context = None
         if request.job is not None:
-            # A job is the code and data of a training loop. To load it, the worker needs the chief's current import
-            # path and directory. `own_routes` tells the worker how to reach the accumulators that the chief shares.
+            # To load a job, the worker needs the chief's current import path and directory. `own_routes` tells the
+            # worker how to reach the accumulators that the chief shares.
             context = _import_path(), _working_directory(), dict(own_routes)
         pieces = encode_in_pieces((context, request))
         connection = self._connections[worker]

@@ -1,10 +1,10 @@
 """Copies the global variables of the user's modules to the workers of a pool.
 
-The chief is the user's own process. A worker imports the user's modules afresh, so it misses later assignments in the
-chief, such as ``config.dropout = 0.1``. The chief sends the values that differ, and warns if one cannot be sent.
-Functions and class attributes also count as variables. The chief sends the modules' source code too.
+A worker imports the user's modules afresh, so it misses later assignments in the chief, such as
+``config.dropout = 0.1``. The chief sends the values that differ, and warns if one cannot be sent. Functions and class
+attributes also count as variables. The chief sends the modules' source code too.
 
-A *job* is the pickled code and data for one training loop. For each job:
+For each job:
 
 1. The chief sends the job and an `Outline`. The worker unpickles the job, which imports some of the user's modules.
 2. The worker sends a `Survey`, with a digest (checksum) of each variable in those modules.

@@ -1,7 +1,6 @@
 """A worker pool's scheduling decisions: which worker gets which batch, when to repeat a batch, and when to give up.
 
-A *slot* is the index of a batch within its step. A slot is *open* until it has a result. To *repeat* a slow batch is to
-send it to an additional worker. The *job* is the code and data that a worker must load before it can compute batches.
+A slot is *open* until it has a result. To *repeat* a slow batch is to send it to an additional worker.
 
 This module reads no clock and does no I/O. The caller, `Dispatcher` in dispatcher.py, carries out the decisions.
 """

@@ -1,8 +1,7 @@
 """Lets the processes of a worker pool run code from the user's script or notebook as if they had imported it.
 
-The *script* is the `__main__` module of the user's process. A worker does not import the script, so the script's
-functions and classes are pickled by value. The worker unpickles them again with each *job*, the code and data for one
-training loop.
+A worker does not import the script, so the script's functions and classes are pickled by value. The worker unpickles
+them again with each job.
 """
 
 from __future__ import annotations

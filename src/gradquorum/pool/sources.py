@@ -1,7 +1,6 @@
 """Sends the source text of the user's modules to the workers of a pool, which import the modules from that text.
 
-The *chief*, the user's process, reads each file once. So all workers run the same code even if the file is edited
-during training.
+The chief reads each file once. So all workers run the same code even if the file is edited during training.
 
 The chief may have changed a module's global variables since importing the module. `program.py` copies these changes
 to a worker at the start of each training loop, but only for the modules that the worker has imported by then. User

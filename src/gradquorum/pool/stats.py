@@ -1,7 +1,6 @@
 """A breakdown of a worker pool's step time, and an estimate of the speedup from more workers.
 
-A step consists of one or more batches, which the workers compute in parallel. All times are measured in the chief, the
-process that runs the user's loop.
+All times are measured in the chief.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The template process, a fork server for a pool's workers. It imports the frameworks once, so workers start quickly.
 
 The template is a fresh interpreter that computes nothing, so it has no threads or locks that a fork could break. It
-never imports the main module of the *chief*, the user's process, so the user's script does not run a second time.
+never imports the main module of the chief, so the user's script does not run a second time.
 
 The template and its workers form a process group. When the chief dies, its end of the `lifeline` socket closes, and the
 kernel then kills the whole group.

@@ -1,10 +1,10 @@
 """Lists, compares and pickles the variables of a module and of its classes. Functions count as variables.
 
-A worker pool computes gradients in other processes. `program.py` uses this module to find the variables whose values
-differ between the user's process and a worker, and to send those variables to the worker.
+`program.py` uses this module to find the variables whose values differ between the user's process and a worker, and to
+send those variables to the worker.
 
-A *job* is the code and data for one training loop. Both processes already have the job's objects, such as the model.
-`PicklingRules.known` gives each of these objects an index, so that a variable's pickle can refer to them by index.
+Both processes already have the job's objects, such as the model. `PicklingRules.known` gives each of these objects an
+index, so that a variable's pickle can refer to them by index.
 """
 
 from __future__ import annotations

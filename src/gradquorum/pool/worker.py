@@ -1,9 +1,7 @@
-"""A pool's worker, and the messages that it exchanges with the chief (the user's process).
+"""A pool's worker, and the messages that it exchanges with the chief.
 
-A worker answers each request once, in order. It first loads a *job*, the code and data for one training loop, and then
-runs *tasks*, one per batch. The global variables of the user's modules must have the same values as in the chief. So
-before the first task, the worker sends their checksums in a `Survey`. The chief replies with an `Update`, which holds
-the values that differ.
+A worker answers each request once, in order. It first loads a job, and then runs tasks. Before the first task, it gets
+the chief's global variables (see `program.py`).
 
 With ``num_workers=0``, a single worker runs inside the chief's process.
 """

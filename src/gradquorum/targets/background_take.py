@@ -1,8 +1,6 @@
 """The non-blocking forms of `take_grad` (`submit_take` and `take_async`), for an accumulator in this process.
 
-Each such request is called a *take*. It waits in the accumulator's queue as a `Ticket`. Once enough gradients have
-arrived, the accumulator assigns them to `ticket.batch`. A background thread then *merges* them: it computes their mean
-or sum. An `AccumulatorHost` implements the accumulator, and its `state` holds the queue.
+Once enough gradients have arrived, a background thread merges them.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """File naming and removal in the folder where a gradquorum server or a Ray cluster saves its accumulators.
 
-Clients open an accumulator by its `shared_name`. Its file names begin with that name, percent-encoded. Do not change
-this naming, or existing checkpoints will no longer be found.
+An accumulator's file names begin with its `shared_name`, percent-encoded. Do not change this naming, or existing
+checkpoints will no longer be found.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Encodes strings, worker names and receipts for messages to and from an accumulator in a server process or on Ray.
-
-A *receipt* is the result of `apply_grad`. It says whether the gradient was accepted.
-"""
+"""Encodes strings, worker names and receipts for messages to and from an accumulator in a server process or on Ray."""
 
 from __future__ import annotations
 

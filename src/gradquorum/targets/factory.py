@@ -1,9 +1,4 @@
-"""Opens the accumulator that a `target=` argument refers to.
-
-The public accumulator classes call this module. Their `target=` argument says where the accumulator lives: in this
-process, in a server or on Ray. A *handle* (`AbstractTarget`) is one open reference to an accumulator. A *spec*
-(`RoundSpec`) describes the accumulator: its tensors' shapes and dtypes, and its options.
-"""
+"""Opens the accumulator that a `target=` argument refers to."""
 
 from __future__ import annotations
 

@@ -1,9 +1,4 @@
-"""Helpers for waiting on an accumulator: futures, results for coroutines, and warnings about long waits.
-
-A *take* is a call such as `take_grad`, which waits for a *round*: the gradients of one step. Waiting takes form a
-queue. The accumulator keeps a round until the caller has the result. If the take is interrupted before that, the next
-take gets the round.
-"""
+"""Helpers for waiting on an accumulator: futures, results for coroutines, and warnings about long waits."""
 
 from __future__ import annotations
 

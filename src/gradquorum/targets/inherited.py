@@ -1,7 +1,5 @@
 """Access from a forked child to an accumulator that is stored on a server.
 
-A *server* lets several processes share an accumulator. Each process has its own *handle*, an `AbstractTarget`.
-
 A child must not use an inherited handle, because it would share the parent's connections. If the server runs in the
 parent, the handle would even work on a forked copy of the server. So the child replaces the handle with an
 `InheritedTarget`, which does not connect until it is first used.

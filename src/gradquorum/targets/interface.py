@@ -1,10 +1,7 @@
 """The interface between the public accumulator classes and an accumulator's state.
 
-The state may be in this process, on a server or on Ray. A *target* is one open handle on that state. The public classes
-validate their arguments, and then call their target.
-
-The *chief* is the process that updates the parameters. It *publishes* a step to tell waiting workers that the
-parameters of that step are ready. A worker is *live* between `join` and `leave`.
+An `AbstractTarget` is one handle on that state. The public classes validate their arguments, and then call their
+target.
 """
 
 from __future__ import annotations

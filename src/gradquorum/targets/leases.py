@@ -1,7 +1,7 @@
 """Tracks which workers of a remote accumulator are still running.
 
-A *session* stands for one client process. A worker is identified by its name, so several sessions can act as the same
-worker. Each of these sessions holds a *lease* on the worker. The worker counts as running until its last lease ends.
+A worker is identified by its name, so several sessions can act as the same worker. Each of these sessions holds a lease
+on the worker. The worker counts as running until its last lease ends.
 """
 
 from __future__ import annotations

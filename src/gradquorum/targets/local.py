@@ -1,11 +1,6 @@
 """An accumulator that lives in this process and is shared by its threads.
 
-An `AccumulatorHost` does the accumulator's arithmetic. Its attribute `state` is the accumulator's state machine.
-A *handle* is one open reference to an accumulator. A *spec* describes the accumulator's tensors and options.
 Callers that pass the same `shared_name` get handles on the same accumulator.
-
-A *take* is a call such as `take_grad`. It waits in a queue as a `Ticket`, until `ticket.batch` is set to the gradients
-of one step.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
-"""Storage on one machine for `Parameters`, our parameter server.
+"""Storage on one machine for `Parameters`.
 
-One process updates the tables, and workers read them in place. Each update takes the averaged (or summed) gradients of
-one step from the accumulator, and applies the optimizer. The update then *publishes* the next step number, which wakes
-the workers that wait for new parameters.
+One process updates the tables, and workers read them in place.
 """
 
 from __future__ import annotations

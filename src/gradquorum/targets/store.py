@@ -1,8 +1,7 @@
 """The interface through which `Parameters` updates, saves and loads its tables.
 
-`Parameters` is our equivalent of a parameter server. It validates all arguments before it calls this interface.
-`LocalStore` implements the interface for one machine. `ShardStore` implements it for tables that are split across Ray
-actors, called *shards*. To *publish* a step is to tell the waiting workers that the tables are ready for that step.
+`Parameters` validates all arguments before it calls this interface. `LocalStore` implements the interface for one
+machine. `ShardStore` implements it for tables that are split across Ray actors.
 """
 
 from __future__ import annotations
@@ -123,7 +122,7 @@ def check_fit(needed: int, available: int, total: int | None = None) -> None:
 
 
 def check_round_fits(name: str, expected: tuple[int, ...], got: tuple[int, ...]) -> None:
-    """Raise if a *round*, the accumulated gradients of one step, has a different row shape than the table `name`."""
+    """Raise if a round has a different row shape than the table `name`."""
     if got != expected:
         raise InvalidArgumentError(
             f"update: {name}: expected rows of shape {list(expected)}, got {list(got)}. This step's first gradients "

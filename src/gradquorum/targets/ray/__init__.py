@@ -15,5 +15,14 @@ rolls back to that state. Workers must then resend the gradients that `take_grad
 accumulator instead saves every change to a checkpoint file, so it rolls back to that file and loses nothing. The period
 between two rollbacks is an *incarnation*.
 
+Other terms used in this package:
+
+* Calls pass `seen`, the latest incarnation that the client knows of. If it has ended, the reply is `Aborted`.
+* A round's *serial* is its number within the incarnation.
+* An *offer* is the metadata of one gradient.
+* A *block* is one member's rows from one gradient, or the sum of several such blocks.
+* A *stamp* identifies an update of the tables on the shards, so that a lookup can wait for that update.
+* Any process that has created a `Parameters` object for the tables is a chief, so there can be several.
+
 `protocol.messages` describes the path of a gradient. `protocol.parameters` describes the path of a parameter update.
 """

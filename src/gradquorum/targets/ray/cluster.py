@@ -107,10 +107,7 @@ def actor_name(name: str) -> dict[str, str]:
 
 
 def shard_name(shared_name: str, index: int, coordinator_id: str | None) -> str:
-    """Return the name of a shard, an actor that holds a part of an accumulator's rows.
-
-    `shared_name` is the accumulator's name. `coordinator_id` is the id of the actor that manages the accumulator.
-    """
+    """Return the name of a shard."""
     return f"{shared_name}:shard:{index}:{coordinator_id}"
 
 

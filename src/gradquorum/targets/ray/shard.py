@@ -1,12 +1,4 @@
-"""The shard, a Ray actor that stores the gradient rows for a subset of the ids, and sums or averages (*merges*) them.
-
-A gradient has one *member* for each table or dense parameter. A *block* holds one member's rows from one gradient, or
-from several gradients that were merged early to save memory. The *coordinator* is the actor that tracks the gradients.
-For each member, it sends a `Plan` that lists the blocks to merge.
-
-When any actor dies, the accumulator rolls back to a recorded state. An *incarnation* is the numbered period between two
-rollbacks. If a call is for a different incarnation, the shard aborts it and replies with `Aborted`.
-"""
+"""The shard, a Ray actor that stores the gradient rows for a subset of the ids, and merges them."""
 
 from __future__ import annotations
 
@@ -116,7 +108,7 @@ class Shard:
     async def put(
         self, incarnation: int, session: bytes, rows: bytes, buffers: Sequence[Any]
     ) -> Failure | Aborted | None:
-        """Store rows packed by `pack_rows`. The client notifies the coordinator only after this call returns."""
+        """Store rows packed by `pack_rows`. The coordinator gets their offer only after this call returns."""
         if incarnation != self._incarnation:
             return Aborted("a shard was restarted")
         if session in self._ended_sessions:

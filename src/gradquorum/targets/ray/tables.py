@@ -1,10 +1,5 @@
 """The table rows and optimizer state that one shard stores.
 
-`Parameters` is our parameter server. On Ray, it divides each table's rows among actors called *shards*. Workers look up
-rows in the shards. The *coordinator* is the actor that counts the gradients and tells the shards when to update. Any
-process that has created a `Parameters` object for these tables is a *chief*, so there can be several. Chiefs
-initialize, save and load the tables.
-
 After an actor failure, the tables may be *lost*: they are unusable until a chief fills them again.
 """
 
@@ -120,7 +115,7 @@ class ShardTables:
     # Calls from the coordinator
 
     def begin(self, incarnation: int) -> TableStatus:
-        """Start a new *incarnation*, the period between two actor failures.
+        """Start a new incarnation.
 
         Lookups stop waiting for updates from earlier incarnations, because those updates will never arrive.
         """

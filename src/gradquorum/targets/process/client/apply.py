@@ -1,9 +1,6 @@
 """Client side of `apply_grad`: coalesces the gradient and writes it once, to memory that the server reads.
 
-The *server* is the process that holds the accumulator. A small gradient travels inside the request. A larger one is
-written to a *block*, a numbered buffer of shared memory that the server allocates for this connection.
-
-An accumulator can collect gradients for several tables or dense parameters. Each of these is a *member*.
+A small gradient travels inside the request. A larger one is written to a block.
 """
 
 from __future__ import annotations

@@ -1,9 +1,4 @@
-"""One connection from a client to the server process that holds the accumulator.
-
-The client writes its gradients to *blocks*: numbered buffers of shared memory that the server allocates for this
-connection. A *take* is one `take_grad` request. If its result never reaches the caller, the client *retracts*
-the take, and the server keeps the gradients for the next take.
-"""
+"""One connection from a client to the server process that holds the accumulator."""
 
 from __future__ import annotations
 

@@ -1,11 +1,7 @@
-"""A process's session with a `gq.Server`, which shares accumulators between processes.
+"""A process's session with a `gq.Server`.
 
-The session has a pool of connections, and no two calls use a connection at the same time. The session's first
-connection is its *anchor*. The anchor carries no calls, and stays open so that each side notices when the other exits.
-
-A *handle* is the server's number for an accumulator that this process has opened. A *take* is a request for the mean or
-sum of the gradients, as in `take_grad`. If the caller never gets the result, the server *rolls the take back*, so that
-the next take gets the same gradients.
+The session has a pool of connections, and no two calls use a connection at the same time. The anchor carries no calls,
+and stays open so that each side notices when the other exits.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""Client side of `state_dict` and `load_state_dict`: moves an accumulator's state through shared memory.
-
-The accumulator is in a server process, which identifies it by the number `handle`. In shared memory, the state's arrays
-follow a table of contents, whose size is `table_bytes`.
-"""
+"""Client side of `state_dict` and `load_state_dict`: moves an accumulator's state through shared memory."""
 
 from __future__ import annotations
 

@@ -1,11 +1,9 @@
 """The client side of `submit_take` and `take_async`, the non-blocking forms of `take_grad`.
 
-A *take* is one such call. It joins a queue in the *server*, the process that holds the accumulator. A thread in the
-client waits for the *round*, the mean or sum of one step's gradients. The thread then resolves a future or passes the
-round to a coroutine.
+A thread in the client waits for the round. The thread then resolves a future or passes the round to a coroutine.
 
-The server keeps the round until the client sends `Acknowledge`. If the take is canceled before that, the server *rolls
-the take back*: the round goes to the next take, so nothing is lost.
+The server keeps the round until the client sends `Acknowledge`. If the take is canceled before that, the server rolls
+the take back, so nothing is lost.
 """
 
 from __future__ import annotations

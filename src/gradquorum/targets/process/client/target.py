@@ -1,9 +1,4 @@
-"""A client's handle on an accumulator that is stored in a server process on this machine.
-
-Each method sends a request through a `Client`, which holds this process's connections to the server. A *round* is the
-gradients of one step. A *take* is a request for their mean or sum, as in `take_grad`. A *spec* describes the
-accumulator's tensors and options.
-"""
+"""A client's handle on an accumulator that is stored in a server process on this machine."""
 
 from __future__ import annotations
 

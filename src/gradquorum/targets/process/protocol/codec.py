@@ -1,8 +1,6 @@
 """Serialization of the messages between an accumulator server and its client processes.
 
-This module also converts errors, specs and overviews to and from messages. A *spec* holds an accumulator's options and
-describes its *members*, the named tensors whose gradients it collects. An *overview* is an accumulator's status, for
-monitoring.
+This module also converts errors, specs and overviews to and from messages.
 """
 
 from __future__ import annotations
@@ -177,8 +175,7 @@ def to_json(spec: RoundSpec) -> str | None:
 def from_json(text: str) -> RoundSpec:
     """Decode the result of `to_json`.
 
-    The spec's *engine* is the implementation of the arithmetic, in C++ or NumPy. If that engine is not installed, the
-    default engine is used. All engines give bitwise identical results.
+    If the spec's engine is not installed, the default engine is used. All engines give bitwise identical results.
 
     Raises:
         InvalidArgumentError: `text` is not a valid spec.

@@ -1,8 +1,7 @@
 """Encoding of control operations and their results.
 
-A control operation is a short, non-blocking call on an accumulator, such as reading its step. Each kind of operation is
-a class in `OPERATIONS`. A client sends the server the class's name and the field values, so a new class needs no code
-here.
+Each kind of operation is a class in `OPERATIONS`. A client sends the server the class's name and the field values, so a
+new class needs no code here.
 
 A field can hold a worker's name, which is any string or integer. msgpack rejects invalid Unicode and integers beyond
 64 bits. So those integers, and all strings, are sent as bytes.

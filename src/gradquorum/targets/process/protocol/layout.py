@@ -1,9 +1,8 @@
 """Memory layout of gradients and results: aligned arrays, one after the other, in a fixed order.
 
-A server process hosts the accumulator, and exchanges these arrays with a client process in one buffer. An accumulator
-has one or more tensors, its *members*. A gradient consists of the ids and values of each sparse member, and the values
-of each dense member. A *result* is what `take_grad` returns. In a result, a sparse member also has *counts*: the number
-of gradients that touched each row.
+Server and client exchange these arrays in one buffer. A gradient consists of the ids and values of each sparse member,
+and the values of each dense member. A *result* is what `take_grad` returns. In a result, a sparse member also has
+*counts*: the number of gradients that touched each row.
 
 The message that goes with the buffer has one `Part` per member, which gives only the member's size. Client and server
 each compute the offsets from the parts. `AbstractSparseReducer.pack` in `core/engine/interface.py` also writes sparse

@@ -1,7 +1,7 @@
 """Allocates shared memory, and counts the bytes in use.
 
-Only the server allocates. The server is the process that holds the accumulators. It sends file descriptors of shared
-memory to its clients, and never accepts one from a client.
+Only the server allocates. It sends file descriptors of shared memory to its clients, and never accepts one from a
+client.
 """
 
 from __future__ import annotations

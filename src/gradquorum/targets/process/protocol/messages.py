@@ -3,11 +3,7 @@
 Every message is a msgpack array that begins with its tag. A message that cannot be decoded closes its connection.
 `codec.py` serializes messages, `channel.py` frames them, and `layout.py` and `state.py` define the layout of arrays.
 
-A *handle* is the number by which a client refers to an accumulator that it has opened. An accumulator's *members* are
-its tensors. A *round* is the gradients of one step. A *take* is a `take_grad` call. It returns a round's mean or sum.
-
-Requests are answered in order. A client opens one connection for each concurrent call. All its connections form one
-*session*. The client keeps one extra connection open, and the session ends when that connection closes.
+Requests are answered in order. A client opens one connection for each concurrent call.
 
 In this table, a "descriptor" is the file descriptor of shared memory. These are the tags and messages of version 3:
 
@@ -36,9 +32,7 @@ when the server closes.
 
 `Apply` submits a gradient, with one request and one reply. The client validates the gradient, and sums the rows of
 duplicate ids. If the accumulator sums in a wider dtype than the gradient's, the server sums those rows instead. The
-client writes the gradient to a *block*, a buffer of shared memory that the server has allocated for this connection.
-The accumulator uses large gradients in place, and copies small ones. Once the server no longer reads a block, the same
-connection may reuse it.
+client writes the gradient to a block. The accumulator uses large gradients in place, and copies small ones.
 
 The result of a take is written to new shared memory, which the client maps copy-on-write. Small gradients and results
 are sent inside the message instead of in shared memory.

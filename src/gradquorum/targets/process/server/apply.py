@@ -1,12 +1,5 @@
 """Server side of `apply_grad`: allocates shared memory for a gradient, then validates and accumulates the gradient.
 
-A client sends `Allocate` to get a *block*, a buffer of shared memory. It writes its gradient there, and sends `Apply`.
-When the server is done with a block, a reply reports the block as *freed*, which means that the client may reuse it. If
-memory is short, the block is instead *reclaimed*: its memory is returned to the system.
-
-An accumulator collects gradients for one or more tensors, its *members*. `Apply` has one `Part` per member, which gives
-the size of its gradient. In these functions, `peer` is the client's connection, and `hosted` is the accumulator.
-
 The client can write to its block at any time, so nothing in the block is trusted. Sizes are checked against the memory
 that the server allocated, ids are copied before they are validated, and values are only used in arithmetic.
 """

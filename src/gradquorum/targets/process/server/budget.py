@@ -1,11 +1,9 @@
 """The server-wide memory limit, `max_bytes`.
 
-An *apply* is a client's `apply_grad` call, and a *take* is a `take_grad` call. When the limit is reached, an apply
-waits until a take frees memory. If no take can free enough, the apply raises. The apply gets its shared memory buffer
-only after the wait, so a waiting apply holds no memory that others need.
+When the limit is reached, an apply waits until a take frees memory. If no take can free enough, the apply raises. The
+apply gets its shared memory buffer only after the wait, so a waiting apply holds no memory that others need.
 
-A finished take is briefly *retractable*: its client can still undo the take, for example if Ctrl-C keeps the result
-from reaching the caller. The take's gradients stay in memory during that time.
+A finished take's gradients stay in memory for as long as its client can retract the take.
 """
 
 from __future__ import annotations

@@ -1,11 +1,7 @@
-"""The server's pool of *blocks* for one connection: numbered buffers of shared memory that the client writes to.
+"""The server's pool of blocks for one connection.
 
-The server is the process that holds the accumulators. The client sends a gradient by writing it to a block. If the
-block is *small* (below `MIN_ZERO_COPY_BYTES`), the server copies the gradient out. A large block can instead be
-*zero-copy*: an accumulator uses the gradient in place.
-
-When the server is done with a block, a reply reports the block as either *freed* or *reclaimed*. The client may write
-to a freed block again. A reclaimed block's memory has been returned to the system.
+The client sends a gradient by writing it to a block. If the block is *small* (below `MIN_ZERO_COPY_BYTES`), the server
+copies the gradient out. A large block can instead be *zero-copy*: an accumulator uses the gradient in place.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """A server's checkpoint folder, which holds a snapshot and possibly a journal for each accumulator.
 
-A *snapshot* is an accumulator's whole state. With ``checkpoint_every=0``, the server saves every change by appending it
-to a *journal* beside the snapshot. A *spec* describes an accumulator's tensors and options. A round is *delivered* once
-the client confirms that it has received the result of `take_grad`.
+With ``checkpoint_every=0``, the server saves every change by appending it to a journal beside the snapshot.
 
 ``docs/checkpoints.md`` says when the files are written and what that guarantees. It leaves out these details:
 
@@ -13,8 +11,8 @@ the client confirms that it has received the result of `take_grad`.
   function. A client cannot send a function.
 * A restarted server remembers which workers had left the training run. If all had left, it forgets them, because that
   run is over.
-* `take_async`, the asyncio form of `take_grad`, returns its result shortly before the server records the delivery. If
-  the server crashes in between, the restarted server delivers the same round again.
+* `take_async` returns its result shortly before the server records the delivery. If the server crashes in between, the
+  restarted server delivers the same round again.
 * Accumulators from `Server.accumulator` and `Server.group` are called directly, in the server's own process. Even with
   ``checkpoint_every=0``, their changes are saved only once per second.
 * If a save fails during `take_grad`, the call raises, and the accumulator keeps the round for the next call.
@@ -139,8 +137,7 @@ class Checkpoints:
 class AccumulatorFile:
     """The snapshot file of one accumulator, with its journal.
 
-    In the methods, `host` holds the accumulator's state. Each user of that state has a *handle*, which it passes with
-    its calls. `own_handle` is the server's handle.
+    In the methods, `host` holds the accumulator's state. `own_handle` is the server's handle.
 
     Guarded by ``_lock``: the files, and every attribute that changes after `__init__`. Reading ``_saved`` needs no
     lock.

@@ -1,11 +1,4 @@
-"""Server side of one connection: a thread that does the handshake, then handles one request at a time.
-
-The server shares accumulators between processes. A *session* is all connections of one client process. Clients send
-gradients in buffers of shared memory, which they reuse.
-
-A *take* is one `take_grad` call. For a short time after acknowledging the result, the client can still *retract* (undo)
-the take, for example after Ctrl-C. If the client does not, the take becomes *final*, and its gradients are freed.
-"""
+"""Server side of one connection: a thread that does the handshake, then handles one request at a time."""
 
 from __future__ import annotations
 
@@ -101,7 +94,7 @@ class Connection:
         if session is None:
             return False
         peer.session = session
-        peer.is_anchor = hello.session is None  # The *anchor* is the connection that started the session.
+        peer.is_anchor = hello.session is None
         peer.channel.send(encode(Welcome(VERSION, session.token)))
         return True
 

@@ -1,8 +1,6 @@
 """The server's request handlers, one for each message type. The handlers for gradients are in `apply.py`.
 
-`Connection` calls the handlers through `HANDLERS`, and `protocol/messages.py` says what each request means. `peer` is
-the state of the client's connection. `hosted` is the accumulator that the request refers to, and `hosted.state` tracks
-its step, gradients and workers. A *handle* is a client's open reference to an accumulator.
+`Connection` calls the handlers through `HANDLERS`, and `protocol/messages.py` says what each request means.
 """
 
 from __future__ import annotations
@@ -43,8 +41,7 @@ def _release(server: ServerContext, peer: Peer, message: m.Release) -> None:
         peer.session.release(number)
 
 
-# Takes. A *take* is one `take_grad` call. The client acknowledges the result when it arrives. If the result then fails
-# to reach the caller, for example after Ctrl-C, the client *retracts* the take. The next take gets the same gradients.
+# Takes
 
 
 def _take(server: ServerContext, peer: Peer, message: m.Take) -> Any:

@@ -1,7 +1,6 @@
 """The writer of an accumulator's journal, for a server that saves each gradient before it replies to the worker.
 
-A *snapshot* is a file with the accumulator's whole state. The *journal* is an append-only file of the changes since the
-last snapshot. If a snapshot has a journal, the snapshot and every journal record store the same identifier, a `Link`.
+If a snapshot has a journal, the snapshot and every journal record store the same identifier, a `Link`.
 
 Such a snapshot is incomplete without its journal, so the journal file is created first. The journal is emptied only
 after a newer snapshot is on disk. A failed write or a crash can leave an incomplete record. After that, nothing is

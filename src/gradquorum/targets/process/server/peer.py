@@ -1,9 +1,4 @@
-"""State of one client connection in the server that shares accumulators between processes.
-
-A *session* is all connections of one client process. The session's first connection is its *anchor*. A *take* is a
-`take_grad` call. An *apply* is an `apply_grad` call, which sends one or two requests. If the client needs a block of
-shared memory for the gradient, it first sends `Allocate`. It then submits the gradient with `Apply`.
-"""
+"""State of one client connection in the server that shares accumulators between processes."""
 
 from __future__ import annotations
 

@@ -1,9 +1,4 @@
-"""The registry of the accumulators that a `gradquorum.Server` hosts for other processes, its clients.
-
-Clients open an accumulator by its `shared_name`. If the user passes no name, a private name is generated.
-
-A *handle* is one open reference to an accumulator. A *spec* describes an accumulator's tensors and options.
-"""
+"""The registry of the accumulators that a `gradquorum.Server` hosts for other processes, its clients."""
 
 from __future__ import annotations
 
@@ -81,7 +76,7 @@ class HostedAccumulator:
         self.closed = False
         self.saves = SaveLog(shared_name)
         self.leases = LeaseTable()
-        """Which client processes are running each worker. Each such process holds a *lease* on the worker."""
+        """Which client processes are running each worker."""
 
         if file is not None and file.exists:
             file.restore(self.host, own_handle)
@@ -90,8 +85,8 @@ class HostedAccumulator:
     def _merge_journaled(self, file: AccumulatorFile) -> None:
         """Sum the gradients that have been saved, to free memory.
 
-        The *journal* is a file of the changes since the last checkpoint. It records gradients one by one and cannot
-        record a sum. So a gradient must be saved before it is summed.
+        The journal records gradients one by one and cannot record a sum. So a gradient must be saved before it is
+        summed.
         """
         if file.has_journal:
             self._compactor.compact_if_large(self.state)
@@ -357,7 +352,7 @@ class AccumulatorRegistry:
 
 
 class HostedTarget(LocalTarget):
-    """The backend, or *target*, through which the server's own process uses one of the server's accumulators."""
+    """The target through which the server's own process uses one of the server's accumulators."""
 
     is_inheritable = True
 

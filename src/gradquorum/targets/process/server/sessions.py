@@ -1,9 +1,4 @@
-"""Sessions: the server's record of each client process.
-
-A session holds *handles*, the process's open references to accumulators. It also holds a *lease* on each worker that
-the process runs. Several processes can use the same worker name, so a worker can have several leases. The worker counts
-as running, or *live*, until its last lease ends. A `HostedAccumulator` is the server's object for one accumulator.
-"""
+"""Sessions: the server's record of each client process."""
 
 from __future__ import annotations
 

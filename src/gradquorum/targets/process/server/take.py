@@ -1,11 +1,8 @@
-"""The server's side of a *take*, a `take_grad` call from a client process.
+"""The server's side of a take from a client process.
 
 The server puts a `Ticket` for the take in the accumulator's queue, and waits until the ticket is assigned a round.
 Meanwhile, it watches the socket for a cancellation. It then sends the round's mean or sum, and the client acknowledges
 this result.
-
-For a short time after acknowledging, the client can still *retract* the take, for example on Ctrl-C. The round then
-goes to the next take. If the client does not retract in time, the take becomes *final*, and the round is freed.
 """
 
 from __future__ import annotations

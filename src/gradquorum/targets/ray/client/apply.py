@@ -1,12 +1,4 @@
-"""The client side of `apply_grad`: coalesces the gradient, sends its rows to the shards, then tells the coordinator.
-
-The *shards* are the Ray actors that store the rows. The *coordinator* is the actor that accepts or rejects a gradient.
-It gets only the gradient's metadata, called an *offer*. Its reply holds the *receipt*, the result of `apply_grad`.
-
-When an actor dies, the accumulator rolls back to an earlier state, and may lose gradients that it had accepted. The
-period between two rollbacks is an *incarnation*. In this file, `seen` is the number of the latest incarnation that this
-process knows of. Each call passes `seen`, and gets the reply `Aborted` if that incarnation has ended.
-"""
+"""The client side of `apply_grad`: coalesces the gradient, sends its rows to the shards, then tells the coordinator."""
 
 from __future__ import annotations
 
@@ -58,7 +50,7 @@ class Sender:
         """Submit a gradient. The gradient is always copied, so the caller may reuse its arrays immediately.
 
         Args:
-            gradients: the validated gradient, with one entry per *member*. A member is a table or a dense parameter.
+            gradients: the validated gradient, with one entry per member.
             options: the other arguments of `apply_grad`.
 
         Raises:

@@ -1,8 +1,7 @@
-"""A client's record of its gradients in flight: accepted, but not yet returned ("delivered") by `take_grad`.
+"""A client's record of its gradients in flight: accepted, but not yet delivered.
 
-The accumulator runs on Ray actors. When an actor dies, the accumulator rolls back and loses the gradients in flight.
-Each client process must then tell its workers which gradients to resend. An *incarnation* is the period between two
-rollbacks. A round's *serial* is its number within the incarnation.
+When an actor dies, the accumulator rolls back and loses the gradients in flight. Each client process must then tell its
+workers which gradients to resend.
 
 Two fields of the accumulator's replies say which gradients have been delivered:
 

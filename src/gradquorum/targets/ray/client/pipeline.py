@@ -1,11 +1,6 @@
 """Pipelined `apply_grad` calls: a background thread sends gradients in batches while earlier calls are in flight.
 
-A gradient's rows go to the *shards*, the Ray actors that store them. Its metadata goes to the *coordinator*, the actor
-that accepts or rejects the gradient. The coordinator replies with a receipt, the result of `apply_grad`.
-
-When an actor dies, the accumulator rolls back to an earlier state. The period between two rollbacks is an
-*incarnation*. Each batch carries `seen`, the number of the latest incarnation that this process knows of. If that
-incarnation has ended, the batch gets the reply `Aborted`, and its gradients are resent one by one.
+If a batch gets the reply `Aborted`, its gradients are resent one by one.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Row lookups on Ray for `Parameters`, our parameter server class.
+"""Row lookups on Ray for `Parameters`.
 
-A *shard* is a Ray actor that stores rows. An embedding table is split across all shards by id, and a dense parameter is
-stored on one shard. A lookup deduplicates its ids, and reads several tables from a shard in one call.
+An embedding table is split across all shards by id, and a dense parameter is stored on one shard. A lookup deduplicates
+its ids, and reads several tables from a shard in one call.
 
 The tables get a new *generation* tag whenever the chief initializes them or loads a checkpoint. A lookup never mixes
 rows from different generations.

@@ -1,13 +1,4 @@
-"""A process's session with an accumulator on Ray: calls, retries, and reconnecting after an actor dies.
-
-The *coordinator* is the Ray actor that accepts or rejects gradients. The *shards* are the actors that store the rows
-of the gradients, and of the embedding tables if there are any. Processes find an accumulator by its `shared_name`. A
-session is a `Client`. Each Python object that refers to the accumulator has a numbered *handle* in the session.
-
-When an actor dies, the accumulator rolls back to its last saved state. The period between two rollbacks is an
-*incarnation*. Each call carries `seen`, the number of the latest incarnation that this process knows. If that
-incarnation has ended, the coordinator replies with an `Aborted` message, and `Client.resume` switches to the new one.
-"""
+"""A process's session with an accumulator on Ray: calls, retries, and reconnecting after an actor dies."""
 
 from __future__ import annotations
 
@@ -67,7 +58,7 @@ class NoSuchAccumulatorError(Exception):
 def client_for(shared_name: str, spec: RoundSpec | None, target: Any, create: bool) -> tuple[Client, int, Opened]:
     """Open a handle, and return this process's session, the handle's number and the coordinator's reply.
 
-    `spec` holds the accumulator's dtypes, shapes and options. `target` holds the user's options for Ray.
+    `target` holds the user's options for Ray.
 
     Raises:
         InvalidArgumentError: the accumulator has a different spec.
@@ -145,10 +136,7 @@ def release_later(caller: Any) -> None:
 
 
 def stamp_seen(shared_name: str) -> Stamp:
-    """Return the latest stamp that this process has seen for an accumulator.
-
-    A *stamp* identifies an update of the embedding tables on the shards, so that a lookup can wait for that update.
-    """
+    """Return the latest stamp that this process has seen for an accumulator."""
     client = _clients.get(shared_name)
     return (0, 0) if client is None else client.stamp
 

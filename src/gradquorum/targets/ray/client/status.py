@@ -1,8 +1,7 @@
 """The status of all accumulators in all namespaces of a Ray cluster.
 
-An accumulator consists of several actors. The *coordinator* manages the accumulator and reports its status. The
-*shards* hold the gradients' rows. Asking for the status does not make this process a client of the accumulator, so
-it does not prevent the accumulator from closing.
+Asking for the status does not make this process a client of the accumulator, so it does not prevent the accumulator
+from closing.
 """
 
 from __future__ import annotations

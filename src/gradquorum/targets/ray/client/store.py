@@ -1,8 +1,4 @@
-"""The Ray client for `Parameters`, the class that stores and updates tables like a parameter server.
-
-This code runs in a *chief*, a process that has created a `Parameters` object. Several chiefs can share the same tables.
-One accumulator collects the gradients of all tables. Each table is a *member* of it. The *shards* are the Ray
-actors that store the tables' rows. The *coordinator* is the actor that counts the gradients and starts each update.
+"""The Ray client for `Parameters`. This code runs in a chief.
 
 Updates go through the coordinator. For everything else, the chief calls the shards directly. It pauses updates before
 it changes a table or saves a checkpoint. If a shard dies, the chief rolls all tables back to the checkpoint, and raises

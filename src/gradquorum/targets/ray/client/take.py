@@ -1,16 +1,12 @@
-"""The client side of a *take*, which is one `take_grad` call to an accumulator on Ray.
+"""The client side of a take.
 
-The client asks the *coordinator*, the Ray actor that accepts gradients, for a round. The reply, a `Detached` message,
-lists the round's gradients. Their rows are stored in other actors, the *shards*. The client asks the shards to merge
-(sum or average) the gradients, and combines the results. Finally it acknowledges the round, which is then *delivered*.
+The client asks the coordinator for a round. The reply, a `Detached` message, lists the round's gradients. The client
+asks the shards to merge the gradients, and combines the results. Finally it acknowledges the round, which is then
+delivered.
 
 If an exception occurs before the result is returned, the client undoes the take with `give_back`, and the coordinator
 keeps the round for the next take. It may be too late for that, for example if an actor has died after the delivery.
 This process then holds the only copy of the round, and its next take returns that copy.
-
-When an actor dies, the accumulator rolls back. Undelivered gradients are lost, unless the accumulator has a checkpoint
-file (`is_durable`). Each rollback increments a counter, `incarnation`. Calls pass `seen`, the latest incarnation that
-this process knows. If `seen` is outdated, the reply is an `Aborted` message.
 """
 
 from __future__ import annotations
@@ -72,7 +68,7 @@ class Taker:
         self._client = client
         self._number = number
         self._members = tuple(spec.members.values())
-        """The dtype and shape of each *member*, which is one table or dense parameter of the accumulator."""
+        """The dtype and shape of each member."""
         self._loops: dict[int, tuple[Any, Merged | None]] = {}
         """The event loop and merged round of each running `take_async`, so that `reclaim` can undo the take."""
         self._to_give_back: dict[int, Any] = {}

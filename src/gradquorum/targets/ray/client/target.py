@@ -1,10 +1,6 @@
 """`RayTarget`, which forwards the calls of an accumulator object to the actors on a Ray cluster.
 
-The *coordinator* is the actor that accepts or rejects gradients. If an actor dies, accepted gradients can be lost. A
-later call in the process that sent them then raises an error.
-
-Many Python objects can refer to the same accumulator. Each object has its own `RayTarget`, also called a *handle*.
-Within a process, those handles share one `Client`. A *spec* holds the accumulator's dtypes, shapes and options.
+If an actor dies, accepted gradients can be lost. A later call in the process that sent them then raises an error.
 """
 
 from __future__ import annotations
@@ -87,7 +83,7 @@ def _open(target: Target, shared_name: str, spec: RoundSpec | None, create: bool
 
 
 class RayTarget(AbstractTarget):
-    """One handle on an accumulator on a Ray cluster."""
+    """One handle on an accumulator on a Ray cluster. Within a process, the accumulator's handles share one `Client`."""
 
     keeps_tables = True
 

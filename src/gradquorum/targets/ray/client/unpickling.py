@@ -1,7 +1,4 @@
-"""Connects an accumulator object to its Ray actors while Ray is unpickling the object.
-
-To *attach* is to connect to the *coordinator*, the actor that manages the accumulator. The resulting connection is
-called a *target*.
+"""Attaches an accumulator object to its Ray actors while Ray is unpickling the object.
 
 Waiting for the coordinator during unpickling would deadlock. Ray holds a global lock while it unpickles, and needs the
 same lock to unpickle the coordinator's reply. So another thread attaches, while the unpickling thread releases the

@@ -1,8 +1,4 @@
-"""The *coordinator*, the Ray actor that decides which gradients an accumulator accepts and when a quorum is reached.
-
-The coordinator sees only the metadata of a gradient. Clients send the rows to other actors, the *shards*. A *session*
-is the coordinator's record of one client process. A *handle* stands for one accumulator object in that process.
-"""
+"""The coordinator, the Ray actor that decides which gradients an accumulator accepts and when a quorum is reached."""
 
 from __future__ import annotations
 
@@ -102,8 +98,7 @@ class Coordinator:
 
     In the remote methods, `token` identifies the session, and `number` identifies one of its handles.
 
-    When a shard or the coordinator dies, the accumulator rolls back to its last saved state. Each rollback starts a new
-    *incarnation*, which has a higher number. In the argument `incarnation`, the client passes the latest number that it
+    Each new incarnation has a higher number. In the argument `incarnation`, the client passes the latest number that it
     has seen. If that number is out of date, the reply is `Aborted`, which makes the client call `resume`.
     """
 
@@ -391,7 +386,7 @@ class Coordinator:
     async def offer(
         self, token: bytes, incarnation: int, number: int, offers: bytes, *stored: Failure | Aborted | None
     ) -> PackedAnswers | Aborted:
-        """Accept or reject a batch of gradients. An *offer* is the metadata of one gradient.
+        """Accept or reject a batch of gradients.
 
         `stored` holds a reply from each shard that received rows. Ray starts this call once all replies exist.
         """
@@ -403,8 +398,7 @@ class Coordinator:
         if token in self._sessions:
             self._applies.withdraw(self._sessions[token], number)
 
-    # Takes. A *take* is one `take_grad` call, and the argument `take` is the client's number for that call.
-    # `TakeQueue` documents these methods.
+    # Takes. The argument `take` is the client's number for the call. `TakeQueue` documents these methods.
 
     @_on_handle
     async def take(

@@ -1,11 +1,4 @@
-"""The coordinator's side of `apply_grad`: accepts or rejects gradients for an accumulator on Ray.
-
-A client sends a gradient's rows to the *shards*, the Ray actors that store rows. It sends only the gradient's metadata,
-an `Offer`, to the *coordinator* actor. The coordinator replies whether the gradient was accepted.
-
-When an actor dies, the accumulator rolls back to an earlier state. The period between two rollbacks is an
-*incarnation*. An offer that was sent to an incarnation that has ended gets the reply `Aborted`.
-"""
+"""The coordinator's side of `apply_grad`: accepts or rejects gradients for an accumulator on Ray."""
 
 from __future__ import annotations
 

@@ -1,9 +1,4 @@
-"""Keeps the step of an accumulator on Ray equal to the step of the tables that its gradients update.
-
-The *shards* are the Ray actors that store the tables' rows. This code runs in the *coordinator*, the actor that decides
-which gradients belong to each step. A *round* is the gradients of one step. To *publish* a step is to announce it to
-the waiting workers.
-"""
+"""Keeps the step of an accumulator on Ray equal to the step of the tables that its gradients update."""
 
 from __future__ import annotations
 

@@ -1,11 +1,9 @@
 """The checkpoint file of an accumulator with ``durability="checkpoint"``.
 
-On Ray, the *shards* are the actors that store the gradients' rows. The *coordinator* is the actor that tracks the
-gradients. When a call changes the accumulator, the coordinator saves the file before it replies. When an actor dies,
-the accumulator restarts from the file. An *incarnation* is the accumulator's life from one start to the next.
+When a call changes the accumulator, the coordinator saves the file before it replies. When an actor dies, the
+accumulator restarts from the file.
 
-A *delivered take* is a `take_grad` call whose result the client has acknowledged. The file lists the latest ones, so
-that a client can safely repeat an acknowledgment after a restart.
+The file lists the latest delivered takes, so that a client can safely repeat an acknowledgment after a restart.
 """
 
 from __future__ import annotations

@@ -1,13 +1,8 @@
 """The state that an accumulator on Ray rolls back to when one of its actors dies.
 
-The accumulator's logic runs in one actor, the coordinator. A *take* is one `take_grad` call. It delivers one round of
-gradients to its caller.
-
 A rollback loses the undelivered gradients, and workers resend them. A gradient that was already delivered, or was
 discarded on purpose, must not count again. So this module keeps the recent sequence numbers of such gradients for each
 worker. These numbers are the worker's *marks*.
-
-An *incarnation* is the period between two rollbacks. A round's *serial* is its number within the incarnation.
 """
 
 from __future__ import annotations
@@ -174,8 +169,6 @@ class CommittedState:
 
     def capture(self, host: AccumulatorHost, own_handle: Handle) -> None:
         """Update this state with the accumulator's current workers, step and published step.
-
-        The published step is the last step whose model parameters were announced to the workers as ready to read.
 
         A rollback loses the undelivered rounds, so the step to return to is the step of the oldest such round.
         """

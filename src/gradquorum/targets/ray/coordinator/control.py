@@ -1,12 +1,8 @@
 """Handles `load_state` and control operations, such as reading the step or discarding gradients, on Ray.
 
-This code runs in the *coordinator*, the actor that tracks an accumulator's gradients. If any of the accumulator's
-actors dies, the accumulator rolls back to its last stored state, and workers resend the gradients that were lost. So an
-operation that changes the accumulator stores the new state, with `Recovery.record`, before it replies. A call that a
-rollback has aborted gets the reply `Aborted`.
-
-An *incarnation* is the period between two rollbacks. A *round* is the set of gradients for one step. A *serial* is a
-round's number.
+If any of the accumulator's actors dies, the accumulator rolls back to its last stored state, and workers resend the
+gradients that were lost. So an operation that changes the accumulator stores the new state, with `Recovery.record`,
+before it replies.
 """
 
 from __future__ import annotations

@@ -1,10 +1,7 @@
-"""Tracks which workers are still running, or *live*.
+"""Tracks which workers are live.
 
-This code runs in the *coordinator*, the Ray actor that decides which gradients belong to each step.
-
-A *session* stands for one client process. A session that registers a worker, or submits a gradient for it, holds a
-*lease* on that worker. When a worker's last lease ends, the worker *leaves*: the accumulator stops expecting gradients
-from it. A worker can also be tied to a remote call on Ray, and then leaves when that call ends.
+A session that registers a worker, or submits a gradient for it, holds a lease on that worker. When a worker's last
+lease ends, the worker leaves. A worker can also be tied to a remote call on Ray, and then leaves when that call ends.
 """
 
 from __future__ import annotations

@@ -1,6 +1,4 @@
-"""Creates the *shards* of an accumulator on Ray: the actors that each store and sum a part of the gradients' rows.
-
-This code runs in the accumulator's *coordinator*, the actor that decides which gradients are summed.
+"""Creates the shards of an accumulator on Ray.
 
 A shard's name contains its coordinator's actor id. That id survives a restart, so a restarted coordinator finds its own
 shards again. It never finds those of an earlier accumulator with the same name, whose settings may differ.

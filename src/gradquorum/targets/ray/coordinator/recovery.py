@@ -1,13 +1,7 @@
 """Recovery from actor failures, for an accumulator on Ray.
 
-The *shards* are the actors that store the gradients' rows. They may also store and update the model's embedding tables.
-The *coordinator* is the actor that tracks the gradients and runs this code. An *incarnation* is the accumulator's life
-between two failures.
-
-A gradient is *delivered* once a client has acknowledged the `take_grad` result that includes it. After a failure, the
-next incarnation starts from the checkpoint file if there is one. Without a file, all undelivered gradients are lost.
-The incarnation then starts from the `CommittedState`, the record of delivered gradients. Calls that the failure
-interrupted get the reply `Aborted`.
+After a failure, the next incarnation starts from the checkpoint file if there is one. Without a file, all undelivered
+gradients are lost. The incarnation then starts from the `CommittedState`, the record of delivered gradients.
 """
 
 from __future__ import annotations

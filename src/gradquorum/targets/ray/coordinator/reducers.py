@@ -1,10 +1,6 @@
 """Plans the summing of gradients for an accumulator on Ray.
 
-The *shards* are the actors that store the gradients' rows and do the arithmetic. This code runs in the *coordinator*,
-the actor that tells the shards which gradients to sum.
-
-A *member* is one model parameter, such as a table. A *block* is one member's rows from one gradient, or the sum of
-several such blocks. The shards store each block under a key, and the coordinator holds only a reference.
+The shards store each block under a key, and the coordinator holds only a reference.
 
 Methods that need the shards' replies wait for them, so these methods must not run on the event loop.
 """
@@ -74,7 +70,7 @@ class RemoteBlock:
 
 
 class Shards:
-    """An accumulator's shard actors during one *incarnation*, which is the period between two actor failures."""
+    """An accumulator's shard actors during one incarnation."""
 
     def __init__(
         self,

@@ -1,8 +1,6 @@
-"""A *session* is the record that an accumulator on Ray keeps of one client process.
+"""The coordinator's record of one client process.
 
-The records live in the *coordinator*, the actor that decides which gradients are averaged. A *handle* is one of the
-client's accumulator objects. A *take* is one `take_grad` call. Each handle, take and gradient is identified by a number
-that the client assigns.
+Each handle, take and gradient is identified by a number that the client assigns.
 """
 
 from __future__ import annotations

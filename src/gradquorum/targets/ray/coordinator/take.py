@@ -1,13 +1,4 @@
-"""Handles `take_grad` calls, or *takes*, in the Ray actor that tracks an accumulator's gradients.
-
-A take waits in a queue until it gets a *round*, the gradients of one step. The rows are stored in other actors, the
-*shards*. The *client*, the process that called `take_grad`, asks the shards to sum or average the rows. Once the client
-acknowledges the result, the round counts as delivered. If the client is interrupted, for example by Ctrl-C, it can undo
-the delivery with `give_back`.
-
-When this actor or a shard dies, the accumulator rolls back to its last saved state and gets a higher `incarnation`
-number. Takes that were pending get the reply `Aborted`.
-"""
+"""The coordinator's side of a take. `client/take.py` describes the steps."""
 
 from __future__ import annotations
 
@@ -27,9 +18,8 @@ from gradquorum.targets.ray.protocol.messages import Aborted, Detached
 class TakeQueue:
     """The pending takes of all client processes. Only the actor's event loop calls these methods.
 
-    A `Session` is the record of one client process. `token` identifies a session, and `number` identifies a take within
-    that session. `recovery.host.state` is the accumulator's state. `recovery.committed` records which rounds have been
-    delivered.
+    `token` identifies a session, and `number` identifies a take within that session. `recovery.host.state` is the
+    accumulator's state. `recovery.committed` records which rounds have been delivered.
     """
 
     def __init__(self, recovery: Recovery, sessions: Mapping[bytes, Session]) -> None:

@@ -1,11 +1,6 @@
-"""Runs optimizer steps on Ray for `Parameters`, the class that stores and trains embedding tables.
+"""Runs optimizer steps on Ray for `Parameters`.
 
-The *shards* are the actors that store the tables' rows. This code runs in the *coordinator*, the actor that counts the
-gradients. Each update is requested by the *chief*, the process that created the `Parameters`. The request waits for a
-complete *round*, the gradients of one step. The shards then combine these gradients and update their tables.
-
-If an actor dies, the accumulator rolls back to its last saved state. The counter `incarnation` then increases, so a
-call that began before the rollback can detect it. Such a call replies `Aborted`.
+The chief's request waits for a complete round. The shards then combine its gradients and update their tables.
 """
 
 from __future__ import annotations

@@ -2,11 +2,7 @@
 
 Ray pickles most objects, but passes bytes through unchanged. Pickling would dominate the cost of accepting a gradient.
 
-A client sends a gradient's rows to the *shards*, the Ray actors that store them. It then sends the gradient's metadata,
-an `Offer`, to the *coordinator* actor. The coordinator accepts or rejects the gradient in an `ApplyReply`.
-
-Each table or dense parameter is a *member*, and a gradient has one array per member. A `session` argument is the
-token that identifies a client process. `messages.py` describes the messages and their fields.
+A `session` argument is the token that identifies a client. `messages.py` describes the messages and their fields.
 """
 
 from __future__ import annotations
@@ -80,7 +76,7 @@ class _ApplyReply(NamedTuple):
     receipt: tuple[int, int, int, int, int | None]
     """Whether the gradient was accepted, and if not, why."""
     serial: int
-    """The number of the round that was open when the gradient arrived. A round is the gradients of one step."""
+    """The number of the round that was open when the gradient arrived."""
     watermark: int
     """The number of the oldest round whose gradients are not safe yet."""
     marks: Marks | None

@@ -1,15 +1,12 @@
-"""The messages between an accumulator's Ray actors and its clients, the processes that use it.
+"""The messages between an accumulator's Ray actors and its clients.
 
-The *shards* are the actors that store the gradients' rows. The *coordinator* is the actor that tracks their metadata.
+A gradient has one part for each member. A client first sends the rows to the shards, as `Rows` under a `Key`. Once all
+rows have arrived, Ray delivers the client's `Offer` to the coordinator, which accepts or rejects the gradient
+without seeing any values.
 
-A gradient has one part for each member (table or dense parameter). A client first sends the rows to the shards, as
-`Rows` under a `Key`. Once all rows have arrived, the client sends an `Offer` with the metadata to the coordinator,
-which accepts or rejects the gradient without seeing any values.
-
-A take (a `take_grad` call) merges the gradients of a round, by averaging or summing them. The coordinator answers a
-take with a `Plan` for each member, which lists the gradients to merge. The client sends the plans to the shards,
-combines their results in id order, and acknowledges the round. The round is then *delivered*. The coordinator stores
-its new state on every shard, as a `RollbackPoint`, and the shards free the rows.
+The coordinator answers a take with a `Plan` for each member, which lists the gradients to merge. The client sends the
+plans to the shards, combines their results in id order, and acknowledges the round. The round is then delivered. The
+coordinator stores its new state on every shard, as a `RollbackPoint`, and the shards free the rows.
 
     message                      how many                                            bytes
     rows to a shard              1 for each gradient and shard that gets rows        the shard's part of the rows
@@ -20,8 +17,7 @@ its new state on every shard, as a `RollbackPoint`, and the shards free the rows
     compaction, keys to free     2 for each shard and compaction                     about 50 per gradient
     rollback point to a shard    1 for each round, `publish` and `set_global_step`   about 200 per worker
 
-A compaction sums gradients before the take, to save memory. `publish` tells workers that new parameters are ready.
-`set_global_step` sets the accumulator's step.
+A compaction sums gradients before the take, to save memory.
 
 When an actor dies, the accumulator returns to the rollback point, and workers must resend their undelivered gradients.
 A delivery can also be undone, if Ctrl-C or a cancellation interrupts the take. So each client tracks its gradients
@@ -30,7 +26,6 @@ a new take, it cannot undo the takes that it has already completed.
 
 Gradients that were *discarded* (dropped on purpose, for example by the accumulator's `discard` method) are not resent.
 
-An *incarnation* is the period between two rollbacks. A round's *serial* is its number within the incarnation.
 `Marks` is a set of one worker's recent sequence numbers, for detecting duplicates.
 """
 

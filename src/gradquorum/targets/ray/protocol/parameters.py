@@ -1,8 +1,6 @@
-"""The Ray messages of the `Parameters` class, which stores and updates tables like a parameter server.
+"""The Ray messages of the `Parameters` class.
 
-A `Parameters` object shares its actors with the accumulator that collects its gradients. The *shards* are the actors
-that store the tables' rows. The *coordinator* is the actor that counts the gradients and starts each update. The
-*chief* is the process that created the `Parameters`.
+A `Parameters` object shares its actors with the accumulator that collects its gradients.
 
 In each step, a worker calls each shard twice (to look up rows and to send its gradient's rows) and the coordinator
 twice (to send the gradient's metadata and to wait for the next step). The chief's `UpdateRequest` waits at the

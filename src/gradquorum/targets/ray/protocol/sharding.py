@@ -1,4 +1,4 @@
-"""Helpers for *shards*, the Ray actors that each store and sum a part of the gradients."""
+"""Assigns dense members to shards, and joins the shards' results."""
 
 from __future__ import annotations
 
