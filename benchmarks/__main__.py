@@ -11,9 +11,10 @@ import warnings
 from dataclasses import asdict
 from pathlib import Path
 
-from benchmarks import docs, huge_pages, plot
+from benchmarks import docs, huge_pages, plot, readme
+from benchmarks.bench_trainers import NUM_RUNS
 from benchmarks.cases import CASES
-from benchmarks.report import Options, environment, environment_line
+from benchmarks.report import Options, environment, environment_line, median_of_runs
 from gradquorum.core.engine import available_engines
 
 BENCHMARKS = (
@@ -58,10 +59,11 @@ def parse() -> argparse.Namespace:
     )
     arguments = parser.parse_args()
     chosen = arguments.only or BENCHMARKS
-    is_whole = not arguments.only or set(arguments.only) <= docs.STANDALONE.keys()
-    if arguments.write_docs and (lines := ["--only was given"] * (not is_whole) + docs.missing(chosen)):
-        parts = f", or --only with some of {', '.join(docs.STANDALONE)}"
-        parser.error(f"--write-docs needs a run of all benchmarks{parts}: {'; '.join(lines)}. Try: {docs.COMMAND}")
+    together = [name for name in BENCHMARKS if name not in docs.STANDALONE]
+    is_partial = set(chosen) - docs.STANDALONE.keys() not in (set(), set(together))
+    lines = [f"--only needs all or none of {' '.join(together)}, and no single shape"] if is_partial else []
+    if arguments.write_docs and (lines := lines + docs.missing(chosen)):
+        parser.error(f"--write-docs: {'; '.join(lines)}. Try: {docs.COMMAND}")
     return arguments
 
 
@@ -81,7 +83,9 @@ def main() -> None:
     reports = {}
     for benchmark in benchmarks:
         start = time.monotonic()
-        report = reports[benchmark] = importlib.import_module(f"benchmarks.bench_{benchmark}").run(options)
+        module = importlib.import_module(f"benchmarks.bench_{benchmark}")
+        num_runs = NUM_RUNS if arguments.write_docs and benchmark in readme.REPEATED else 1
+        report = reports[benchmark] = median_of_runs([module.run(options) for _ in range(num_runs)])
         result["figures"][benchmark] = [asdict(figure) for figure in report.figures]
         result["questions"][benchmark] = {"title": report.title, **report.data}
         if arguments.json:  # Saving now keeps these measurements if a later benchmark fails.

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from benchmarks.ddp.cases import CASES, NO_EXCHANGE, ONE_PROCESS, SPARSE, VARIANTS, Case
+from benchmarks.ddp.cases import CASES, ONE_PROCESS, SPARSE, VARIANTS, Case
 from benchmarks.ddp.teams import Launcher
 from benchmarks.report import Figure, Options, Report, figures_tables
 from benchmarks.variants import OURS, SETTLE_SECONDS, TUNED, UNMODIFIED, rotated
@@ -22,7 +22,6 @@ _LABELS = {
     TUNED: "tuned",
     SPARSE: "`sparse=True`",
     ONE_PROCESS: "one process",
-    NO_EXCHANGE: "no exchange",
     OURS: "ours",
 }
 
@@ -61,10 +60,7 @@ def step_figures(turns_by_title: dict[str, Turns]) -> list[Figure]:
             if variant == OURS or OURS not in turns:
                 continue
             speedups = np.divide(samples, milliseconds[OURS])
-            if variant == NO_EXCHANGE:
-                ratios.append(Figure.of("our time / no exchange", (1 / speedups).tolist(), title, "speedup"))
-            else:
-                ratios.append(Figure.of(f"vs. {_LABELS[variant]}", speedups.tolist(), title, "speedup"))
+            ratios.append(Figure.of(f"vs. {_LABELS[variant]}", speedups.tolist(), title, "speedup"))
     return [*ratios, *times, *memory]
 
 

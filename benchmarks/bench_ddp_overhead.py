@@ -1,4 +1,4 @@
-"""What does `gradquorum run` cost under `DistributedDataParallel` with small tables, huge batches or checkpoints?"""
+"""What does `gradquorum run` cost under `DistributedDataParallel` with small tables or huge batches?"""
 
 from __future__ import annotations
 
@@ -8,13 +8,12 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from benchmarks.ddp.cases import KEPT_CHECKPOINT, MOST_ROWS, SMALL_TABLES, HardCase
+from benchmarks.ddp.cases import MOST_ROWS, SMALL_TABLES, HardCase
 from benchmarks.ddp.teams import Launcher
 from benchmarks.report import Figure, Options, Report, figures_tables
 from benchmarks.variants import OURS, SETTLE_SECONDS, UNMODIFIED, rotated
 
 _BOTH = UNMODIFIED, OURS
-_NUM_EPOCHS = 4
 
 Turns = dict[str, list[dict[str, float]]]
 """The measurements of each turn, by variant. Each measurement is the worst among the ranks."""
@@ -39,8 +38,7 @@ def _samples(turns: Turns, key: str) -> np.ndarray:
 
 def speed_figures(title: str, turns: Turns) -> list[Figure]:
     plain, ours = 1e3 * _samples(turns, "seconds")
-    plain_cpu, our_cpu = _samples(turns, "cpu_seconds")
-    columns = {"unmodified, ms": plain, "ours, ms": ours, "speedup": plain / ours, "in CPU time": plain_cpu / our_cpu}
+    columns = {"unmodified, ms": plain, "ours, ms": ours, "speedup": plain / ours}
     return [Figure.of(what, samples.tolist(), title, "step") for what, samples in columns.items()]
 
 
@@ -48,10 +46,6 @@ def memory_figures(title: str, turns: Turns) -> list[Figure]:
     plain, ours = _samples(turns, "growth_bytes")[:, -1] / 1e6
     columns = {"unmodified, MB": plain, "ours, MB": ours, "ours / unmodified": ours / plain}
     return [Figure(what, float(value), None, title, "growth of a rank's peak") for what, value in columns.items()]
-
-
-def checkpoint_figure(title: str, turns: Turns) -> Figure:
-    return Figure("sparse updates, %", 100 * (1 - turns[OURS][-1]["full_share"]), None, title, "with a kept checkpoint")
 
 
 def run(options: Options) -> Report:
@@ -62,11 +56,9 @@ def run(options: Options) -> Report:
     with Launcher() as launcher:
         turns = {case: measure(launcher, case, _BOTH, 3 if options.quick else 15) for case in SMALL_TABLES}
         turns[MOST_ROWS] = measure(launcher, MOST_ROWS, _BOTH, 1)
-        turns[KEPT_CHECKPOINT] = measure(launcher, KEPT_CHECKPOINT, [OURS], _NUM_EPOCHS)
     report.data = {"turns": {case.title: its_turns for case, its_turns in turns.items()}}
     for case in *SMALL_TABLES, MOST_ROWS:
         report.figures += speed_figures(case.title, turns[case])
     report.figures += memory_figures(MOST_ROWS.title, turns[MOST_ROWS])
-    report.figures.append(checkpoint_figure(KEPT_CHECKPOINT.title, turns[KEPT_CHECKPOINT]))
     report.text.append(figures_tables(report.figures))
     return report

@@ -1,4 +1,4 @@
-"""How much more CPU time does a pool spend than one thread on the same examples, and in which processes?"""
+"""How much more CPU time does a pool spend than one thread on the same examples?"""
 
 from __future__ import annotations
 
@@ -11,10 +11,9 @@ from benchmarks.report import Figure, Options, Report, figures_tables
 
 MODELS = ("towers", "dlrm", "gru")
 ON_RAY = (*MODELS, "dlrm,fetch", "towers,large", "dlrm,large", "gru,large")
-ROLES = ("worker", "chief", "shard", "raylet", "coordinator", "rest")
 
 Timing = dict[str, float]
-"""Seconds per batch: wall time ("clock"), each role's CPU time, and the "optimizer" part of the chief's CPU time."""
+"""Seconds per batch: wall time ("clock"), and the CPU time of all processes ("cpu")."""
 Turn = dict[str, Timing]
 """The timings of a single process ("alone") and of the pool ("pool")."""
 
@@ -39,22 +38,16 @@ def run(options: Options) -> Report:
 
 def medians(turns: list[Turn]) -> Turn:
     return {
-        system: {name: statistics.median(turn[system].get(name, 0.0) for turn in turns) for name in timing}
+        system: {name: statistics.median(turn[system][name] for turn in turns) for name in timing}
         for system, timing in turns[0].items()
     }
 
 
 def cost_figures(cases: dict[str, list[Turn]], title: str) -> list[Figure]:
     figures = []
-    corner = f"{title}: CPU ms per batch"
     for case, turns in cases.items():
-        row = case.replace(",", ", ")
-        alone, pool = medians(turns).values()
-        columns = {"one thread": alone["chief"]} | {role: pool[role] for role in ROLES if role in pool}
-        columns["chief without optimizer"] = pool["chief"] - pool["optimizer"]
-        figures += [Figure(what, seconds * 1e3, None, row, corner) for what, seconds in columns.items()]
-        ratios = [sum(turn["pool"].get(role, 0.0) for role in ROLES) / turn["alone"]["chief"] for turn in turns]
-        figures.append(Figure.of("all / one thread", ratios, row, corner))
+        ratios = [turn["pool"]["cpu"] / turn["alone"]["cpu"] for turn in turns]
+        figures.append(Figure.of(title, ratios, case.replace(",", ", "), "CPU time: pool / one thread"))
     return figures
 
 

@@ -114,13 +114,6 @@ def ratio_figures(comparisons: list[Comparison], key: str) -> Iterator[Figure]:
                 yield Figure.of(f"{key}, {_ranks(most)}", ratios, row, "variant / sharded")
 
 
-def cost_figures(comparisons: list[Comparison], key: str) -> Iterator[Figure]:
-    for one in comparisons:
-        for variant, samples in _samples(one, key).items():
-            row = f"{one['title']}: {_label(one, variant)}"
-            yield Figure(_ranks(one["num_ranks"]), statistics.median(samples), None, row, f"{key}, {_UNITS[key]}")
-
-
 def draw(data: dict[str, Any], path: str) -> str:
     panels: plot.Panels = {BPR: {}, CLICKS: {}}
     for one, key in itertools.product(data["comparisons"], (CPU, SENT, MEMORY)):
@@ -156,7 +149,5 @@ def compare(cases: Collection[ShardingCase], ranks: Sequence[int], variants: Col
     report.data = {"comparisons": comparisons}
     for key in _UNITS:
         report.figures += ratio_figures(comparisons, key)
-    for key in CPU, WALL, SENT, MEMORY:
-        report.figures += cost_figures(comparisons, key)
     report.text.append(figures_tables(report.figures))
     return report

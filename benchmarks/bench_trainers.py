@@ -22,11 +22,12 @@ VARIANTS = (UNMODIFIED, TUNED, OURS)
 NUM_RUNS = 3
 TOLERANCE = 1e-3
 """Results agree if their relative difference is at most this."""
+FLOAT64_TOLERANCE = 1e-9
 
 
-def train(library: str, num_rows: int, num_steps: int, order: Sequence[str]) -> dict[str, dict[str, Any]]:
+def train(library: str, num_rows: int, num_steps: int, order: Sequence[str], *flags: str) -> dict[str, dict[str, Any]]:
     """Train once with each variant in `order`. Return each run's measurements and gradquorum's exit report."""
-    words = ["-m", "benchmarks.trainers.train", library, str(num_rows), str(num_steps)]
+    words = ["-m", "benchmarks.trainers.train", library, str(num_rows), str(num_steps), *flags]
     runs = {}
     with variants.started(order, words, environment.PYTHON) as processes:
         for variant, process in processes.items():
@@ -49,7 +50,7 @@ def compare(library: str, num_rows: int, num_steps: int, num_runs: int) -> dict[
     for count in range(1, num_runs):
         repetitions.append(train(library, num_rows, num_steps, variants.rotated(chosen, count)))
     program = PROGRAMS[library]
-    return {
+    training = {
         "name": f"{library} {first[UNMODIFIED]['version']}, {program.model}",
         "num_rows": num_rows,
         "width": program.width,
@@ -57,6 +58,15 @@ def compare(library: str, num_rows: int, num_steps: int, num_runs: int) -> dict[
         "tuned_has_huge_pages": tuned == TUNED,
         **{name: [runs[variant] for runs in repetitions] for name, variant in zip(VARIANTS, chosen, strict=True)},
     }
+    if program.amplifies_rounding:
+        training["float64"] = results_in_float64(library, num_rows, num_steps)
+    return training
+
+
+def results_in_float64(library: str, num_rows: int, num_steps: int) -> dict[str, list[float]]:
+    """Return the results with and without gradquorum in float64, where rounding cannot hide a wrong update."""
+    runs = train(library, num_rows, num_steps, (UNMODIFIED, OURS), "--float64")
+    return {variant: run["results"] for variant, run in runs.items()}
 
 
 def values(training: dict[str, Any], variant: str, key: str) -> list[Any]:
@@ -83,11 +93,16 @@ def figures_of(trainings: list[dict[str, Any]]) -> list[Figure]:
     return figures
 
 
-def agreement(results: ArrayLike, expected: list[float]) -> str:
-    """Return whether one or several runs agree with `expected`, and their largest relative difference."""
+def difference(results: ArrayLike, expected: list[float]) -> float:
+    """Return the largest relative difference of one or several runs from `expected`."""
     scale = np.maximum(np.abs(expected), np.finfo(np.float32).tiny)
-    difference = np.max(np.abs(np.subtract(results, expected)) / scale)
-    return f"{'yes' if difference <= TOLERANCE else 'NO'} ({difference:.1g})"
+    return float(np.max(np.abs(np.subtract(results, expected)) / scale))
+
+
+def agreement(results: ArrayLike, expected: list[float], tolerance: float = TOLERANCE) -> str:
+    """Return whether one or several runs agree with `expected`, and their largest relative difference."""
+    largest = difference(results, expected)
+    return f"{'yes' if largest <= tolerance else 'NO'} ({largest:.1g})"
 
 
 def details(trainings: list[dict[str, Any]]) -> str:
@@ -106,7 +121,16 @@ def details(trainings: list[dict[str, Any]]) -> str:
         ]
         for one in trainings
     ]
-    return table(headers, rows)
+    return table(headers, rows) + float64_table(trainings)
+
+
+def float64_table(trainings: list[dict[str, Any]]) -> str:
+    rows = [
+        [f"{one['name']}, {one['num_rows']:,} rows", agreement(results[OURS], results[UNMODIFIED], FLOAT64_TOLERANCE)]
+        for one in trainings
+        if (results := one.get("float64"))
+    ]
+    return "\n" + table(["in float64", "ours agrees"], rows) if rows else ""
 
 
 def _show_progress(training: dict[str, Any]) -> None:

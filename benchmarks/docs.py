@@ -116,9 +116,9 @@ def pages(runs: dict[str, Any]) -> dict[str, str]:
         by_mark[benchmark] = "\n".join([_tables(run, benchmark), *_PICTURES.get(benchmark, [])])
         headings_by_source.setdefault(_source(run), []).append(heading)
     by_mark["machine"] = _sources(headings_by_source)
-    trainers = runs[STANDALONE["trainers"]]
-    headline = readme.describe(_data(trainers, "trainers")["trainings"], trainers["environment"])
-    marks_by_page = {"README.md": {"trainers": headline}, "docs/benchmarks.md": by_mark}
+    trainings = _data(runs[STANDALONE["trainers"]], "trainers")["trainings"]
+    headline = readme.describe(trainings, _figures(runs[STANDALONE["ddp"]], "ddp"), _figures(runs[ROUNDS], "shapes"))
+    marks_by_page = {"README.md": {"headline": headline}, "docs/benchmarks.md": by_mark}
     return {path: _filled(path, figures) for path, figures in marks_by_page.items()}
 
 

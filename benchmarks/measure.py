@@ -1,7 +1,4 @@
-"""Interleaved timing, so that noise on the machine affects all compared systems equally.
-
-A *turn* is one timed stretch of one system, and yields one sample. The systems take turns repeatedly.
-"""
+"""Interleaved timing, so that noise on the machine affects all compared systems equally."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ import platform
 import statistics
 import subprocess
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -37,6 +37,7 @@ class Figure:
         quartiles: the lower and upper quartile, or None if there are fewer than three samples.
         case: the row label, in a table with one column for each `what`. It is empty in a two-column table.
         corner: the table's top-left header. It tells apart the tables of one benchmark.
+        num_runs: how often the whole benchmark ran. With several runs, the samples are the medians of the runs.
     """
 
     what: str
@@ -44,6 +45,7 @@ class Figure:
     quartiles: Sequence[float] | None = None
     case: str = ""
     corner: str = ""
+    num_runs: int = 1
 
     @classmethod
     def of(cls, what: str, samples: Sequence[float], case: str = "", corner: str = "") -> Figure:
@@ -65,6 +67,21 @@ class Report:
 
     def show(self) -> None:
         print(f"\n## {self.title}\n", *self.text, sep="\n", flush=True)
+
+
+def median_of_runs(reports: Sequence[Report]) -> Report:
+    """Combine the figures of several runs of one benchmark. The text and the raw data are those of the last run."""
+    if len(reports) == 1:
+        return reports[0]
+    medians: dict[tuple[str, str, str], list[float]] = {}
+    for report in reports:
+        for figure in report.figures:
+            medians.setdefault((figure.what, figure.case, figure.corner), []).append(figure.median)
+    figures = [
+        replace(Figure.of(what, samples, case, corner), num_runs=len(samples))
+        for (what, case, corner), samples in medians.items()
+    ]
+    return replace(reports[-1], figures=figures)
 
 
 def table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> str:

@@ -81,6 +81,12 @@ def test_api_overview_mentions_every_top_level_name():
     assert names - words == set()
 
 
+@pytest.mark.frameworks
+def test_api_overview_mentions_every_pytorch_name():
+    pytest.importorskip("torch")
+    assert set(gq.torch.__all__) - set(re.findall(r"`(\w+)`", (DOCS / "api.md").read_text())) == set()
+
+
 def test_accumulator_page_mentions_every_constructor_argument_and_status():
     words = set(re.findall(r"`(\w+)", prose_of(DOCS / "accumulator.md")))
     names = {*inspect.signature(gq.SparseConditionalAccumulator).parameters, *gq.ApplyStatus.__members__}

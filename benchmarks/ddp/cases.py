@@ -7,9 +7,9 @@ from dataclasses import dataclass
 
 from benchmarks.variants import OURS, TUNED, UNMODIFIED
 
-SPARSE, ONE_PROCESS, NO_EXCHANGE = "sparse", "one_process", "no_exchange"
-VARIANTS = (UNMODIFIED, TUNED, SPARSE, ONE_PROCESS, NO_EXCHANGE, OURS)
-UNDER_ENABLE = (ONE_PROCESS, NO_EXCHANGE, OURS)
+SPARSE, ONE_PROCESS = "sparse", "one_process"
+VARIANTS = (UNMODIFIED, TUNED, SPARSE, ONE_PROCESS, OURS)
+UNDER_ENABLE = (ONE_PROCESS, OURS)
 BPR, CLICKS = "BPR", "click model"
 
 
@@ -40,7 +40,7 @@ class Case:
         """The groups of variants whose processes coexist. With large tables, a single group would need over 20 GB."""
         if self.num_rows < 500_000:
             return [self.variants]
-        return [(UNMODIFIED, SPARSE, ONE_PROCESS), (TUNED, NO_EXCHANGE, OURS)]
+        return [(UNMODIFIED, SPARSE, ONE_PROCESS), (TUNED, OURS)]
 
     def num_steps(self, variant: str) -> int:
         """Return the steps per turn. Turns with deferred updates are long, because they end with a full update."""
@@ -65,16 +65,12 @@ class HardCase:
     Attributes:
         ids_shape: the shape of a rank's batch. Two dimensions mean an `EmbeddingBag`.
         num_steps: the number of steps in a turn.
-        optimizer: the name of a class in `torch.optim`.
-        keeps_checkpoint: whether rank 0 saves a checkpoint after each turn, and keeps it in a variable.
     """
 
     shape: tuple[int, int]
     ids_shape: tuple[int, ...]
     num_steps: int
     sparse: bool = False
-    optimizer: str = "SGD"
-    keeps_checkpoint: bool = False
 
     @property
     def layer(self) -> str:
@@ -83,9 +79,8 @@ class HardCase:
     @property
     def title(self) -> str:
         arguments = "{:_}, {}".format(*self.shape) + (", sparse=True" if self.sparse else "")
-        return f"`{self.layer}({arguments})`, {self.optimizer}, {math.prod(self.ids_shape):,} ids"
+        return f"`{self.layer}({arguments})`, SGD, {math.prod(self.ids_shape):,} ids"
 
 
 SMALL_TABLES = HardCase((30_000, 16), (64, 1), 50, sparse=True), HardCase((4_200, 64), (2048,), 50)
 MOST_ROWS = HardCase((400_000, 32), (4096, 100), 12)
-KEPT_CHECKPOINT = HardCase((33_000, 8), (256,), 50, optimizer="Adam", keeps_checkpoint=True)

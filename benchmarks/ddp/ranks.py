@@ -6,7 +6,6 @@ import dataclasses
 import datetime
 import gc
 import importlib
-import io
 import multiprocessing
 import os
 import resource
@@ -21,7 +20,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 import gradquorum.torch
-from benchmarks.ddp.cases import NO_EXCHANGE, ONE_PROCESS, SPARSE, UNDER_ENABLE, Case, HardCase
+from benchmarks.ddp.cases import ONE_PROCESS, SPARSE, UNDER_ENABLE, Case, HardCase
 from benchmarks.ddp.models import MODELS, Model
 from benchmarks.ddp.teams import AnyCase
 from benchmarks.sharding.cases import TORCHREC
@@ -34,9 +33,6 @@ _TIMEOUT = datetime.timedelta(minutes=2)
 def _wrapped(model: Model, variant: str) -> torch.nn.Module:
     if variant == ONE_PROCESS:
         return model
-    if variant == NO_EXCHANGE:
-        names = [name for name, _ in model.tables.named_parameters("tables")]
-        DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(model, names)
     return DistributedDataParallel(model, gradient_as_bucket_view=variant == TUNED)
 
 
@@ -97,30 +93,19 @@ class HardCaseTrainer:
         model = torch.nn.Sequential(table, torch.nn.Linear(case.shape[1], 1))
         self._bytes_before = _peak_bytes()
         self._wrapper = DistributedDataParallel(model)
-        self._optimizer = getattr(torch.optim, case.optimizer)(model.parameters(), lr=0.01)
-        self._checkpoint: dict[str, object] = {}
+        self._optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 
     def turn(self, num_steps: int) -> dict[str, float]:
-        """Train, and return the times per step and the cumulative statistics. For each of them, less is better."""
+        """Train, and return the seconds per step and the growth of the peak memory."""
         dist.barrier()
-        start, cpu_start = time.perf_counter(), time.process_time()
+        start = time.perf_counter()
         for _ in range(num_steps):
             ids = torch.randint(self._case.shape[0], self._case.ids_shape)  # Stored batches would add to the peak.
             self._optimizer.zero_grad()
             self._wrapper(ids).square().mean().backward()
             self._optimizer.step()
-        seconds, cpu_seconds = time.perf_counter() - start, time.process_time() - cpu_start
-        is_warm_up = num_steps < self._case.num_steps
-        if self._case.keeps_checkpoint and dist.get_rank() == 0 and not is_warm_up:
-            self._checkpoint = {"model": self._wrapper.state_dict(), "optimizer": self._optimizer.state_dict()}
-            torch.save(self._checkpoint, io.BytesIO())
-        tables = gradquorum.torch.explain().tables
-        return {
-            "seconds": seconds / num_steps,
-            "cpu_seconds": cpu_seconds / num_steps,
-            "growth_bytes": _peak_bytes() - self._bytes_before,
-            "full_share": max((1 - table.num_quick_steps / table.num_steps for table in tables), default=1.0),
-        }
+        seconds = (time.perf_counter() - start) / num_steps
+        return {"seconds": seconds, "growth_bytes": _peak_bytes() - self._bytes_before}
 
 
 def _trainer(case: AnyCase, variant: str, rank: int) -> Trainer | HardCaseTrainer | AbstractTrainer:

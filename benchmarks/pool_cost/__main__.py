@@ -7,6 +7,7 @@ import contextlib
 import ctypes
 import itertools
 import json
+import os
 import time
 import warnings
 from collections.abc import Callable
@@ -47,22 +48,14 @@ def _keep_freed_memory() -> None:
     libc.mallopt(_M_MMAP_MAX, 0)
 
 
-def _time(step: Callable[[], float], num_steps: int, batches_per_step: int) -> Timing:
-    """Time calls of `step`, which returns the CPU time of its optimizer."""
-    roles = processes.descendants()
+def _time(step: Callable[[], None], num_steps: int, batches_per_step: int, process_ids: list[int]) -> Timing:
     step()  # This warms the caches. On Ray, its asynchronous update is timed instead of the last step's.
-    before = processes.cpu_seconds(roles)
+    before = processes.cpu_seconds(process_ids)
     began = time.perf_counter()
-    optimizer = sum(step() for _ in range(num_steps))
-    clock = time.perf_counter() - began
-    seconds = {"clock": clock, "optimizer": optimizer, **processes.spent_since(before, roles)}
+    for _ in range(num_steps):
+        step()
+    seconds = {"clock": time.perf_counter() - began, "cpu": processes.spent_since(before)}
     return {name: total / (num_steps * batches_per_step) for name, total in seconds.items()}
-
-
-def _update(optimizer: torch.optim.Optimizer) -> float:
-    began = time.process_time()
-    optimizer.step()
-    return time.process_time() - began
 
 
 def _make(kind: type[Model], num_rows: int) -> tuple[Model, torch.optim.Optimizer]:
@@ -89,20 +82,23 @@ def compare(case: str, given: argparse.Namespace) -> list[Turn]:
     loss_of = kind.with_fetch if variant == "fetch" else kind.forward
     target = "ray" if given.ray else None
 
-    def alone() -> float:
+    def alone() -> None:
         own_optimizer.zero_grad()
         own_model(next(joined)).backward()
-        return _update(own_optimizer)
+        own_optimizer.step()
 
     with gq.torch.WorkerPool(model, 2, batches_per_step=per_step, target=target, optimizer=optimizer) as pool:
         loop = pool.backward(loss_of, itertools.cycle(itertools.chain(*steps)))
 
-        def with_pool() -> float:
+        def with_pool() -> None:
             next(loop)
-            return _update(optimizer)
+            optimizer.step()
 
         turns = [
-            {"alone": _time(alone, num_steps, per_step), "pool": _time(with_pool, num_steps, per_step)}
+            {
+                "alone": _time(alone, num_steps, per_step, [os.getpid()]),
+                "pool": _time(with_pool, num_steps, per_step, processes.family()),
+            }
             for _ in range(1 + given.turns)
         ]
     return turns[1:]  # The first turn was the warm-up.

@@ -141,6 +141,7 @@ def static_sentences(size: Size) -> Training:
 
 def rechub_deepfm(size: Size) -> Training:
     """Prepare DeepFM, whose weight decay changes every row in every step. The trainer saves once, at the end."""
+    import torch
     from torch.utils.data import DataLoader
     from torch_rechub.basic.features import SparseFeature
     from torch_rechub.models.ranking import DeepFM
@@ -151,10 +152,15 @@ def rechub_deepfm(size: Size) -> Training:
     held_out = DataLoader(examples[size.num_training :], size.batch_size)
     features = [SparseFeature(field, size.num_rows, size.width) for field in FIELDS]
     trainer = CTRTrainer(DeepFM(features, features, {"dims": [256, 128]}), n_epoch=NUM_EPOCHS)
+    compared_tables = []
+    if torch.get_default_dtype() == torch.float64:
+        # The trainer casts the labels to float32.
+        trainer.criterion = lambda scores, labels: torch.nn.functional.binary_cross_entropy(scores, labels.double())
+        compared_tables += trainer.model.embedding.parameters()  # The AUC depends only on the order of the scores.
 
     def train() -> list[float]:
         trainer.fit(training, held_out)
-        return [trainer.evaluate(trainer.model, held_out)]
+        return [trainer.evaluate(trainer.model, held_out), *(table.norm().item() for table in compared_tables)]
 
     return train
 
@@ -192,6 +198,8 @@ class Program(NamedTuple):
     batch_size: int
     num_steps: tuple[int, int]
     """The number of steps for each size in `NUM_ROWS`, limited by the benchmark's total running time."""
+    amplifies_rounding: bool = False
+    """Whether the results must also be compared in float64."""
 
 
 NUM_ROWS = (82_000, 820_000)
@@ -200,7 +208,7 @@ PROGRAMS = {
     "pykeen": Program("TransE", pykeen_transe, 50, 256, (200, 40)),
     "skorch": Program("classifier", skorch_classifier, 32, 128, (300, 80)),
     "sentence-transformers": Program("static", static_sentences, 64, 256, (140, 50)),
-    "torch-rechub": Program("DeepFM", rechub_deepfm, 16, 256, (200, 50)),
+    "torch-rechub": Program("DeepFM", rechub_deepfm, 16, 256, (200, 50), amplifies_rounding=True),
     "deepctr-torch": Program("DeepFM", deepctr_deepfm, 4, 256, (200, 80)),
 }
 """The programs, by the name of the library's package."""

@@ -27,6 +27,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("num_rows", type=int)
     parser.add_argument("num_steps", type=int)
     parser.add_argument("--fused", action="store_true", help="give the library's optimizer fused=True")
+    parser.add_argument("--float64", action="store_true", help="make float64 the default dtype")
     return parser.parse_args()
 
 
@@ -49,6 +50,8 @@ def prepare() -> Callable[[], dict[str, Any]]:
     os.environ.update(HF_HOME=os.getcwd(), PYSTOW_HOME=os.getcwd(), CUDA_VISIBLE_DEVICES="")
     for seed in random.seed, np.random.seed, torch.manual_seed:
         seed(0)
+    if arguments.float64:
+        torch.set_default_dtype(torch.float64)
     num_steps = 0
 
     @register_optimizer_step_pre_hook

@@ -1,4 +1,4 @@
-"""Train with sparse gradients: an accumulator for many workers, and faster PyTorch training.
+"""Speeds up the training of large embedding tables on CPUs, by averaging and applying their gradients sparsely.
 
 The accumulator collects gradients that workers send as ids and rows. It drops stale gradients, and returns the mean as
 soon as enough have arrived. Start with `SparseConditionalAccumulator`.

@@ -8,12 +8,12 @@ import sys
 import numpy as np
 import pytest
 
-from benchmarks import bench_ray, docs
-from benchmarks.__main__ import BENCHMARKS
+from benchmarks import bench_ddp, bench_ray, docs, huge_pages
+from benchmarks.__main__ import BENCHMARKS, main, parse
 from benchmarks.bench_shapes import Measured
 from benchmarks.cases import CASES, Case
 from benchmarks.measure import Timing, interleave, ratios
-from benchmarks.report import Figure, figures_table
+from benchmarks.report import Figure, Report, figures_table
 from benchmarks.rivals import TENSORFLOW
 
 
@@ -127,6 +127,27 @@ def test_store_writes_only_the_results_of_this_run(tmp_path, monkeypatch):
     monkeypatch.setattr(docs, "ROOT", tmp_path)  # It has no pages, and storing must not need them.
     assert docs.store(run) == [path]
     assert docs.stored() == {path: run}
+
+
+def test_published_headline_figures_are_medians_of_three_runs(monkeypatch):
+    medians, stored = iter([9.0, 2.0, 1.0]), []
+    monkeypatch.setattr(bench_ddp, "run", lambda _: Report("", figures=[Figure("speedup", next(medians))]))
+    monkeypatch.setattr(docs, "missing", lambda _: [])
+    monkeypatch.setattr(docs, "store", lambda result: stored.extend(result["figures"]["ddp"]) or [])
+    monkeypatch.setattr(docs, "write", list)
+    monkeypatch.setattr(sys, "argv", ["benchmarks", "--only", "ddp", "--write-docs"])
+    monkeypatch.setenv(huge_pages.VARIABLE, "1")  # `main` sets this, and later tests must not inherit it.
+    main()
+    assert [Figure(**figure) for figure in stored] == [Figure("speedup", 2.0, (1.5, 5.5), num_runs=3)]
+
+
+def test_benchmarks_that_share_a_file_are_published_only_together(monkeypatch):
+    monkeypatch.setattr(docs, "missing", lambda _: [])
+    monkeypatch.setattr(sys, "argv", ["benchmarks", "--write-docs", "--only", *docs.stored()[docs.ROUNDS]["figures"]])
+    assert parse().write_docs
+    sys.argv.pop()
+    with pytest.raises(SystemExit):
+        parse()
 
 
 @pytest.mark.slow

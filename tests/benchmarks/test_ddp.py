@@ -3,17 +3,17 @@
 import pytest
 
 from benchmarks import bench_ddp, bench_ddp_overhead
-from benchmarks.ddp.cases import BPR, CLICKS, NO_EXCHANGE, UNDER_ENABLE, VARIANTS, Case
+from benchmarks.ddp.cases import BPR, CLICKS, UNDER_ENABLE, VARIANTS, Case
 from benchmarks.ddp.teams import Launcher
 from benchmarks.variants import OURS, TUNED, UNMODIFIED
 
 
 def test_ratios_are_computed_within_each_turn():
-    seconds = {TUNED: [4.0, 12.0, 40.0], NO_EXCHANGE: [0.5, 1.0, 2.0], OURS: [1.0, 2.0, 4.0]}
+    seconds = {TUNED: [4.0, 12.0, 40.0], OURS: [1.0, 2.0, 4.0]}
     turns = {variant: [{"seconds": one, "peak_bytes": 1} for one in samples] for variant, samples in seconds.items()}
     figures = bench_ddp.step_figures({"case": turns})
     cells = {figure.what: figure.cell() for figure in figures if figure.corner == "speedup"}
-    assert cells == {"vs. tuned": "6.00 (5.00-8.00)", "our time / no exchange": "2.00 (2.00-2.00)"}
+    assert cells == {"vs. tuned": "6.00 (5.00-8.00)"}
 
 
 @pytest.mark.frameworks
@@ -34,9 +34,8 @@ def test_each_variant_updates_and_exchanges_as_its_name_says(monkeypatch):
 
 def test_overhead_figures_compare_ours_with_unmodified():
     turns = {
-        UNMODIFIED: [{"seconds": 3.0, "cpu_seconds": 1.0, "growth_bytes": 100}],
-        OURS: [{"seconds": 4.0, "cpu_seconds": 2.0, "growth_bytes": 150, "full_share": 0.75}],
+        UNMODIFIED: [{"seconds": 3.0, "growth_bytes": 100}],
+        OURS: [{"seconds": 4.0, "growth_bytes": 150}],
     }
-    assert [figure.median for figure in bench_ddp_overhead.speed_figures("", turns)] == [3000, 4000, 0.75, 0.5]
+    assert [figure.median for figure in bench_ddp_overhead.speed_figures("", turns)] == [3000, 4000, 0.75]
     assert bench_ddp_overhead.memory_figures("", turns)[-1].median == pytest.approx(1.5)
-    assert bench_ddp_overhead.checkpoint_figure("", turns).median == 25

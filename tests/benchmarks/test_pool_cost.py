@@ -1,23 +1,34 @@
 """The benchmark of a pool's overhead counts the CPU time of each process once."""
 
+import subprocess
+import sys
+from subprocess import PIPE
+
 import pytest
 
 from benchmarks import bench_pool_cost
 from benchmarks.bench_step import output_of
+from benchmarks.pool_cost import processes
 
 
 def test_cost_is_total_cpu_time_relative_to_one_thread():
-    turn = {
-        "alone": {"clock": 0.009, "optimizer": 0.001, "chief": 0.004},
-        "pool": {"clock": 0.009, "optimizer": 0.001, "chief": 0.003, "worker": 0.005, "shard": 0.002},
-    }
-    cells = {figure.what: figure.cell() for figure in bench_pool_cost.cost_figures({"towers": [turn]}, "Ray")}
-    assert cells["all / one thread"] == "2.50"
-    assert cells["chief without optimizer"] == "2.00"
+    turn = {"alone": {"clock": 0.009, "cpu": 0.004}, "pool": {"clock": 0.009, "cpu": 0.01}}
+    assert [figure.cell() for figure in bench_pool_cost.cost_figures({"towers": [turn]}, "Ray")] == ["2.50"]
+
+
+def test_cpu_time_includes_child_processes():
+    code = "import time; input()\nwhile time.process_time() < 0.2: pass\nprint(flush=True); input()"
+    with subprocess.Popen([sys.executable, "-S", "-c", code], stdin=PIPE, stdout=PIPE, text=True) as child:
+        before = processes.cpu_seconds(processes.family())
+        print(file=child.stdin, flush=True)
+        child.stdout.readline()
+        spent = processes.spent_since(before)
+        child.communicate("\n", timeout=30)
+    assert spent >= 0.2 - before[child.pid]
 
 
 @pytest.mark.frameworks
 @pytest.mark.soak_only
-def test_processes_of_a_pool_are_found_with_their_roles():
+def test_command_times_a_pool_and_a_single_process():
     (turn,) = output_of("benchmarks.pool_cost", "--json", "--turns=1", "--rows=3000", "towers")["towers"]
-    assert turn["pool"].keys() == {"clock", "optimizer", "chief", "worker"}
+    assert min(turn[system][key] for system in ("alone", "pool") for key in ("clock", "cpu")) > 0

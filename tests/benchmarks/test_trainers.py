@@ -34,8 +34,27 @@ def test_speedup_is_the_median_of_the_repetitions_on_both_pages():
     trainings = [training("model", [90, 8, 12], [1, 6, 8], [1, 2, 4])]
     medians = {figure.what: figure.median for figure in figures_of(trainings) if figure.case == "model"}
     assert medians == {"unmodified, s": 12, "speedup vs. unmodified": 4, "speedup vs. tuned": 2}
-    row = readme.describe(trainings, {"cpu": "any", "num_cpus": 2}).splitlines()[2]
-    assert row.replace("|", " ").split() == ["model", "4", "8", "4.0", "2.0"]
+    assert readme.training_rows(trainings)[0][1:] == ["4.0 to 4.0", "2.0 to 2.0", "3"]
+
+
+def test_readme_names_the_worst_difference_of_each_library_that_disagrees():
+    trainings = [
+        {"name": name, UNMODIFIED: [{"results": [1.0]}], OURS: [{"results": [result]}]}
+        for name, result in [("calm 1.0", 1.0001), ("wild 1.0", 1.03), ("wild 1.0", 1.01)]
+    ]
+    assert readme.disagreements(trainings) == "In wild, our result differed by up to 3.0 %."
+
+
+@pytest.mark.parametrize(("error", "verdict"), [(1e-14, "yes"), (1e-7, "NO")])
+def test_torch_rechub_is_also_compared_in_float64(monkeypatch, error, verdict):
+    def train(library, num_rows, num_steps, order, *flags):
+        ours = 1 + error if "--float64" in flags else 1.03
+        return {one: {"seconds": 1, "version": "1", "results": [ours if one == OURS else 1]} for one in order}
+
+    monkeypatch.setattr(bench_trainers, "train", train)
+    trainings = [bench_trainers.compare(library, 1000, 4, num_runs=1) for library in ("skorch", "torch-rechub")]
+    _, _, row = bench_trainers.float64_table(trainings).strip().splitlines()
+    assert "torch-rechub" in row and f"{verdict} ({error})" in row
 
 
 @pytest.mark.parametrize(("faster", "slower"), [(TUNED, TUNED_SMALL_PAGES), (TUNED_SMALL_PAGES, TUNED)])

@@ -122,7 +122,7 @@ def test_example_gives_the_same_result_under_gradquorum_run(num_steps, least):
     assert least < share == pytest.approx(expected, abs=0.02)
     assert ours.stderr.count("sparse updates") == 2
     if num_steps == 800:
-        assert ours.stderr.partition("\n")[2] in (ROOT / "README.md").read_text(encoding="utf-8")
+        assert ours.stderr.partition("\n")[2] in (ROOT / "docs" / "run.md").read_text(encoding="utf-8")
 
 
 @pytest.mark.linux
