@@ -26,7 +26,6 @@ from gradquorum.torch import patches
 from gradquorum.torch.automatic import switch
 from gradquorum.torch.ddp import agreement
 from gradquorum.torch.nn import sparsify
-from gradquorum.torch.steps import adam
 from tests.torch.ddp.checks import CHECKS, gathered
 from tests.torch.ddp.scenarios import SCENARIOS, Rank
 
@@ -93,7 +92,7 @@ def configure_process():
     torch.set_num_threads(1)
     warnings.simplefilter("ignore")
     logging.disable(logging.WARNING)
-    switch.LARGE = sparsify.SMALL_TABLE = adam._SMALL = 256
+    switch.LARGE = sparsify.SMALL_TABLE = 256
     patches.sys = FewerModules()
     # The ranks wake each other all the time. Under this policy, a thread that wakes does not preempt a running one.
     os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))

@@ -19,7 +19,12 @@ from gradquorum.torch.weights.sparsified import SparsifiedWeight, make_plain, ma
 M = TypeVar("M", bound=nn.Module | Tensor)
 
 SMALL_TABLE = 1 << 18
-"""The default of `min_numel`. For a smaller table, PyTorch's fused update of all rows is faster than sparsifying."""
+"""The default of `min_numel`. For a smaller table, PyTorch's fused update of all rows is faster than sparsifying.
+
+Adam uses the same limit to choose between PyTorch's fused kernel and ours. With a higher limit there, a table could go
+to our kernels on a DDP rank that has sparsified it, and to PyTorch's kernel on a rank that has not. The ranks would
+then diverge.
+"""
 
 _logger = logging.getLogger("gradquorum")
 
@@ -143,7 +148,7 @@ def unsparsify(model: M) -> M:
 
 
 def is_small(weight: Tensor) -> bool:
-    """Return whether a table is too small to gain from `sparsify`.
+    """Return whether a parameter is too small to gain from `sparsify` or from our Adam kernels.
 
     The decision depends on the size and not on measured speed, so that runs are deterministic.
     """

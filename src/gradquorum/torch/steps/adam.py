@@ -30,6 +30,7 @@ from gradquorum.core.system import pages
 from gradquorum.tables import optimizers
 from gradquorum.torch import _compat
 from gradquorum.torch.layouts import as_dense
+from gradquorum.torch.nn.sparsify import is_small
 from gradquorum.torch.report import ledger
 from gradquorum.torch.steps.arrays import as_matrix, gradient_of, is_supported, is_supported_gradient
 from gradquorum.torch.steps.stepper import AbstractStepper, Action, Group
@@ -41,13 +42,6 @@ from gradquorum.torch.weights.sparsified import MOMENTS, SparsifiedWeight, flush
 
 _SMALLEST_EPS = 1e-20
 """With a smaller eps, the result depends on underflow behavior, so the step falls back to PyTorch."""
-_SMALL = 1 << 18
-"""Parameters with fewer elements than this are updated together, in one call of PyTorch's fused kernel.
-
-This must not exceed `SMALL_TABLE` in ``nn/sparsify.py``, the default minimum size of a sparsified table. With a higher
-limit, a table could go to our kernels on a DDP rank that has sparsified it, and to PyTorch's kernel on a rank that has
-not. The ranks would then diverge.
-"""
 _TABLES_AT_ONCE = 64
 """The maximum number of tables in one engine call.
 
@@ -271,7 +265,7 @@ def _is_still_deferring(parameter: Tensor, state: dict[str, Tensor]) -> bool:
 
 def _new_moment(parameter: Tensor) -> Tensor:
     """Return zeros like the parameter. Request huge pages if the parameter is large."""
-    if parameter.numel() < _SMALL:
+    if is_small(parameter):
         return torch.zeros_like(parameter)
     moment = torch.empty_like(parameter)
     pages.prefer_huge(moment.data_ptr(), moment.nbytes)
@@ -287,7 +281,7 @@ def _is_small_and_plain(parameter: Tensor, state: dict[str, Any]) -> bool:
 
     That kernel does not validate shapes or strides, so this function must.
     """
-    if type(parameter) is not torch.nn.Parameter or parameter.numel() >= _SMALL:
+    if type(parameter) is not torch.nn.Parameter or not is_small(parameter):
         return False
     if state and not _is_count(state.get("step")):
         return False
