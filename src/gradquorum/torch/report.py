@@ -19,8 +19,7 @@ from torch import Tensor
 
 from gradquorum.core.system.forks import at_fork
 from gradquorum.launcher import notes
-from gradquorum.torch.explanation import FIRST_STEP as FIRST_STEP
-from gradquorum.torch.explanation import ExchangeReport, Explanation, TableReport
+from gradquorum.torch.explanation import FIRST_STEP, ExchangeReport, Explanation, TableReport
 
 _MAX_SAME_NAME = 1024
 """At most this many tables with the same name and shape are tracked separately. This bounds memory in long runs."""

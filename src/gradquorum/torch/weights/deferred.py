@@ -23,7 +23,7 @@ from gradquorum.core.engine import get_engine
 from gradquorum.core.engine.dense_adam import AdamStep, AdamTable, Backlog, Floats
 from gradquorum.core.system.forks import at_fork
 from gradquorum.core.system.locks import new_rlock
-from gradquorum.torch.report import FIRST_STEP
+from gradquorum.torch.explanation import FIRST_STEP
 from gradquorum.torch.weights.base import memory_of, user_call_site
 from gradquorum.torch.weights.lockstep import Lockstep
 from gradquorum.torch.weights.reads import ReadCounter

@@ -26,7 +26,8 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from gradquorum.core.engine.dense_adam import AdamStep, AdamTable, Backlog, Floats
 from gradquorum.core.system.mappings import is_loaded_checkpoint
 from gradquorum.torch import _compat
-from gradquorum.torch.report import FIRST_STEP, TableLog, ledger
+from gradquorum.torch.explanation import FIRST_STEP
+from gradquorum.torch.report import TableLog, ledger
 from gradquorum.torch.tensors import as_array
 from gradquorum.torch.weights.base import MemberWeight, memory_of
 from gradquorum.torch.weights.bypasses import patch_bypasses, unpatch_bypasses
