@@ -5,12 +5,6 @@ missing name raise `ImportError`. All of `torch.jit` counts as private, because 
 
 Some names are documented despite their underscore, so this module omits them. They are `_indices`, `_values` and `_nnz`
 of sparse tensors, and the methods that subclasses of `Module` and `Optimizer` override.
-
-The last argument of `_function` and `_attribute` lists the features that the `ImportError` names. Among them:
-
-* `enable` patches PyTorch for `gradquorum run`.
-* `fuse` makes `EmbeddingBag` produce coalesced gradients.
-* A *replica* is a worker's copy of a model.
 """
 
 from __future__ import annotations

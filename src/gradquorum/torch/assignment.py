@@ -136,7 +136,7 @@ def _has_no_rows(gradient: Any) -> bool:
 def _check_coalesced(name: str, gradient: IndexedSlices, size: tuple[int, ...]) -> None:
     """Check that the ids are ascending and unique, and that the ids and rows fit a parameter of shape `size`.
 
-    ``size[0] == -1`` allows any id. That is for a keyed (hash) table, which has no fixed number of rows.
+    ``size[0] == -1`` allows any id. That is for a keyed table, which has no fixed number of rows.
     """
     indices, values, shape = gradient.indices, gradient.values, gradient.dense_shape
     if not isinstance(indices, np.ndarray) or not isinstance(values, np.ndarray) or indices.dtype != np.int64:

@@ -1,7 +1,5 @@
 """Gathering rows and summing them into bags, as `nn.EmbeddingBag` does.
 
-The work is done by the *engine*, gradquorum's own set of kernels.
-
 Summing rows into bags is a multiplication by a sparse matrix. A gather is the special case with one id in each bag. The
 backward pass multiplies by the transposed matrix: for each unique id, it sums the gradients of the bags that contain
 the id. So the backward pass allocates one row per unique id, not one per occurrence. Its result is bitwise identical

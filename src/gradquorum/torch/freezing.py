@@ -1,7 +1,6 @@
 """`freeze`: an inference copy of a model that any runtime can serve.
 
-A keyed table stores its rows in a hash table, which exporters cannot handle. The copy stores them in plain tensors.
-A *keyed embedding* is a module that holds a keyed table, such as `KeyedEmbedding`.
+Exporters cannot handle a hash table, so the copy stores a keyed table's rows in plain tensors.
 """
 
 from __future__ import annotations
@@ -84,7 +83,7 @@ def freeze(model: nn.Module) -> nn.Module:
 
 
 def _check_has_values(usage: Usage) -> None:
-    """Raise if a parameter is on ``meta``, or if its values are stored in `Parameters`, our parameter server."""
+    """Raise if a parameter is on ``meta``, or if its values are stored in `Parameters`."""
     weight = usage.weight
     if type(weight) is ShardedTable:
         weight.raise_no_values("freeze")

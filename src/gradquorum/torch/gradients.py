@@ -1,9 +1,4 @@
-"""`apply_grad` and `take_grad` for PyTorch: tensors go into an accumulator, and their mean comes out as a tensor.
-
-An `AccumulatorGroup` accumulates several named gradients together, its *members*. A single accumulator has one member,
-named "". A member's *spec* gives its shape and dtype, and says whether it is sparse. A *round* is the set of gradients
-that one `take_grad` call *merges*, that is, sums or averages.
-"""
+"""`apply_grad` and `take_grad` for PyTorch: tensors go into an accumulator, and their mean comes out as a tensor."""
 
 from __future__ import annotations
 
@@ -158,7 +153,7 @@ def take_grad(
         A coalesced sparse COO tensor with the table's shape and the accumulator's dtype, owned by the caller. If the
         accumulator's shape does not give the number of rows, the highest id is the last row. A dense accumulator
         returns a dense tensor. A group returns a dict of tensors, with None for a member that received no gradient. For
-        a keyed (hash) table, the tensor has the attributes `ids` and `rows`.
+        a keyed table, the tensor has the attributes `ids` and `rows`.
 
     Raises:
         InvalidArgumentError: an argument is invalid, the device does not exist, or the highest id is too large for a
@@ -186,7 +181,7 @@ def take_grad(
     specs = spec_of(accumulator).members
 
     def build(merged: Merged) -> Any:
-        if "" in specs:
+        if "" in specs:  # A single accumulator has one member, named "".
             return _as_any_tensor("", specs[""], merged.members[0], device)
         return {
             name: None if i in merged.left_out else _as_any_tensor(name, spec, merged.members[i], device)

@@ -1,8 +1,4 @@
-"""Finding the embedding tables of a model, and describing its gradients for an `AccumulatorGroup`.
-
-An `AccumulatorGroup` is an accumulator for several named tensors, its *members*. Here each parameter is one member. A
-member's *spec* gives its shape and dtype, and says whether it is sparse.
-"""
+"""Finding the embedding tables of a model, and describing its gradients for an `AccumulatorGroup`."""
 
 from __future__ import annotations
 

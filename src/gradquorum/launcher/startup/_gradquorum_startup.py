@@ -3,10 +3,6 @@
 This module runs in every Python process under `gradquorum run`, so it must work on Python 3.7 and later, even without
 gradquorum installed. It imports as little as possible, because the program may shadow a standard library module with
 its own. If we imported the standard module first, the program would get it instead of its own module.
-
-Each process records what happened in a temporary *status file*, through the module `notes`. At exit, a process normally
-prints a report of what was sped up. If no process prints a report, `gradquorum run` reads the status file and prints a
-*final message* that explains why.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""Adopts and releases embedding tables for `gradquorum.torch.enable`, the function behind ``gradquorum run``.
-
-To *adopt* a table is to sparsify it automatically: its weight becomes a `SparsifiedWeight`, a tensor subclass that gets
-sparse gradients and can defer updates. To *release* a table is to turn its weight back into a plain `nn.Parameter`.
-"""
+"""Adopts and releases embedding tables."""
 
 from __future__ import annotations
 

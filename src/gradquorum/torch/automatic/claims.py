@@ -1,7 +1,6 @@
 """Tracks which threads update each embedding table. We sparsify a table only if a single thread trains it.
 
-To *sparsify* a table is to keep its gradients sparse and defer the updates of its rows. Ordinary tensors tolerate
-unsynchronized (Hogwild) updates, but sparsified tables do not.
+Ordinary tensors tolerate unsynchronized (Hogwild) updates, but sparsified tables do not.
 """
 
 from __future__ import annotations

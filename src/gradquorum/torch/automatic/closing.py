@@ -1,8 +1,4 @@
-"""The report of what was sped up, which a training process writes to standard error at exit.
-
-Under ``gradquorum run``, the processes share a status file (see `launcher/notes.py`). Each process records there that
-it has reported, or why it sped up no table. If no process has reported, ``gradquorum run`` prints the reason.
-"""
+"""The report of what was sped up, which a training process writes to standard error at exit."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Finds out which of an optimizer's parameters are embedding tables, and what each table is called.
 
-An optimizer does not know its model, so the modules are found by scanning all live Python objects (a *heap scan*).
+An optimizer does not know its model, so the modules are found by scanning the heap.
 """
 
 from __future__ import annotations

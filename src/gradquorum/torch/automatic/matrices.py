@@ -1,7 +1,6 @@
 """Caches which of an optimizer's parameters are CPU matrices, and so may be embedding tables.
 
-Under `gradquorum run` or after `gradquorum.torch.enable()`, every optimizer step searches the parameters for tables to
-speed up. This cache keeps that search cheap.
+Every optimizer step searches the parameters for tables to speed up. This cache keeps that search cheap.
 """
 
 from __future__ import annotations

@@ -1,10 +1,6 @@
 """`enable` and `disable`, which patch and restore the `step` of PyTorch's optimizers.
 
-If an optimizer has a large 2-D parameter, the patched `step` calls `Takeover`, which sparsifies the embedding tables
-and runs our kernels. A *sparsified* table's weight is a tensor subclass whose gradient stores only the touched rows.
-
-`Takeover` is imported only when it is first needed. `ledger` records what was sped up, for the report that
-`gradquorum.torch.explain` gives.
+If an optimizer has a large 2-D parameter, the patched `step` calls `Takeover`.
 """
 
 from __future__ import annotations

@@ -1,9 +1,4 @@
-"""Tracks which of an optimizer's matrices are embedding tables, and how each table has been updated.
-
-This is part of `gradquorum.torch.enable`, which speeds up PyTorch's optimizers in an unmodified program. A table is
-*sparsified* by changing its class to `SparsifiedWeight`, which keeps its gradients sparse. A *full update* processes
-all rows of a table.
-"""
+"""Tracks which of an optimizer's matrices are embedding tables, and how each table has been updated."""
 
 from __future__ import annotations
 
@@ -25,7 +20,7 @@ from gradquorum.torch.tensors import SUPPORTED_DTYPES
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
 _FULL_UPDATES = 8
-"""After more than this many consecutive full updates, a table is *paused*: it becomes a plain parameter again."""
+"""After more than this many consecutive full updates, a table is paused."""
 _PAUSE_STEPS = 256
 """A paused table is sparsified again after this many steps."""
 

@@ -1,8 +1,4 @@
-"""Replaces the step of PyTorch's optimizers under `gradquorum run` or `gradquorum.torch.enable`.
-
-Our step finds the optimizer's embedding tables, sparsifies them, and runs our kernels. To *sparsify* (or *adopt*) a
-table is to turn its weight into a `SparsifiedWeight`, which keeps its gradients sparse. A table that gains nothing from
-this is *paused*: it becomes a plain parameter for a while. A *stepper* is our implementation of one optimizer's step.
+"""The step of PyTorch's optimizers under `enable`: it finds the tables, sparsifies them, and runs our kernels.
 
 If a stepper does not support a table or cannot speed it up, PyTorch updates that table.
 """

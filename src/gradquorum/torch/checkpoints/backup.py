@@ -41,8 +41,8 @@ def backed_up(folder: str, model: nn.Module, optimizers: Sequence[Optimizer], st
 
     `states` holds the current state dicts of the model and the optimizers.
 
-    A `WorkerPool` on Ray stores its tables in Ray actors called *shards*. The shards write their backups in the
-    checkpoint's `folder`, because it may be the only folder that they can access.
+    On Ray, the shards write their backups in the checkpoint's `folder`, because it may be the only folder that they can
+    access.
     """
     with contextlib.ExitStack() as files, contextlib.ExitStack() as undo:
         try:

@@ -1,9 +1,8 @@
 """`save_checkpoint` and `load_checkpoint`, for a model in this process, on DDP's ranks, or in a `WorkerPool` on Ray.
 
-On Ray, the embedding tables are spread over actors called *shards*. Sharded tables and keyed (hash) tables get their
-own files in the checkpoint. So does a table with sparse gradients, if no table is on Ray and `LocalTable.of` supports
-its dtype, device and optimizer. In this module, `members` means the tables with their own files. Everything else is
-stored as `state_dict`s.
+Sharded tables and keyed tables get their own files in the checkpoint. So does a table with sparse gradients, if no
+table is on Ray and `LocalTable.of` supports its dtype, device and optimizer. Everything else is stored as
+`state_dict`s.
 """
 
 from __future__ import annotations

@@ -1,12 +1,4 @@
-"""The model's part of `save_checkpoint` and `load_checkpoint`: its `state_dict`.
-
-Some embedding tables have their own files in the checkpoint. This module calls them *members*. The caller saves and
-loads the members.
-
-A load has two phases: `read` validates without changing the model, and `apply` changes it. Between the two,
-the caller runs `Decoder.fill`, which loads the data of large tensors. To save memory, `fill` overwrites the model's
-tensors in place if it can.
-"""
+"""The model's part of `save_checkpoint` and `load_checkpoint`: its `state_dict`, without the members."""
 
 from __future__ import annotations
 
@@ -32,6 +24,10 @@ _WRONG_MODEL = "the checkpoint belongs to a different model"
 
 class ModelState:
     """Saves a model, or loads it with one call of its `load_state_dict`.
+
+    A load has two phases: `read` validates without changing the model, and `apply` changes it. Between the two, the
+    caller runs `Decoder.fill`, which loads the data of large tensors. To save memory, `fill` overwrites the model's
+    tensors in place if it can.
 
     Attributes:
         current: the model's `state_dict` before the load.

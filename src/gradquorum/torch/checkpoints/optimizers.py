@@ -2,9 +2,8 @@
 
 A *wrapper* is an optimizer that holds another one in its `optimizer` attribute.
 
-A checkpoint stores some embedding tables in separate files. These tables are called *members*. A member's files also
-hold its *columns*, the per-row optimizer state such as Adam's moments. So this module removes the columns from a
-`state_dict` when saving, and adds them back when loading.
+A member's files hold its columns. So this module removes the columns from a `state_dict` when saving, and adds them
+back when loading.
 """
 
 from __future__ import annotations

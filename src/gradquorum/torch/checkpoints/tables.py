@@ -1,8 +1,6 @@
 """Saving and loading embedding tables that are stored in this process. Each gets its own files in a checkpoint.
 
-A table's files hold its *columns*: the matrix of weights, and each per-row array of optimizer state, such as Adagrad's
-sums. A `rule` is gradquorum's equivalent of the user's PyTorch optimizer. This module never runs a rule, and uses it
-only to find out which columns of state the optimizer has.
+This module never runs a row optimizer (`rule`), and uses it only to find out which columns of state there are.
 """
 
 from __future__ import annotations
@@ -35,7 +33,7 @@ _LISTED = "columns:"
 
 
 class LocalTable:
-    """A keyed table (a hash embedding table), or the weight of an ordinary embedding.
+    """A keyed table, or the weight of an ordinary embedding.
 
     Attributes:
         weight: the parameter.

@@ -1,8 +1,7 @@
-"""Support for keyed (hash) tables under `DistributedDataParallel` (DDP).
+"""Support for keyed tables under DDP.
 
-DDP broadcasts all parameters in its constructor and at the end of `DDP.join()`. But a keyed table's parameter, a
-`KeyedWeight`, is an empty placeholder. The rows are in a separate object, `weight.own`. So we hide keyed tables from
-DDP, and broadcast them ourselves.
+DDP broadcasts all parameters in its constructor and at the end of `DDP.join()`. But a keyed table's parameter is an
+empty placeholder. So we hide keyed tables from DDP, and broadcast them ourselves.
 """
 
 from __future__ import annotations

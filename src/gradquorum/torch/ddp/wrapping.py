@@ -1,10 +1,7 @@
-"""Construction of a `DistributedDataParallel` (DDP) wrapper that sends only the touched rows of embedding tables.
+"""Construction of a DDP wrapper that sends only the touched rows, for our subclass and for `enable`.
 
-PyTorch's constructor runs exactly as in plain DDP. Before it runs, each rank writes an `Offer`, a summary of its
-tables, to the process group's store. If all offers match, a `SparseReducer` then replaces DDP's reducer.
-
-`Wrapping` implements these steps. Our DDP subclass uses it. So does `gradquorum.torch.enable`, the function with which
-``gradquorum run`` patches PyTorch's own classes.
+PyTorch's constructor runs exactly as in plain DDP. If the ranks' offers match, a `SparseReducer` then replaces DDP's
+reducer.
 """
 
 from __future__ import annotations

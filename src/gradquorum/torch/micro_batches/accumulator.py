@@ -1,9 +1,4 @@
-"""Gradient accumulation over micro-batches.
-
-`MicroBatchAccumulator` submits each micro-batch's gradients to an `AccumulatorGroup`. A group is a set of named
-accumulators, its *members*. Each parameter has two members: one for its dense gradients, and one for its sparse
-gradients. To *compact* is to sum the stored rows that have the same id, which frees memory.
-"""
+"""`MicroBatchAccumulator`, which submits each micro-batch's gradients to an `AccumulatorGroup`."""
 
 from __future__ import annotations
 
@@ -46,7 +41,7 @@ class MicroBatchAccumulator:
     there are twice as many rows as unique ids, and also after half of the `steps` micro-batches.
 
     Call `step()` after each backward pass. It moves every `.grad` into the accumulator, and sets the `.grad` to None.
-    After `steps` micro-batches, it *merges* them into one gradient per parameter, puts that into `.grad`, and returns
+    After `steps` micro-batches, it merges them into one gradient per parameter, puts that into `.grad`, and returns
     True. Then call `optimizer.step()` and `optimizer.zero_grad()`.
 
     With ``"MEAN_BY_COUNT"``, a merged row is the sum of the rows from all micro-batches, divided by the number of

@@ -1,8 +1,7 @@
 """Detection of a forgotten `zero_grad` between micro-batches.
 
-`MicroBatchAccumulator` combines a parameter's gradients from several micro-batches into one *merged* gradient, and puts
-that gradient into `.grad`. If the user does not zero `.grad`, the next backward pass adds to the merged gradient, which
-would then be accumulated a second time. Parameters are identified by their index, `i`.
+If the user does not zero `.grad`, the next backward pass adds to the merged gradient, which would then be accumulated a
+second time. Parameters are identified by their index, `i`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""`Embedding` and `EmbeddingBag` for tables that are stored outside the model.
-
-The tables are in a `gradquorum.Parameters` object, which stores and updates them like a parameter server.
-"""
+"""`Embedding` and `EmbeddingBag` for tables that are stored in `Parameters`."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""Classes that exist only to unpickle models from gradquorum 0.4.0.
-
-`gradquorum.torch.freeze` copies a model for inference. In 0.4.0, it replaced keyed (hash) embeddings with the classes
-below. In later versions, the copied modules keep their original classes.
-"""
+"""Classes that exist only to unpickle models from gradquorum 0.4.0, whose `freeze` replaced the keyed embeddings."""
 
 from __future__ import annotations
 

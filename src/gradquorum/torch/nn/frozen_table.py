@@ -1,7 +1,4 @@
-"""A read-only copy of a keyed table, which is a dynamic (hash) embedding table.
-
-`gradquorum.torch.freeze` prepares a model for inference by replacing each keyed table with a `FrozenTable`. That class
-holds the sorted ids and their rows, and looks them up with PyTorch operations only.
+"""A read-only copy of a keyed table, for `freeze`. It looks up rows with PyTorch operations only.
 
 During tracing or export, a lookup avoids `searchsorted` and `embedding_bag`, because ONNX has no such operators.
 """

@@ -1,10 +1,4 @@
-"""`KeyedEmbedding` and `KeyedEmbeddingBag`: dynamic (hash) embedding tables, which have no fixed number of rows.
-
-`gradquorum.torch.freeze` copies a model for inference. In that copy, these modules are *frozen*: each has a read-only
-`FrozenTable` instead of a weight.
-
-`KeyedEmbedding` documents the options `admit_after` and `evict_after`, which control when an id gains or loses its row.
-"""
+"""`KeyedEmbedding` and `KeyedEmbeddingBag`."""
 
 from __future__ import annotations
 
@@ -57,6 +51,8 @@ class AbstractKeyedEmbedding(AbstractEmbedding):
 
     The weight is normally a `KeyedWeight`, whose `own` attribute holds the table. The weight has another type if the
     table is stored elsewhere, on a parameter server or in the Ray actors of a worker pool.
+
+    A module that `freeze` has copied is *frozen*: it has a read-only `FrozenTable` instead of a weight.
     """
 
     _frozen_name: str | None = None

@@ -12,7 +12,7 @@ coalesced or not. All other parameters, and options such as momentum, fall back 
 A step raises if a gradient has an id outside its table, or if a loaded state has the wrong shape. No parameter is
 modified in that case.
 
-`SGD`, `Adagrad`, `SparseAdam` and `RowWiseAdagrad` also support keyed (hash) tables, such as
+`SGD`, `Adagrad`, `SparseAdam` and `RowWiseAdagrad` also support keyed tables, such as
 `gradquorum.torch.KeyedEmbedding`. The optimizer's `state_dict` then includes `ids`, the id of each row of the state.
 """
 

@@ -1,7 +1,4 @@
-"""The base class of our optimizers. It handles saving and loading.
-
-`step` is delegated to a *stepper*, an object that implements one optimizer's update (see ``torch/steps``).
-"""
+"""The base class of our optimizers. It handles saving and loading, and delegates `step` to a stepper."""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
 """`WorkerPool` for PyTorch.
 
-The *chief* is the user's process, which runs the training loop and sends batches to the workers. Its code is in
-`chief.py`, and the workers' code is in `worker.py`. The docstring of `gradquorum.pool` defines the other terms.
+A *placement* lives in the chief, and keeps the model's parameters where the workers can read them: in shared memory
+(`local`), or on Ray (`ray`). Its counterpart in each worker is a *link*. `loss_of` is the user's loss function. The
+docstring of `gradquorum.pool` defines the other terms.
 """

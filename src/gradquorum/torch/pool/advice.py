@@ -1,8 +1,4 @@
-"""Warnings about mistakes in the use of a `WorkerPool` that make training slow, inaccurate or ineffective.
-
-A pool runs the user's loss function, `loss_of`, in worker processes, on one or more batches per step. These checks run
-in the *chief*, the user's process, which runs the training loop and the optimizer.
-"""
+"""The chief's warnings about mistakes in the use of a pool that make training slow, inaccurate or ineffective."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
 """Errors for a loss function that uses a trainable tensor other than the model's parameters.
 
-A worker pool pickles the loss function, and runs it in other processes. Each worker would get its own copy of such a
-tensor, and the copy's gradient would be lost.
+Each worker would get its own copy of such a tensor, and the copy's gradient would be lost.
 """
 
 from __future__ import annotations

@@ -1,9 +1,7 @@
-"""The part of `WorkerPool.backward` that runs in the user's process, the *chief*.
+"""The chief's part of `WorkerPool.backward`: it sends the model to the workers, and assigns their gradients.
 
-The chief sends the model to worker processes, and assigns their gradients to `.grad`. The model and the user's loss
-function, `loss_of`, are pickled once, as the *job*. Later changes to buffers, attributes and PyTorch settings (such as
-autocast) are pickled separately, as *parcels*. The *placement* is the object that keeps the parameters where workers
-can read them: in shared memory, or on Ray.
+The model and `loss_of` are pickled once, as the job. Later changes to buffers, attributes and PyTorch settings (such as
+autocast) are pickled separately, as parcels.
 """
 
 from __future__ import annotations
@@ -108,7 +106,7 @@ class Backward(AbstractWork[BackwardStep]):
             return reduce
 
         packer = Packer(stays_here=self._is_inline, is_job=True)
-        link = self._placement.link()  # The placement's counterpart in each worker.
+        link = self._placement.link()
         for what, thing, rest in ("model", model, as_state), ("loss_of", self._loss_of, as_input):
             try:
                 packer.add(thing, what, reducer(rest))

@@ -1,8 +1,5 @@
 """Two ways to detect in-place changes to plain data (tensors, arrays and containers) without keeping a copy.
 
-A `WorkerPool` keeps copies of a model in several processes. It uses this module to find out which buffers and
-attributes of the model have changed. The pool then sends only those to the other processes.
-
 A `Fingerprint` is cheap enough to compute at every step, and records whether it skipped part of the value. `digest`
 reads the whole value, whatever its size. Neither looks inside the model's parameters or inside objects that are not
 plain data; these are compared by identity.

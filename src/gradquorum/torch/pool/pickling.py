@@ -1,8 +1,4 @@
-"""Reducers that pickle tensors and modules for a *pool*, a set of worker processes that compute gradients.
-
-Like `__reduce__`, a reducer returns the recipe for rebuilding an object. `NotImplemented` selects default pickling.
-Our pickler, `Packer`, takes a value and a reducer, and applies the reducer to the objects in that value.
-"""
+"""Reducers with which `Packer` pickles tensors and modules. They follow the protocol of `Pickler.reducer_override`."""
 
 from __future__ import annotations
 

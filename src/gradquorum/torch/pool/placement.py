@@ -1,9 +1,4 @@
-"""The interface of a *placement*, which keeps a model's parameters where a `WorkerPool`'s workers can read them.
-
-The implementations use shared memory (`local`) or a Ray cluster (`ray`). A placement lives in the user's process, the
-*chief*. The placement's counterpart in each worker is a *link*. The chief sends each worker a *job*: a pickle of the
-model, the loss function and the link.
-"""
+"""The interfaces of a placement and its link."""
 
 from __future__ import annotations
 
@@ -21,7 +16,7 @@ class AbstractLink(ABC):
     """The worker's side of a placement. It is pickled with the model."""
 
     def receive(self, key: Any, content: bytes) -> None:
-        """Load a *parcel*: data from the placement that may have changed since the job was sent."""
+        """Load one of the placement's parcels."""
         raise AssertionError(f"this placement has no parcel {key!r}")
 
     def together(self, batches: Sequence[object]) -> contextlib.AbstractContextManager[None]:
@@ -108,7 +103,7 @@ class AbstractPlacement(ABC):
 
 
 def write_error(name: str) -> InvalidArgumentError:
-    """Return the error for a write to a parameter by `loss_of`, the user's loss function."""
+    """Return the error for a write to a parameter by `loss_of`."""
     return InvalidArgumentError(
         f"{name}: loss_of must only read the parameters, but it modifies or replaces this one (an embedding with "
         "max_norm does that); move that write into the loop's body, for example after optimizer.step()"

@@ -82,7 +82,7 @@ class WorkerPool(AbstractPool):
 
         **Forked children.** A fork does not copy shared memory, so a child would see the parameters change as you
         train. The pool therefore gives the child a snapshot, unless that would take over half of the free memory.
-        A child without a snapshot gets `ClosedError` when it uses a parameter. A child can read a keyed (hash) table
+        A child without a snapshot gets `ClosedError` when it uses a parameter. A child can read a keyed table
         only until the parent changes the table, and then gets the same error. No forked child can read tables on Ray.
 
         **DataLoader workers** get a snapshot only if the parameters take at most 16 MiB. They get no `ClosedError` for

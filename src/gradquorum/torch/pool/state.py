@@ -1,11 +1,7 @@
 """Change tracking for a model's state other than its parameters: its buffers and the attributes of its modules.
 
-Each buffer or attribute is an *entry*. A worker pool computes gradients in other processes. The user's process and each
-worker track their own copy of the model, and send the changed entries to the other side. A *check* is one search for
-changed entries.
-
-A check compares each entry's *fingerprint*, a cheap summary, with the previous one. A fingerprint can miss a write to a
-large entry, so some checks also read such an entry in full, and *verify* it against a checksum.
+Each buffer or attribute is an *entry*. The chief and each worker track their own copy of the model, and send the
+changed entries to the other side.
 """
 
 from __future__ import annotations
@@ -70,7 +66,9 @@ class _Seen:
 class ModelState:
     """Detects which buffers and attributes have changed since the previous check, without keeping copies of them.
 
-    Each call of `changes` is one check. If a checksum reveals a write that the fingerprint missed, there are two cases:
+    Each call of `changes` is one *check*, which compares each entry's fingerprint with the previous one. A fingerprint
+    can miss a write to a large entry, so some checks also read such an entry in full, and *verify* it against a
+    checksum. If a checksum reveals a write that the fingerprint missed, there are two cases:
 
     * The previous check also read the entry in full, so the write is new. The entry is reported as changed, and is
       verified at every later check.

@@ -1,7 +1,6 @@
 """Heuristics that tell a running total from a cache or a moving average, by how a buffer or attribute grows.
 
-A worker pool runs several batches per step, and each batch may change the model's buffers and attributes. Only the
-first batch's changes are kept. A running total would therefore miss the other batches, so the pool warns about it.
+A pool keeps only the changes of each step's first batch, so a running total would miss the other batches.
 """
 
 from __future__ import annotations

@@ -1,12 +1,4 @@
-"""A worker of a `WorkerPool`, which computes the gradient of one batch at a time on a copy of the model.
-
-The *chief* is the user's process. It sends a `Job` at the start of a training loop, and then a `Task` for each batch.
-It sends a new job if the model's structure changes. If only a value changes, such as a buffer or a setting, the chief
-sends the serialized value as a *parcel*.
-
-The job's *link* gives access to the parameters, in shared memory or on Ray. It also submits large gradients, such as a
-table's, for averaging. The other gradients go back to the chief. `loss_of` is the user's loss function.
-"""
+"""A worker of a `WorkerPool`, which computes the gradient of one batch at a time on a copy of the model."""
 
 from __future__ import annotations
 
@@ -103,7 +95,7 @@ class Job(AbstractJob):
         self._autocast_dtype, self._is_first = None, True
         self._is_last_step = False
         self._batches: dict[int, object] = {}
-        """The unpickled batches that have not run yet. The key is `Task.slot`, the batch's index within the step."""
+        """The unpickled batches that have not run yet. The key is `Task.slot`."""
         if num_threads is not None:
             torch.set_num_threads(num_threads)
 

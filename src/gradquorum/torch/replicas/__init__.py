@@ -1,4 +1,4 @@
-"""Copies of a model that read their weights from `gradquorum.Parameters`, our parameter server."""
+"""Replicas that read their weights from `gradquorum.Parameters`."""
 
 from gradquorum.torch.replicas.replica import fetch, make_replica
 

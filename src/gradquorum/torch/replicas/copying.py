@@ -1,9 +1,4 @@
-"""Deep-copies a model, and replaces some of its parameters in the copy.
-
-`freeze` uses this module to copy a model for inference. `make_replica` uses it to make a copy whose weights are stored
-outside the model, in a `gradquorum.Parameters` object. A `MemberWeight` is a tensor that stands for one such weight.
-Its subclass `TableWeight` fetches an embedding's rows on demand.
-"""
+"""Deep-copies a model for `freeze` and `make_replica`, and replaces some of its parameters in the copy."""
 
 from __future__ import annotations
 

@@ -1,9 +1,4 @@
-"""Creates `gradquorum.Parameters` from an ordinary PyTorch model, and loads their values back into a model.
-
-A `Parameters` object stores and updates the weights that all workers share. Each named weight is a *member*. The
-gradients come from an `AccumulatorGroup`, an accumulator for several named tensors. Each worker computes with a
-*replica*, a version of the model that reads its weights from the `Parameters` (see `make_replica`).
-"""
+"""Creates `gradquorum.Parameters` from an ordinary PyTorch model, and loads their values back into a model."""
 
 from __future__ import annotations
 
@@ -49,7 +44,7 @@ def make_parameters(
     sparse member, which has sparse gradients. This holds even if the weight is frozen or has ``sparse=False``. Other
     trainable parameters are dense members, and a scalar gets the shape `[1]`. Buffers are not members.
 
-    A keyed (hash) table stays keyed, and keeps its module's settings. If the table evicts idle rows, the idle time of
+    A keyed table stays keyed, and keeps its module's settings. If the table evicts idle rows, the idle time of
     every row restarts at zero.
 
     Args:

@@ -1,7 +1,4 @@
-"""A worker's *replica* of a model: a copy that reads its weights from the shared `gradquorum.Parameters`.
-
-`Parameters` stores the weights for all workers, as a parameter server does. Each named array in it is a *member*. A
-*lookup* is one call of `Parameters.lookup`, which reads from one or more members.
+"""`make_replica` and `fetch`.
 
 A replica stores no embedding table. It looks up the rows that a batch needs, and fetches dense parameters in full.
 """

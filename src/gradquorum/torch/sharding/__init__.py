@@ -1,7 +1,7 @@
 """Tables that are sharded by row over the ranks of `DistributedDataParallel`.
 
-The rank that stores a row is its *owner*. A rank's rows of a table are its *shard*, an ordinary sparsified or keyed
-table that our optimizers update as in one process. The model keeps only a placeholder.
+The rank that stores a row is its *owner*. A shard is an ordinary sparsified or keyed table that our optimizers update
+as in one process. The model keeps only a placeholder.
 
 The modules are listed from the lowest layer up.
 

@@ -1,4 +1,4 @@
-"""The implementation of each optimizer's step.
+"""The *steppers*, each of which implements the `step` of one optimizer.
 
-Our optimizers use this code. So do PyTorch's, under `gradquorum run` or after `gradquorum.torch.enable()`.
+Our optimizers create a stepper for each step. So do PyTorch's, under `enable`.
 """

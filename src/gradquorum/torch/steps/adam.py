@@ -1,11 +1,7 @@
 """The step of `Adam` and `AdamW`. The result is that of dense Adam, even if the gradient is sparse.
 
-Small parameters go to PyTorch's fused kernel. Large parameters go to the *engine*, our C++ kernels. Anything
-unsupported falls back to PyTorch's own step.
-
-An embedding table is *sparsified* if `sparsify` or ``gradquorum run`` has made its gradient sparse. For such a table,
-the engine can *defer* updates: a row that is not in the gradient is updated only when it is next read. The table's
-`policy` decides at each step whether to defer. To *flush* is to run the deferred updates.
+Small parameters go to PyTorch's fused kernel. Large parameters go to the engine. Anything unsupported falls back to
+PyTorch's own step.
 """
 
 from __future__ import annotations

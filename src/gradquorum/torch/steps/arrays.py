@@ -1,8 +1,4 @@
-"""Optimizer steps that pass tensors to our kernels as NumPy arrays, and checks that the kernels support a tensor.
-
-A *sparsified* table is an embedding weight that `sparsify` has converted. Its gradient, a `TableGradient`, looks dense
-but can store only the touched rows. A *keyed* table is a hash table that adds a row for each new id.
-"""
+"""Optimizer steps that pass tensors to our kernels as NumPy arrays, and checks that the kernels support a tensor."""
 
 from __future__ import annotations
 

@@ -1,9 +1,4 @@
-"""The optimizer steps that update only the rows in the gradient.
-
-A *stepper* implements the `step` of one optimizer. It uses our fused kernels where it can, and PyTorch's operations
-(`_step_unfused`) elsewhere. Each stepper's `unsupported_options` lists the parameter group options that the kernels do
-not support. Its `rule` is a class that gives the names and shapes of the optimizer's state tensors.
-"""
+"""The optimizer steps that update only the rows in the gradient."""
 
 from __future__ import annotations
 
@@ -25,7 +20,7 @@ from gradquorum.torch.weights.keyed import OPTIMIZERS, KeyedWeight
 
 
 class AbstractRowStepper(AbstractStepper):
-    """Base class of the steppers that update only the gradient's rows, in an ordinary table or a keyed (hash) table."""
+    """Base class of the steppers that update only the gradient's rows, in an ordinary table or a keyed table."""
 
     @abstractmethod
     def _begin_step(self, group: Group, parameter: Tensor) -> RowUpdate:

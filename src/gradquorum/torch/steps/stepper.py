@@ -1,9 +1,4 @@
-"""The base class of the *steppers*, each of which implements the `step` of one optimizer.
-
-A stepper validates the parameters, and divides them between our fused C++ kernels and PyTorch's own code. Our
-optimizers create a stepper for each step. `gradquorum.torch.enable`, the function behind ``gradquorum run``, creates
-steppers for PyTorch's optimizers.
-"""
+"""The base class of the steppers. It validates the parameters, and divides them between our kernels and PyTorch."""
 
 from __future__ import annotations
 
@@ -86,7 +81,7 @@ class AbstractStepper(ABC):
                 actions.append(action)
                 continue
             rest.append(parameter)
-            # A `SparsifiedWeight` is a table whose gradient we keep sparse. Record its fallback for the speedup report.
+            # Record a sparsified table's fallback for the speedup report.
             # Skip this if the group's options caused the fallback and `enable` is active: `enable` has recorded it.
             if type(parameter) is SparsifiedWeight and not (group_reason and ledger.is_enabled):
                 reason = group_reason or self._needs_pytorch("its state, its dtype or its device")

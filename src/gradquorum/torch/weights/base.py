@@ -1,8 +1,4 @@
-"""Helpers for our tensor subclasses, and `MemberWeight`, a parameter whose values are stored outside the model.
-
-`Parameters` is our class that stores and updates parameters, like a parameter server. Each named tensor in it is a
-*member*. `unguarded`, imported below, is a context manager that disables a subclass's `__torch_function__`.
-"""
+"""Helpers for our tensor subclasses, and `MemberWeight`, a parameter whose values are stored outside the model."""
 
 from __future__ import annotations
 
@@ -101,7 +97,7 @@ class TransparentTensorMeta(type(torch.Tensor)):  # type: ignore[misc]
 
 
 def lost_write(member: str) -> InvalidArgumentError:
-    """Return the error for writing to a *replica*, a model that only reads its weights from a `Parameters` store."""
+    """Return the error for writing to a replica."""
     return InvalidArgumentError(
         f"{member}: a replica's parameters are read-only; a write would be lost, because the values are stored in "
         "Parameters. Change them in the chief with Parameters.assign or load, or train the model itself with "

@@ -1,11 +1,6 @@
 """Patches for the PyTorch functions that read tensor memory without `__torch_function__` or `__torch_dispatch__`.
 
-After `sparsify`, Adam may defer a table's row updates, so the table's memory may hold out-of-date rows. The table's
-tensor subclass, `Watched`, normally brings the rows up to date before they are read. A few functions bypass the
-subclass, so we patch them to do the same.
-
-The table's gradient is a `TableGradient`, a tensor subclass that stores only some rows. The gradient is made dense when
-it is passed to an exporter such as `to_dlpack`, or assigned to another tensor's `.data`.
+Unpatched, these functions would see out-of-date rows, or a `TableGradient` without its dense values.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""Detects writes to the `state_dict` of a keyed (hash) embedding table, in order to warn about them.
-
-An ordinary module's `state_dict` shares memory with the module. A keyed table's `state_dict` is a copy, so writing to
-it does not change the table.
-"""
+"""Detects writes to the `state_dict` of a keyed table. That is a copy, so writing to it does not change the table."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""The deferred Adam updates of an embedding table that `sparsify` has converted to a `SparsifiedWeight`.
-
-This is lazy evaluation of dense Adam, and not LazyAdam: a row without a gradient still gets every update, but only when
-the row is needed. The *backlog* records the steps that some rows have missed. To *flush* is to apply the backlog, which
-brings every row up to date. The arithmetic is in the *engine*, our C++ kernels.
+"""The deferred Adam updates of a sparsified table.
 
 Each `SparsifiedWeight` has one `DeferredUpdates`. The optimizer calls `step`, and the weight calls `read`, `use_rows`
 or `prepare_full_access` before user code sees its values.
@@ -88,7 +84,7 @@ class DeferredUpdates:
     def begin(self, table: AdamTable, backlog: Backlog) -> None:
         """Start deferring updates.
 
-        Every tensor that shares the table's memory must be a `Watched`, our tensor subclass that intercepts all reads.
+        Every tensor that shares the table's memory must be a `Watched`.
         """
         self.backlog = backlog
         self.table = table

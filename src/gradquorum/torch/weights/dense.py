@@ -1,8 +1,4 @@
-"""The dense parameters of a *replica*, which is a worker's copy of a model.
-
-The real values are stored in a `Parameters` object, which acts as a parameter server. Each named array in that object
-is a *member*. A replica's parameters are read-only, and are refreshed from `Parameters` when read.
-"""
+"""The dense parameters of a replica. They are read-only, and are refreshed from `Parameters` when read."""
 
 from __future__ import annotations
 
@@ -36,7 +32,7 @@ class DenseLayers:
 
     * during the replica's forward pass;
     * in a ``with fetch(...)`` block, the user's explicit prefetch;
-    * during a *turn*, the period in which a worker of our synchronous training loop computes one gradient.
+    * during a worker's turn in `SyncReplicas` (see ``api/turns.py``).
 
     Attributes:
         weights: the weights, by member name.
@@ -68,7 +64,7 @@ class DenseLayers:
 
         During a turn, `arrays` must contain all members, because all weights are then treated as cached.
         """
-        # Tensors created in inference mode cannot be trained. `unguarded` turns off `__torch_function__`.
+        # Tensors created in inference mode cannot be trained.
         with torch.inference_mode(False), unguarded():
             for member in self.weights.keys() & arrays:
                 weight = self.weights[member]

@@ -1,8 +1,4 @@
-"""Row-sparse gradients that are stored as ids and rows, and not as sparse COO tensors.
-
-`KeyedGradient` is for a *keyed* table, a hash embedding table that adds a row for each new id. `TableGradient` is for a
-*sparsified* table, an ordinary embedding whose gradient `sparsify` or `gradquorum run` keeps sparse.
-"""
+"""Row-sparse gradients that are stored as ids and rows, and not as sparse COO tensors."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The `weight` of an embedding module that owns a keyed table, which is a dynamic (hash) embedding table."""
+"""The `weight` of an embedding module that owns a keyed table."""
 
 from __future__ import annotations
 

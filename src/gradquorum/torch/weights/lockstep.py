@@ -1,8 +1,5 @@
 """Keeps an embedding table bitwise identical on all `DistributedDataParallel` ranks when only some ranks read it.
 
-A *sparse update* applies Adam to the rows that have a gradient, and defers the other rows' updates. The table's
-*backlog* records the deferred steps. To *flush* is to apply the backlog, which brings all rows up to date.
-
 Reading a whole table flushes it, which changes the rounding in later steps. So all ranks must flush at the same steps.
 When the ranks exchange gradients, they tell each other about their reads.
 

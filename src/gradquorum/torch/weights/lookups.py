@@ -1,9 +1,6 @@
 """The forward passes of `Embedding` and `EmbeddingBag` for tables whose rows are not stored in the weight.
 
-The weight is then a placeholder without values. The rows are in one of three places: a keyed table, Ray actors, or
-`Parameters`. A forward pass reads the rows of the unique ids, and builds its output from
-them. If a keyed table has no row for an id, the lookup returns a new row's initial value in training, and zeros in
-evaluation.
+A forward pass reads the rows of the unique ids, and builds its output from them.
 
 ``factors`` is short for ``per_sample_weights``. ``member`` is the table's name, for error messages.
 """

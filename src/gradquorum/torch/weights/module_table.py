@@ -1,9 +1,4 @@
-"""A keyed table that a module owns, and the conversion of the table and its optimizer state to plain tensors.
-
-A keyed table is a dynamic (hash) embedding table. Its *clock* counts its updates. The array ``last`` holds the clock
-value at each id's last update. *Pending* ids have been seen, but not yet often enough to get a row. `Keying` holds the
-settings for how rows are initialized, when an id gets a row, and when an unused id is evicted.
-"""
+"""A keyed table that a module owns, and the conversion of the table and its optimizer state to plain tensors."""
 
 from __future__ import annotations
 
@@ -34,6 +29,9 @@ _PENDING_KEYS = "pending_ids", "pending_counts", "pending_last"
 STATE_KEYS = *_ROW_KEYS, *_PENDING_KEYS, "clock", "seed", "init"
 """The keys of a module's `state_dict`.
 
+``clock`` counts the table's updates, and ``last`` holds the clock value at each id's last update. *Pending* ids have
+been seen, but not yet often enough to get a row.
+
 ``init`` describes the distribution of new rows: its index in `DISTRIBUTIONS`, followed by its two arguments.
 """
 _KINDS: list[Any] = [kind and kind.__name__ for kind in DISTRIBUTIONS]
@@ -43,8 +41,7 @@ class ModuleTable:
     """Holds a keyed table. Loading a `state_dict` or changing the dtype replaces the whole table.
 
     The optimizer's state for the table is a dict like PyTorch's, with an additional entry ``ids``. Before an optimizer
-    step, the state must be *attached*: its tensors move into the table, and the dict keeps only empty tensors. The
-    table stores the weight and each state tensor as a *column*, an array with one row per id.
+    step, the state must be *attached*: its tensors move into the table, and the dict keeps only empty tensors.
 
     The state moves back into the dict before the table is replaced. So loading the module keeps the optimizer's state,
     and the module and the optimizer can be loaded in either order. The state also moves back before another optimizer

@@ -1,8 +1,7 @@
 """A heuristic that detects when a program has switched from training a table to evaluating it.
 
-After `sparsify`, Adam may defer a row's update until the row is needed, so each read of the table has some overhead.
-Applying all deferred updates takes one pass over the table, and makes further reads cheap. We make that pass
-once the reads since the last optimizer step have cost as much as the pass would.
+While updates are deferred, each read of the table has some overhead. A flush takes one pass over the table, and makes
+further reads cheap. We make that pass once the reads since the last optimizer step have cost as much as the pass would.
 
 Costs are in units of the time that the pass spends on one element.
 """

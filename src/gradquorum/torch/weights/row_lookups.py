@@ -1,8 +1,4 @@
-"""PyTorch's lookup functions, reimplemented so that a table's gradient stores only the rows that were looked up.
-
-These lookups serve the tables that `gradquorum.torch.sparsify` has converted. The optimizer may defer a row's update
-until the row is needed, so the table's memory can be out of date. `weight.deferred` tracks the deferred updates.
-`weight.read_rows` returns up-to-date rows, whereas `weight.memory()` returns the raw memory.
+"""PyTorch's lookup functions, reimplemented so that a sparsified table's gradient stores only the looked-up rows.
 
 Each lookup has the signature of the PyTorch function that it replaces. It returns None for an unsupported or invalid
 call, and raises `IndexError` for an id outside the table. In both cases the caller falls back to PyTorch, which

@@ -1,8 +1,4 @@
-"""A self-test of the PyTorch internals that sparsified tables rely on. It takes a few milliseconds.
-
-The weight of a *sparsified* table is a tensor subclass. The subclass keeps gradients sparse, and intercepts every read
-so that it can apply deferred row updates first.
-"""
+"""A self-test of the PyTorch internals that sparsified tables rely on. It takes a few milliseconds."""
 
 from __future__ import annotations
 

@@ -1,11 +1,4 @@
-"""The weight and the gradient of an embedding whose table is split across Ray actors, called *shards*.
-
-The *chief* is the process that runs the training loop. A *pool* of worker processes computes the gradients. The workers
-send the tables' gradients directly to the shards. A weight's `member` attribute is the name of its table on the shards.
-
-The embedding module keeps its class and its hooks, because the weight itself intercepts `functional.embedding` and
-`functional.embedding_bag`.
-"""
+"""The weight and the gradient of a pool's table on Ray. The workers send the gradients directly to the shards."""
 
 from __future__ import annotations
 
@@ -45,6 +38,9 @@ class _Round(Protocol):
 
 class ShardedWeight(TableWeight):
     """An embedding weight whose values are on the shards. Any use of the values other than a lookup raises.
+
+    The embedding module keeps its class and its hooks, because the weight itself intercepts `functional.embedding` and
+    `functional.embedding_bag`.
 
     Attributes:
         table_round: in the chief, the object that tracks the gradient that the workers have sent to the shards.
@@ -245,8 +241,8 @@ def options_error(name: str) -> InvalidArgumentError:
 def reporting_deaths() -> Iterator[None]:
     """Turn the errors that a dead shard or coordinator causes into one error with advice.
 
-    The *coordinator* is the Ray actor that directs the shards. A timeout is also reported as a death. The chief asks
-    only for gradients that have already arrived, so it can time out only if an actor has died.
+    A timeout is also reported as a death. The chief asks only for gradients that have already arrived, so it can time
+    out only if an actor has died.
     """
     try:
         yield

@@ -1,11 +1,4 @@
-"""The weight of a sparsified table, and the policy that chooses a sparse or a full update for each step.
-
-A *sparse update* writes only the rows in the gradient, and defers Adam's updates of the other rows. A *full update*
-writes every row. A *flush* applies all deferred updates. The *backlog* records the steps that some rows have missed.
-
-A table is *sparsified* when its weight becomes a `SparsifiedWeight`. Either the user calls `sparsify`, or
-`gradquorum.torch.enable` finds the table automatically. `gradquorum run` calls `enable`.
-"""
+"""The weight of a sparsified table, and the policy that chooses a sparse or a full update for each step."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""Placeholder weights, for embeddings whose rows are stored outside PyTorch. They have a gradient, but no values.
-
-The rows are usually in a `gradquorum.Parameters` object, which stores named arrays and updates them with an optimizer.
-Each array is a *member* of that object. A *keyed* table is a hash table that adds a row for each new id.
-"""
+"""Placeholder weights, for embeddings whose rows are stored outside PyTorch. They have a gradient, but no values."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """Makes table lookups work under `torch.jit.trace`, which TensorBoard uses to draw a model.
 
-This concerns keyed tables, and tables that are stored in `Parameters`, our equivalent of a parameter server. The tracer
-cannot see inside their lookups, and would record the rows for the example input as a constant. So the whole lookup is
-recorded as one Python call. The resulting trace reads and trains the live table, but PyTorch cannot save the trace.
+The tracer cannot see inside the lookups of a keyed table or a table in `Parameters`, and would record the rows for the
+example input as a constant. So the whole lookup is recorded as one Python call. The resulting trace reads and trains
+the live table, but PyTorch cannot save the trace.
 """
 
 from __future__ import annotations

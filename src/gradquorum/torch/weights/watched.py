@@ -1,13 +1,6 @@
 """The tensor subclasses that intercept every access, so that user code never sees an out-of-date row.
 
-While Adam's updates of a table are deferred, some rows in memory are out of date. The table's weight and Adam's two
-moments are then `Watched` tensors. A *flush* applies the deferred updates to all rows.
-
-A tensor's `deferred` attribute holds these updates. `deferred.prepare_full_access` flushes, and records which operation
-needed the flush, for the report at exit. `deferred.table` is None unless updates are being deferred.
-
-The code here reaches PyTorch's own implementations through two context managers: `unguarded` disables a subclass's
-`__torch_function__`, and `undispatched` disables its `__torch_dispatch__`.
+While a table's updates are deferred, its weight and Adam's two moments are `Watched` tensors.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Deferred Adam updates in a worker pool on one machine.
 
-After `sparsify`, the chief (the user's process) defers a row's updates until the row is needed, so the stored row may
-be outdated. The table's *backlog* records the steps that each row has missed. Workers map the table, its Adam moments
-and its backlog read-only, and compute up-to-date rows from them in the same way as the chief.
+Workers map a table, its Adam moments and its backlog read-only, and compute up-to-date rows from them in the same way
+as the chief.
 """
 
 from __future__ import annotations

@@ -1,12 +1,6 @@
 """Lets forked `DataLoader` workers read an embedding table while a `WorkerPool` is training it.
 
-The table is in shared memory. It is updated by the *chief*, the user's process, which defers a row's Adam updates until
-the row is needed. The *backlog* records the steps that each row has missed. So a reader computes the current row from
-the stored row, its Adam moments and the backlog.
-
-Each table has a `DeferredUpdates` object, which holds its backlog. This module has one subclass for the chief and one
-for the readers. They share a `Board`, a seqlock that makes a reader retry any read that overlapped a write. The board
-also carries a small message, its *payload*, which tells the reader where the chief's arrays are.
+The chief and the readers share a `Board`, a seqlock that makes a reader retry any read that overlapped a write.
 """
 
 from __future__ import annotations

@@ -1,11 +1,6 @@
-"""Tensor storages in shared memory. The user's process writes them, and the workers of a `WorkerPool` only read them.
+"""Tensor storages in shared memory. The chief writes them, and the workers only read them.
 
-Workers map the memory privately and read-only, so a write kills the worker without corrupting anything. To find out
-which parameter was written, another worker repeats the batch under `tracing_writes`, which allows writes. Linux then
-makes a private copy of each written page, and the copies show up in /proc/self/pagemap.
-
-Each worker's first batch also runs under `tracing_writes`. A write in that batch is reported as an error, and does not
-kill the worker, unless the system has no pagemap.
+Workers map the memory privately and read-only, so a write kills the worker without corrupting anything.
 """
 
 from __future__ import annotations
@@ -72,7 +67,12 @@ def shared_tensor(address: Address, *geometry: Any) -> torch.Tensor:
 
 @contextlib.contextmanager
 def tracing_writes(addresses: Iterable[Address]) -> Iterator[list[Address]]:
-    """Allow writes inside the context. On exit, undo them, and add the written storages to the yielded list."""
+    """Allow writes inside the context. On exit, undo them, and add the written storages to the yielded list.
+
+    Linux makes a private copy of each written page, and the copies show up in /proc/self/pagemap. If a batch has killed
+    a worker, another worker repeats it in this context, to find out which parameter was written. Each worker's first
+    batch also runs in this context, so a write in that batch is reported as an error.
+    """
     written: list[Address] = []
     found = [(address, _mappings[address.file.name]) for address in addresses]
     try:

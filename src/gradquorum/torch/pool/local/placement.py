@@ -1,11 +1,4 @@
-"""Keeps the parameters and the large gradients of a worker pool in shared memory, on one machine.
-
-`SharedPlacement` runs in the *chief*, the user's process. `_Link` is its counterpart in each worker.
-
-A step has one or more batches. Each batch has its own *slot*, a region of shared memory. A worker writes the
-batch's gradients to the slot, and the chief sums the slots. Only embedding tables and large dense parameters use slots;
-these parameters are called *members*. A worker sends all other gradients in its reply to the chief.
-"""
+"""Keeps the parameters and the large gradients of a worker pool in shared memory, on one machine."""
 
 from __future__ import annotations
 

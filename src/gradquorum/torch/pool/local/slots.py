@@ -1,8 +1,8 @@
-"""Shared memory through which worker processes pass gradients to the *chief*, the user's process.
+"""Shared memory through which the workers pass gradients to the chief.
 
-A step consists of one or more batches. Each batch has its own region of that memory, its *slot*. If a worker is slow,
-another worker also computes its batch. The faster worker locks the slot, writes the gradients, and then stamps the
-slot with the step number. A stamped slot is not written again until a later step, so the chief reads it without a lock.
+If a worker is slow, another worker also computes its batch. The faster worker locks the slot, writes the gradients, and
+then stamps the slot with the step number. A stamped slot is not written again until a later step, so the chief reads it
+without a lock.
 
 No process ever waits for a lock: a worker that finds the slot locked sends its gradients to the chief in a message.
 If a worker dies while it holds a lock, Linux releases the lock.

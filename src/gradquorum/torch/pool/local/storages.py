@@ -1,8 +1,6 @@
 """Moves a model's tensor storages into and out of shared memory, so that the workers of a pool can read them.
 
-This code runs in the chief, which is the user's process. Where possible, a move frees the old memory as it copies, so
-that the model is not in memory twice. A *segment* is one shared-memory file. A *region* is the part of a segment that
-holds one storage.
+Where possible, a move frees the old memory as it copies, so that the model is not in memory twice.
 
 Shared memory is not copy-on-write. So if the user's program forks, the child normally gets a copy of each segment, the
 *snapshot*. If copying would cost too much, the child instead *follows* the segment: its memory shows the chief's later
@@ -27,7 +25,7 @@ from gradquorum.torch import _compat
 from gradquorum.torch.pool.local.memory import Address, geometry_of, view_of
 
 _SEGMENT_BYTES = 1 << 24
-"""The minimum size of a segment. Small storages share a segment, because a process has a limit on mappings."""
+"""The minimum size of a shared-memory file. Small storages share one, because a process has a limit on mappings."""
 
 
 class Region:

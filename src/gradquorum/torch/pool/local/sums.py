@@ -1,11 +1,4 @@
-"""Sums the sparse gradients and the large dense gradients that a worker pool computes on one machine.
-
-A step has one or more batches. Each batch has its own *slot*, a region of shared memory. A worker writes the
-batch's gradients to the slot. The user's process then sums all slots without copying them.
-
-A *member* is a parameter whose gradients are summed this way. A *block* is one gradient in the form that the summing
-kernels read.
-"""
+"""Sums the sparse gradients and the large dense gradients that a worker pool computes on one machine."""
 
 from __future__ import annotations
 

@@ -1,10 +1,6 @@
 """Prefetches the embedding rows that a worker process on Ray will probably need for its next batches.
 
-The tables are split across Ray actors. Without prefetching, every embedding lookup calls those actors. With it, one
-call to each actor serves several batches.
-
-A *source* (`IdSource`) is the part of a batch that seems to hold a table's ids. A *miss* is a lookup that needs rows
-that were not prefetched. In this file, `member` is always a table's name.
+Without prefetching, every embedding lookup calls the shards. With it, one call to each shard serves several batches.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Prevents the placeholder for a lost table from being saved over a good checkpoint.
 
-A worker pool on Ray splits its tables across actors called *shards*. If a shard dies, the tables are lost. Closing the
-pool then leaves a placeholder in the model: a table full of NaN, or an empty keyed table.
+If a shard dies, the tables are lost. Closing the pool then leaves a placeholder in the model: a table full of NaN, or
+an empty keyed table.
 """
 
 from __future__ import annotations

@@ -1,9 +1,4 @@
-"""Converts PyTorch optimizers and their state for a `WorkerPool` on Ray.
-
-Such a pool stores its embedding tables on Ray actors, the *shards*. The shards update a table with a *row optimizer*,
-our equivalent of a PyTorch optimizer. Arguments named `rule` are row optimizers. The shards store a table as named
-*columns*: one matrix for the weight, and one for each kind of optimizer state.
-"""
+"""Converts PyTorch optimizers and their state for a `WorkerPool` on Ray."""
 
 from __future__ import annotations
 

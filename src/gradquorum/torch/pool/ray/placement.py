@@ -1,12 +1,4 @@
-"""Keeps a model's parameters where the workers of a `WorkerPool` on Ray can read them.
-
-The embedding tables and their gradients are split across actors called *shards*. All other parameters stay in the
-*chief*, the user's process. Whenever these parameters change, the chief sends them to the workers in a `Parcel`, which
-holds serialized data.
-
-`RayPlacement` runs in the chief, and `_Link` is its counterpart in each worker. The tables' accumulators form one
-`AccumulatorGroup`. A table's name in that group is its *member name*.
-"""
+"""Keeps a model's parameters where the workers of a `WorkerPool` on Ray can read them."""
 
 from __future__ import annotations
 

@@ -1,9 +1,4 @@
-"""Tracks the embedding gradients of a worker pool on Ray, from their accumulation until the optimizers apply them.
-
-This code runs in the *chief*, the process with the user's training loop. The tables and their gradients stay on Ray
-actors called *shards*. In the chief, a table's `.grad` is only a placeholder (`ShardedGradient`). A *round* is the
-gradients of one step, for all tables. One accumulator, an `AccumulatorGroup`, collects the round.
-"""
+"""Tracks the embedding gradients of a worker pool on Ray, from their accumulation until the optimizers apply them."""
 
 from __future__ import annotations
 
@@ -22,7 +17,7 @@ from gradquorum.torch.weights.sharded import ShardedGradient, reporting_deaths
 
 
 class TableRound:
-    """Keeps a step's gradients (a round) on the shards until the optimizers have requested their updates.
+    """Keeps a round on the shards until the optimizers have requested their updates.
 
     An update on the shards consumes the gradients of all tables at once, but the tables may have different optimizers.
     So `optimizer.step()` only requests an update, which runs once every table with a gradient has a request.

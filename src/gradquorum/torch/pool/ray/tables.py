@@ -1,8 +1,5 @@
 """Moves a model's embedding tables to the shards and back, for a pool on Ray.
 
-The *shards* are the Ray actors that store the tables. The *chief* is the user's process. A table is transferred as
-named *columns*: one matrix for the weight, and one for each kind of optimizer state.
-
 Moving a table changes the `__class__` and the data of its `nn.Parameter` in place. The parameter remains the same
 Python object, so the user's optimizers still refer to it.
 """
