@@ -58,6 +58,7 @@ def fuse(model: M) -> M:
         (tensor([[3, 7]]), tensor([1., 2.]))
     """
     check_model(model)
+    # `Embedding` is not fused, because summing its repeated ids here would only move work out of the optimizer.
     bags = [module for module in model.modules() if isinstance(module, torch.nn.EmbeddingBag)]
     if bags and not any(bag.sparse for bag in bags):
         _logger.warning("fuse changes nothing, as no EmbeddingBag of the model has sparse=True")
