@@ -2,7 +2,6 @@
 
 import inspect
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
@@ -10,7 +9,7 @@ import numpy as np
 import pytest
 
 from tests.manual import block
-from tests.support import TIMEOUT
+from tests.support import TIMEOUT, wait_until
 
 pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
@@ -51,12 +50,6 @@ def monitored(v1, *hooks, **options):
 def in_threads(work, arguments):
     with ThreadPoolExecutor(len(arguments)) as pool:
         return list(pool.map(work, arguments))
-
-
-def wait_for_step(session, m, step):
-    deadline = time.monotonic() + TIMEOUT
-    while session.run(m.step) < step:
-        assert time.monotonic() < deadline
 
 
 def test_signatures_match_tensorflows(tf, gqtf):
@@ -107,8 +100,30 @@ def test_late_backup_gradient_is_dropped_and_later_ones_count(v1, model):
         np.testing.assert_array_equal(session.run(first.table), [-1, -1, 0])
         for _ in range(2):
             session.run(backup.train, {backup.ids: [2]})
-        wait_for_step(session, first, 2)
+        wait_until(lambda: session.run(first.step) >= 2)
         np.testing.assert_array_equal(session.run(first.table), [-1, -1, -1])
+
+
+@pytest.mark.parametrize(("required", "reduction"), [(3, "SUM"), (1, "SUM"), (2, "MEAN")])
+def test_chiefs_settings_count_if_another_optimizer_disagrees(v1, model, required, reduction):
+    seen = v1.Variable(0, trainable=False)
+    with v1.control_dependencies([seen.assign_add(1)]):
+        other = model(required, sparse_reduction_type=reduction)
+    chief = model(2, sparse_reduction_type="SUM")
+    with monitored(v1, other.sync.make_session_run_hook(False), chief.sync.make_session_run_hook(True, 0)) as session:
+        for step in 1, 2:
+            assert in_threads(lambda m: session.run(m.train, {m.ids: [0]}), [chief, other]) == [step, step]
+        assert np.hstack(session.run([chief.table, chief.bias, seen])).tolist() == [-4, 0, 0, -2, 2]
+
+
+def test_two_chiefs_with_different_settings_have_separate_rounds(v1, model):
+    one, two, three = (model(required) for required in (1, 2, 3))
+    hooks = [m.sync.make_session_run_hook(True, 0) for m in (one, two)]
+    with pytest.raises(ValueError, match="several chiefs"):
+        three.sync.make_session_run_hook(False).begin()
+    with monitored(v1, *hooks) as session:
+        assert session.run(one.train, {one.ids: [0]}) == 1
+        assert in_threads(lambda ids: session.run(two.train, {two.ids: ids}), [[0], [1]]) == [2, 2]
 
 
 def test_gradient_of_a_slow_thread_on_a_shared_train_op_is_stale(v1, gqtf):
@@ -269,6 +284,7 @@ def test_invalid_arguments_are_rejected_and_leave_the_graph_unchanged(v1, gqtf, 
         "opt: expected": lambda: gqtf.SyncReplicasOptimizer("sgd", 2),
         "at least one variable": lambda: sync.apply_gradients([(None, m.bias)], m.step),
         "global_step: expected": lambda: sync.apply_gradients([(one, m.bias)]),
+        "expected a variable, got <tf.Tensor": lambda: sync.apply_gradients([(one, m.bias)], one),
         "got float": lambda: sync.apply_gradients([(1.0, m.bias)], m.step),
         "add them up": lambda: sync.apply_gradients([(one, m.bias)] * 2, m.step),
         "get_chief_queue_runner: call minimize": sync.get_chief_queue_runner,

@@ -20,6 +20,7 @@ from gradquorum.core.inputs.arrays import as_integer
 from gradquorum.tensorflow.cluster.replica import ClusterReplica
 from gradquorum.tensorflow.optimizer.replica import (
     AbstractReplica,
+    GlobalStep,
     Gradient,
     Means,
     Pairs,
@@ -28,7 +29,7 @@ from gradquorum.tensorflow.optimizer.replica import (
     signature,
 )
 from gradquorum.tensorflow.optimizer.update import apply_averages, build_delayed, without_deduplication
-from gradquorum.tensorflow.optimizer.watchdog import watch
+from gradquorum.tensorflow.optimizer.watchdog import expect_hook, record_calls, watch
 from gradquorum.tensorflow.placement import GRAPH_TARGET, is_in_cluster, on_device
 from gradquorum.tensorflow.session.replica import SessionReplica
 
@@ -52,12 +53,17 @@ class SyncReplicasOptimizer(_TensorFlowClass):  # type: ignore[misc, valid-type]
     each thread can have its own optimizer for the same variables. In that case, give the session every optimizer's
     hook from `make_session_run_hook`, and pass `is_chief=True` for exactly one hook.
 
+    If the replicas disagree on `replicas_to_aggregate`, `total_num_replicas` or `sparse_reduction_type`, the chief's
+    values count. In one session, that needs the hooks.
+
     Differences from TensorFlow's class:
 
     * An update averages exactly `replicas_to_aggregate` gradients. TensorFlow may average more.
     * The gradients of a replica's step are used either for all variables or for none. TensorFlow may drop them for only
       some of the variables.
-    * No part of an update runs before its round is full. TensorFlow decays Adam's moments while it waits.
+    * No operation that `opt` builds runs before its round is full. TensorFlow decays Adam's moments while it waits.
+      A learning rate that you built yourself, such as ``2 * variable``, is still read one round early, as in
+      TensorFlow. To avoid that, give `opt` the variable itself, or ``lambda: 2 * variable``.
     * `variable_averages` are updated before the replicas continue, not concurrently.
     * When a hook stops the session, waiting replicas return and the chief's threads end. In TensorFlow, they may hang.
     * Control dependencies around `minimize` apply to the replica's step, not to the chief's update.
@@ -72,8 +78,8 @@ class SyncReplicasOptimizer(_TensorFlowClass):  # type: ignore[misc, valid-type]
       workers must build them in the same order, because the workers' optimizers are paired up by that order.
     * An invalid id or shape raises `InvalidArgumentError` in that worker's step, and changes nothing.
     * If a worker is killed during a step, either all of that step's gradients are used, or none.
-    * When a new chief starts, it drops all earlier gradients. If the old chief is still running, the old chief raises a
-      `ValueError`.
+    * When a new chief starts, it drops all earlier gradients and tokens. If the old chief is still running, the old
+      chief raises a `ValueError`.
     * If a worker closes its `MonitoredSession`, the others fill the rounds without it.
     * When the chief ends the training, a step that would wait raises `OutOfRangeError`. That ends the ``with`` block of
       a `MonitoredSession` quietly.
@@ -157,8 +163,8 @@ class SyncReplicasOptimizer(_TensorFlowClass):  # type: ignore[misc, valid-type]
         self._variable_averages = variable_averages
         self._variables_to_average = variables_to_average
         self._gradients_applied = False
-        self._global_step: tf.Variable | None = None
-        self._sync_token_queue: tf.queue.FIFOQueue | None = None
+        self._global_step: GlobalStep | None = None
+        self._sync_token_queue: tf.queue.QueueBase | None = None
         self._chief_queue_runner: tf.compat.v1.train.QueueRunner | None = None
 
     def compute_gradients(self, *args: object, **kwargs: object) -> list[tuple[Gradient | None, tf.Variable]]:
@@ -169,7 +175,7 @@ class SyncReplicasOptimizer(_TensorFlowClass):  # type: ignore[misc, valid-type]
     def apply_gradients(
         self,
         grads_and_vars: Iterable[tuple[Gradient | None, tf.Variable]],
-        global_step: tf.Variable | None = None,
+        global_step: GlobalStep | None = None,
         name: str | None = None,
     ) -> tf.Tensor:
         """Build a replica's training step, and the update that the chief runs in the background.
@@ -179,7 +185,7 @@ class SyncReplicasOptimizer(_TensorFlowClass):  # type: ignore[misc, valid-type]
 
         Args:
             grads_and_vars: pairs of a gradient (a tensor, `tf.IndexedSlices` or None) and its variable.
-            global_step: the variable that each update increments.
+            global_step: the variable that each update increments. For a reference variable, its tensor works, too.
             name: name of the result.
 
         Returns:
@@ -336,8 +342,10 @@ class _Hook(tf.compat.v1.train.SessionRunHook):  # type: ignore[misc]
         else:
             self._initializers = [self._optimizer.local_step_init_op]
         self._hooks = [replica.hook(self._is_chief) for replica in replicas]
+        expect_hook(self._initializers[0].graph)
 
     def after_create_session(self, session: tf.compat.v1.Session, coord: tf.train.Coordinator) -> None:
+        record_calls(session)
         missing = [name.decode() for name in session.run(self._optimizer.ready_for_local_init_op)]
         if missing:
             raise RuntimeError(f"these variables are not initialized: {', '.join(missing)}")
@@ -396,7 +404,7 @@ def _as_count(name: str, value: object) -> int:
     return count
 
 
-def _check(pairs: Pairs, global_step: object) -> tf.Variable:
+def _check(pairs: Pairs, global_step: object) -> GlobalStep:
     """Validate the arguments of `apply_gradients`, and return the global step."""
     if tf.executing_eagerly() or tf.inside_function():
         raise InvalidArgumentError(
@@ -405,7 +413,9 @@ def _check(pairs: Pairs, global_step: object) -> tf.Variable:
         )
     if not pairs:
         raise InvalidArgumentError("grads_and_vars: expected at least one variable with a gradient, got none")
-    if not isinstance(global_step, tf.Variable):
+    # `get_global_step` returns such a tensor if the variable is in no collection of global steps.
+    is_reference = isinstance(global_step, tf.Tensor) and global_step.dtype != global_step.dtype.base_dtype
+    if not (is_reference or isinstance(global_step, tf.Variable)):
         raise InvalidArgumentError(
             f"global_step: expected a variable, got {global_step!r}; use tf.compat.v1.train.get_or_create_global_step()"
         )

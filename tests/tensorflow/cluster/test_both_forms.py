@@ -58,7 +58,9 @@ def test_subclass_has_the_attributes_of_tensorflows_class(v1, gqtf, program):
     assert sync._global_step is program.step
     assert sync._chief_queue_runner is sync.get_chief_queue_runner()
     assert sync._local_step.op.name == "sync_rep_local_step"
+    num_tokens = sync._sync_token_queue.size()
     with program.session(sync, num_tokens=1) as session:
+        assert session.run(num_tokens) == 1
         for expected in 0, 1:
             assert session.run(train) == session.run(sync._local_step) == expected
 
@@ -100,6 +102,26 @@ def test_local_step_starts_at_the_restored_global_step(v1, gqtf, program):
     hooks = [Restore(), sync.make_session_run_hook(True)]
     with v1.train.MonitoredTrainingSession(program.master, hooks=hooks, config=program.config) as session:
         assert session.run(sync._local_step) == 7
+
+
+def test_global_step_may_be_the_tensor_of_a_reference_variable(v1, gqtf, program):
+    variable = v1.Variable(7, trainable=False, use_resource=False)
+    sync = gqtf.SyncReplicasOptimizer(program.sgd, 1)
+    steps = [sync.minimize(program.loss, each) for each in (variable.graph.get_tensor_by_name(variable.name), variable)]
+    with program.session(sync) as session:
+        assert [session.run(each) for each in (sync._local_step, *steps, variable)] == [7, 8, 9, 9]
+        assert session.run(program.table).tolist() == [-2, 0, -4]
+
+
+def test_callable_learning_rate_is_computed_when_the_round_is_full(v1, gqtf, program):
+    rate = v1.Variable(1.0, trainable=False)
+    lower = rate.assign(0.25)
+    sync = gqtf.SyncReplicasOptimizer(v1.train.GradientDescentOptimizer(lambda: 2 * rate), 1)
+    train = sync.minimize(program.loss, program.step)
+    with program.session(sync) as session:
+        for op in train, lower, train:
+            session.run(op)
+        assert session.run(program.table).tolist() == [-2.5, 0, -5]
 
 
 def test_wrapped_optimizers_variables_can_be_read_without_waiting_for_a_round(v1, gqtf, program):
@@ -221,7 +243,8 @@ def test_gradient_from_a_variable_is_copied_when_it_is_submitted(v1, gqtf, progr
         assert session.run(program.table).tolist() == [-3, -3, -3]
 
 
-def test_step_without_a_chief_logs_the_missing_hook(v1, gqtf, program, quick_watchdog, caplog):
+def test_step_without_a_chief_logs_the_missing_hook(v1, gqtf, program, quick_watchdog, caplog, monkeypatch):
+    monkeypatch.setattr(gqtf.cluster.chief_monitor, "SILENCE_SECONDS", 0)
     sync = gqtf.SyncReplicasOptimizer(program.sgd, 1)
     train = sync.minimize(program.loss, program.step)
     sync.make_session_run_hook(True)  # The program forgets to pass it on.
@@ -259,8 +282,8 @@ def test_watchdog_reports_only_runs_that_include_a_step(gqtf, program):
     sync = gqtf.SyncReplicasOptimizer(program.sgd, 1)
     train = sync.minimize(program.loss, program.step)
     replicas_of = gqtf.optimizer.watchdog._replicas_of
-    assert not replicas_of(train.graph, [program.loss, program.table, sync.get_chief_queue_runner().enqueue_ops])
-    assert len(replicas_of(train.graph, train.name)) == 1
+    assert not replicas_of(train.graph, [program.loss.op, program.table.op, *sync.get_chief_queue_runner().enqueue_ops])
+    assert len(replicas_of(train.graph, [train.op])) == 1
 
 
 def test_local_server_without_devices_trains(v1, gqtf, tf_cluster):

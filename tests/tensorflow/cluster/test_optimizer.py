@@ -47,6 +47,7 @@ def worker(v1, gqtf, tf_cluster):
 def monitored(v1, tf_cluster):
     def open_session(w, num_tokens=0, hooks=(), **options):
         is_chief = w.index == 0
+        w.graph._unsafe_unfinalize()  # Tests reuse a graph for several sessions, because building one is slow.
         with w.graph.as_default():
             w.session = v1.train.MonitoredTrainingSession(
                 tf_cluster.masters[w.index],
@@ -71,6 +72,18 @@ def impatient(gqtf, monkeypatch):
 
 def operations(w, kind):
     return [op for op in w.graph.get_operations() if op.type == kind]
+
+
+def crash(w):
+    with pytest.raises(KeyError), w.session:
+        raise KeyError
+
+
+def assert_trains_in_lockstep(threads, chief, other):
+    """Run three steps with the gradients 1 and 2, and check that none is lost."""
+    steps = threads.map(lambda w, ids: [w.run(ids) for _ in range(3)], [chief, other], [[0], [0, 0]])
+    assert list(steps) == [[1, 2, 3]] * 2
+    assert chief.values() == [-4.5, 0, 0, -4.5]
 
 
 def wait_for_gradients(w, count):
@@ -167,8 +180,8 @@ def test_chief_shutdown_releases_all_workers_and_training_can_restart(v1, worker
             other.run([2])
     other.session.close()
     chief = worker(0, 2)
-    with monitored(chief):
-        wait_until(lambda: chief.run([0]) == 1)
+    with monitored(chief, 1):
+        assert [chief.run([0]), chief.run([0])] == [0, 1]
         assert chief.values() == [-1, 0, 0, -1]
 
 
@@ -178,12 +191,82 @@ def test_new_chief_drops_old_gradients_and_wakes_their_workers(worker, monitored
     with monitored(other):
         waiting = threads.submit(other.run, [2])
         wait_for_gradients(chief, 1)
-        with pytest.raises(KeyError), chief.session:
-            raise KeyError
+        crash(chief)
         chief = worker(0, 2)
         with monitored(chief):
-            assert [waiting.result(TIMEOUT), other.run([1]), chief.run([0])] == [0, 0, 1]
+            assert waiting.result(TIMEOUT) == 0
+            waiting = threads.submit(other.run, [1])
+            assert chief.run([0]) == waiting.result(TIMEOUT) == 1
             assert chief.values() == [-1, -1, 0, -1]
+
+
+def test_later_jobs_on_live_servers_lose_no_batch(worker, monitored, threads):
+    chief, other = worker(0, 2), worker(1, 2)
+    for stop in (lambda w: w.session.close()), crash, crash:
+        monitored(chief)
+        monitored(other)
+        try:
+            assert_trains_in_lockstep(threads, chief, other)
+        finally:
+            stop(other)
+            stop(chief)
+
+
+def test_worker_that_leaves_an_ended_job_gives_the_next_job_no_token(worker, monitored, threads):
+    chief, other = worker(0, 2), worker(1, 2)
+    with monitored(chief):
+        straggler = monitored(worker(2, 2))
+    with monitored(chief), monitored(other):
+        straggler.close()
+        assert_trains_in_lockstep(threads, chief, other)
+
+
+def test_worker_that_missed_two_restarts_of_the_chief_rejoins_in_lockstep(worker, monitored, threads):
+    chief, other = worker(0, 2), worker(1, 2)
+    monitored(chief)
+    with monitored(other):
+        crash(chief)
+        monitored(chief)
+        crash(chief)
+        with monitored(chief):
+            assert other.run([2]) == 0
+            assert_trains_in_lockstep(threads, chief, other)
+
+
+def test_new_chief_with_a_smaller_quorum_ends_all_waits_for_a_vanished_chief(
+    v1, worker, monitored, tf_cluster, threads
+):
+    old, chief = worker(1, 8), worker(0, 1)
+    with tf_cluster.session(1, old.graph) as old.session:
+        old.session.run(v1.global_variables_initializer())
+        old.session.run(old.sync.chief_init_op)
+        update = threads.submit(old.session.run, old.sync.get_chief_queue_runner().enqueue_ops)
+        steps = [threads.submit(old.run, [2]) for _ in range(2)]
+        wait_for_gradients(old, 2)
+        with monitored(chief):
+            assert isinstance(update.exception(TIMEOUT), v1.errors.OutOfRangeError)
+            assert [step.result(TIMEOUT) for step in steps] == [0, 0]
+            assert chief.run([0]) == 1
+            assert chief.values() == [-1, 0, 0, -1]
+
+
+@pytest.mark.usefixtures("quick_watchdog")
+def test_chiefs_settings_count_if_a_worker_disagrees(worker, monitored, threads, caplog):
+    chief, other = worker(0, 2, sparse_reduction_type="SUM"), worker(1, 3)
+    with monitored(chief), monitored(other):
+        waiting = threads.submit(other.run, [0, 0])
+        wait_until(lambda: "has 1 of 2 gradients" in caplog.text)
+        assert chief.run([0]) == waiting.result(TIMEOUT) == 1
+        assert chief.values() == [-3, 0, 0, -1.5]
+
+
+def test_worker_that_left_does_not_hold_up_a_restarted_chief(worker, monitored):
+    chief = worker(0, 2)
+    monitored(chief)
+    monitored(worker(1, 2)).close()
+    crash(chief)
+    with monitored(chief):
+        assert [chief.run([0]) for _ in range(4)] == [0, 1, 1, 2]
 
 
 def test_worker_that_leaves_does_not_hold_up_the_others(worker, monitored):
@@ -331,7 +414,7 @@ def test_workers_log_the_chiefs_error_and_wait_for_a_new_chief(
         with pytest.raises(KeyError), chief.session:
             raise KeyError("no such feature")
         wait_until(lambda: "The chief has failed with KeyError: 'no such feature'" in caplog.text)
-        with monitored(worker(0, 2)):
+        with monitored(chief):
             assert waiting.result(TIMEOUT) == 0
     assert caplog.text.count("The chief has failed") == 1
 
@@ -346,14 +429,14 @@ def test_chief_timeout_raises_the_chiefs_error_until_a_new_chief_starts(v1, work
         for _ in range(3):
             with pytest.raises(v1.errors.InvalidArgumentError, match=r"chief_timeout.*KeyError.*no such feature"):
                 other.run([2])
-        chief = worker(0, 2)
-        with monitored(chief):
-            wait_until(lambda: chief.run([0]) == 1)
+        with monitored(chief, 1):
+            assert [chief.run([0]), chief.run([0])] == [0, 1]
             assert chief.values() == [-1, 0, 0, -1]
 
 
 @pytest.mark.usefixtures("quick_watchdog")
-def test_chief_timeout_raises_if_the_chief_stops_responding(v1, worker, monitored, tf_cluster):
+def test_chief_timeout_raises_if_the_chief_stops_responding(v1, gqtf, worker, monitored, tf_cluster, monkeypatch):
+    monkeypatch.setattr(gqtf.cluster.chief_monitor, "SILENCE_SECONDS", 0.1)
     chief, other = worker(0, 2), worker(1, 2, chief_timeout=0)
     with chief.graph.as_default(), tf_cluster.session(0) as session:
         session.run(v1.global_variables_initializer())

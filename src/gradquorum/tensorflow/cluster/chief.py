@@ -222,7 +222,7 @@ class ChiefRunner(tf.compat.v1.train.QueueRunner):  # type: ignore[misc]
     def _report(self, status: Status, seconds: float) -> None:
         _logger.warning(
             "SyncReplicasOptimizer: after %.0f s, the round of global step %d has %d gradients and needs %d; check "
-            "that the workers are running, with the same variables and replicas_to_aggregate",
+            "that the workers are running, with the same variables",
             seconds,
             status.global_step,
             status.num_gradients,

@@ -49,8 +49,8 @@ class ChiefMonitor:
         elif silence < SILENCE_SECONDS:
             return Diagnosis(
                 f"The round of global step {status.global_step} has {status.num_gradients} of "
-                f"{self._round.num_required} gradients. Check that the other workers are running, with the same "
-                "variables and replicas_to_aggregate."
+                f"{status.num_required or self._round.num_required} gradients. Check that the other workers are "
+                "running, with the same variables."
             )
         elif status.heartbeat:
             problem = "The chief has stopped responding."

@@ -19,14 +19,16 @@ Failures are handled as follows:
   update enqueues at least one token per worker, so training continues as long as the other workers make a quorum.
 * A worker starts. It reads the current round number without dequeuing a token.
 * A worker exits normally. It enqueues a token, to replace the last one that it dequeued and did not use.
-* A new chief starts. It skips to a new round, empties the gate and refills the token queue. Tokens that the old chief
-  left in the queue count as tokens for the new round.
+* A new chief starts. It skips to a new round, and empties the gate. It must release the steps of earlier rounds, but
+  cannot know how many there are, and a spare token would let a worker run ahead and lose its gradients. So there are
+  two token queues, which swap roles. The *current* queue starts empty. Steps of earlier rounds use the *retired* queue,
+  and put their token back.
 * A server dies while the chief waits. The chief pings each server every second, and passes the error to the
   session's `tf.train.Coordinator`.
 * The chief fails. It records its error on the global step's server if it can, and its heartbeat stops. Workers log
   the error or the missing heartbeat.
 * The training ends. The chief enqueues special end tokens, and a worker that gets one puts it back and raises. The
-  token queue is never closed, because a later chief could not reopen it.
+  token queues are never closed, because a later chief could not reopen them.
 """
 
 from __future__ import annotations
@@ -40,8 +42,8 @@ import tensorflow as tf
 
 from gradquorum.tensorflow.cluster.kernels import NEVER_STALE, SparseKernel
 from gradquorum.tensorflow.cluster.staging import StagingArea
-from gradquorum.tensorflow.optimizer.ops import local_variable, only_if
-from gradquorum.tensorflow.optimizer.replica import Means, Pairs, SparseReduction, signature
+from gradquorum.tensorflow.optimizer.ops import local_variable, only_if, read_step
+from gradquorum.tensorflow.optimizer.replica import GlobalStep, Means, Pairs, SparseReduction, signature
 from gradquorum.tensorflow.placement import host_of, on_device
 
 _NO_TICKET = -1
@@ -64,11 +66,16 @@ class _Field(enum.IntEnum):
     """The round with which the current chief began."""
     FIRST_STEP = 2
     """The global step with which the current chief began."""
-    HAS_BEGUN = 3
+    NUM_REQUIRED = 3
+    """The current chief's quorum. The quorums that the other workers were given have no effect."""
     HAS_ENDED = 4
     HAS_FAILED = 5
     HEARTBEAT = 6
     """The chief increments this every second while it runs the updates."""
+    CURRENT_QUEUE = 7
+    """The index of the current token queue, 0 or 1."""
+    JOB_ROUND = 8
+    """The round with which the current job began. A job lasts through restarts, until a chief ends the training."""
 
 
 class Status(NamedTuple):
@@ -77,6 +84,7 @@ class Status(NamedTuple):
     round: tf.Tensor
     global_step: tf.Tensor
     num_gradients: tf.Tensor
+    num_required: tf.Tensor
     first_round: tf.Tensor
     heartbeat: tf.Tensor
     has_failed: tf.Tensor
@@ -95,19 +103,19 @@ class ClusterRound:
 
     Attributes:
         local_step: the global step of this worker's last token.
-        tokens: the token queue.
+        tokens: the current token queue.
         chosen: the tickets that the update uses. Evaluating this tensor waits for a full round, and closes that round.
         failure: a placeholder for the message that `fail` records.
         fail: an operation that records the chief's failure. The record lasts until a new chief starts.
     """
 
-    def __init__(self, pairs: Pairs, global_step: tf.Variable, worker: str, num_required: int, num_tokens: int) -> None:
+    def __init__(self, pairs: Pairs, global_step: GlobalStep, worker: str, num_required: int, num_tokens: int) -> None:
         self.num_required = num_required
         self.num_tokens = num_tokens
         self._global_step = global_step
         self._worker = host_of(worker)
         self._server = host_of(global_step.device)
-        name = _shared_name(pairs, num_required, worker)
+        self._name = name = _shared_name(pairs, worker)
         by_server = defaultdict(list)
         for gradient, variable in sorted(pairs, key=lambda pair: pair[1].name):
             by_server[host_of(variable.device)].append((gradient, variable))
@@ -115,8 +123,14 @@ class ClusterRound:
         with on_device(self._server):
             self._state = _table(tf.int64, f"{name}/state")
             self._failures = _table(tf.string, f"{name}/failure")
-            self._gate = SparseKernel(tf.float32, None, f"{name}/gate", "gate", "SUM")
-            self.tokens = tf.queue.FIFOQueue(-1, tf.int64, [[2]], shared_name=f"{name}/tokens", name="tokens")
+            self._gate = self._open_gate()
+            self._queues = [
+                tf.queue.FIFOQueue(-1, tf.int64, [[2]], shared_name=f"{name}/tokens/{index}", name="tokens")
+                for index in range(2)
+            ]
+            self.tokens = self._current_queue()
+            # This queue counts the workers that have left the current job.
+            self._departures = tf.queue.FIFOQueue(-1, tf.bool, [[]], shared_name=f"{name}/departures")
             # This queue is always empty. Dequeuing from it after it is closed is how we raise OutOfRangeError.
             self._end = tf.queue.FIFOQueue(1, tf.bool, [[]], shared_name=f"{name}/{_END_QUEUE}")
             self.chosen = self._wait_for_quorum()
@@ -134,7 +148,7 @@ class ClusterRound:
     def join(self) -> tf.Tensor:
         """Build a worker's initializer, which reads the current round and global step. It may run before `begin`."""
         with on_device(self._server):
-            token = self._current_token()
+            token = tf.stack([*self._read(_Field.ROUND), self._step()])
         with on_device(self._worker):
             return self._set_local_step(token, self._local_round.assign(token[:1]).op)
 
@@ -155,39 +169,52 @@ class ClusterRound:
                 with tf.control_dependencies(staged):
                     submitted = self._submit(ticket, round_)
                 with tf.control_dependencies([submitted]):
-                    token = self._wait_for_token()
+                    token = self._wait_for_token(round_)
             with on_device(self._worker):
                 advanced = self._local_round.scatter_max(tf.IndexedSlices(token[:1], tf.constant([0])))
                 return self._set_local_step(token, advanced.op)
 
+    def leave(self) -> tf.Operation:
+        """Build a worker's normal exit, which gives its token to the other workers of the same job."""
+        with on_device(self._worker):
+            round_ = self._local_round.read_value()[0]
+        with on_device(self._server):
+            (job_round,) = self._read(_Field.JOB_ROUND)
+            number = tf.cast(round_ >= job_round, tf.int32)
+            with tf.control_dependencies([self._departures.enqueue_many([tf.fill([number], True)])]):
+                return self.add_tokens(number)
+
     def status(self) -> Status:
         """Build the reads of the training's state."""
         with on_device(self._server):
-            fields = self._read(_Field.ROUND, _Field.FIRST_ROUND, _Field.HEARTBEAT, _Field.HAS_FAILED)
-            round_, first_round, heartbeat, has_failed = fields
+            fields = _Field.ROUND, _Field.NUM_REQUIRED, _Field.FIRST_ROUND, _Field.HEARTBEAT, _Field.HAS_FAILED
+            round_, num_required, first_round, heartbeat, has_failed = self._read(*fields)
             with tf.control_dependencies([has_failed]):
                 failure = self._read_failure()
             count = self._gate.num_accumulated()
-            return Status(round_, self._step(), count, first_round, heartbeat, has_failed, failure)
+            return Status(round_, self._step(), count, num_required, first_round, heartbeat, has_failed, failure)
 
     def abort(self) -> tf.Operation:
         """Build an operation that makes all waiting steps raise the failure that `fail` has recorded."""
         with on_device(self._server):
-            return self._enqueue(tf.constant([_END, 0], tf.int64), 1)
+            return _enqueue(self._current_queue(), _end_token(), 1)
 
     def add_tokens(self, number: tf.Tensor | int) -> tf.Operation:
         """Build an operation that enqueues `number` tokens for the current round."""
         with on_device(self._server):
-            return self._enqueue(self._current_token(), number)
+            round_, current = self._read(_Field.ROUND, _Field.CURRENT_QUEUE)
+            return _enqueue(self._queue(current), tf.stack([round_, self._step()]), number)
 
     # The chief
 
     def begin(self) -> tf.Operation:
         """Build the chief's initializer, which must run after the variables have been initialized or restored."""
         with on_device(self._server):
-            has_begun, has_failed = self._read(_Field.HAS_BEGUN, _Field.HAS_FAILED)
-            with tf.control_dependencies([only_if(has_begun + has_failed > 0, self._restart)]):
-                return self._write({_Field.HAS_BEGUN: 1})
+            old_quorum, has_failed = self._read(_Field.NUM_REQUIRED, _Field.HAS_FAILED)
+            with tf.control_dependencies([self._interrupt_earlier_chief(old_quorum)]):
+                restarted = only_if(old_quorum + has_failed > 0, self._restart)
+            with tf.control_dependencies([restarted]):
+                return self._write({_Field.NUM_REQUIRED: self.num_required})
 
     def take(self, reduction: SparseReduction) -> Means:
         """Build the mean gradients of the `chosen` tickets, by the names of their variables."""
@@ -238,29 +265,54 @@ class ClusterRound:
         with on_device(self._server):
             ended = [self._end.close(cancel_pending_enqueues=True), self._write({_Field.HAS_ENDED: 1})]
             with tf.control_dependencies(ended):
-                return self._enqueue(tf.constant([_END, 0], tf.int64), self.num_tokens)
+                return _enqueue(self._current_queue(), _end_token(), self.num_tokens)
 
     # Helpers, whose operations are placed on the caller's device
 
+    def _interrupt_earlier_chief(self, quorum: tf.Tensor) -> tf.Tensor:
+        """Do as `interrupt` does, for a quorum that is known only at run time.
+
+        If the earlier chief's machine vanished, its `take_grad` still waits, and would be served before ours.
+        """
+
+        def submit(count: tf.Tensor) -> tf.Tensor:
+            # The gate's handle is a reference, which cannot be passed into a loop.
+            with tf.compat.v1.container(tf.compat.as_str(self._gate.handle.op.get_attr("container"))):
+                gate = self._open_gate()
+            with tf.control_dependencies([gate.apply_grad([_NO_TICKET], [0.0], local_step=NEVER_STALE)]):
+                return count - 1
+
+        with tf.control_dependencies([self._end.close(cancel_pending_enqueues=True)]):
+            return tf.compat.v1.while_loop(lambda count: count > 0, submit, [tf.reshape(quorum, [])])
+
     def _restart(self) -> tf.Operation:
-        """Drop the gradients that were submitted to an earlier chief, and unblock the workers that waited for it."""
-        (round_,) = self._read(_Field.ROUND)
-        # If the earlier chief's machine vanished, its `take_grad` still waits, and would be served before ours.
-        # `interrupt` ends that wait.
-        with tf.control_dependencies([self.interrupt()]):
-            closed = self._gate.set_global_step(round_ + 1)
-        with tf.control_dependencies([closed]):
+        """Drop an earlier chief's gradients and tokens, and unblock the workers that waited for it."""
+        fields = self._read(_Field.ROUND, _Field.CURRENT_QUEUE, _Field.HAS_ENDED, _Field.JOB_ROUND)
+        round_, retired, has_ended, job_round = fields
+        with tf.control_dependencies([self._gate.set_global_step(round_ + 1)]):
             filled = self._submit(_NO_TICKET, NEVER_STALE)  # This keeps the next `take_grad` from blocking.
         with tf.control_dependencies([filled]):
-            emptied = self._gate.take_grad(1).indices
-        with tf.control_dependencies([emptied]):
+            emptied = [
+                self._gate.take_grad(1).indices,
+                _drain(self._queue(1 - retired)),
+                only_if(has_ended > 0, lambda: _drain(self._departures)),
+            ]
+        with tf.control_dependencies(emptied):
             first = round_ + 2  # `take_grad` has advanced the gate once more.
-            start = {_Field.ROUND: first, _Field.FIRST_ROUND: first, _Field.FIRST_STEP: self._step()}
+            start = {
+                _Field.ROUND: first,
+                _Field.FIRST_ROUND: first,
+                _Field.FIRST_STEP: self._step(),
+                _Field.JOB_ROUND: tf.where(has_ended > 0, first, job_round),
+                _Field.CURRENT_QUEUE: 1 - retired,
+            }
             opened = self._write(start | {_Field.HAS_ENDED: 0, _Field.HAS_FAILED: 0, _Field.HEARTBEAT: 0})
             # Setting the gate's step again keeps it equal to the round if two chiefs start at once.
             aligned = self._gate.set_global_step(first)
         with tf.control_dependencies([opened, aligned]):
-            return self.top_up(self.num_tokens)
+            released = _enqueue(self._queue(retired), tf.stack([round_, self._step()]), self.num_tokens)
+            # The remaining workers still need the tokens of those that have left.
+            return tf.group(released, self.add_tokens(self._departures.size()))
 
     def _wait_for_quorum(self) -> tf.Tensor:
         # A ticket is the index of a dummy sparse gradient, and the gate returns the indices sorted. So `_NO_TICKET`
@@ -269,25 +321,30 @@ class ClusterRound:
         with tf.control_dependencies([only_if(tf.equal(tickets[0], _NO_TICKET), self._end.dequeue)]):
             return tf.ensure_shape(tickets, [self.num_required])
 
-    def _wait_for_token(self) -> tf.Tensor:
-        token = self.tokens.dequeue()
-        with tf.control_dependencies([token]):
+    def _wait_for_token(self, round_: tf.Tensor) -> tf.Tensor:
+        """Dequeue the token for a step that has submitted gradients for `round_`."""
+        first_round, current = self._read(_Field.FIRST_ROUND, _Field.CURRENT_QUEUE)
+        queue = self._queue(tf.where(round_ < first_round, 1 - current, current))
+        token = queue.dequeue()
+        with tf.control_dependencies([token]):  # A new chief may have started during the wait.
             fields = self._read(_Field.FIRST_ROUND, _Field.FIRST_STEP, _Field.HAS_ENDED, _Field.HAS_FAILED)
         first_round, first_step, has_ended, has_failed = fields
+        must_stop = tf.equal(token[0], _END) & (has_ended + has_failed > 0)
 
         def stop() -> tf.Tensor:
-            with tf.control_dependencies([self.tokens.enqueue([token])]):  # The token ends the next worker's wait, too.
-                message = (
-                    "SyncReplicasOptimizer: no chief ran the updates within chief_timeout. " + self._read_failure()
-                )
-                is_regular_end = tf.raw_ops.Assert(condition=has_ended > 0, data=[message])
-            with tf.control_dependencies([is_regular_end]):
+            message = "SyncReplicasOptimizer: no chief ran the updates within chief_timeout. " + self._read_failure()
+            with tf.control_dependencies([tf.raw_ops.Assert(condition=has_ended > 0, data=[message])]):
                 return self._end.dequeue()
 
-        with tf.control_dependencies([only_if(tf.equal(token[0], _END) & (has_ended + has_failed > 0), stop)]):
-            # A queue cannot be emptied while workers dequeue from it, so this token may come from an earlier chief.
-            # In that case, use the current chief's first round and step instead.
+        # A token that is put back ends the next worker's wait, too.
+        with tf.control_dependencies([only_if(must_stop | (round_ < first_round), lambda: queue.enqueue([token]))]):
+            checked = only_if(must_stop, stop)
+        with tf.control_dependencies([checked]):
+            # A token from the retired queue stands for the current chief's first round and step.
             return tf.where(token[0] < first_round, tf.stack([first_round, first_step]), token)
+
+    def _open_gate(self) -> SparseKernel:
+        return SparseKernel(tf.float32, None, f"{self._name}/gate", "gate", "SUM")
 
     def _submit(self, ticket: tf.Tensor | int, round_: tf.Tensor | int) -> tf.Operation:
         return self._gate.apply_grad(tf.reshape(ticket, [1]), [0.0], local_step=round_)
@@ -308,14 +365,14 @@ class ClusterRound:
         with tf.control_dependencies([self.local_step.assign(step), set_round]):
             return tf.identity(step)
 
-    def _enqueue(self, token: tf.Tensor, number: tf.Tensor | int) -> tf.Operation:
-        return self.tokens.enqueue_many([tf.tile([token], [number, 1])])
+    def _queue(self, index: tf.Tensor) -> tf.queue.QueueBase:
+        return tf.queue.QueueBase.from_list(index, self._queues)
 
-    def _current_token(self) -> tf.Tensor:
-        return tf.stack([*self._read(_Field.ROUND), self._step()])
+    def _current_queue(self) -> tf.queue.QueueBase:
+        return self._queue(*self._read(_Field.CURRENT_QUEUE))
 
     def _step(self) -> tf.Tensor:
-        return tf.cast(self._global_step.read_value(), tf.int64)
+        return tf.cast(read_step(self._global_step), tf.int64)
 
     def _read(self, *fields: _Field) -> list[tf.Tensor]:
         """Read fields atomically."""
@@ -330,15 +387,28 @@ class ClusterRound:
         return tf.raw_ops.LookupTableInsertV2(table_handle=self._state, keys=keys, values=values)
 
 
-def _shared_name(pairs: Pairs, num_required: int, worker: str) -> str:
+def _shared_name(pairs: Pairs, worker: str) -> str:
     """Return the prefix of the shared names by which all workers find the same resources on the servers.
 
     The prefix ends in a counter, so two optimizers of one worker never share resources.
     """
-    digest = hashlib.sha256(repr((num_required, list(signature(pairs)))).encode()).hexdigest()[:16]
+    digest = hashlib.sha256(repr(signature(pairs)).encode()).hexdigest()[:16]
     made = tf.compat.v1.get_collection_ref(_COLLECTION)
     made.append((digest, worker))
     return f"sync_replicas/{digest}/{made.count((digest, worker))}"
+
+
+def _end_token() -> tf.Tensor:
+    return tf.constant([_END, 0], tf.int64)
+
+
+def _enqueue(queue: tf.queue.QueueBase, token: tf.Tensor, number: tf.Tensor | int) -> tf.Operation:
+    return queue.enqueue_many([tf.tile([token], [number, 1])])
+
+
+def _drain(queue: tf.queue.QueueBase) -> tf.Tensor:
+    """Empty a queue. This would block if someone else removed an element meanwhile, and did not put it back."""
+    return queue.dequeue_many(queue.size())
 
 
 def _table(value_dtype: tf.DType, shared_name: str) -> tf.Tensor:

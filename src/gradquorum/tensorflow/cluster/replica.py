@@ -33,7 +33,7 @@ class ClusterReplica(AbstractReplica):
             self.initializer = self._round.join()
             with tf.control_dependencies([self._round.begin()]):
                 self.chief_initializer = self._round.join().op
-            self._leave = self._round.add_tokens(1)
+            self._leave = self._round.leave()
             self._monitor = ChiefMonitor(self._round, spec.chief_timeout)
             means = self._round.take(spec.sparse_reduction)
         with tf.device(spec.global_step.device):

@@ -15,6 +15,8 @@ from typing import Literal, NamedTuple, TypeAlias
 import tensorflow as tf
 
 Gradient: TypeAlias = "tf.Tensor | tf.IndexedSlices"
+GlobalStep: TypeAlias = "tf.Variable | tf.Tensor"
+"""A variable, or the mutable tensor of a reference variable."""
 Pairs = Sequence[tuple[Gradient, tf.Variable]]
 """Gradients with their variables. No gradient is None."""
 Means = dict[str, Gradient]
@@ -36,7 +38,7 @@ class ReplicaSpec(NamedTuple):
 
     name: str
     pairs: Pairs
-    global_step: tf.Variable
+    global_step: GlobalStep
     num_required: int
     num_tokens: int
     """The number of tokens that the chief enqueues after each update."""
@@ -70,7 +72,7 @@ class AbstractReplica(ABC):
 
     local_step: tf.Variable
     """The global step of the last token that this replica dequeued."""
-    tokens: tf.queue.FIFOQueue
+    tokens: tf.queue.QueueBase
     initializer: tf.Operation | tf.Tensor
     chief_initializer: tf.Operation
     runner: tf.compat.v1.train.QueueRunner

@@ -1,14 +1,11 @@
 """A thread that logs why a training step of `SyncReplicasOptimizer` is blocked.
 
-A step runs inside `Session.run(fetches)`, which computes the graph nodes in `fetches`. While the step waits for the
-chief to update the model, it blocks on a queue inside that call. TensorFlow's queues have no timeout.
+A step blocks on the token queue, inside a call of its session. The watchdog finds such calls in one of two ways, and
+neither adds an operation to the graph:
 
-We cannot watch the step from the optimizer's session hook (its callbacks around each run), because the most common
-reason for the wait is that the user forgot to install that hook. So the watchdog samples the stacks of all threads once
-a second, as a profiler does. Sampling adds no operation to the graph or to a step.
-
-A *replica* holds the graph operations that the optimizer built for one worker. The watchdog asks the replica for a
-*diagnosis*, the likely reason for the wait.
+* The optimizer's hook makes its session record each call.
+* In a program without the hook, the watchdog samples the stacks of all threads, as a profiler does. Those programs
+  need it most, because the most common reason for a blocked step is that the user forgot the hook.
 """
 
 from __future__ import annotations
@@ -20,8 +17,10 @@ import logging
 import sys
 import threading
 import time
-from collections.abc import Iterator, Mapping
+import weakref
+from collections.abc import Callable, Hashable, Iterator, Mapping
 from types import FrameType
+from typing import Any, NamedTuple
 
 import tensorflow as tf
 
@@ -44,9 +43,36 @@ _STEPS = ("gradquorum/steps",)  # Holds a (training step, replica) pair for each
 _FETCHES = ("gradquorum/fetches",)  # Holds one dict, the cache of `_replicas_of`.
 _logger = logging.getLogger("gradquorum")
 
+_NATIVE_CALLS = {
+    name: getattr(tf.compat.v1.Session, name).__code__
+    for name in ("_call_tf_sessionrun", "_call_tf_sessionprun")
+    if hasattr(tf.compat.v1.Session, name)
+}
+"""The private methods through which `run`, `partial_run` and the results of `make_callable` enter the runtime.
+
+If TensorFlow removes them, training still works, but blocked steps go unnoticed.
+"""
+
+
+class _Call(NamedTuple):
+    """A running call of one of the `_NATIVE_CALLS`. Its fetches and targets are handles of TensorFlow's C API."""
+
+    session: tf.compat.v1.Session
+    fetches: list[Any]
+    targets: list[Any]
+
+    @classmethod
+    def of(cls, arguments: Mapping[str, Any]) -> _Call:
+        return cls(arguments["self"], arguments.get("fetch_list", []), arguments.get("target_list", []))
+
+    def operations(self) -> list[tf.Operation]:
+        """Return the operations that the call asks for."""
+        handles = [*(fetch.oper for fetch in self.fetches), *self.targets]
+        return list(map(self.session.graph._get_operation_by_tf_operation, handles))  # noqa: SLF001
+
 
 class _BlockedRun:
-    """A running call of `Session.run`. It counts as blocked once it appears in two consecutive stack samples.
+    """The reports about one call. The call counts as blocked once the watchdog has seen it twice.
 
     A diagnosis queries TensorFlow's servers. If a server hangs, the query can block despite the timeout in
     `QUERY_OPTIONS`. So each diagnosis runs in its own thread.
@@ -58,19 +84,16 @@ class _BlockedRun:
         self._urgent_reasons: set[str] = set()
         """The reasons that a diagnosis marked as urgent. Each is logged immediately the first time that it occurs."""
 
-    def check(self, frame: FrameType) -> None:
+    def check(self, call: _Call) -> None:
         """Start a diagnosis of the call's training steps, unless the previous diagnosis is still running."""
-        with _paused_garbage_collection():
-            arguments = frame.f_locals
-        session = arguments["self"]
-        replicas = _replicas_of(session.graph, arguments["fetches"])
+        replicas = _replicas_of(call.session.graph, call.operations())
         if not replicas:
             return
         is_due = time.monotonic() - self._last_report >= REPORT_SECONDS
         if is_due:
             self._last_report = time.monotonic()
         if self._query is None or not self._query.is_alive():
-            self._query = Daemon(lambda: self._diagnose(replicas, session, is_due), "diagnosis")
+            self._query = Daemon(lambda: self._diagnose(replicas, call.session, is_due), "diagnosis")
             self._query.start()
         elif is_due:
             self._log(_NO_ANSWER)
@@ -94,15 +117,20 @@ class _BlockedRun:
 
 
 class _Watchdog:
-    """Owns the sampling thread. There is one instance per process."""
+    """Owns the thread. There is one instance per process."""
 
     def __init__(self) -> None:
+        self.graphs_without_hook: weakref.WeakSet[tf.Graph] = weakref.WeakSet()
+        self.sessions_with_hook: set[weakref.ref[tf.compat.v1.Session]] = set()
+        """Unlike a `WeakSet`, this can be copied while another thread adds to it."""
+        self.recorded_calls: dict[Hashable, _Call] = {}
         self._thread: Daemon | None = None
         self._stopped = SignalSafeEvent()
-        self._runs: dict[FrameType, _BlockedRun] = {}
+        self._runs: dict[Hashable, _BlockedRun] = {}
 
     def start(self) -> None:
         if self._thread is None or not self._thread.is_alive():  # A forked child has lost the thread.
+            self.recorded_calls.clear()
             self._thread = Daemon(self._sample_until_stopped, "watchdog")
             self._thread.start()
 
@@ -120,13 +148,20 @@ class _Watchdog:
             self._sample()
 
     def _sample(self) -> None:
+        calls = self.recorded_calls.copy()
+        if self.graphs_without_hook and not self._is_hook_in_use():
+            calls = _session_runs()
         earlier = self._runs
-        self._runs = {frame: earlier.get(frame) or _BlockedRun() for frame in _session_runs()}
-        for frame in self._runs.keys() & earlier.keys():
+        self._runs = {key: earlier.get(key) or _BlockedRun() for key in calls}
+        for key in calls.keys() & earlier.keys():
             try:
-                earlier[frame].check(frame)
+                earlier[key].check(calls[key])
             except Exception:
                 _logger.exception("SyncReplicasOptimizer: could not determine why Session.run is blocked")
+
+    def _is_hook_in_use(self) -> bool:
+        sessions = [reference() for reference in self.sessions_with_hook.copy()]
+        return any(session is not None and not getattr(session, "_closed", False) for session in sessions)
 
 
 _watchdog = _Watchdog()
@@ -138,7 +173,44 @@ def watch(step: tf.Tensor, replica: AbstractReplica) -> None:
     step.graph.add_to_collection(_STEPS, (step.op, replica))
     if not step.graph.get_collection(_FETCHES):
         step.graph.add_to_collection(_FETCHES, {})
+    _watchdog.graphs_without_hook.add(step.graph)
     _watchdog.start()
+
+
+def expect_hook(graph: tf.Graph) -> None:
+    """Stop sampling for a graph, because a hook will pass its sessions to `record_calls`."""
+    _watchdog.graphs_without_hook.discard(graph)
+
+
+def record_calls(session: tf.compat.v1.Session) -> None:
+    """Make a session tell the watchdog when each of its calls begins and ends.
+
+    A hook's `before_run` and `after_run` would not do. They miss the end of a run that raises, and all runs of the raw
+    session, which `run_step_fn` and other hooks use.
+    """
+    if not isinstance(session, tf.compat.v1.Session | tf.compat.v1.InteractiveSession):  # It may be a debugger's proxy.
+        _watchdog.graphs_without_hook.add(session.graph)
+        return
+    reference = weakref.ref(session, _watchdog.sessions_with_hook.discard)
+    _watchdog.sessions_with_hook.add(reference)
+    for name in _NATIVE_CALLS:
+        setattr(session, name, _recording(reference, name))
+
+
+def _recording(reference: weakref.ref[tf.compat.v1.Session], name: str) -> Callable[..., object]:
+    """Wrap a method of one session. A strong reference would be a cycle, and delay the session's deletion."""
+    parameters = _NATIVE_CALLS[name].co_varnames
+
+    def record(*args: object, **kwargs: object) -> object:
+        session = reference()
+        key = object()
+        try:
+            _watchdog.recorded_calls[key] = _Call.of(dict(zip(parameters, (session, *args), strict=False), **kwargs))
+            return getattr(type(session), name)(session, *args, **kwargs)
+        finally:
+            _watchdog.recorded_calls.pop(key, None)
+
+    return record
 
 
 @contextlib.contextmanager
@@ -158,44 +230,29 @@ def _paused_garbage_collection() -> Iterator[None]:
             gc.enable()
 
 
-def _session_runs() -> list[FrameType]:
-    """Return the frame of each call of `Session.run` that is under way."""
-    run = tf.compat.v1.Session.run.__code__
-    frames = []
+def _session_runs() -> dict[Hashable, _Call]:
+    """Return the calls that are under way in any thread, by their frames."""
+    calls: dict[Hashable, _Call] = {}
     with _paused_garbage_collection():
         for innermost in sys._current_frames().values():  # noqa: SLF001  # Python documents this function.
             frame: FrameType | None = innermost
-            while frame is not None and frame.f_code is not run:
+            while frame is not None and frame.f_code not in _NATIVE_CALLS.values():
                 frame = frame.f_back
             if frame is not None:
-                frames.append(frame)
-    return frames
+                calls[frame] = _Call.of(frame.f_locals)
+    return calls
 
 
-def _replicas_of(graph: tf.Graph, fetches: object) -> set[AbstractReplica]:
+def _replicas_of(graph: tf.Graph, fetches: list[tf.Operation]) -> set[AbstractReplica]:
     """Return the replicas whose training steps must run to compute `fetches`. The result is cached per fetch."""
     steps = graph.get_collection(_STEPS)
     if not steps:
         return set()
     cache = graph.get_collection(_FETCHES)[0]
     replicas = set()
-    for op in _fetched_operations(graph, fetches):
+    for op in fetches:
         if op not in cache:
             needed = set(ancestors([op]))
             cache[op] = [replica for step, replica in steps if step in needed]
         replicas.update(cache[op])
     return replicas
-
-
-def _fetched_operations(graph: tf.Graph, fetches: object) -> Iterator[tf.Operation]:
-    """Yield the operations in a nested structure of fetches."""
-    if isinstance(fetches, Mapping):  # `tf.nest` sorts keys, but `MonitoredSession` uses unsortable hooks as keys.
-        fetches = list(fetches.values())
-    if isinstance(fetches, list | tuple):
-        for fetch in fetches:
-            yield from _fetched_operations(graph, fetch)
-        return
-    for fetch in tf.nest.flatten(fetches):
-        with contextlib.suppress(TypeError):  # Skip composite tensors, which cannot be training steps.
-            element = graph.as_graph_element(fetch)
-            yield getattr(element, "op", element)

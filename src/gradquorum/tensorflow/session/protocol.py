@@ -22,8 +22,16 @@ from collections.abc import Callable
 import tensorflow as tf
 
 from gradquorum.tensorflow.backend import AbstractBackend, set_static_shapes
-from gradquorum.tensorflow.optimizer.ops import local_variable, only_if
-from gradquorum.tensorflow.optimizer.replica import Gradient, Means, Pairs, ReplicaSpec, SparseReduction, signature
+from gradquorum.tensorflow.optimizer.ops import local_variable, only_if, read_step
+from gradquorum.tensorflow.optimizer.replica import (
+    GlobalStep,
+    Gradient,
+    Means,
+    Pairs,
+    ReplicaSpec,
+    SparseReduction,
+    signature,
+)
 from gradquorum.tensorflow.session.dense import SessionDenseBackend
 from gradquorum.tensorflow.session.sparse import SessionSparseBackend
 
@@ -40,6 +48,7 @@ class SessionRound:
             `SyncReplicasOptimizer`. The hook or the runner runs the updates in a background thread.
         sessions_with_chief: the sessions in which the chief's `QueueRunner` has been started.
         tokens: the queue of tokens. Each holds a round number and the *global step*, TensorFlow's count of updates.
+        count: the number of gradients that are waiting for the next update.
         initializer: resets the counts of gradients and updates, and each accumulator's round number, to 0.
     """
 
@@ -48,7 +57,7 @@ class SessionRound:
         self.settings = spec.num_required, spec.sparse_reduction
         self.has_chief = False
         self.sessions_with_chief: weakref.WeakSet[tf.compat.v1.Session] = weakref.WeakSet()
-        self._num_required = spec.num_required
+        self.num_required = spec.num_required
         self._accumulators = {
             variable.name: _Accumulator(gradient, variable, spec.sparse_reduction) for gradient, variable in spec.pairs
         }
@@ -57,6 +66,7 @@ class SessionRound:
         self._num_updates = local_variable("num_updates", 0, tf.int64)
         self._arrivals = tf.queue.FIFOQueue(-1, [tf.bool], [[]], name="arrivals")
         self.tokens = tf.queue.FIFOQueue(-1, [tf.int64, tf.int64], [[], []], name="tokens")
+        self.count = self._num_accepted.read_value() - self._num_updates.read_value() * self.num_required
         resets = [accumulator.reset() for accumulator in self._accumulators.values()]
         self.initializer = tf.group(self._num_accepted.initializer, self._num_updates.initializer, *resets)
 
@@ -77,26 +87,22 @@ class SessionRound:
         with tf.control_dependencies([advanced]):
             return tf.identity(global_step)
 
-    def count(self) -> tf.Tensor:
-        """Build a tensor with the number of gradients that are waiting for the next update."""
-        return self._num_accepted.read_value() - self._num_updates.read_value() * self._num_required
-
     def wait_for_quorum(self) -> tf.Tensor:
         """Build the chief's wait for a full round."""
-        return self._arrivals.dequeue_many(self._num_required)
+        return self._arrivals.dequeue_many(self.num_required)
 
     def take(self) -> Means:
         """Build the operations that average a full round, and return the means by variable name."""
-        return {name: accumulator.take(self._num_required) for name, accumulator in self._accumulators.items()}
+        return {name: accumulator.take(self.num_required) for name, accumulator in self._accumulators.items()}
 
-    def publish(self, num_tokens: int, global_step: tf.Variable) -> tf.Operation:
+    def publish(self, num_tokens: int, global_step: GlobalStep) -> tf.Operation:
         """Build the end of an update, which enqueues the tokens for the next round."""
         with tf.control_dependencies([self._num_updates.assign_add(1, read_value=False)]):
             return self.add_tokens(num_tokens, global_step)
 
-    def add_tokens(self, number: int, global_step: tf.Variable) -> tf.Operation:
+    def add_tokens(self, number: int, global_step: GlobalStep) -> tf.Operation:
         """Build an operation that enqueues `number` tokens for the current round."""
-        steps = self._num_updates.read_value(), tf.cast(global_step.read_value(), tf.int64)
+        steps = self._num_updates.read_value(), tf.cast(read_step(global_step), tf.int64)
         return self.tokens.enqueue_many([tf.fill([number], step) for step in steps])
 
     def queue_runner(self, update: tf.Operation) -> tf.compat.v1.train.QueueRunner:
@@ -115,7 +121,7 @@ class SessionRound:
             with tf.control_dependencies([arrived]):
                 return self._num_accepted.assign_add(1, read_value=False)
 
-        is_open = round_ >= self._num_accepted.read_value() // self._num_required
+        is_open = round_ >= self._num_accepted.read_value() // self.num_required
         return only_if(is_open & ~self.tokens.is_closed(), add)
 
     def _locked(self, build: Callable[[], tf.Tensor]) -> tf.Operation:

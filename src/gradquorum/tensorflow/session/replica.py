@@ -10,15 +10,16 @@ from __future__ import annotations
 import contextlib
 import threading
 import uuid
+from typing import NamedTuple
 
 import tensorflow as tf
 
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.system.threads import Daemon
-from gradquorum.tensorflow.optimizer.ops import local_variable, only_if
+from gradquorum.tensorflow.optimizer.ops import local_variable, only_if, read_step
 from gradquorum.tensorflow.optimizer.replica import AbstractReplica, Diagnosis, Pairs, ReplicaSpec
 from gradquorum.tensorflow.optimizer.watchdog import QUERY_OPTIONS
-from gradquorum.tensorflow.session.protocol import open_round
+from gradquorum.tensorflow.session.protocol import open_round, rounds_of_variables
 
 _ONE_SESSION = (
     "with variables on local devices, the replicas must be threads that share one local session; otherwise place the "
@@ -27,11 +28,22 @@ _ONE_SESSION = (
 _POLL_SECONDS = 0.05
 
 
+class _Step(NamedTuple):
+    """What it takes to move a training step to another round."""
+
+    pairs: Pairs
+    start: tf.Operation
+    """Has the control dependencies under which the program built the step."""
+    result: tf.Operation
+    """Has one input, the result of `SessionRound.replica_step`."""
+
+
 class SessionReplica(AbstractReplica):
     """A replica whose graph runs in this process."""
 
     def __init__(self, spec: ReplicaSpec) -> None:
         self._spec = spec
+        self._steps: list[_Step] = []
         with spec.own_scope():  # Ignore the caller's device and control dependencies.
             self._round = open_round(spec)
             self.tokens = self._round.tokens
@@ -43,10 +55,9 @@ class SessionReplica(AbstractReplica):
             # uninitialized variable raises, so copy the global step only if it already has a value.
             with tf.control_dependencies([self.local_step.initializer]):
                 has_step = tf.compat.v1.is_variable_initialized(spec.global_step)
-            first_step = only_if(has_step, lambda: self.local_step.assign(spec.global_step.read_value()))
+            first_step = only_if(has_step, lambda: self.local_step.assign(read_step(spec.global_step)))
             self.initializer = tf.group(self._local_round.initializer, first_step)
             self.chief_initializer = tf.group(self.initializer, self._round.initializer)
-            self._count = self._round.count()
             is_full = self._round.wait_for_quorum()
             with tf.control_dependencies([is_full]):
                 means = self._round.take()
@@ -58,7 +69,8 @@ class SessionReplica(AbstractReplica):
 
     def build_step(self, pairs: Pairs) -> tf.Tensor:
         with tf.device(None), tf.compat.v1.name_scope(self._spec.name):
-            step = self._round.replica_step(pairs, self._local_round)
+            step = tf.identity(self._round.replica_step(pairs, self._local_round))
+            self._steps.append(_Step(pairs, tf.no_op(), step.op))
             step = tf.cast(step, self.local_step.dtype)
             with tf.control_dependencies([self.local_step.assign(step, read_value=False)]):
                 return tf.identity(step)
@@ -77,24 +89,44 @@ class SessionReplica(AbstractReplica):
             with self._spec.own_scope():
                 probe = _ProcessProbe() if has_python_ops else None
             return _ChiefHook(self.runner, self.first_tokens(self._spec.num_required), probe)
-        if self._spec.global_step.graph.finalized or not self._round.has_chief:  # No chief would run the updates.
-            raise InvalidArgumentError(
-                "is_chief=False: this session has no chief's hook for the same variables and "
-                f"replicas_to_aggregate; {_ONE_SESSION}"
-            )
+        self._follow_chief()
         return tf.compat.v1.train.SessionRunHook()
 
     def diagnose(self, session: tf.compat.v1.Session, seconds: float) -> Diagnosis:
         if session not in self._round.sessions_with_chief:
             return Diagnosis(
                 "Nothing runs the updates in this session. Add the hook make_session_run_hook(is_chief=True), or "
-                "start get_chief_queue_runner()."
+                "start get_chief_queue_runner(). Without hooks, all optimizers need the chief's replicas_to_aggregate "
+                "and sparse_reduction_type."
             )
-        count = session.run(self._count, options=QUERY_OPTIONS)
+        count = session.run(self._round.count, options=QUERY_OPTIONS)
         return Diagnosis(
-            f"The round has {count} of {self._spec.num_required} gradients. The other replicas must run as threads of "
+            f"The round has {count} of {self._round.num_required} gradients. The other replicas must run as threads of "
             "this session."
         )
+
+    def _follow_chief(self) -> None:
+        """Move the steps to the chief's round, if this replica was given other settings than the chief.
+
+        This cannot happen when the steps are built. Only the hooks say whether an optimizer is a chief of its own.
+        """
+        with_chief = [round_ for round_ in rounds_of_variables(self._spec) if round_.has_chief]
+        if self._spec.global_step.graph.finalized or not with_chief:  # No chief would run the updates.
+            raise InvalidArgumentError(
+                f"is_chief=False: this session has no chief's hook for the same variables; {_ONE_SESSION}"
+            )
+        if self._round.has_chief:
+            return
+        if len(with_chief) > 1:
+            raise InvalidArgumentError(
+                "is_chief=False: these variables have several chiefs; give this optimizer the replicas_to_aggregate "
+                "and sparse_reduction_type of one of them"
+            )
+        (self._round,) = with_chief
+        for step in self._steps:
+            with self._spec.own_scope(), tf.control_dependencies([step.start]):
+                moved = self._round.replica_step(step.pairs, self._local_round)
+            step.result._update_input(0, moved)  # noqa: SLF001  # No public call can replace an input.
 
 
 class _ProcessProbe:
