@@ -6,6 +6,7 @@ import warnings
 import pytest
 
 from tests.parity.conftest import graphs, live  # noqa: F401 - fixtures
+from tests.tensorflow.kinds import kind  # noqa: F401 - a fixture
 
 
 @pytest.fixture(scope="session")

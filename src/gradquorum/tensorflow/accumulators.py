@@ -18,10 +18,11 @@ from gradquorum.api import accumulators
 from gradquorum.api.argument_types import DTypeLike, ShapeLike, TargetLike, TensorLike
 from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
 from gradquorum.targets.factory import is_local
-from gradquorum.tensorflow.backend import AbstractBackend, tensorflow_errors
+from gradquorum.tensorflow.backend import CURRENT_STEP, AbstractBackend, tensorflow_errors
 from gradquorum.tensorflow.callbacks.operations import OperationsBackend
 from gradquorum.tensorflow.cluster.backends import ClusterDenseBackend, ClusterSparseBackend
 from gradquorum.tensorflow.eager.backend import EagerBackend
+from gradquorum.tensorflow.eager.checkpoint import STATE_NAME
 from gradquorum.tensorflow.placement import GRAPH_TARGET, current_device, is_in_cluster, is_served_here
 from gradquorum.tensorflow.session.dense import SessionDenseBackend
 from gradquorum.tensorflow.session.server_wait import ServerWait
@@ -53,7 +54,7 @@ _SPARSE = _Forms(accumulators.SparseConditionalAccumulator, SessionSparseBackend
 _DENSE = _Forms(accumulators.ConditionalAccumulator, SessionDenseBackend, ClusterDenseBackend)
 
 
-class ConditionalAccumulatorBase:
+class ConditionalAccumulatorBase(tf.__internal__.tracking.Trackable):  # type: ignore[misc]
     """Base class of the sparse and the dense accumulator.
 
     Args:
@@ -98,6 +99,15 @@ class ConditionalAccumulatorBase:
         elif isinstance(self._backend, OperationsBackend):  # in a graph, with a `gradquorum.Server`
             name = tf.compat.v1.get_default_graph().unique_name(name)
         self._name = name.rsplit("/", 1)[-1]
+        if self._backend.checkpoint_state is not None:
+            self._track_trackable(self._backend.checkpoint_state, STATE_NAME)
+
+    def _trackable_children(self, save_type: str = "checkpoint", **kwargs: Any) -> dict[str, Any]:
+        """Leave the state out of a SavedModel, which must load without gradquorum."""
+        children = dict(super()._trackable_children(save_type, **kwargs))
+        if save_type != "checkpoint":
+            children.pop(STATE_NAME, None)
+        return children
 
     @property
     def accumulator_ref(self) -> Any:
@@ -137,6 +147,10 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase):
     An accumulator created in eager mode keeps its state in this process, and works eagerly and in any `tf.function`.
     One created in a TensorFlow 1 graph has a separate state in each session. One created on a cluster's device, such as
     ``/job:ps``, keeps its state on that parameter server, and uses only built-in TensorFlow operations.
+
+    `tf.train.Checkpoint` stores the gradients and the global step of an accumulator that was created in eager mode,
+    unless it is on a server. Keras's own files and SavedModels do not store them. A function that uses an accumulator
+    cannot have ``jit_compile=True``.
 
     Args:
         dtype: as for `gradquorum.SparseConditionalAccumulator`.
@@ -200,7 +214,7 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase):
             grad_indices: ids `[n]`, in any order. They may repeat.
             grad_values: `[n, *row]`; rows with the same id are summed.
             grad_shape: shape of the table, or None.
-            local_step: the step at which the gradient was computed. In eager mode, None means the current step.
+            local_step: the step at which the gradient was computed. None means the current step.
             name: name of the operation.
 
         Returns:
@@ -211,7 +225,7 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase):
                 accumulator is unchanged.
             TypeError: a dtype is wrong, and this is detected while a graph or function is built.
         """
-        return self._operations.apply((grad_indices, grad_values, grad_shape), local_step, name)
+        return self._operations.apply((grad_indices, grad_values, grad_shape), _as_local_step(local_step), name)
 
     def apply_indexed_slices_grad(
         self, grad: tf.IndexedSlices, local_step: TensorLike | None = 0, name: str | None = None
@@ -281,6 +295,8 @@ class ConditionalAccumulator(ConditionalAccumulatorBase):
     ) -> tf.Operation | None:
         """Apply a gradient. It is dropped as stale if `local_step` is below the accumulator's global step.
 
+        ``local_step=None`` means the current step.
+
         Returns:
             The operation in a graph, otherwise None.
 
@@ -291,7 +307,7 @@ class ConditionalAccumulator(ConditionalAccumulatorBase):
         if self._shape.rank or tf.is_tensor(grad):
             # Check the shape and the dtype. A tensor of another dtype is rejected, because a cast could overflow.
             tf.convert_to_tensor(grad, self._dtype).shape.assert_is_compatible_with(self._shape)
-        return self._operations.apply((grad,), local_step, name)
+        return self._operations.apply((grad,), _as_local_step(local_step), name)
 
     def take_grad(self, num_required: TensorLike, name: str | None = None) -> tf.Tensor:
         """Wait for `num_required` gradients and return their mean (or sum), as a tensor.
@@ -302,6 +318,13 @@ class ConditionalAccumulator(ConditionalAccumulatorBase):
         if self._shape.rank:
             mean.set_shape(self._shape)
         return mean
+
+
+def _as_local_step(local_step: TensorLike | None) -> TensorLike | None:
+    """Replace None, which an operation cannot take as input."""
+    if local_step is None and not tf.executing_eagerly():
+        return CURRENT_STEP
+    return local_step
 
 
 def _as_shape(shape: ShapeLike | None) -> tf.TensorShape:

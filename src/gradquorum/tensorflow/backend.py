@@ -19,6 +19,9 @@ from gradquorum.api.argument_types import TensorLike
 from gradquorum.core import errors
 from gradquorum.core.dtypes import is_bfloat16
 
+CURRENT_STEP = 2**63 - 1
+"""Stands for ``local_step=None`` in a graph. TensorFlow's own accumulators accept it at any global step."""
+
 _CLASSES = (
     (errors.InvalidArgumentError, tf.errors.InvalidArgumentError),
     (errors.DeadlineExceededError, tf.errors.DeadlineExceededError),
@@ -37,6 +40,8 @@ class AbstractBackend(ABC):
 
     reference: Any
     """The underlying accumulator or its TensorFlow handle. The public classes expose it as `accumulator_ref`."""
+    checkpoint_state: tf.__internal__.tracking.Trackable | None = None
+    """What a `tf.train.Checkpoint` stores of the accumulator, if anything."""
 
     @abstractmethod
     def apply(self, gradient: Sequence[object], local_step: TensorLike | None, name: str | None) -> tf.Operation | None:
@@ -132,7 +137,7 @@ def as_index_tensor(indices: object) -> tf.Tensor:
 def as_step_tensor(what: str, step: TensorLike | None) -> tf.Tensor:
     """Return a step as an int64 tensor. `what` is the argument's name in error messages."""
     if step is None:
-        raise ValueError(f"{what}: expected an integer, got None; None is supported only in eager mode")
+        raise ValueError(f"{what}: expected an integer, got None")
     return as_integer_tensor(what, step)
 
 

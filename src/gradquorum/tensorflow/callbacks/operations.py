@@ -12,8 +12,16 @@ import tensorflow as tf
 from numpy.typing import NDArray
 
 from gradquorum.api.argument_types import TensorLike
-from gradquorum.tensorflow.backend import AbstractBackend, GradientTensors, as_integer_tensor, as_step_tensor
+from gradquorum.tensorflow.backend import (
+    CURRENT_STEP,
+    AbstractBackend,
+    GradientTensors,
+    as_integer_tensor,
+    as_step_tensor,
+)
 from gradquorum.tensorflow.callbacks.pending_takes import AbstractListener, PendingTakes
+from gradquorum.tensorflow.callbacks.steps import StepMonitor
+from gradquorum.tensorflow.callbacks.tracing import note_callback
 
 
 class AbstractWait(AbstractListener):
@@ -35,7 +43,8 @@ class OperationsBackend(AbstractBackend):
 
     def __init__(self, accumulator: Any, wait: AbstractWait, *, sparse: bool, dtype: tf.DType) -> None:
         self.reference = accumulator
-        self._takes = PendingTakes(accumulator, wait)
+        self.steps = StepMonitor(accumulator)
+        self._takes = PendingTakes(accumulator, wait, self.steps.before_take)
         self.after_cleanup = self._takes.after_cleanup
         """A function that returns the accumulator, after waiting for the cleanup of canceled `take_grad` calls.
 
@@ -48,6 +57,7 @@ class OperationsBackend(AbstractBackend):
         self._dtype = dtype
 
     def apply(self, gradient: Sequence[object], local_step: TensorLike | None, name: str | None) -> tf.Operation:
+        note_callback(self.reference.name)
         step = as_step_tensor("local_step", local_step)
         name = name or f"{self._kind}AccumulatorApplyGradient"
         if self._sparse:
@@ -58,35 +68,53 @@ class OperationsBackend(AbstractBackend):
         return tf.numpy_function(self._apply_dense, [grad, step], [], name=name)
 
     def take(self, num_required: TensorLike, name: str | None) -> Sequence[tf.Tensor]:
+        note_callback(self.reference.name)
         number = as_integer_tensor("num_required", num_required)
         values = np.zeros(0, self._dtype.as_numpy_dtype)
         empty = [np.zeros(0, np.int64), values, np.zeros(0, np.int64)] if self._sparse else [values]
         with tf.name_scope(name or f"{self._kind}AccumulatorTakeGradient") as scope:
-            return self._wait.build(self._takes, number, empty, scope)
+            result = self._wait.build(self._takes, number, empty, scope)
+            if tf.inside_function():
+                # If the result is unused, TensorFlow prunes its delivery, unless a stateful operation depends on it.
+                with tf.control_dependencies(result[:1]), tf.device(result[0].device):
+                    tf.timestamp()
+        return result
 
     def num_accumulated(self, name: str) -> tf.Tensor:
+        note_callback(self.reference.name)
         return tf.ensure_shape(tf.numpy_function(self._count, [], tf.int32), [], name=name)
 
     def set_global_step(self, step: TensorLike, name: str | None) -> tf.Operation:
+        note_callback(self.reference.name)
         step = as_step_tensor("new_global_step", step)
         name = name or f"{'' if self._sparse else 'Resource'}AccumulatorSetGlobalStep"
-        return tf.numpy_function(self._set_step, [step], [], name=name)
+        return tf.numpy_function(self.set_global_step_now, [step], [], name=name)
 
-    # Callbacks of `tf.numpy_function`
+    # Callbacks of `tf.numpy_function`. Eager calls share the public ones.
+
+    def apply_now(self, gradient: Sequence[object], local_step: object) -> None:
+        self.after_cleanup()
+        self.steps.apply(gradient, local_step)
+
+    def set_global_step_now(self, step: object) -> None:
+        self.after_cleanup()
+        self.steps.set_global_step(step)
 
     def _apply_sparse(
         self, indices: NDArray[Any], values: NDArray[Any], shape: NDArray[np.int64], step: np.int64, *, has_shape: bool
     ) -> None:
-        self.after_cleanup().apply_grad(indices, values, shape if has_shape else None, local_step=step)
+        self.apply_now((indices, values, shape if has_shape else None), _local_step(step))
 
     def _apply_dense(self, grad: NDArray[Any], step: np.int64) -> None:
-        self.after_cleanup().apply_grad(grad, local_step=step)
+        self.apply_now((grad,), _local_step(step))
 
     def _count(self) -> np.int32:
         return np.int32(self.after_cleanup().num_accumulated())
 
-    def _set_step(self, step: np.int64) -> None:
-        self.after_cleanup().set_global_step(step)
+
+def _local_step(step: np.int64) -> np.int64 | None:
+    """Turn `CURRENT_STEP` back into None. An accumulator with `Parameters` would drop a step from the future."""
+    return None if np.ndim(step) == 0 and step == CURRENT_STEP else step
 
 
 def as_list(result: Any) -> list[NDArray[Any]]:

@@ -119,6 +119,15 @@ def _wait(takes: Iterable[_Take]) -> None:
         take.resolved.set()
 
 
+def wait_for_deliveries() -> None:
+    """Wait until the accumulators know the fate of every take that has a result, or whose run has ended.
+
+    An accumulator still holds a round for a moment after the run has received it. A checkpoint of that moment would
+    apply the round twice. All takes count, because several handles may share one accumulator.
+    """
+    _wait([take for take in tuple(_open) if take.has_ended or take.is_abandoned])
+
+
 @atexit.register
 def _finish() -> None:
     """Wait until the accumulators know which results were received. Otherwise they could return those results again."""
@@ -139,9 +148,12 @@ class PendingTakes:
     Takes can end in any thread at any time. No lock is needed, because each change to a set or dict is one atomic call.
     """
 
-    def __init__(self, accumulator: Any, listener: AbstractListener) -> None:
+    def __init__(
+        self, accumulator: Any, listener: AbstractListener, before_take: Callable[[Any], None] = lambda _: None
+    ) -> None:
         self._acc = accumulator
         self._listener = listener
+        self._before_take = before_take
         self._takes: dict[int, _Take] = {}
 
     def after_cleanup(self) -> Any:
@@ -153,6 +165,7 @@ class PendingTakes:
     def begin(self, number: int, num_required: Any) -> NDArray[np.int64]:
         """Queue a take under a new number, and return its run token."""
         accumulator = self.after_cleanup()
+        self._before_take(num_required)
         token, is_marked = run_token(functools.partial(self._finalize, number))
         take = _Take(functools.partial(self._listener.ended, number), token, is_marked)
         take.future = submit_take_if(accumulator, num_required, take.offer)

@@ -13,11 +13,12 @@ from typing import Any
 import tensorflow as tf
 
 from gradquorum.api.argument_types import TensorLike
-from gradquorum.api.internal import build_result, take_as
+from gradquorum.api.internal import build_result, take_as, target_of
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.rounds.records import Merged
 from gradquorum.tensorflow.backend import AbstractBackend, as_tensor, plain, set_static_shapes, tensorflow_errors
 from gradquorum.tensorflow.callbacks.operations import OperationsBackend, as_list
+from gradquorum.tensorflow.eager.checkpoint import CheckpointState
 from gradquorum.tensorflow.eager.function_wait import FunctionWait
 
 
@@ -33,18 +34,23 @@ class EagerBackend(AbstractBackend):
         self._acc = accumulator
         self._sparse = sparse
         self._operations = OperationsBackend(accumulator, FunctionWait(), sparse=sparse, dtype=dtype)
+        # A server saves its own state. Otherwise a worker that restores its model would rewind all the other workers.
+        if target_of(accumulator).address is None:
+            self.checkpoint_state = CheckpointState(accumulator, self._operations.steps.restored)
 
     def apply(self, gradient: Sequence[object], local_step: TensorLike | None, name: str | None) -> tf.Operation | None:
         if not tf.executing_eagerly():
             return self._traced().apply(gradient, local_step, name)
         with tensorflow_errors():
-            self._operations.after_cleanup().apply_grad(*gradient, local_step=plain(local_step))
+            self._operations.apply_now(gradient, plain(local_step))
         return None
 
     def take(self, num_required: TensorLike, name: str | None) -> Sequence[tf.Tensor]:
         if tf.executing_eagerly():
             with tensorflow_errors():
-                return take_as(self._operations.after_cleanup(), plain(num_required), None, False, self._as_tensors)
+                accumulator, number = self._operations.after_cleanup(), plain(num_required)
+                self._operations.steps.before_take(number)
+                return take_as(accumulator, number, None, False, self._as_tensors)
         result = self._traced().take(num_required, name)
         if self._sparse:
             set_static_shapes(result, tf.TensorShape(self._acc.shape))
@@ -64,7 +70,7 @@ class EagerBackend(AbstractBackend):
         if not tf.executing_eagerly():
             return self._traced().set_global_step(step, name)
         with tensorflow_errors():
-            self._operations.after_cleanup().set_global_step(plain(step))
+            self._operations.set_global_step_now(plain(step))
         return None
 
     def _traced(self) -> OperationsBackend:

@@ -21,7 +21,9 @@ from gradquorum.tensorflow.backend import as_tensor, plain
 from gradquorum.tensorflow.callbacks.delivery import cancel_if, deliver
 from gradquorum.tensorflow.callbacks.operations import AbstractWait, as_list
 from gradquorum.tensorflow.callbacks.pending_takes import PendingTakes
+from gradquorum.tensorflow.placement import on_device
 
+_QUEUE_DEVICE = "/device:CPU:0"
 _numbers = itertools.count()
 _names = itertools.count()
 _free_names: list[int] = []
@@ -49,14 +51,17 @@ class FunctionWait(AbstractWait):
         self, takes: PendingTakes, num_required: tf.Tensor, empty: list[NDArray[Any]], name: str
     ) -> list[tf.Tensor]:
         begin, read = functools.partial(self._begin, takes), functools.partial(self._read, takes, empty)
-        number, token, queue = tf.py_function(begin, [num_required], [tf.int64, tf.int64, tf.resource])
-        woken = tf.raw_ops.QueueDequeueV2(handle=queue, component_types=[tf.int64])
-        with tf.control_dependencies(woken):
-            dtypes = [tf.bool, *(array.dtype for array in empty)]
-            is_cancelled, *result = tf.numpy_function(read, [number], dtypes)
-        with tf.control_dependencies([cancel_if(is_cancelled)]):
-            hold = functools.partial(tf.raw_ops.QueueEnqueueV2, handle=queue, components=[token])
-            return deliver(token, result, name, hold)
+        # The queue and the run token live on this process's first CPU, whichever device or task runs the function.
+        with on_device(_QUEUE_DEVICE):
+            number, token, queue = tf.py_function(begin, [num_required], [tf.int64, tf.int64, tf.resource])
+        with on_device(queue.device):  # `tf.py_function` has added this process's job and task.
+            woken = tf.raw_ops.QueueDequeueV2(handle=queue, component_types=[tf.int64])
+            with tf.control_dependencies(woken):
+                dtypes = [tf.bool, *(array.dtype for array in empty)]
+                is_cancelled, *result = tf.numpy_function(read, [number], dtypes)
+            with tf.control_dependencies([cancel_if(is_cancelled)]):
+                hold = functools.partial(tf.raw_ops.QueueEnqueueV2, handle=queue, components=[token])
+                return deliver(token, result, name, hold)
 
     def ended(self, number: int) -> None:
         """Wake the waiting operation, because the take has a result or an error."""
@@ -83,9 +88,10 @@ class FunctionWait(AbstractWait):
         """Start a take in the accumulator. Return its number, its run token and the TensorFlow queue to wait on."""
         self._destroy_dead()
         number, name = next(_numbers), _new_name()
-        queue = tf.raw_ops.FIFOQueueV2(
-            component_types=[tf.int64], shapes=[[1]], capacity=1, shared_name=f"gradquorum/take {name}"
-        )
+        with tf.device(None), tf.device(_QUEUE_DEVICE):  # This may run in the caller's thread and device scope.
+            queue = tf.raw_ops.FIFOQueueV2(
+                component_types=[tf.int64], shapes=[[1]], capacity=1, shared_name=f"gradquorum/take {name}"
+            )
         self._queues[number] = queue, name
         try:
             return number, as_tensor(takes.begin(number, plain(num_required))), queue

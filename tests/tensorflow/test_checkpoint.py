@@ -1,0 +1,220 @@
+"""`tf.train.Checkpoint` stores an accumulator's gradients and step."""
+
+import copy
+import pickle
+import threading
+from pathlib import Path
+
+import pytest
+
+import gradquorum as gq
+from gradquorum.api.internal import take_as
+from tests.support import TIMEOUT, wait_for_waiters
+
+pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+
+STORED = Path(__file__).parents[1] / "released" / "formats" / "2" / "tensorflow"
+"""Checkpoints of a `model` with `weight` = 2, and accumulators `sparse` and `dense` as in `filled`. Never change them.
+
+`without-state` was written before checkpoints stored accumulators.
+"""
+FILLED = (7, 2, 3)
+
+
+def filled(kind, **options):
+    acc = kind.make(**options)
+    acc.set_global_step(7)
+    kind.apply(acc, 2)
+    kind.apply(acc, 4)
+    return acc
+
+
+@pytest.fixture
+def save(tf, tmp_path):
+    return lambda **objects: tf.train.Checkpoint(**objects).write(str(tmp_path / "saved"))
+
+
+@pytest.fixture
+def restore(tf):
+    return lambda path, **objects: tf.train.Checkpoint(**objects).read(str(path)).assert_consumed()
+
+
+@pytest.mark.parametrize("dtype", ["float16", "bfloat16", "float64", "complex128"])
+def test_restore_replaces_the_gradients_and_the_step(kind, save, restore, dtype, caplog):
+    acc = filled(kind, dtype=dtype)
+    path = save(acc=acc)
+    assert kind.drain(acc) == FILLED
+    kind.apply(acc, 100)
+    restore(path, acc=acc)
+    assert kind.drain(acc) == FILLED
+    assert not [record for record in caplog.records if record.name == "gradquorum"]
+
+
+@pytest.mark.parametrize("other", [{"dtype": "float64"}, {"shape": (None, 1)}, {"reduction_type": "SUM"}], ids=str)
+def test_checkpoint_of_another_spec_is_rejected_and_changes_nothing(tf, kind, save, restore, other):
+    acc = filled(kind)
+    with pytest.raises(tf.errors.InvalidArgumentError, match=r"acc/accumulator_state .* expected the state of"):
+        restore(save(acc=kind.make(**other)), acc=acc)
+    assert kind.drain(acc) == FILLED
+
+
+@pytest.mark.parametrize("is_deferred", [False, True])
+@pytest.mark.parametrize(("name", "expected"), [("with-state", FILLED), ("without-state", (0, 1, 9))])
+def test_stored_checkpoints_restore_and_pass_all_assertions(tf, kind, name, expected, is_deferred):
+    """The model has only one of the two stored accumulators, and the other must not count as unused."""
+    model, acc = tf.Module(), kind.make()
+    kind.apply(acc, 9)
+    if not is_deferred:
+        setattr(model, kind.name, acc)
+    status = tf.train.Checkpoint(model=model).read(str(STORED / name))
+    setattr(model, kind.name, acc)
+    model.weight = tf.Variable(0.0)
+    status.assert_nontrivial_match().assert_existing_objects_matched().assert_consumed()
+    assert (model.weight.numpy(), kind.drain(acc)) == (2, expected)
+
+
+def test_name_based_checkpoint_leaves_the_accumulator_alone(tf, kind, restore, tmp_path):
+    acc, weight = filled(kind), tf.Variable(2.0, name="weight")
+    restore(tf.compat.v1.train.Saver([weight]).save(None, str(tmp_path / "old")), acc=acc, weight=weight)
+    assert kind.drain(acc) == FILLED
+
+
+def test_stored_tensor_is_an_accumulator_checkpoint(tf, kind, save, tmp_path):
+    acc = filled(kind)
+    acc.accumulator_ref.save(tmp_path / "file")
+    assert tf.train.load_variable(save(acc=acc), "acc/accumulator_state").tobytes() == (tmp_path / "file").read_bytes()
+
+
+def test_resumed_accumulator_drops_stale_gradients(kind, save, restore):
+    acc = kind.make()
+    restore(save(acc=filled(kind)), acc=acc)
+    kind.apply(acc, 100, local_step=6)
+    with pytest.warns(gq.StaleGradientWarning):
+        kind.apply(acc, 100, local_step=0)
+    assert kind.drain(acc) == FILLED
+
+
+def test_resumed_program_may_count_its_steps_from_zero(kind, save, restore, caplog, run_thread):
+    acc = kind.make()
+    restore(save(acc=filled(kind)), acc=acc)
+    take = run_thread(lambda: kind.take(acc, 3))
+    wait_for_waiters(acc.accumulator_ref, 1)
+    kind.apply(acc, 6, local_step=0)
+    assert (take.result(), acc.accumulator_ref.global_step) == (4, 1)
+    assert "global_step was lowered from 7 to 0" in caplog.text
+
+
+def test_round_of_an_interrupted_take_is_restored_once(kind, save, restore):
+    acc = filled(kind)
+    with pytest.raises(ZeroDivisionError):
+        take_as(acc.accumulator_ref, 2, None, False, lambda _: 1 / 0)
+    restore(save(acc=acc), acc=acc)
+    assert acc.accumulator_ref.num_undelivered == 1
+    assert kind.take(acc, 2) == 3
+
+
+def test_round_that_a_function_has_just_taken_is_not_stored(tf, gqtf, kind, save, restore, monkeypatch):
+    monkeypatch.setattr(gqtf.callbacks.pending_takes, "_POLL_SECONDS", 0.2)
+    monkeypatch.setattr(gqtf.callbacks.pending_takes, "_RESOLVE_SECONDS", TIMEOUT)
+    acc, resumed = filled(kind), kind.make()
+    assert tf.function(lambda: kind.take(acc, 2), autograph=False)() == 3
+    restore(save(acc=acc), acc=resumed)
+    assert resumed.accumulator_ref.num_undelivered == 0
+    assert kind.drain(resumed) == (8, 0, None)
+
+
+def test_round_whose_result_a_function_ignores_is_not_stored(tf, kind, save, restore):
+    acc = filled(kind)
+
+    @tf.function(autograph=False)
+    def skip_update():
+        acc.take_grad(2)
+
+    skip_update()
+    restore(save(acc=acc), acc=acc)
+    assert acc.accumulator_ref.num_undelivered == 0
+
+
+def test_function_saves_the_state_of_each_call(tf, kind, restore, tmp_path):
+    acc, resumed, path = kind.make(), kind.make(), str(tmp_path / "saved")
+    checkpoint = tf.train.Checkpoint(acc=acc)
+
+    @tf.function
+    def step():
+        kind.apply(acc, 5)
+        checkpoint.write(path)
+
+    for count in (1, 2):
+        step()
+        restore(path, acc=resumed)
+        assert kind.drain(resumed) == (0, count, 5)
+
+
+def test_asynchronous_checkpoint_has_the_state_at_the_call(tf, kind, tmp_path):
+    may_write = threading.Event()
+
+    class SlowToWrite(tf.train.experimental.PythonState):
+        def serialize(self):
+            assert may_write.wait(TIMEOUT)
+            return ""
+
+        def deserialize(self, _):
+            pass
+
+    acc, resumed = kind.make(), kind.make()
+    checkpoint = tf.train.Checkpoint(acc=acc, slow=SlowToWrite())
+    for count in range(3):
+        may_write.clear()
+        path = checkpoint.write(str(tmp_path / "saved"), tf.train.CheckpointOptions(enable_async=True))
+        kind.apply(acc, 1)
+        may_write.set()
+        checkpoint.sync()
+        tf.train.Checkpoint(acc=resumed, slow=SlowToWrite()).restore(path).assert_consumed()
+        assert resumed.num_accumulated() == count
+
+
+def test_manager_deletes_all_files_of_old_checkpoints(tf, kind, tmp_path):
+    acc = filled(kind)
+    manager = tf.train.CheckpointManager(tf.train.Checkpoint(accumulators=[acc]), str(tmp_path), max_to_keep=1)
+    manager.save()
+    manager.save()
+    assert {path.stem for path in tmp_path.iterdir()} == {"checkpoint", "ckpt-2"}
+    kind.drain(acc)
+    manager.restore_or_initialize()
+    assert kind.drain(acc) == FILLED
+
+
+def test_handles_with_one_shared_name_restore_their_gradients_once(kind, save, restore):
+    handles = [filled(kind, shared_name="restored"), kind.make(shared_name="restored")]
+    restore(save(handles=handles), handles=handles)
+    assert kind.drain(handles[1]) == FILLED
+    handles[0].accumulator_ref.close(for_all=True)
+
+
+def test_closed_accumulator_is_skipped(kind, save, restore):
+    acc, closed = filled(kind), kind.make()
+    closed.accumulator_ref.close()
+    restore(save(acc=acc), acc=closed)
+    restore(save(acc=closed), acc=acc)
+    assert kind.drain(acc) == FILLED
+
+
+@pytest.mark.linux
+def test_restore_does_not_rewind_an_accumulator_on_a_server(kind, save, restore):
+    with gq.Server() as server:
+        acc = filled(kind, shared_name="served", target=server.address)
+        path = save(acc=acc)
+        assert kind.drain(pickle.loads(pickle.dumps(acc))) == FILLED
+        restore(path, acc=acc)
+        assert kind.drain(copy.deepcopy(acc)) == (8, 0, None)
+    save(acc=acc)
+
+
+def test_accumulator_in_a_graph_is_not_stored(tf, kind, in_graph, save, restore):
+    with in_graph.build(), in_graph.session() as session:
+        objects = {"acc": kind.make(), "weight": tf.Variable(2.0)}
+        session.run(objects["weight"].initializer)
+        path = save(**objects)
+        session.run(kind.apply_op(objects["acc"], 1))
+        restore(path, **objects).run_restore_ops()
+        assert session.run(objects["acc"].num_accumulated()) == 1

@@ -1,0 +1,34 @@
+"""`tf.distribute`: the manual's examples, other devices, and checkpoints. `strategy_jobs.py` has the checks."""
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from tests import manual
+from tests.interpreters import ROOT, TENSORFLOW, environment_with, python_path, run_python
+from tests.namespaces import ONLY_LOOPBACK, require
+
+pytestmark = [pytest.mark.frameworks, pytest.mark.slow, pytest.mark.usefixtures("tf")]
+
+JOBS = ("-m", "tests.tensorflow.strategy_jobs")
+
+
+def test_replicas_on_two_cpus_share_an_accumulator(tmp_path):
+    run_python(*JOBS, "mirrored", manual.block("tf-mirrored"), preload=TENSORFLOW, cwd=tmp_path)
+
+
+@pytest.mark.linux
+def test_cluster_coordinator_runs_synchronous_steps(tmp_path):
+    require(*ONLY_LOOPBACK, "true")
+    command = [*ONLY_LOOPBACK, sys.executable, *JOBS, "coordinator", manual.block("tf-coordinator")]
+    environment = environment_with({"PYTHONPATH": python_path(ROOT)})
+    with subprocess.Popen(command, cwd=tmp_path, env=environment, start_new_session=True) as job:
+        try:
+            assert job.wait(120) == 0
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(job.pid, signal.SIGKILL)

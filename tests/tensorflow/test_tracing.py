@@ -1,0 +1,90 @@
+"""A function that uses an accumulator is rejected with `jit_compile=True`, and warns when it is exported."""
+
+import threading
+
+import pytest
+
+from tests.support import TIMEOUT
+
+pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+
+XLA_ADVICE = "jit_compile=True.*Compile only the gradient"
+
+
+def test_jit_compile_is_rejected_with_advice(tf, kind):
+    acc = kind.make()
+    traced = tf.function(acc.num_accumulated)
+    traced()
+    for use in (
+        lambda: kind.apply(acc, 1),
+        lambda: kind.take(acc, 1),
+        lambda: acc.set_global_step(1),
+        lambda: tf.cond(tf.random.uniform([]) < 2, acc.num_accumulated, lambda: 0),
+        lambda: traced() + 1,
+    ):
+        with pytest.raises(tf.errors.InvalidArgumentError, match=XLA_ADVICE):
+            tf.function(use, jit_compile=True, autograph=False)()
+    assert kind.drain(acc) == (0, 0, None)
+
+
+def test_gradient_alone_can_be_compiled(tf, gqtf):
+    acc = gqtf.ConditionalAccumulator(tf.float32)
+    gradient = tf.function(tf.square, jit_compile=True)
+
+    @tf.function
+    def step(value):
+        acc.apply_grad(gradient(value))
+        return acc.take_grad(1)
+
+    assert step(tf.constant(3.0)) == 9
+
+
+def test_compiled_function_in_another_thread_causes_no_error(tf, gqtf, run_thread):
+    acc = gqtf.ConditionalAccumulator(tf.float32)
+    entered, leave = threading.Event(), threading.Event()
+
+    @tf.function(jit_compile=True, autograph=False)
+    def compiled():
+        entered.set()
+        leave.wait(TIMEOUT)
+
+    call = run_thread(compiled)
+    assert entered.wait(TIMEOUT)
+    try:
+        assert tf.function(acc.num_accumulated)() == 0
+    finally:
+        leave.set()
+        call.result()
+
+
+@pytest.mark.parametrize("form", ["attribute", "signature", "nested"])
+def test_exporting_a_function_that_uses_an_accumulator_warns(tf, kind, tmp_path, form):
+    acc, module, signatures = kind.make(name="mine"), tf.Module(), None
+
+    @tf.function(input_signature=[tf.TensorSpec([], tf.bool)])
+    def step(flag):
+        if flag:
+            kind.apply(acc, 1)
+        return flag
+
+    concrete = step.get_concrete_function()
+    if form == "attribute":
+        module.step = step
+    elif form == "signature":
+        signatures = concrete
+    else:
+        module.outer = tf.function(lambda: concrete(tf.constant(True)), autograph=False).get_concrete_function()
+    with pytest.warns(UserWarning, match="mine: the SavedModel .* will fail in any other process"):
+        tf.saved_model.save(module, str(tmp_path), signatures)
+
+
+def test_exported_model_that_only_holds_an_accumulator_does_not_need_gradquorum(tf, kind, tmp_path):
+    module = tf.Module()
+    module.acc, module.weight = kind.make(), tf.Variable(2.0)
+    module.serve = tf.function(lambda: module.weight + 1, input_signature=[], autograph=False)
+    tf.function(lambda: kind.apply(module.acc, 1), autograph=False)()
+    tf.saved_model.save(module, str(tmp_path))
+    stored = (tmp_path / "saved_model.pb").read_bytes()
+    assert b"PyFunc" not in stored
+    assert b"gradquorum" not in stored
+    assert tf.saved_model.load(str(tmp_path)).serve() == 3
