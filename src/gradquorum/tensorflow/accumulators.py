@@ -1,9 +1,4 @@
-"""The public accumulator classes, which have TensorFlow's interface.
-
-Each accumulator delegates to a *backend*, which implements its operations. There are backends for eager mode, for a
-`Session` in this process, and for a cluster. An accumulator can also keep its state in a `gradquorum.Server`, which
-lets the processes of one machine share it.
-"""
+"""The public accumulator classes, which have TensorFlow's interface, and the choice of their backend."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""The backend interface, and the tensor and error conversions that all backends share.
-
-The public classes in `accumulators.py` delegate to a *backend*, which implements the accumulator's operations.
-There are backends for eager mode, for a `Session` in one process, and for a TensorFlow cluster.
-"""
+"""The backend interface, and the tensor and error conversions that all backends share."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
-"""Operations that pass the result of a `take_grad` call from Python to the rest of the graph.
+"""Operations that pass the result of a take from Python to the rest of the graph.
 
-A *run* is one `Session.run` or `tf.function` call. It may be canceled while Python computes the result. So `deliver`
-checks that the run is still alive, and then sets a flag in a small array, the *run token*. Python reads that flag later
-(see `run_finalizers.py`). If the flag was never set, the gradients are kept for the next `take_grad` call.
+The run may be canceled while Python computes the result. So `deliver` marks the run token only after it has checked
+that the run is still alive.
 """
 
 from __future__ import annotations

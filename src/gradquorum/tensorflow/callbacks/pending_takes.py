@@ -1,11 +1,4 @@
-"""Tracking of the `take_grad` requests that TensorFlow operations have queued in a gradquorum accumulator.
-
-A *take* is one such request. A *run* is one `Session.run` or `tf.function` call. If a run ends before it has received
-the take's result, the take is rolled back: the accumulator keeps the gradients for the next take.
-
-To detect that case, each take has a *run token*, an array that TensorFlow frees when the run no longer needs it. Once
-the run has received the result, a TensorFlow operation marks the token by setting a flag in it.
-"""
+"""Tracking of the takes that TensorFlow operations have queued in a gradquorum accumulator."""
 
 from __future__ import annotations
 

@@ -1,10 +1,4 @@
-"""Callbacks for the end of a TensorFlow run, which is one `Session.run` or `tf.function` call.
-
-TensorFlow does not tell Python functions when their run ends. To find out, one of our operations returns a small array,
-the *run token*. TensorFlow holds the array until a later operation has used it or the run has ended. When TensorFlow
-releases the array, a weak reference triggers the callback. An operation can also *mark* the token, by overwriting its
-value in place. The mark tells the callback that the run got as far as that operation.
-"""
+"""Run tokens, and the callbacks that a weak reference triggers when TensorFlow releases one."""
 
 from __future__ import annotations
 

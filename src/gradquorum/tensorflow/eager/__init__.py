@@ -1,5 +1,6 @@
 """The TensorFlow accumulators for eager mode and `tf.function`. Each wraps an ordinary gradquorum accumulator.
 
 * `function_wait`: lets `take_grad` in a `tf.function` wait without blocking a thread.
+* `checkpoint`: stores the wrapped accumulator in a `tf.train.Checkpoint`.
 * `backend`: calls the wrapped accumulator directly, or builds operations while a `tf.function` is traced.
 """

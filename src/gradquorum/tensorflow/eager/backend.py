@@ -1,8 +1,7 @@
-"""The implementation of a TensorFlow accumulator that was created in eager mode. It also works in `tf.function`.
+"""The backend of an accumulator that was created in eager mode. It also works in `tf.function`.
 
-If a `tf.function` is aborted during `take_grad`, a cleanup puts the gradients back into the accumulator. Eager calls
-must not run ahead of that cleanup. So they call `OperationsBackend.after_cleanup`, which waits for the cleanup and then
-returns the underlying gradquorum accumulator.
+If a `tf.function` is aborted during a take, a cleanup puts the gradients back into the accumulator. Eager calls must
+not run ahead of that cleanup, so they go through `OperationsBackend.after_cleanup`.
 """
 
 from __future__ import annotations

@@ -1,9 +1,4 @@
-"""Lets `take_grad` wait for gradients inside a `tf.function`.
-
-A *take* is one `take_grad` request, identified by a number. If the `tf.function` call is aborted, its take must be
-canceled, but TensorFlow does not tell Python about the abort. So each take passes TensorFlow a small array, the *run
-token*. An aborted call releases the array, which triggers a Python callback (see `callbacks/run_finalizers.py`).
-"""
+"""Lets `take_grad` wait for gradients inside a `tf.function`."""
 
 from __future__ import annotations
 

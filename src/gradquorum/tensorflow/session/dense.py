@@ -1,7 +1,4 @@
-"""The implementation of our `ConditionalAccumulator`, for dense gradients, in TensorFlow 1 graphs.
-
-It wraps TensorFlow's own dense accumulator. Only TensorFlow's sparse accumulator computes wrong means.
-"""
+"""The dense backend in TensorFlow 1 graphs. It wraps TensorFlow's own dense accumulator, whose means are correct."""
 
 from __future__ import annotations
 

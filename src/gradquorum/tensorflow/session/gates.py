@@ -1,11 +1,7 @@
-"""The records that a sparse accumulator in a TensorFlow 1 graph keeps for each `Session`. `tickets.py` uses them.
+"""The records that a `TicketStore` keeps for each session.
 
-Each session has a *gate*, one of TensorFlow's own sparse accumulators. For each gradient, the gate receives a
-unique row id, the *ticket*. The gate drops stale tickets and waits for the quorum. The gradient itself is held here.
-
-A *take* is one `take_grad` call. Takes are numbered in the order in which they begin. The gate gives each take the
-tickets of one *round*, the gradients to average. The gate does not report which gradients it drops, so these records
-are used to infer when a gradient can be freed.
+The gate does not report which gradients it drops, so these records are used to infer when a gradient can be freed.
+Takes are numbered in the order in which they begin.
 """
 
 from __future__ import annotations

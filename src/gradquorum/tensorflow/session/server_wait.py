@@ -1,9 +1,4 @@
-"""Lets `take_grad` wait for gradients in a TensorFlow 1 session, when the accumulator is on a `gradquorum.Server`.
-
-A `Server` hosts accumulators that several processes share. A *take* is one `take_grad` request, identified by a number.
-`PendingTakes` tracks the takes. It calls `ServerWait.ended` when a take has a result, `ServerWait.delivered` when the
-graph has received the result, and `ServerWait.gone` when the take can be forgotten.
-"""
+"""Lets `take_grad` wait for gradients in a TensorFlow 1 session, when the accumulator is on a server."""
 
 from __future__ import annotations
 

@@ -1,13 +1,7 @@
-"""The implementation of sparse accumulators in TensorFlow 1 graphs.
+"""The sparse backend in TensorFlow 1 graphs: the operations that connect the gate to a `TicketStore`.
 
-Our Python code runs in `tf.numpy_function`, which cannot be canceled and cannot raise most of TensorFlow's errors. So a
-built-in TensorFlow accumulator, the *gate*, does the waiting and drops stale gradients. `apply_grad` stores the
-gradient in a Python `TicketStore`, and gives the gate a dummy row with a unique id, the *ticket*. `take_grad` gets the
-accepted tickets from the gate, and averages or sums their gradients in Python.
-
-An error or a timeout can end a `Session.run` call between any two operations. To detect that, the operations pass along
-a small array, the *token*. TensorFlow frees the token even if the call ends early. Freeing it triggers a callback,
-which tells the store to clean up (see `callbacks/run_finalizers.py`).
+An error or a timeout can end a run between any two operations. So they pass along a run token (see `callbacks`), whose
+release tells the store to clean up.
 """
 
 from __future__ import annotations

@@ -1,15 +1,4 @@
-"""Stores the gradients of a sparse accumulator in a TensorFlow 1 graph (see `sparse.py`), and reduces them.
-
-Each `Session` has a *gate*, a small built-in TensorFlow accumulator. The gate drops stale gradients, counts the others,
-waits for the quorum and handles cancellation. In place of each gradient, the gate receives a dummy row with a unique
-id, the *ticket*.
-
-A *take* is a `take_grad` call. Once the quorum is reached, the gate returns the tickets that it has counted. The
-gradients with those tickets form a *round*. The take returns their sum or mean.
-
-An interrupted `Session.run` call needs cleanup, but TensorFlow does not tell us when a run ends. So we give TensorFlow
-a small array, the *run token*, and get a callback when it frees that array (see `callbacks/run_finalizers.py`).
-"""
+"""Stores the gradients of a sparse accumulator in a TensorFlow 1 graph (see `sparse.py`), and reduces them."""
 
 from __future__ import annotations
 

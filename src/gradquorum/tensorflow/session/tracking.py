@@ -1,8 +1,7 @@
 """Tracking of TensorFlow 1 sessions: which session runs an operation, and when a session is deleted.
 
-Our sparse accumulator has two parts in each session. A built-in TensorFlow accumulator, the *gate*, counts the
-gradients. Python functions store the gradients' values. TensorFlow does not tell a Python function which session is
-calling. So each session gets a number, which is stored in the session and passed to the Python functions.
+Each session has its own gate, but TensorFlow does not tell a Python function which session is calling. So each session
+gets a number, which is stored in the session and passed to the Python functions.
 """
 
 from __future__ import annotations
