@@ -1,8 +1,4 @@
-"""A drop-in replacement for TensorFlow 1's `SyncReplicasOptimizer` and its session hook.
-
-The optimizer leaves building the graph operations to helpers, called *replica objects*. It creates one for each set of
-variables that it trains: a `ClusterReplica` in a cluster, or a `SessionReplica` for threads that share one session.
-"""
+"""A drop-in replacement for TensorFlow 1's `SyncReplicasOptimizer` and its session hook."""
 
 from __future__ import annotations
 
@@ -40,13 +36,12 @@ _SPARSE_REDUCTIONS = get_args(SparseReduction)
 class SyncReplicasOptimizer(_TensorFlowClass):  # type: ignore[misc, valid-type]
     """Wraps a TensorFlow 1 optimizer so that each update uses the mean of several replicas' gradients.
 
-    This is a subclass of TensorFlow's class, and a drop-in replacement for it. A *replica* is a worker or thread that
-    computes gradients. A *round* is the set of gradients for one update. Gradients that arrive after their round is
-    full are dropped. Within a sparse gradient, rows with the same id are summed first. By default, each row is then
+    This is a subclass of TensorFlow's class, and a drop-in replacement for it. Gradients that arrive after their round
+    is full are dropped. Within a sparse gradient, rows with the same id are summed first. By default, each row is then
     averaged over the gradients that contain it.
 
-    As in TensorFlow, one replica is the *chief*, which runs the updates. Each training step submits its gradients and
-    then waits for a *token* from a queue. The chief refills that queue after each update.
+    As in TensorFlow, each training step submits its gradients and then waits for a token from a queue. The chief
+    refills that queue after each update.
 
     If the variables are on devices of a cluster, each replica is a worker with its own graph and session. Otherwise the
     replicas are threads that share one session. Those threads can all run the same training operation. Alternatively,
@@ -67,7 +62,7 @@ class SyncReplicasOptimizer(_TensorFlowClass):  # type: ignore[misc, valid-type]
     * `variable_averages` are updated before the replicas continue, not concurrently.
     * When a hook stops the session, waiting replicas return and the chief's threads end. In TensorFlow, they may hang.
     * Control dependencies around `minimize` apply to the replica's step, not to the chief's update.
-    * A replica's *local step* (the variable `sync_rep_local_step`) is the global step of its latest token. Assigning to
+    * A replica's local step (the variable `sync_rep_local_step`) is the global step of its latest token. Assigning to
       that variable does not change which gradients are dropped as stale.
     * A blocked step logs the likely cause every 45 seconds, to the logger ``gradquorum``.
 
@@ -267,7 +262,7 @@ class SyncReplicasOptimizer(_TensorFlowClass):  # type: ignore[misc, valid-type]
         return _group([replica.first_tokens(max(number, 0)) for replica in replicas])
 
     def get_slot(self, *args: object, **kwargs: object) -> tf.Variable | None:
-        """Return a *slot* of the wrapped optimizer, which is a state variable such as Adam's first moment."""
+        """Return a slot of the wrapped optimizer."""
         return self._opt.get_slot(*args, **kwargs)
 
     def get_slot_names(self, *args: object, **kwargs: object) -> list[str]:

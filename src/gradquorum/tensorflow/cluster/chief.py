@@ -1,9 +1,7 @@
-"""The background threads of the *chief*, the worker that applies `SyncReplicasOptimizer`'s updates in a cluster.
+"""The background threads of the chief of a `SyncReplicasOptimizer` in a cluster.
 
-The updater thread waits for a full *round*, the gradients of one update. It then updates the variables and enqueues
-*tokens*, each of which lets one worker start its next step. The watcher thread sends heartbeats to the workers, and
-pings the parameter servers. It also warns if a round stays incomplete for long. The *coordinator* is the
-`tf.train.Coordinator` that stops both threads. `protocol.py` builds the operations that the threads run.
+The updater thread runs the updates. The watcher thread sends heartbeats to the workers, and pings the parameter
+servers. It also warns if a round stays incomplete for long. A `tf.train.Coordinator` stops both threads.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""Lets a blocked worker find out why it is blocked, and give up if the chief is gone.
-
-In `SyncReplicasOptimizer`, each worker's step waits until the *chief*, one of the workers, has updated the variables.
-If a step stays blocked, the thread in `optimizer/watchdog.py` calls `ChiefMonitor.diagnose`.
-"""
+"""Lets a blocked worker find out why it is blocked, and give up if the chief is gone."""
 
 from __future__ import annotations
 
@@ -19,9 +15,9 @@ SILENCE_SECONDS = 10.0
 
 
 class ChiefMonitor:
-    """A monitor of the chief's *heartbeat*, a counter that the chief increments every second.
+    """A monitor of the chief's heartbeat.
 
-    Only the watchdog thread uses this object.
+    Only the watchdog's threads use this object.
 
     Args:
         round_: builds the TensorFlow operations that read the shared training state and abort the waiting steps.

@@ -1,12 +1,11 @@
 """The graph of a `SyncReplicasOptimizer` whose workers are processes, any of which may die at any moment.
 
-A *round* is the set of gradients for one update. The *chief* is the worker that runs the updates. The variables are on
-parameter servers. A worker's step goes like this:
+A worker's step goes like this:
 
-1. It draws a unique id, the *ticket*. It *stages* (stores) each gradient under that id, on the variable's server.
-2. When all gradients are staged, it submits the ticket to the *gate*, a TensorFlow accumulator that drops tickets of
-   earlier rounds. This one operation decides for all variables whether the step counts.
-3. It dequeues a *token*, `[round, global step]`, which says which round its next gradients belong to.
+1. It draws a ticket, and stages each gradient under that ticket, on the variable's server.
+2. When all gradients are staged, it submits the ticket to the gate. This one operation decides for all variables
+   whether the step counts.
+3. It dequeues a token, `[round, global step]`, which says which round its next gradients belong to.
 
 The chief takes tickets from the gate, updates the variables with those tickets' gradients, and enqueues tokens. Nobody
 holds a lock. The global step cannot serve as the round number: restoring a checkpoint can lower it, and two optimizers

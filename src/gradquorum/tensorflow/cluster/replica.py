@@ -1,9 +1,4 @@
-"""One *replica* (worker) of a `SyncReplicasOptimizer` in a cluster, where each worker has its own session.
-
-Each step submits the worker's gradients, and then waits for a *token* from a shared queue. A token lets the worker
-start its next step. One worker, the *chief*, updates the variables once enough gradients have arrived, and then
-enqueues new tokens. The gradients of one update are a *round*.
-"""
+"""One replica of a `SyncReplicasOptimizer` in a cluster, where each worker has its own session."""
 
 from __future__ import annotations
 

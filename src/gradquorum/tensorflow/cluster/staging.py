@@ -1,9 +1,4 @@
-"""Holds the gradients of a `SyncReplicasOptimizer` on their variables' parameter servers until the update.
-
-For each batch, a worker generates a unique id, called a *ticket*. The worker *stages* (stores) the batch's gradients
-under that ticket. It then submits only the ticket to an accumulator, which drops stale tickets (see `protocol.py`). The
-chief takes the accepted tickets, averages their gradients, and runs the update.
-"""
+"""Holds the gradients of a `SyncReplicasOptimizer` on their variables' parameter servers until the update."""
 
 from __future__ import annotations
 

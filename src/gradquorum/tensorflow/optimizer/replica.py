@@ -1,9 +1,4 @@
-"""The interface between `SyncReplicasOptimizer` and its single-session and cluster implementations.
-
-A *replica* is one worker's part of the optimizer. It submits gradients, and then waits for a *token* from a shared
-queue. A token carries the global step at which it was enqueued. A *round* is the set of gradients for one update.
-One replica, the *chief*, updates the variables once a round has `num_required` gradients, and then enqueues new tokens.
-"""
+"""The interface between `SyncReplicasOptimizer` and its single-session and cluster implementations."""
 
 from __future__ import annotations
 

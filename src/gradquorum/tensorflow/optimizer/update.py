@@ -1,8 +1,7 @@
 """Builds the update operation of `SyncReplicasOptimizer`, which must not run until enough gradients have arrived.
 
-The *chief* is the replica that runs the updates. It runs a graph that both waits for the gradients and applies them.
-Some parts of an update, such as the decay of Adam's moments, do not depend on a gradient. TensorFlow would run those
-parts immediately, but they must wait too.
+The chief runs a graph that both waits for the gradients and applies them. Some parts of an update, such as the decay of
+Adam's moments, do not depend on a gradient. TensorFlow would run those parts immediately, but they must wait too.
 
 A control dependency around the wrapped optimizer would delay those parts. But it would also block everything else that
 the optimizer builds, such as the initializers of its variables, or a learning rate that the program fetches. So the

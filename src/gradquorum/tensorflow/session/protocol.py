@@ -1,16 +1,15 @@
 """The graph of a `SyncReplicasOptimizer` whose replicas are threads that share one session.
 
-A *replica* computes gradients. A *round* is the set of gradients for one update, and is full once it has
-`num_required` gradients. Rounds are numbered from 0 in each session. A replica's step goes like this:
+Rounds are numbered from 0 in each session. A replica's step goes like this:
 
 1. It reads its *local round*, the number of the round for which it computes gradients.
 2. It locks a mutex. If that round is not full yet, the replica applies its gradients to the accumulators, one for each
    variable, and adds an element to the *arrivals* queue. The mutex ensures that a step's gradients are accepted for
    all variables or for none.
-3. It waits for an element of a second queue. That element, the *token*, holds the replica's next local round.
+3. It waits for a token, which holds the replica's next local round.
 
-One replica, the *chief*, also runs the updates: it waits for the arrivals, takes the means, updates the variables and
-enqueues tokens. All waiting happens on queues, so closing the queues unblocks every thread.
+The chief waits for the arrivals, takes the means, updates the variables and enqueues tokens.
+All waiting happens on queues, so closing the queues unblocks every thread.
 """
 
 from __future__ import annotations
@@ -47,7 +46,7 @@ class SessionRound:
         has_chief: whether the program has requested the chief's session hook or `QueueRunner` from the
             `SyncReplicasOptimizer`. The hook or the runner runs the updates in a background thread.
         sessions_with_chief: the sessions in which the chief's `QueueRunner` has been started.
-        tokens: the queue of tokens. Each holds a round number and the *global step*, TensorFlow's count of updates.
+        tokens: the queue of tokens. Each holds a round number and the global step.
         count: the number of gradients that are waiting for the next update.
         initializer: resets the counts of gradients and updates, and each accumulator's round number, to 0.
     """

@@ -1,9 +1,4 @@
-"""Replicas (workers) and hooks for a `SyncReplicasOptimizer` whose replicas run as threads of one session.
-
-In each step, a replica submits its gradients. It then waits for a *token* from a shared queue, which lets it continue.
-A *round* is the gradients for one update. One replica, the *chief*, updates the variables once the round is full, and
-then enqueues new tokens.
-"""
+"""Replicas and hooks for a `SyncReplicasOptimizer` whose replicas run as threads of one session."""
 
 from __future__ import annotations
 
