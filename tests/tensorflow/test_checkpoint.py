@@ -114,8 +114,22 @@ def test_round_of_an_interrupted_take_is_restored_once(kind, save, restore):
 
 
 def test_round_that_a_function_has_just_taken_is_not_stored(tf, gqtf, kind, save, restore, monkeypatch):
-    monkeypatch.setattr(gqtf.callbacks.pending_takes, "_POLL_SECONDS", 0.2)
-    monkeypatch.setattr(gqtf.callbacks.pending_takes, "_RESOLVE_SECONDS", TIMEOUT)
+    """The accumulator learns of the delivery only when somebody waits for that."""
+    takes, is_awaited = gqtf.callbacks.pending_takes, threading.Event()
+    offer, wait = takes._Take.offer, takes._wait
+
+    def slow_offer(take, result):
+        offer(take, result)
+        is_awaited.wait(TIMEOUT)
+
+    def releasing_wait(pending):
+        if pending:
+            is_awaited.set()
+        wait(pending)
+
+    monkeypatch.setattr(takes._Take, "offer", slow_offer)
+    monkeypatch.setattr(takes, "_wait", releasing_wait)
+    monkeypatch.setattr(takes, "_RESOLVE_SECONDS", TIMEOUT)
     acc, resumed = filled(kind), kind.make()
     assert tf.function(lambda: kind.take(acc, 2), autograph=False)() == 3
     restore(save(acc=acc), acc=resumed)

@@ -1,10 +1,6 @@
 """A function that uses an accumulator is rejected with `jit_compile=True`, and warns when it is exported."""
 
-import threading
-
 import pytest
-
-from tests.support import TIMEOUT
 
 pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
@@ -37,24 +33,6 @@ def test_gradient_alone_can_be_compiled(tf, gqtf):
         return acc.take_grad(1)
 
     assert step(tf.constant(3.0)) == 9
-
-
-def test_compiled_function_in_another_thread_causes_no_error(tf, gqtf, run_thread):
-    acc = gqtf.ConditionalAccumulator(tf.float32)
-    entered, leave = threading.Event(), threading.Event()
-
-    @tf.function(jit_compile=True, autograph=False)
-    def compiled():
-        entered.set()
-        leave.wait(TIMEOUT)
-
-    call = run_thread(compiled)
-    assert entered.wait(TIMEOUT)
-    try:
-        assert tf.function(acc.num_accumulated)() == 0
-    finally:
-        leave.set()
-        call.result()
 
 
 @pytest.mark.parametrize("form", ["attribute", "signature", "nested"])

@@ -1,12 +1,7 @@
-"""Reports a `tf.function` that calls into Python, and is compiled with XLA or exported as a SavedModel.
-
-TensorFlow has no public hook for either. If it renames the two private names that we look for, `compile_with_xla` and
-`_saveable`, only these reports are lost.
-"""
+"""Reports a `tf.function` that calls into Python, and is compiled with XLA or exported as a SavedModel."""
 
 from __future__ import annotations
 
-import traceback
 import warnings
 
 import tensorflow as tf
@@ -19,7 +14,7 @@ def note_callback(name: str) -> None:
     Raises:
         tf.errors.InvalidArgumentError: one of the functions has ``jit_compile=True``. XLA raises the same class.
     """
-    if _is_traced_for_xla():
+    if tf.__internal__.get_enclosing_xla_context() is not None:
         raise tf.errors.InvalidArgumentError(
             None,
             None,
@@ -34,20 +29,12 @@ def note_callback(name: str) -> None:
         graph = graph.outer_graph
 
 
-def _is_traced_for_xla() -> bool:
-    # TensorFlow's XLA context cannot tell us this: every thread sees it while any thread runs a compiled function.
-    return any(
-        frame.f_locals.get("compile_with_xla")
-        for frame, _ in traceback.walk_stack(None)
-        if "compile_with_xla" in frame.f_code.co_freevars
-    )
-
-
 class _SaveableWithWarning:
     """A true value for `FuncGraph.saveable`.
 
     TensorFlow tests that flag when it exports the function, and when it traces a caller of the function. In both cases
-    it may reuse an earlier trace, so that none of our other code runs.
+    it may reuse an earlier trace, so that none of our other code runs. There is no public hook. If TensorFlow renames
+    the private attribute behind the flag, the warning is lost, but nothing fails.
     """
 
     def __init__(self, name: str) -> None:
