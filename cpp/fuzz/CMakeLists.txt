@@ -16,11 +16,11 @@ include_directories(../include ../tests)
 add_compile_definitions(FUZZING_BUILD_MODE_UNSAFE_FOR_PRODUCTION)  # See threshold.hpp.
 add_compile_options(-O1 -ffp-contract=off -Wall -Wextra ${sanitizers})
 add_link_options(${sanitizers})
-include(../tests/shared/row_sums.cmake)
+include(../tests/shared/shared.cmake)
 
 file(GLOB sources CONFIGURE_DEPENDS "${CMAKE_CURRENT_SOURCE_DIR}/*.cpp")
 foreach(source IN LISTS sources)
   get_filename_component(name ${source} NAME_WE)
   add_executable(fuzz_${name} ${source})
-  target_link_libraries(fuzz_${name} PRIVATE row_sums Threads::Threads)
+  target_link_libraries(fuzz_${name} PRIVATE test_support Threads::Threads)
 endforeach()

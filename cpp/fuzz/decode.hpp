@@ -136,13 +136,13 @@ struct FuzzLog {
     const std::size_t distinct = gq::distinct_rows(all.data(), all.size());
     if (expected.ids.size() <= gq::IdSet::capacity) CHECK(distinct == expected.ids.size());
     const auto count = static_cast<std::int64_t>(offers.size());
-    check_merged(spec, gq::merge_log(spec, all.data(), all.size(), width, count, consume), expected, width);
+    check_merged(spec, once::merge_log(spec, all.data(), all.size(), width, count, consume), expected, width);
   }
 
   /// Replaces the first `prefix` blocks with one block that holds their sum.
   void compact(std::size_t prefix) {
     const std::vector<const gq::Block*> all = log();
-    gq::Block merged = gq::compact_log(spec, all.data(), prefix);
+    gq::Block merged = once::compact_log(spec, all.data(), prefix);
     CHECK(merged.compacted && !merged.is_zero_copy());
     if (prefix % 2 == 0) merged.core = ~std::size_t{0};  // Pretend that another CPU core merged it.
     blocks.erase(blocks.begin(), blocks.begin() + static_cast<std::ptrdiff_t>(prefix));

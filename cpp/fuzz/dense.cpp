@@ -24,12 +24,12 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
     const Expected expected = model_of(spec, offers, elements);
     const auto check = [&] {
       const auto count = static_cast<std::int64_t>(offers.size());
-      const gq::Buffer out = gq::merge_dense(spec, log.data(), log.size(), elements, count);
+      const gq::Buffer out = once::merge_dense(spec, log.data(), log.size(), elements, count);
       CHECK(same_values(spec.storage, out.bytes(), expected.values.data(), elements));
     };
     check();
     const std::size_t prefix = 1 + bytes.below(log.size());
-    const gq::DenseBlock merged = gq::compact_dense(spec, log.data(), prefix);
+    const gq::DenseBlock merged = once::compact_dense(spec, log.data(), prefix);
     log.erase(log.begin(), log.begin() + static_cast<std::ptrdiff_t>(prefix));
     log.insert(log.begin(), &merged);
     check();

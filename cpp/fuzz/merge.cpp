@@ -16,7 +16,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
       std::vector<const gq::Block*> all = log.log();
       all.insert(all.begin() + static_cast<std::ptrdiff_t>(bytes.below(all.size() + 1)), &block);
       try {
-        const gq::Merged merged = gq::merge_log(log.spec, all.data(), all.size(), log.width, 1);
+        const gq::Merged merged = once::merge_log(log.spec, all.data(), all.size(), log.width, 1);
         const std::int64_t* const ids = merged.ids.as<std::int64_t>();
         for (std::size_t i = 1; i < merged.num_rows; ++i) CHECK(ids[i - 1] < ids[i]);
       } catch (const std::invalid_argument&) {

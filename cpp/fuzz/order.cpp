@@ -27,7 +27,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
       CHECK(block.finite);
     }
     const gq::Block* log[] = {&block};
-    check_merged(spec, gq::merge_log(spec, log, 1, width, 1), expected, width);
+    check_merged(spec, once::merge_log(spec, log, 1, width, 1), expected, width);
     const std::size_t estimate = gq::distinct_bytes(spec, log, 1);  // This is exact for so few ids.
     CHECK(estimate >= block.num_rows * (8 + width * gq::item_bytes(spec.storage)));
     CHECK(estimate <= block.num_rows * (8 + width * gq::item_bytes(spec.accumulate)));

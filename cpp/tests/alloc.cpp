@@ -49,10 +49,10 @@ void test_spec(const gq::Spec& spec, IdKind kind, std::size_t width) {
   }
   std::vector<const gq::Block*> log;
   for (const gq::Block& block : blocks) log.push_back(&block);
-  CHECK(fail_each([&] { gq::merge_log(spec, log.data(), log.size(), width, 4); }) > 5);
-  CHECK(fail_each([&] { gq::compact_log(spec, log.data(), log.size()); }) > 5);
+  CHECK(fail_each([&] { once::merge_log(spec, log.data(), log.size(), width, 4); }) > 5);
+  CHECK(fail_each([&] { once::compact_log(spec, log.data(), log.size()); }) > 5);
   CHECK(fail_each([&] { gq::distinct_bytes(spec, log.data(), log.size()); }) > 0);
-  check_merged(spec, gq::merge_log(spec, log.data(), log.size(), width, 4), expected, width);
+  check_merged(spec, once::merge_log(spec, log.data(), log.size(), width, 4), expected, width);
 }
 
 /// A large merge normally allocates while it sums rows. With `consume`, it must not: it frees its input as it goes, so
@@ -67,7 +67,7 @@ void test_many_ranges() {
   const gq::Block* log[] = {&blocks[0], &blocks[1]};
   const auto num_allocations = [&](bool consume) {
     return fail_each([&] {
-      const gq::Merged merged = gq::merge_log(spec, log, 2, 5, 2, consume);
+      const gq::Merged merged = once::merge_log(spec, log, 2, 5, 2, consume);
       gq::MemoryPool::instance().fail_after(-1);
       check_merged(spec, merged, expected, 5);
     });
@@ -83,8 +83,8 @@ void test_dense() {
   CHECK(fail_each([&] { gq::make_dense(spec, bytes, 1000, 1.0, false, nullptr); }) == 1);
   const gq::DenseBlock block = gq::make_dense(spec, bytes, 1000, 1.0, false, nullptr);
   const gq::DenseBlock* log[] = {&block, &block};
-  CHECK(fail_each([&] { gq::merge_dense(spec, log, 2, 1000, 2); }) == 1);
-  CHECK(fail_each([&] { gq::compact_dense(spec, log, 2); }) == 1);
+  CHECK(fail_each([&] { once::merge_dense(spec, log, 2, 1000, 2); }) == 1);
+  CHECK(fail_each([&] { once::compact_dense(spec, log, 2); }) == 1);
 }
 
 /// An allocation failure in a helper thread must also reach the caller.
@@ -101,7 +101,7 @@ void test_with_helpers() {
   for (int k = 0; k < 60; ++k) {
     gq::MemoryPool::instance().fail_after(k);
     try {
-      gq::merge_log(spec, log.data(), log.size(), 8, 4);
+      once::merge_log(spec, log.data(), log.size(), 8, 4);
     } catch (const std::bad_alloc&) {
     }
     gq::MemoryPool::instance().fail_after(-1);

@@ -39,7 +39,7 @@ void check_bags(std::size_t num_rows, std::size_t width, const std::vector<std::
                           weighted ? weights.data() : nullptr, ids.size(), bounds.data(), bounds.size() - 1};
   gq::Buffer got;
   try {
-    got = gq::sum_bags(task, num_threads);
+    got = once::sum_bags(task, num_threads);
   } catch (const std::logic_error&) {
     CHECK(!fit);
     return;

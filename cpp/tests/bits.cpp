@@ -96,9 +96,9 @@ void merges(Random& random, Digest& digest, std::size_t num_threads) {
     }
     std::vector<const gq::Block*> log;
     for (const gq::Block& block : blocks) log.push_back(&block);
-    const gq::Block first_three = gq::compact_log(spec, log.data(), 3);
+    const gq::Block first_three = once::compact_log(spec, log.data(), 3);
     log[2] = &first_three;
-    const gq::Merged merged = gq::merge_log(spec, log.data() + 2, 4, width, 6);
+    const gq::Merged merged = once::merge_log(spec, log.data() + 2, 4, width, 6);
     digest.add(gq::DType::i64, merged.ids.bytes(), merged.num_rows);
     digest.add(gq::DType::i64, merged.counts.bytes(), merged.num_rows);
     digest.add(spec.storage, merged.values.bytes(), merged.num_rows * width);
@@ -114,7 +114,7 @@ void dense_merges(Random& random, Digest& digest, std::size_t num_threads) {
       blocks.push_back(gq::make_dense(spec, values.data(), count, draw_weight(random, spec), false, nullptr));
     }
     const gq::DenseBlock* const log[] = {&blocks[0], &blocks[1], &blocks[2]};
-    digest.add(spec.storage, gq::merge_dense(spec, log, 3, count, 3).bytes(), count);
+    digest.add(spec.storage, once::merge_dense(spec, log, 3, count, 3).bytes(), count);
   });
 }
 
@@ -143,8 +143,8 @@ void row_optimizers(Random& random, Digest& digest, std::size_t num_threads) {
         for (const bool dense : {false, false, true}) {
           const Ids ids = draw_ids(random, own.num_rows, own.num_rows);
           const Bytes values = draw(random, type, ids.size(), width);
-          gq::update_table({rule, 0.1, 1e-6, 0.99, 0.1, 0.001}, own.table, dense ? nullptr : ids.data(), values.data(),
-                           ids.size(), num_threads);
+          once::update_table({rule, 0.1, 1e-6, 0.99, 0.1, 0.001}, own.table, dense ? nullptr : ids.data(),
+                             values.data(), ids.size(), num_threads);
           own.add_to(digest);
         }
       }
@@ -193,7 +193,7 @@ void bags(Random& random, Digest& digest, std::size_t num_threads) {
       for (const bool weighted : {false, true}) {
         const gq::BagsTask task{type,       rows.data(),   100, width, ids.data(), weighted ? weights.data() : nullptr,
                                 ids.size(), bounds.data(), 20};
-        digest.add(type, gq::sum_bags(task, num_threads).bytes(), task.num_bags * width);
+        digest.add(type, once::sum_bags(task, num_threads).bytes(), task.num_bags * width);
       }
     }
   }

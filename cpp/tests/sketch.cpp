@@ -1,4 +1,5 @@
 /// Tests the count of distinct ids across several gradients, which must be exact for few ids and close for many.
+#include <map>
 #include <utility>
 
 #include "model.hpp"

@@ -7,7 +7,7 @@
 #include <vector>
 
 #include "check.hpp"
-#include "gradquorum/table.hpp"
+#include "shared/table.hpp"
 
 namespace gq = gradquorum;
 
@@ -92,7 +92,7 @@ void check_table(const gq::Update& update, std::size_t num_rows, std::size_t wid
     return true;
   };
   const std::int64_t* const first = ids != nullptr ? ids->data() : nullptr;
-  CHECK(accepts([&] { gq::update_table(update, table, first, values.data(), count, num_threads); }) == inside);
+  CHECK(accepts([&] { once::update_table(update, table, first, values.data(), count, num_threads); }) == inside);
   CHECK(same_numbers(got.rows, expected.rows) && same_numbers(got.a, expected.a) && same_numbers(got.b, expected.b));
   if (ids == nullptr) return;
   gq::Buffer rows;

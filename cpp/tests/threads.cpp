@@ -72,7 +72,7 @@ void compact_some(Round& round, const gq::Spec& spec) {
     }
     const std::vector<const gq::Block*> log = pointers(prefix);
     CHECK(gq::distinct_bytes(spec, log.data(), log.size()) > 0);
-    auto block = std::make_shared<const gq::Block>(gq::compact_log(spec, log.data(), log.size()));
+    auto block = std::make_shared<const gq::Block>(once::compact_log(spec, log.data(), log.size()));
     const std::lock_guard<std::mutex> lock(round.mutex);
     if (round.epoch != epoch) continue;  // Another thread took these blocks in the meantime.
     round.log.erase(round.log.begin(), round.log.begin() + 5);
@@ -91,7 +91,7 @@ void take_all(Round& round, const gq::Spec& spec, std::int64_t& total) {
       ++round.epoch;
     }
     const std::vector<const gq::Block*> log = pointers(taken);
-    const gq::Merged merged = gq::merge_log(spec, log.data(), log.size(), 3, 1);
+    const gq::Merged merged = once::merge_log(spec, log.data(), log.size(), 3, 1);
     const double* const values = merged.values.as<double>();
     for (std::size_t i = 0; i < merged.num_rows * 3; ++i) total += static_cast<std::int64_t>(values[i]);
   }

@@ -29,16 +29,16 @@ void check_log(Random& random, gq::Spec spec, const std::vector<Offer>& offers, 
       };
       std::vector<const gq::Block*> log = pointers();
       const auto gradients = static_cast<std::int64_t>(offers.size());
-      check_merged(spec, gq::merge_log(spec, log.data(), log.size(), width, gradients), expected, width);
+      check_merged(spec, once::merge_log(spec, log.data(), log.size(), width, gradients), expected, width);
       for (int times = 0; times < 2 && blocks.size() > 1; ++times) {  // Compact a random prefix, then again.
         const std::size_t prefix = 1 + random.below(blocks.size());
         log = pointers();
-        gq::Block merged = gq::compact_log(spec, log.data(), prefix);
+        gq::Block merged = once::compact_log(spec, log.data(), prefix);
         if (wide == (threads == 1)) merged.core = no_core;  // The next compaction then streams, if it is large.
         blocks.erase(blocks.begin(), blocks.begin() + static_cast<std::ptrdiff_t>(prefix));
         blocks.insert(blocks.begin(), std::move(merged));
         log = pointers();
-        check_merged(spec, gq::merge_log(spec, log.data(), log.size(), width, gradients), expected, width);
+        check_merged(spec, once::merge_log(spec, log.data(), log.size(), width, gradients), expected, width);
       }
     }
   }
@@ -125,7 +125,7 @@ void test_many_gradients_beyond_the_caches() {
     std::vector<const gq::Block*> log;
     for (const gq::Block& block : blocks) log.push_back(&block);
     CHECK(gq::Partition(spec, log.data(), log.size(), width).num_rows() * width * sizeof(float) >= gq::cache_bytes);
-    check_merged(spec, gq::merge_log(spec, log.data(), log.size(), width, 44), model_of(spec, offers, width), width);
+    check_merged(spec, once::merge_log(spec, log.data(), log.size(), width, 44), model_of(spec, offers, width), width);
   }
 }
 
@@ -169,9 +169,9 @@ void test_edges() {
   gq::Spec spec;
   const gq::Block nothing = block_of(spec, Offer{}, 4, false);
   const gq::Block* log[] = {&nothing, &nothing};
-  CHECK(gq::merge_log(spec, log, 2, 4, 2).num_rows == 0);
-  CHECK(gq::merge_log(spec, nullptr, 0, 4, 0).num_rows == 0);
-  CHECK(gq::compact_log(spec, log, 2).num_gradients == 2);
+  CHECK(once::merge_log(spec, log, 2, 4, 2).num_rows == 0);
+  CHECK(once::merge_log(spec, nullptr, 0, 4, 0).num_rows == 0);
+  CHECK(once::compact_log(spec, log, 2).num_gradients == 2);
   CHECK(gq::distinct_bytes(spec, log, 2) == 0);
 
   Offer offer;  // Zero-width rows still have ids and counts.
@@ -179,12 +179,12 @@ void test_edges() {
   const gq::Block thin = block_of(spec, offer, 0, false);
   CHECK(thin.num_rows == 2);
   log[1] = &thin;
-  const gq::Merged merged = gq::merge_log(spec, log, 2, 0, 2);
+  const gq::Merged merged = once::merge_log(spec, log, 2, 0, 2);
   CHECK(merged.num_rows == 2 && merged.ids.as<std::int64_t>()[0] == 3 && merged.counts.as<std::int64_t>()[1] == 1);
 
   bool threw = false;
   try {
-    gq::merge_log(spec, log, 2, 1, 2);
+    once::merge_log(spec, log, 2, 1, 2);
   } catch (const std::invalid_argument&) {
     threw = true;
   }
@@ -195,7 +195,7 @@ void test_edges() {
   huge.num_rows = std::size_t{1} << 40;
   huge.width = std::size_t{1} << 40;
   try {
-    gq::make_block(spec, huge);
+    once::make_block(spec, huge);
   } catch (const std::bad_alloc&) {
     threw = true;
   }
@@ -274,12 +274,13 @@ void test_dense() {
           std::vector<const gq::DenseBlock*> log;
           for (const gq::DenseBlock& block : blocks) log.push_back(&block);
           const auto check = [&] {
-            const gq::Buffer out = gq::merge_dense(spec, log.data(), log.size(), size, static_cast<std::int64_t>(num));
+            const gq::Buffer out =
+                once::merge_dense(spec, log.data(), log.size(), size, static_cast<std::int64_t>(num));
             CHECK(same_values(spec.storage, out.bytes(), expected.values.data(), size));
           };
           check();
           const std::size_t prefix = 1 + random.below(num);
-          const gq::DenseBlock merged = gq::compact_dense(spec, log.data(), prefix);
+          const gq::DenseBlock merged = once::compact_dense(spec, log.data(), prefix);
           log.erase(log.begin(), log.begin() + static_cast<std::ptrdiff_t>(prefix));
           log.insert(log.begin(), &merged);
           check();
@@ -290,9 +291,9 @@ void test_dense() {
   }
   const gq::DenseBlock none;
   const gq::DenseBlock* log[] = {&none};
-  const gq::Buffer zeros = gq::merge_dense(gq::Spec{}, log, 1, 3, 1);
+  const gq::Buffer zeros = once::merge_dense(gq::Spec{}, log, 1, 3, 1);
   CHECK(get<float>(zeros.bytes(), 2) == 0.0f);
-  CHECK(gq::compact_dense(gq::Spec{}, log, 1).empty());
+  CHECK(once::compact_dense(gq::Spec{}, log, 1).empty());
 }
 
 /// Packing must round-trip, and unpacking must reject a buffer that is too small.
