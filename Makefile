@@ -95,14 +95,21 @@ $(VENVS:=/.interpreter): FORCE
 	if [ "$$(cat $@ 2>/dev/null)" != "$$id" ]; then \
 	  echo "make: creating $(@D)"; \
 	  rm -rf $(@D) build/$(@D); \
-	  $(PYTHON) -m venv $(VENV_OPTIONS) $(@D) || { echo "make: $(PYTHON) -m venv failed (on Debian and Ubuntu: install python3-venv)" >&2; exit 1; }; \
-	  $(@D)/bin/python -m pip install --quiet --upgrade 'pip>=25.1' && echo "$$id" > $@; \
+	  { $(QUICK_VENV); } 2>/dev/null || $(PYTHON) -m venv --clear $(VENV_OPTIONS) $(@D) \
+	  || { echo "make: $(PYTHON) -m venv failed (on Debian and Ubuntu: install python3-venv)" >&2; exit 1; }; \
+	  $(PIP_INSTALL) 'pip>=25.1' && echo "$$id" > $@; \
 	fi
+
+# `venv` takes ten seconds to install an old pip, which we would replace. This works if $(PYTHON) has pip 22.3 or newer.
+QUICK_VENV = $(PYTHON) -m venv --without-pip $(VENV_OPTIONS) $(@D) && \
+             $(PYTHON) -m pip --python $(@D) install --quiet --disable-pip-version-check --no-compile --ignore-installed pip
 
 # Compiling every module of the frameworks would take minutes, and few of them are ever imported.
 PIP_INSTALL = $(@D)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile
 INSTALL_PACKAGE = $(PIP_INSTALL) --group build && \
                   $(PIP_INSTALL) --no-build-isolation -Cbuild-dir=build/$(@D) $(1) --editable '.[cli]' && touch $@
+# This compiles all sources of a library as one, so that their headers and templates are compiled once.
+UNITY_BUILD := -Ccmake.define.CMAKE_UNITY_BUILD=ON -Ccmake.define.CMAKE_UNITY_BUILD_BATCH_SIZE=0
 BUILD := $(MAIN)/bin/python -m build --quiet --no-isolation
 
 $(MAIN)/.package: %/.package: %/.interpreter $(NATIVE_INPUTS)
@@ -120,7 +127,7 @@ $(ALL)/.package $(OLDEST)/.package $(ESTIMATOR)/.package: %/.package: %/.interpr
 
 $(SANITIZED)/.package: %/.package: %/.interpreter $(NATIVE_INPUTS)
 	@echo "make: installing gradquorum into $(@D), instrumented"
-	@$(call INSTALL_PACKAGE,-Ccmake.build-type=RelWithDebInfo -Ccmake.define.GRADQUORUM_PYTHON=ON \
+	@$(call INSTALL_PACKAGE,-Ccmake.build-type=RelWithDebInfo -Ccmake.define.GRADQUORUM_PYTHON=ON $(UNITY_BUILD) \
 	  -Ccmake.define.GRADQUORUM_SANITIZE=address$(comma)undefined)
 comma := ,
 
@@ -142,7 +149,7 @@ $(CONDA_PYTHON):
 $(NEWEST)/.package: %/.package: %/.interpreter $(MAIN)/.group-dist $(shell find src -name '*.py')
 	@echo "make: installing gradquorum into $(@D), from the sdist"
 	@rm -rf build/$(@D) && $(BUILD) --sdist --outdir build/$(@D)
-	@$(PIP_INSTALL) -Ccmake.build-type=None "$$(echo build/$(@D)/*.tar.gz)[cli]" && touch $@
+	@$(PIP_INSTALL) -Ccmake.build-type=None $(UNITY_BUILD) "$$(echo build/$(@D)/*.tar.gz)[cli]" && touch $@
 
 # This environment has the oldest PyTorch and Ray that pyproject.toml allows. PyTorch comes from conda-forge, because PyPI's
 # build is for GPUs. Unlike PyPI's build, it loads OpenMP privately. The Python version is that of $(MAIN), so the extension fits.
@@ -189,6 +196,7 @@ $(addsuffix /.frameworks,$(OLDEST) $(LATEST)): %/.frameworks: %/.fastai
 # Our other dependencies are there in the oldest versions that pyproject.toml admits.
 LOWER_BOUNDS = $(shell grep -E '^(dependencies|cli|checkpoint|metrics|strings) =' pyproject.toml | grep -oE '[a-z_-]+>=[0-9.]+' \
                  | grep -vE '^(numpy|ml_dtypes)>' | sed 's/>=/==/')
+$(ESTIMATOR)/.interpreter: QUICK_VENV := false # TensorFlow 2.15 keeps the old setuptools that `venv` installs.
 $(ESTIMATOR)/.package: $(ESTIMATOR)/.before
 $(ESTIMATOR)/.before: $(ESTIMATOR)/.interpreter
 	@echo "make: installing TensorFlow 2.15 into $(@D)"

@@ -22,7 +22,9 @@ def test_install_fails_on_a_compile_error(tmp_path):
     header = sources / "cpp" / "bind" / "common.hpp"
     header.write_text('#include "this does not compile"\n')  # The compiler gives up at once.
     site = tmp_path / "site"
-    done = pip_install(sources, site, "-Ccmake.build-type=None")  # nanobind is compiled first, and need not be fast.
+    # nanobind is compiled first. That is quickest as one file, without optimization.
+    unity = "-Ccmake.define.CMAKE_UNITY_BUILD=ON", "-Ccmake.define.CMAKE_UNITY_BUILD_BATCH_SIZE=0"
+    done = pip_install(sources, site, "-Ccmake.build-type=None", *unity)
     assert done.returncode != 0, done.stdout
     assert "this does not compile" in done.stdout
     assert not (site / "gradquorum").exists()
