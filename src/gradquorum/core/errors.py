@@ -210,6 +210,8 @@ class StaleGradientWarning(UserWarning):
     Pass `local_step`, the step of the parameters that the gradient was computed on. It defaults to 0. If you use
     ``worker = acc.worker(name)``, call `worker.begin()` before you read the parameters. That call sets the step for
     you. Each accumulator warns once.
+
+    A TensorFlow accumulator also warns if it drops many gradients in a row, as it can after `load_weights`.
     """
 
 
