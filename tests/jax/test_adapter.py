@@ -237,6 +237,14 @@ def test_take_grad_raises_and_keeps_the_round_if_ids_need_x64(make):
         jax.config.update("jax_enable_x64", False)
 
 
+def test_take_grad_raises_and_keeps_the_round_if_negative_ids_need_x64(make):
+    group = make.group({"table": gq.SparseSpec("float32", (None, 1), keyed=True)})
+    group.apply_grad({"table": ([5, 5 - 2**40], [[1.0], [2.0]])})
+    with pytest.raises(gq.InvalidArgumentError, match=f"got {5 - 2**40}; set jax.config"):
+        gqj.take_grad(group, 1, timeout=0)
+    assert group.num_undelivered == 1
+
+
 def test_take_grad_rejects_float64_without_x64_and_changes_nothing(make):
     acc = make.sparse("float64", (10, 2))
     acc.apply_grad(IDS, ROWS.astype(np.float64))

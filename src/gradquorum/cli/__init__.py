@@ -26,7 +26,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         arguments: the arguments after the program's name; None for `sys.argv[1:]`.
 
     Returns:
-        0 on success, 2 for invalid input, 130 after Ctrl-C, and 1 if memory runs out or click or rich is not installed.
+        0 on success, 2 for invalid input, 130 after Ctrl-C, and 1 for other failures, such as a lack of memory.
             Each of these failures prints one line to standard error. A broken pipe, as with ``| head``, returns 1
             silently. Any other exception is a bug, and is raised. `gradquorum run` exits with its program's status.
     """

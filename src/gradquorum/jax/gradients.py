@@ -251,12 +251,13 @@ def narrow_and_pad(name: str, spec: SparseSpec | DenseSpec, gradient: Any, size:
     if not isinstance(gradient, SparseGradient):
         return gradient
     indices, values, _ = gradient
-    most = np.iinfo(id_dtype()).max
-    if len(indices) and indices[-1] > most:
-        raise InvalidArgumentError(
-            f"{name or 'ids'}: expected ids up to {most}, got {indices[-1]}; "
-            'set jax.config.update("jax_enable_x64", True). The gradients are kept for the next take_grad call'
-        )
+    limits = np.iinfo(id_dtype())
+    for id_ in (*indices[:1], *indices[-1:]):  # The ids are sorted. Those of a keyed table may be negative.
+        if not limits.min <= id_ <= limits.max:
+            raise InvalidArgumentError(
+                f"{name or 'ids'}: expected ids from {limits.min} up to {limits.max}, got {id_}; "
+                'set jax.config.update("jax_enable_x64", True). The gradients are kept for the next take_grad call'
+            )
     if size is None:
         return indices.astype(id_dtype(), copy=False), values
     if len(indices) > size:
