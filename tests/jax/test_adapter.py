@@ -239,7 +239,7 @@ def test_take_grad_raises_and_keeps_the_round_if_ids_need_x64(make):
 
 def test_take_grad_raises_and_keeps_the_round_if_negative_ids_need_x64(make):
     group = make.group({"table": gq.SparseSpec("float32", (None, 1), keyed=True)})
-    group.apply_grad({"table": ([5, 5 - 2**40], [[1.0], [2.0]])})
+    group.apply({"table": ([5, 5 - 2**40], [[1.0], [2.0]])})
     with pytest.raises(gq.InvalidArgumentError, match=f"got {5 - 2**40}; set jax.config"):
         gqj.take_grad(group, 1, timeout=0)
     assert group.num_undelivered == 1

@@ -205,6 +205,30 @@ def test_handles_with_one_shared_name_restore_their_gradients_once(kind, save, r
     handles[0].accumulator_ref.close(for_all=True)
 
 
+def test_model_with_accumulators_in_untrackable_containers_is_saved_without_them(
+    tf, gqtf, kind, save, restore, caplog, tmp_path
+):
+    gqtf.eager.containers._warn_once.cache_clear()
+    model = tf.Module()
+    model.weight = tf.Variable(2.0)
+    model.by_variable = {model.weight.ref(): kind.make()}
+    model.by_number = {}
+    model.by_number[0] = kind.make(), "label"
+    model.replaced, model.emptied = [kind.make()], [kind.make()]
+    model.replaced[0] = kind.make()
+    model.emptied.pop()
+    path = save(model=model)
+    tf.saved_model.save(model, str(tmp_path / "exported"))
+    model.weight.assign(0)
+    restore(path, model=model)
+    assert model.weight.numpy() == 2
+    assert caplog.text.count("Checkpoints leave out the accumulators") == 1
+
+    model.by_number[1] = tf.Variable(3.0)
+    with pytest.raises(ValueError, match="non-string key"):
+        save(model=model)
+
+
 def test_closed_accumulator_is_skipped(kind, save, restore):
     acc, closed = filled(kind), kind.make()
     closed.accumulator_ref.close()

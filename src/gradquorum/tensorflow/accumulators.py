@@ -18,6 +18,7 @@ from gradquorum.tensorflow.callbacks.operations import OperationsBackend
 from gradquorum.tensorflow.cluster.backends import ClusterDenseBackend, ClusterSparseBackend
 from gradquorum.tensorflow.eager.backend import EagerBackend
 from gradquorum.tensorflow.eager.checkpoint import STATE_NAME
+from gradquorum.tensorflow.eager.containers import skip_untrackable_containers
 from gradquorum.tensorflow.placement import GRAPH_TARGET, current_device, is_in_cluster, is_served_here
 from gradquorum.tensorflow.session.dense import SessionDenseBackend
 from gradquorum.tensorflow.session.server_wait import ServerWait
@@ -373,3 +374,6 @@ def _open_backend(forms: _Forms, arguments: tuple[Any, ...], target: TargetLike 
     if is_graph:
         return OperationsBackend(accumulator, ServerWait(), **options)
     return EagerBackend(accumulator, **options)
+
+
+skip_untrackable_containers(ConditionalAccumulatorBase)
