@@ -21,6 +21,7 @@ from hypothesis import HealthCheck, Phase, settings
 import gradquorum as gq
 from gradquorum.api import autosave
 from gradquorum.targets.ray.local_cluster import local_cluster
+from tests.interpreters import RAY, preloaded, share_fork_servers
 from tests.support import TARGETS, TIMEOUT, available_engines, servers
 from tests.targets.ray.support import silence_sessions
 
@@ -79,6 +80,7 @@ def pytest_configure(config):
     os.environ["RAY_worker_niceness"] = "0"  # noqa: SIM112
     # The threads of OpenBLAS would spin in each new process that imports NumPy.
     os.environ["OPENBLAS_THREAD_TIMEOUT"] = "4"
+    share_fork_servers()
     # On Python 3.14, our `gc.freeze` hides the references to Hypothesis's own random generator from it.
     config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed an object")
     # A shell starts background jobs with SIGINT ignored. Neither this process nor its children would see Ctrl-C.
@@ -155,7 +157,8 @@ def ray_cluster():
     """Start a local Ray cluster that all tests share, and return the `ray` module."""
     pytest.importorskip("ray")
     with contextlib.ExitStack() as stack:
-        with warnings.catch_warnings():
+        # The workers need PyTorch only if its tests were collected.
+        with warnings.catch_warnings(), preloaded([*RAY, "torch"] if "torch" in sys.modules else RAY):
             # JAX warns about forks. Ray's children call exec at once, so they are safe.
             warnings.filterwarnings("ignore", r"os\.fork\(\) was called", RuntimeWarning)
             warnings.simplefilter("ignore", ResourceWarning)  # Ray may leave files open, and children unreaped.
@@ -251,3 +254,10 @@ def by_value(request):
     cloudpickle.register_pickle_by_value(request.module)
     yield
     cloudpickle.unregister_pickle_by_value(request.module)
+
+
+@pytest.fixture(scope="module")
+def preloaded_torch():
+    """Spare the pools and spawned processes of a test module the import of PyTorch."""
+    with preloaded(["torch"]):
+        yield

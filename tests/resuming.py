@@ -25,9 +25,11 @@ runpy.run_path(sys.argv[0], run_name="__main__")
 """
 
 
-def steps_after_kill(program, folder, kill_at, *arguments, cluster=""):
+def steps_after_kill(program, folder, kill_at, *arguments, cluster="", preload=()):
     """Return the steps that the resumed run performs."""
     for kill, code in (kill_at, -signal.SIGKILL), (-1, 0):
         variables = {"KILL_AT": kill, "CLUSTER": cluster, "OMP_NUM_THREADS": 1}
-        done = run_python("-c", _DRIVER, program, *arguments, variables=variables, cwd=folder, status=code)
+        done = run_python(
+            "-c", _DRIVER, program, *arguments, preload=preload, variables=variables, cwd=folder, status=code
+        )
     return [int(step) for step in re.findall(r"^made step (\d+)", done.stdout, re.MULTILINE)]

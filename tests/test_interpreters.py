@@ -35,14 +35,23 @@ if not os.fork():
 print(os.getpid(), flush=True)
 hang("parent")
 """
+SPAWNING = """
+import multiprocessing, signal, sys, time
+def work(pipe):
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
+    pipe.send("colorsys" in sys.modules)
+    time.sleep(600)
+if __name__ == "__main__":
+    ours, theirs = multiprocessing.Pipe()
+    child = multiprocessing.get_context("spawn").Process(target=work, args=[theirs])
+    child.start()
+    is_preloaded = ours.recv()
+    child.terminate()
+    child.join()
+    print(is_preloaded, child.exitcode)
+"""
 both_ways = pytest.mark.parametrize("preload", [[], MODULES], ids=["new", "forked"])
 needs_fork = pytest.mark.skipif(not interpreters.CAN_FORK, reason="programs are not forked on this system")
-
-
-@pytest.fixture(scope="module", autouse=True)
-def leave_no_server():
-    yield
-    interpreters.close_servers()
 
 
 @pytest.mark.parametrize(
@@ -90,7 +99,7 @@ def test_hang_shows_its_stack_and_leaves_no_process(preload, tmp_path, monkeypat
 
 @needs_fork
 def test_programs_share_a_server_unless_a_startup_variable_differs():
-    code = "import os, sys; del sys.modules['colorsys']; print(os.getppid())"
+    code = "import sys; del sys.modules['colorsys']; print(hash('seed'))"
     settings = {}, {"OMP_NUM_THREADS": 77}, {"OTHER": 1}
     first, second, third = (run_python("-c", code, preload=MODULES, variables=one).stdout for one in settings)
     assert first == third != second
@@ -101,10 +110,15 @@ def test_programs_do_not_share_a_random_seed():
     assert len({run_python("-c", code, preload=["numpy.random"]).stdout for _ in range(2)}) == 2
 
 
-@needs_fork
 def test_failed_preload_shows_its_error():
-    with pytest.raises(RuntimeError, match="No module named 'missing'"):
-        run_python("-c", "", preload=["missing"])
+    with pytest.raises(AssertionError, match="No module named 'missing'"):
+        run_python("-c", "import missing", preload=["missing"])
+
+
+@needs_fork
+def test_spawned_child_is_forked_too_and_gets_its_files_and_signals(tmp_path):
+    (tmp_path / "spawning.py").write_text(SPAWNING)
+    assert run_python("spawning.py", preload=MODULES, cwd=tmp_path).stdout == "True 7\n"
 
 
 def test_system_without_fork_starts_a_new_interpreter(monkeypatch):
@@ -116,7 +130,7 @@ def test_system_without_fork_starts_a_new_interpreter(monkeypatch):
 def test_program_inherits_sitecustomize_and_can_import_the_tests(preload, tmp_path, monkeypatch):
     (tmp_path / "sitecustomize.py").write_text("import sys; sys.is_customized = True")
     monkeypatch.setenv("PYTHONPATH", python_path(tmp_path))
-    run_python("-c", "import sys, tests.fork_server; sys.is_customized", preload=preload, cwd=tmp_path)
+    run_python("-c", "import sys, tests.manual; sys.is_customized", preload=preload, cwd=tmp_path)
 
 
 def test_no_test_overwrites_the_inherited_python_path():

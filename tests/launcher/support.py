@@ -3,16 +3,17 @@
 import subprocess
 import sys
 
-from tests.interpreters import environment_with
+from tests.interpreters import environment_with, preloading
 from tests.support import TIMEOUT
 
 PYTHON = [sys.executable]
 RUN = [sys.executable, "-m", "gradquorum", "run"]
 
 
-def finish(*command, variables=(), **options):
-    """Run a command to completion. Variables set to None are removed from its environment."""
+def finish(*command, preload=(), variables=(), **options):
+    """Run a command to completion. `preload` and `variables` are those of `run_python`."""
     environment = environment_with(variables)
+    environment |= preloading(preload, environment)
     return subprocess.run(command, capture_output=True, text=True, timeout=4 * TIMEOUT, env=environment, **options)
 
 

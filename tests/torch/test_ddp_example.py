@@ -32,7 +32,7 @@ def test_example_gives_the_same_result_with_fewer_bytes_under_gradquorum_run(num
     example = ROOT / "examples" / "ddp_wordnet.py"
     assert "gradquorum" not in example.read_text()
     program = example, f"--steps={num_steps}", f"--data={WORDNET}"
-    plain, ours = run_python(*program, preload=TORCH), finish(*RUN, *program)
+    plain, ours = run_python(*program, preload=TORCH), finish(*RUN, *program, preload=TORCH)
     assert ours.returncode == 0, ours.stderr
     expected, share = (float(re.search(r"([\d.]+)%", done.stdout)[1]) for done in (plain, ours))
     assert least < share == pytest.approx(expected, abs=0.02)

@@ -146,7 +146,7 @@ def test_torch_dlrm_resumes_after_a_kill_with_the_documented_checkpoint(tmp_path
     advice = re.search(r"`(checkpoint=[^`]+)`", page)[1]
     code = (ROOT / "examples" / "torch_dlrm.py").read_text(encoding="utf-8")
     (tmp_path / "program.py").write_text(code.replace("target=server,", f"target=server, {advice},"))
-    assert steps_after_kill("program.py", tmp_path, 70) == list(range(50, 150))
+    assert steps_after_kill("program.py", tmp_path, 70, preload=TORCH) == list(range(50, 150))
 
 
 @pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled")

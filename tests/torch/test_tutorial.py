@@ -23,7 +23,10 @@ pytest.importorskip("tqdm")
 wordnet = pytest.importorskip("examples.wordnet")
 hashing = pytest.importorskip("benchmarks.hashing")
 exporting = pytest.importorskip("tests.torch.exporting")
-pytestmark = pytest.mark.skipif(not wordnet.WORDNET.exists(), reason="needs the package wordnet-base")
+pytestmark = [
+    pytest.mark.skipif(not wordnet.WORDNET.exists(), reason="needs the package wordnet-base"),
+    pytest.mark.usefixtures("preloaded_torch"),
+]
 
 EXAMPLE = Path(wordnet.__file__)
 PLAIN_EXAMPLE = EXAMPLE.with_name("plain_wordnet.py")

@@ -10,6 +10,7 @@ import gradquorum as gq
 import gradquorum.ray as gqr
 from gradquorum.targets.ray.cluster import was_restarted
 from gradquorum.targets.ray.local_cluster import confined
+from tests.interpreters import RAY, run_python
 from tests.support import Call, cut_off, wait_for_waiters, wait_until
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
@@ -54,7 +55,7 @@ cluster.close()
 
 
 def test_shutdown_fails_pending_calls_and_a_new_cluster_starts_empty():
-    run = subprocess.run([sys.executable, "-c", TWO_CLUSTERS], capture_output=True, text=True, timeout=240, check=False)
+    run = run_python("-c", TWO_CLUSTERS, preload=RAY, status=None)
     assert run.stdout.splitlines() == [
         "UnavailableError UnavailableError UnavailableError",
         "False",

@@ -88,7 +88,7 @@ def test_jupyter_kernel_reports_when_it_is_shut_down(tmp_path):
 
 
 def test_processes_without_a_large_table_share_one_report_line():
-    [line] = finish(*RUN, "children.py", "small").stderr.splitlines()
+    [line] = finish(*RUN, "children.py", "small", preload=TORCH).stderr.splitlines()
     assert "no optimizer had a large embedding table" in line
 
 
@@ -108,7 +108,7 @@ def test_options_apply_when_the_program_imports_gradquorum_first():
 def test_enable_prints_a_report_without_gradquorum_run():
     ways = ["here", "fork"] if children.FORK == "fork" else ["here"]
     code = f"import gradquorum.torch as gqt, children; gqt.enable(); gqt.enable(); children.main({ways})"
-    assert_reports(finish(*PYTHON, "-c", code), *ways)
+    assert_reports(finish(*PYTHON, "-c", code, preload=TORCH), *ways)
 
 
 @pytest.mark.skipif(not WORDNET.exists(), reason="needs wordnet-base")
@@ -117,7 +117,7 @@ def test_example_gives_the_same_result_under_gradquorum_run(num_steps, least):
     example = ROOT / "examples" / "plain_wordnet.py"
     assert "gradquorum" not in example.read_text()
     program = example, f"--steps={num_steps}", f"--data={WORDNET}"
-    plain, ours = run_python(*program, preload=TORCH), finish(*RUN, *program)
+    plain, ours = run_python(*program, preload=TORCH), finish(*RUN, *program, preload=TORCH)
     expected, share = (float(re.search(r"([\d.]+)%", done.stdout)[1]) for done in (plain, ours))
     assert least < share == pytest.approx(expected, abs=0.02)
     assert ours.stderr.count("sparse updates") == 2
@@ -134,5 +134,5 @@ def test_huge_pages_are_reported_and_dense_steps_reuse_their_memory():
     assert (
         int(done.stdout) < 10 * 100 or not are_on_request
     )  # Each newly allocated tensor would cause hundreds of page faults at its unaligned ends.
-    chosen = finish(*RUN, "children.py", "small", variables={"THP_MEM_ALLOC_ENABLE": "1"})
+    chosen = finish(*RUN, "children.py", "small", preload=TORCH, variables={"THP_MEM_ALLOC_ENABLE": "1"})
     assert "huge pages" not in chosen.stderr

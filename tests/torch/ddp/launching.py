@@ -5,7 +5,7 @@ from pathlib import Path
 
 import torch
 
-from tests.interpreters import python_path
+from tests.interpreters import TORCH, python_path
 from tests.launcher.support import finish
 
 PROGRAMS = Path(__file__).with_name("programs")
@@ -18,10 +18,10 @@ VARIABLES = {
 NUM_STEPS = 12
 
 
-def run(folder, *command):
+def run(folder, *command, preload=TORCH):
     """Run a command in a folder, which may be new, and check that it succeeds."""
     folder.mkdir(exist_ok=True)
-    done = finish(*command, variables=VARIABLES, cwd=folder)
+    done = finish(*command, preload=preload, variables=VARIABLES, cwd=folder)
     assert done.returncode == 0, done.stderr + "".join(path.read_text() for path in folder.glob("*.err"))
     return done
 

@@ -32,6 +32,6 @@ def test_failing_rank_makes_the_other_rank_exit_in_the_same_step(start, tmp_path
 @pytest.mark.parametrize("part", range(5))
 def test_ranks_never_abort_at_exit(part, tmp_path):
     """A Gloo thread aborts the process if it frees a tensor during interpreter shutdown. The parts total 50 runs."""
-    done = launching.run(tmp_path, *RUN, launching.PROGRAMS / "repeated.py", "10")
+    done = launching.run(tmp_path, *RUN, launching.PROGRAMS / "repeated.py", "10", preload=())
     assert done.stdout.splitlines() == ["0 0"] * 10, done.stderr
     assert done.stderr.count("2 ranks: each sends") == 10, done.stderr

@@ -4,6 +4,7 @@ import importlib.util
 
 import pytest
 
+from tests.interpreters import TORCH
 from tests.launcher.support import PYTHON, RUN
 from tests.namespaces import ONLY_LOOPBACK, require
 
@@ -27,10 +28,10 @@ def require_installed(*names):
             pytest.skip(f"needs {name}")
 
 
-def launch(folder, *words, compares):
+def launch(folder, *words, compares, preload):
     """Run a program under `gradquorum run`. Check that its ranks agree and, if `compares`, match plain DDP."""
     require(*ONLY_LOOPBACK, "true")
-    done = launching.run(folder, *ONLY_LOOPBACK, *RUN, *words)
+    done = launching.run(folder, *ONLY_LOOPBACK, *RUN, *words, preload=() if compares else preload)
     model = launching.common_model(folder)
     if compares:
         launching.run(folder / "plain", *ONLY_LOOPBACK, *PYTHON, *words)
@@ -39,26 +40,26 @@ def launch(folder, *words, compares):
 
 
 def test_torchrun_gets_sparse_updates(tmp_path, compares):
-    done = launch(tmp_path, *TORCHRUN, PROGRAMS / "plain_loop.py", compares=compares)
+    done = launch(tmp_path, *TORCHRUN, PROGRAMS / "plain_loop.py", compares=compares, preload=())
     launching.assert_sparse(launching.only_report(tmp_path, done))
 
 
 def test_lightning_ddp_strategy_gets_sparse_updates(tmp_path, compares):
     require_installed("lightning")
-    done = launch(tmp_path, PROGRAMS / "with_lightning.py", compares=compares)
+    done = launch(tmp_path, PROGRAMS / "with_lightning.py", compares=compares, preload=TORCH)
     launching.assert_sparse(launching.only_report(tmp_path, done))
 
 
 def test_transformers_trainer_with_accelerate_gets_sparse_updates(tmp_path, compares):
     require_installed("transformers", "accelerate")
-    done = launch(tmp_path, *TORCHRUN, PROGRAMS / "with_transformers.py", compares=compares)
+    done = launch(tmp_path, *TORCHRUN, PROGRAMS / "with_transformers.py", compares=compares, preload=TORCH)
     launching.assert_sparse(launching.only_report(tmp_path, done))
 
 
 @pytest.mark.ray
 def test_ray_torch_trainer_gets_sparse_updates(tmp_path, compares):
     require_installed("ray", "pyarrow")
-    done = launch(tmp_path, PROGRAMS / "with_ray_train.py", compares=compares)
+    done = launch(tmp_path, PROGRAMS / "with_ray_train.py", compares=compares, preload=TORCH)
     [line] = [line for line in done.stderr.splitlines() if "gradquorum:" in line]
     assert "exited without a report; print gradquorum.torch.explain() there" in line  # Ray kills its workers.
     for rank in range(2):

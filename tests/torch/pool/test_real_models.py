@@ -14,6 +14,7 @@ from tests.torch.pool import geometric  # noqa: E402
 from tests.torch.pool.plain_loop import PlainLoop  # noqa: E402
 
 pytestmark = [
+    pytest.mark.usefixtures("preloaded_torch"),
     pytest.mark.linux,
     pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled"),
 ]

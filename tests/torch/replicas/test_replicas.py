@@ -13,7 +13,10 @@ from tests.support import TIMEOUT
 torch = pytest.importorskip("torch")
 gqt = pytest.importorskip("gradquorum.torch")
 nn, tensor = torch.nn, torch.tensor
-pytestmark = pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled")
+pytestmark = [
+    pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled"),
+    pytest.mark.usefixtures("preloaded_torch"),
+]
 
 SGD = gq.optim.SGD(0.5)
 STEPS = 4

@@ -10,6 +10,7 @@ pairs = pytest.importorskip("tests.torch.weights.pairs")
 exporting = pytest.importorskip("tests.torch.exporting")
 
 pytestmark = [
+    pytest.mark.usefixtures("preloaded_torch"),
     exporting.QUIET,
     pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled"),
     pytest.mark.slow,

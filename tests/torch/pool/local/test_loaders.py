@@ -17,6 +17,7 @@ PlainLoop = pytest.importorskip("tests.torch.pool.plain_loop").PlainLoop
 nn, data, gqt = torch.nn, torch.utils.data, gq.torch
 
 pytestmark = [
+    pytest.mark.usefixtures("preloaded_torch"),
     pytest.mark.frameworks,
     pytest.mark.linux,
     pytest.mark.filterwarnings("ignore:.*fork", "ignore:Sparse invariant checks are implicitly disabled"),

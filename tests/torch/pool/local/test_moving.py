@@ -16,6 +16,7 @@ from tests.torch.pool.local.test_memory import MIB, resident
 torch = pytest.importorskip("torch")
 
 pytestmark = [
+    pytest.mark.usefixtures("preloaded_torch"),
     pytest.mark.frameworks,
     pytest.mark.linux,
     pytest.mark.filterwarnings("ignore:.*fork", "ignore:Sparse invariant checks are implicitly disabled"),

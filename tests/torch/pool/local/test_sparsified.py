@@ -15,7 +15,7 @@ nn, gqt = torch.nn, gq.torch
 
 pytestmark = [
     pytest.mark.linux,
-    pytest.mark.usefixtures("by_value"),
+    pytest.mark.usefixtures("by_value", "preloaded_torch"),
 ]
 
 USES = {9: "penalty", 14: "read", 19: "output"}
