@@ -18,17 +18,20 @@ STARTUP_VARIABLES = (
     *("OMP_", "GOMP_", "MKL_", "OPENBLAS_", "CUDA_", "ATEN_", "THP_", "TORCH", "PYTORCH_", "TF_", "KERAS_"),
 )
 """Prefixes of the variables that are read before the fork. Programs share a server only if they agree on these."""
-READ_LATER = "RAY_JOB_ID", "TORCHELASTIC_", "TORCHINDUCTOR_CACHE_DIR", "TORCH_NCCL_"
+READ_LATER = "RAY_JOB_ID", "RAY_WARN_", "PYTORCH_NVML_", "TORCHELASTIC_", "TORCHINDUCTOR_CACHE_DIR", "TORCH_NCCL_"
 RAY_WORKER = "ray", "ray._common.pydantic_compat", "pyarrow"
 FORWARDED_SIGNALS = signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2
 
 
 def split_options(arguments):
     """Return the interpreter's options, and the program with its arguments."""
-    index = 0
-    while index < len(arguments) and arguments[index] in ("-W", "-X", "-u", "-B", "-P"):
-        index += 2 if arguments[index] in ("-W", "-X") else 1
-    return arguments[:index], arguments[index:]
+    match arguments:
+        case ["-W" | "-X" as name, value, *rest]:
+            return split_options([name + value, *rest])
+        case [option, *rest] if option.startswith(("-W", "-X")) or option in ("-u", "-B", "-P"):
+            options, program = split_options(rest)
+            return [option, *options], program
+    return [], arguments
 
 
 def modules_for(program):

@@ -17,9 +17,11 @@ import torch
 from torch.utils._pytree import tree_map_only
 
 import gradquorum.torch as gqt
+from gradquorum.torch import patches
 from gradquorum.torch.automatic import switch, takeover
 from gradquorum.torch.nn import sparsify
 from tests.torch.automatic import pytorchs_inputs, random_programs, unedited  # noqa: F401
+from tests.torch.fewer_modules import FewerModules
 
 
 def plain_copy(tensor):
@@ -90,6 +92,7 @@ def main(side, pattern=""):
     logging.getLogger("gradquorum").addFilter(lambda entry: warnings.warn(entry.getMessage(), stacklevel=1))
     record = {"plain": record_plain, "enabled": record_enabled}[side]
     torch.save(changes_to_pytorch(record), "changes.pt")
+    patches.sys = FewerModules()
     for kind in torch.optim.Adam, torch.optim.Adagrad, torch.optim.SGD:
         torch.save(record(functools.partial(growth_of_peak, kind)), f"peak_{kind.__name__}.pt")
     # PyTorch's inputs come last, because importing them locks some of its settings.

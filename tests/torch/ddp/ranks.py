@@ -28,6 +28,7 @@ from gradquorum.torch.ddp import agreement
 from gradquorum.torch.nn import sparsify
 from tests.torch.ddp.checks import CHECKS, gathered
 from tests.torch.ddp.scenarios import SCENARIOS, Rank
+from tests.torch.fewer_modules import FewerModules
 
 
 def run_in(way, function):
@@ -65,26 +66,6 @@ def compare(scenario):
             assert report.exchange.num_exchanges, (way, report)
             assert report.exchange.sent_bytes < report.exchange.dense_bytes or report.exchange.num_ranks == 1, way
             assert any(table.num_quick_steps for table in report.tables), (way, report)
-
-
-class FewerModules:
-    """A stand-in for `sys` that omits the libraries' modules in which `Patches.rebind` has nothing to replace.
-
-    Each scenario patches PyTorch anew, and searching those thousands of modules would take a quarter of its time.
-    """
-
-    def __init__(self):
-        patched = {id(one.original) for one in vars(patches).values() if isinstance(one, patches.ImportedFunction)}
-        self._omitted = {
-            name
-            for name, module in sys.modules.copy().items()
-            if not name.startswith(("tests.", "gradquorum."))
-            and patched.isdisjoint(map(id, getattr(module, "__dict__", {}).values()))
-        }
-
-    @property
-    def modules(self):
-        return {name: module for name, module in sys.modules.copy().items() if name not in self._omitted}
 
 
 def configure_process():
