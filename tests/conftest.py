@@ -21,7 +21,7 @@ from hypothesis import HealthCheck, Phase, settings
 import gradquorum as gq
 from gradquorum.api import autosave
 from gradquorum.targets.ray.local_cluster import local_cluster
-from tests.interpreters import RAY, preloaded, share_fork_servers
+from tests.interpreters import RAY, TORCH, preloaded, share_fork_servers
 from tests.support import TARGETS, TIMEOUT, available_engines, servers
 from tests.targets.ray.support import silence_sessions
 
@@ -158,7 +158,7 @@ def ray_cluster():
     pytest.importorskip("ray")
     with contextlib.ExitStack() as stack:
         # The workers need PyTorch only if its tests were collected.
-        with warnings.catch_warnings(), preloaded([*RAY, "torch"] if "torch" in sys.modules else RAY):
+        with warnings.catch_warnings(), preloaded(RAY + TORCH if "torch" in sys.modules else RAY):
             # JAX warns about forks. Ray's children call exec at once, so they are safe.
             warnings.filterwarnings("ignore", r"os\.fork\(\) was called", RuntimeWarning)
             warnings.simplefilter("ignore", ResourceWarning)  # Ray may leave files open, and children unreaped.
@@ -259,5 +259,5 @@ def by_value(request):
 @pytest.fixture(scope="module")
 def preloaded_torch():
     """Spare the pools and spawned processes of a test module the import of PyTorch."""
-    with preloaded(["torch"]):
+    with preloaded(TORCH):
         yield

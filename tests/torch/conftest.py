@@ -1,9 +1,13 @@
+import sys
+
 import pytest
 
 
-@pytest.fixture(scope="session", autouse=True)
-def fewer_modules():
-    stand_in = pytest.importorskip("tests.torch.fewer_modules").FewerModules()
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("gradquorum.torch.patches.sys", stand_in)
-        yield
+def pytest_runtest_setup():
+    """Install `FewerModules`. With a fixture, `old_tests` would take each test here for a changed one."""
+    pytest.importorskip("torch")
+    from gradquorum.torch import patches
+    from tests.torch.fewer_modules import FewerModules
+
+    if patches.sys is sys:
+        patches.sys = FewerModules()

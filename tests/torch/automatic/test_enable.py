@@ -208,6 +208,7 @@ def test_enable_coexists_with_sparsify_our_optimizers_and_keyed_tables(caplog):
 
 @pytest.mark.linux
 @pytest.mark.parametrize("optim", [torch.optim, gqt.optim], ids=["PyTorch's", "ours"])
+@pytest.mark.usefixtures("preloaded_torch")
 def test_results_are_unchanged_with_a_worker_pool_and_a_checkpoint(optim, tmp_path):
     def program():
         model = make()

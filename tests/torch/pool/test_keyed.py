@@ -13,6 +13,7 @@ gqt = pytest.importorskip("gradquorum.torch")
 optim = pytest.importorskip("gradquorum.torch.optim")
 models = pytest.importorskip("tests.torch.keyed_model")
 PlainLoop = pytest.importorskip("tests.torch.pool.plain_loop").PlainLoop
+pytestmark = pytest.mark.usefixtures("preloaded_torch")
 
 
 def in_one_process(model, optimizer):
