@@ -28,6 +28,7 @@ BENCHMARKS = (
     "pool_cost",
     "keyed",
     "ray_step",
+    "keras",
     "tf_cluster",
     "process",
     "ray",

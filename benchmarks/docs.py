@@ -27,6 +27,7 @@ STANDALONE = {
     "pool_cost": "benchmarks/results/pool_cost.json",
     "keyed": KEYED,
     "ray_step": "benchmarks/results/ray_steps.json",
+    "keras": "benchmarks/results/keras.json",
     "tf_cluster": "benchmarks/results/tf_cluster.json",
 }
 """The results file of each benchmark that can be rerun alone. The other benchmarks share the file `ROUNDS`."""
@@ -43,6 +44,7 @@ SECTIONS = {
     "Pool overhead": "pool_cost",
     "Keyed tables": "keyed",
     "Training steps on Ray": "ray_step",
+    "Keras": "keras",
     "TensorFlow parameter servers": "tf_cluster",
     "Accumulator rounds": "shapes",
     "Worker processes": "process",

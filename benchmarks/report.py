@@ -125,6 +125,7 @@ def environment(engines: Sequence[str]) -> dict[str, Any]:
         "torch",
         "tensorflow",
         "tensorflow_cpu",
+        "keras",
         "ray",
         "fbgemm-gpu-cpu",
         "torchrec",

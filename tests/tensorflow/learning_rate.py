@@ -1,8 +1,6 @@
 """Measures the size of an update for unsorted, repeated ids: `python -m tests.tensorflow.learning_rate`.
 
-Four workers apply gradients of ones, with Zipf-distributed ids as in a real batch. The script sums all values that
-`take_grad` returns, which is the total that an optimizer would add to the table. For the true mean of four gradients,
-this total is a quarter of the sum of all their rows.
+Each worker's loss is the mean of the rows that it looks up. An update's size is the sum of the table's changes.
 """
 
 import os
@@ -10,41 +8,47 @@ import os
 import numpy as np
 
 WORKERS, ROWS = 4, 1_000_000
+REDUCTIONS = "SUM", "MEAN", "MEAN_BY_COUNT"
 
 
-def sums(classes, batches, reduction):
-    """Apply the batches in a graph and a session, and return the sum of the values from `take_grad`."""
-    import tensorflow as tf
-
-    v1 = tf.compat.v1
+def update_size(v1, optimizer, classes, reduction, batches):
+    """Return the size of the first update, with the accumulator of the module `classes`."""
     with v1.Graph().as_default(), v1.Session() as session:
-        acc = classes.SparseConditionalAccumulator(tf.float64, [ROWS, 1], reduction_type=reduction)
-        ids = v1.placeholder(tf.int64)
-        apply, take = acc.apply_grad(ids, tf.ones([tf.size(ids), 1], tf.float64)), acc.take_grad(len(batches))
+        table = v1.Variable(v1.zeros([np.max(batches) + 1, 1], v1.float64))
+        ids = v1.placeholder(v1.int64, [None])
+        acc = classes.SparseConditionalAccumulator(v1.float64, table.shape, reduction_type=reduction)
+        apply = acc.apply_indexed_slices_grad(*v1.gradients(v1.reduce_mean(v1.gather(table, ids)), table))
+        rule = {"SGD": v1.train.GradientDescentOptimizer, "Adagrad": v1.train.AdagradOptimizer}[optimizer]
+        update = rule(1.0).apply_gradients([(acc.take_indexed_slices_grad(len(batches)), table)])
+        session.run(v1.global_variables_initializer())
         for batch in batches:
             session.run(apply, {ids: batch})
-        return float(session.run(take).values.sum())
+        session.run(update)
+        return -session.run(table).sum()
 
 
-def measure(classes, exponent, size, reduction, seed=0):
-    """Return the ratio of the accumulator's result to the true mean."""
-    rng = np.random.default_rng(seed)
+def table_row(v1, gqtf, optimizer, exponent, size=4096):
+    """Return a row of the manual's table: the sizes relative to one process that trains on all batches."""
+    rng = np.random.default_rng(0)
     batches = [np.minimum(rng.zipf(exponent, size), ROWS) - 1 for _ in range(WORKERS)]
-    return sums(classes, batches, reduction) / (sum(map(len, batches)) / WORKERS)
+    batches = np.searchsorted(np.unique(batches), batches)  # This shrinks the table, and keeps the order of the ids.
+    alone = update_size(v1, optimizer, v1, "SUM", [np.concatenate(batches)])
+    columns = [(v1, "MEAN"), *((gqtf, reduction) for reduction in REDUCTIONS)]
+    cells = [f"{update_size(v1, optimizer, *column, batches) / alone:.2f}" for column in columns]
+    return f"| {optimizer} | {exponent} | {' | '.join(cells)} |"
 
 
 def main():
     os.environ.setdefault("TF_CPP_MIN_LOG_LEVEL", "3")
-    import tensorflow as tf
+    import tensorflow.compat.v1 as v1
 
     import gradquorum.tensorflow as gqtf
 
-    print("exponent  ids in a batch  TensorFlow MEAN  ours MEAN  ours MEAN_BY_COUNT")
-    for exponent in (1.1, 1.3, 1.6):
-        for size in (256, 4096, 16384):
-            theirs, mean = (measure(classes, exponent, size, "MEAN") for classes in (tf.compat.v1, gqtf))
-            count = measure(gqtf, exponent, size, "MEAN_BY_COUNT")
-            print(f"{exponent:8} {size:15} {theirs:16.2f} {mean:10.2f} {count:19.2f}")
+    for size in (256, 4096, 16384):
+        print(f"\n{size} ids in a batch\n| optimizer | Zipf exponent | TensorFlow | {' | '.join(REDUCTIONS)} |")
+        for optimizer in ("SGD", "Adagrad"):
+            for exponent in (1.1, 1.3, 1.6):
+                print(table_row(v1, gqtf, optimizer, exponent, size))
 
 
 if __name__ == "__main__":

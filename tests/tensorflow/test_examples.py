@@ -10,7 +10,7 @@ import pytest
 import gradquorum as gq
 from tests.interpreters import TENSORFLOW, run_python
 from tests.manual import block
-from tests.tensorflow.learning_rate import measure
+from tests.tensorflow.learning_rate import table_row
 
 ROOT = Path(__file__).parents[2]
 
@@ -94,10 +94,13 @@ def test_checkpoint_import_in_the_manual_matches_tensorflows_lookup(tf, tmp_path
     np.testing.assert_array_equal(names["keyed"](torch.from_numpy(gq.string_ids(vocabulary))).detach(), expected)
 
 
-def test_learning_rate_table_in_the_manual_matches_a_measurement(tf, gqtf):
-    """The table in docs/from-tensorflow.md uses unsorted, repeated Zipf ids from four workers."""
-    theirs = measure(tf.compat.v1, 1.3, 4096, "MEAN")
-    row = f"| 1.3 | 4096 | {theirs:.2f} | {measure(gqtf, 1.3, 4096, 'MEAN'):.2f} | 1.00 |"
-    assert 3.9 < theirs < 4.0
-    assert measure(gqtf, 1.3, 4096, "MEAN_BY_COUNT") == 1.0
-    assert row in (ROOT / "docs" / "from-tensorflow.md").read_text()
+@pytest.mark.usefixtures("gqtf")
+def test_resume_example_in_the_manual_keeps_the_saved_gradient(capsys):
+    exec(block("tf-resume"), {})
+    assert capsys.readouterr().out == "[[2.]]\n"
+
+
+@pytest.mark.parametrize("exponent", [1.1, 1.3])
+@pytest.mark.parametrize("optimizer", ["SGD", "Adagrad"])
+def test_learning_rate_table_in_the_manual_matches_a_measurement(tf, gqtf, optimizer, exponent):
+    assert table_row(tf.compat.v1, gqtf, optimizer, exponent) in (ROOT / "docs" / "from-tensorflow.md").read_text()

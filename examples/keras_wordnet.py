@@ -1,0 +1,124 @@
+"""Accumulate an embedding's sparse gradients in Keras's `model.fit`, and update only the touched rows.
+
+    python examples/keras_wordnet.py [--plain]
+
+The model reads a noun's definition, and predicts its category, such as animal or food.
+docs/keras.md explains this program. The data's license is at the top of its file:
+WordNet 3.0 Copyright 2006 by Princeton University. All rights reserved.
+"""
+
+import argparse
+import itertools
+import re
+import time
+import zlib
+from pathlib import Path
+
+import keras
+import numpy as np
+import tensorflow as tf
+
+import gradquorum.tensorflow as gqtf
+
+WORDNET = Path("/usr/share/wordnet/data.noun")
+ROWS, DIM, WORDS, CATEGORIES = 1_000_000, 32, 8, 26
+BATCH_SIZE, HELD_OUT = 256, 8192
+
+
+@keras.saving.register_keras_serializable()
+class SparseEmbedding(keras.Layer):
+    """An embedding that accumulates its own gradients, and updates the touched rows with Adagrad."""
+
+    def __init__(self, rows, dim, **kwargs):
+        super().__init__(**kwargs)
+        # Keras's optimizer would allocate and update full-size state for a trainable table.
+        self.table = self.add_weight(shape=(rows, dim), initializer="uniform", trainable=False)
+        self.squares = self.add_weight(shape=(rows, dim), initializer="zeros", trainable=False)
+        self.batches = self.add_weight(shape=(), initializer="zeros", dtype="int64", trainable=False)
+        self.accumulator = gqtf.SparseConditionalAccumulator(self.dtype, (rows, dim), reduction_type="MEAN_BY_COUNT")
+
+    def call(self, ids):
+        return tf.gather(self.table.value, ids)  # Keras's own lookup would copy the table.
+
+    def accumulate(self, gradient, adagrad):
+        applied = self.accumulator.apply_indexed_slices_grad(gradient, local_step=None)
+        is_due = self.batches.value.assign_add(1) % adagrad.gradient_accumulation_steps == 0
+        with tf.control_dependencies([applied]):  # Otherwise the update may overtake this gradient.
+            tf.cond(is_due, lambda: self.update(adagrad), lambda: None)
+
+    def update(self, adagrad):
+        # This takes all gradients. Requiring a full round would block after `load_weights`, which restores none.
+        ids, mean, _ = self.accumulator.take_grad(num_required=1)
+        self.squares.value.scatter_add(tf.IndexedSlices(tf.square(mean), ids))
+        squares = tf.gather(self.squares.value, ids) + adagrad.initial_accumulator_value
+        change = adagrad.learning_rate * mean / tf.sqrt(squares + adagrad.epsilon)
+        self.table.value.scatter_sub(tf.IndexedSlices(change, ids))
+
+
+@keras.saving.register_keras_serializable()
+class SparseModel(keras.Model):
+    """A model that hands each `SparseEmbedding` its gradient. Keras's optimizer trains the other layers."""
+
+    def train_step(self, data):
+        x, y, sample_weight = keras.utils.unpack_x_y_sample_weight(data)
+        embeddings = [layer for layer in self.layers if isinstance(layer, SparseEmbedding)]
+        tables = [layer.table.value for layer in embeddings]
+        with tf.GradientTape() as tape:
+            tape.watch(tables)
+            predictions = self(x, training=True)
+            loss = self.compute_loss(x, y, predictions, sample_weight)
+        sparse, dense = tape.gradient(loss, [tables, self.trainable_weights])
+        for layer, gradient in zip(embeddings, sparse, strict=True):
+            layer.accumulate(gradient, self.optimizer)
+        self.optimizer.apply(dense, self.trainable_weights)
+        self.metrics[0].update_state(loss, tf.shape(y)[0])  # The first metric is the mean loss.
+        return self.compute_metrics(x, y, predictions, sample_weight)
+
+
+def build_model(model_class=SparseModel, embedding_class=SparseEmbedding, rows=ROWS, jit_compile=False):
+    ids = keras.Input([2 * WORDS], dtype="int64")
+    features = keras.layers.GlobalAveragePooling1D()(embedding_class(rows, DIM)(ids))
+    model = model_class(ids, keras.layers.Dense(CATEGORIES, "softmax")(features))
+    adagrad = keras.optimizers.Adagrad(0.3, initial_accumulator_value=1e-6, gradient_accumulation_steps=8)
+    model.compile(adagrad, "sparse_categorical_crossentropy", metrics=["accuracy"], jit_compile=jit_compile)
+    return model
+
+
+def ids_of(definition):
+    """Hash the first words of a definition, and their bigrams, to rows of the table."""
+    words = (re.findall(r"\w+", definition.lower()) + [""] * WORDS)[:WORDS]
+    bigrams = map(" ".join, itertools.pairwise(["", *words]))
+    return [zlib.crc32(text.encode()) % ROWS for text in (*words, *bigrams)]
+
+
+def read_nouns(path):
+    """Return the ids and the category of each noun, shuffled."""
+    lines = path.read_text(encoding="utf-8").splitlines()
+    nouns = [line for line in lines if not line.startswith(" ")]  # The license text is indented.
+    np.random.default_rng(0).shuffle(nouns)
+    ids = [ids_of(noun.partition("|")[2]) for noun in nouns]
+    categories = [int(noun.split()[1]) - 3 for noun in nouns]  # WordNet numbers the nouns' categories from 3.
+    return np.array(ids), np.array(categories)
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--data", type=Path, default=WORDNET, help="WordNet's data.noun (default: %(default)s)")
+    parser.add_argument("--epochs", type=int, default=3, help="number of epochs (default: %(default)s)")
+    parser.add_argument("--plain", action="store_true", help="train the same model with Keras's own classes")
+    args = parser.parse_args()
+    if not args.data.is_file():
+        parser.error(f"{args.data} is missing: run `apt-get install wordnet-base`, or give your data.noun as --data")
+
+    keras.utils.set_random_seed(0)
+    ids, categories = read_nouns(args.data)
+    model = build_model(keras.Model, keras.layers.Embedding) if args.plain else build_model()
+    started = time.perf_counter()
+    model.fit(ids[HELD_OUT:], categories[HELD_OUT:], BATCH_SIZE, args.epochs, shuffle=False, verbose=2)
+    seconds = time.perf_counter() - started
+    _, accuracy = model.evaluate(ids[:HELD_OUT], categories[:HELD_OUT], BATCH_SIZE, verbose=0)
+    print(f"trained in {seconds:.1f} s; held-out accuracy {accuracy:.3f}")
+
+
+if __name__ == "__main__":
+    main()
