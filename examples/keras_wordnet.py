@@ -41,10 +41,9 @@ class SparseEmbedding(keras.Layer):
         return tf.gather(self.table.value, ids)  # Keras's own lookup would copy the table.
 
     def accumulate(self, gradient, adagrad):
-        applied = self.accumulator.apply_indexed_slices_grad(gradient, local_step=None)
+        self.accumulator.apply_indexed_slices_grad(gradient, local_step=None)
         is_due = self.batches.value.assign_add(1) % adagrad.gradient_accumulation_steps == 0
-        with tf.control_dependencies([applied]):  # Otherwise the update may overtake this gradient.
-            tf.cond(is_due, lambda: self.update(adagrad), lambda: None)
+        tf.cond(is_due, lambda: self.update(adagrad), lambda: None)
 
     def update(self, adagrad):
         # This takes all gradients. Requiring a full round would block after `load_weights`, which restores none.

@@ -1,4 +1,6 @@
-"""A function that uses an accumulator is rejected with `jit_compile=True`, and warns when it is exported."""
+"""A function that uses an accumulator keeps program order, rejects XLA, and warns when it is exported."""
+
+import time
 
 import pytest
 
@@ -66,3 +68,31 @@ def test_exported_model_that_only_holds_an_accumulator_does_not_need_gradquorum(
     assert b"PyFunc" not in stored
     assert b"gradquorum" not in stored
     assert tf.saved_model.load(str(tmp_path)).serve() == 3
+
+
+@pytest.mark.parametrize("form", ["cond", "case", "loop", "function", "traced function in a cond"])
+def test_operations_keep_program_order_around_control_flow_that_uses_a_variable(tf, kind, form):
+    acc, mean = kind.make(), tf.Variable(0.0)
+
+    def update():
+        return mean.assign(kind.take(acc, 1))
+
+    inner = tf.function(update, autograph=False).get_concrete_function()
+    forms = {
+        "cond": lambda zero: tf.cond(zero == 0, update, lambda: 0.0),
+        "case": lambda zero: tf.switch_case(zero, [update, lambda: 0.0]),
+        "loop": lambda zero: tf.while_loop(lambda last: last == 0, lambda last: [update()], [0.0]),
+        "function": lambda zero: inner(),
+        "traced function in a cond": lambda zero: tf.cond(zero == 0, lambda: inner() + 0, lambda: 0.0),
+    }
+
+    @tf.function(autograph=False)
+    def step(zero):
+        tf.numpy_function(lambda: time.sleep(0.05), [], [])  # This delays only the operations that are ordered.
+        kind.apply(acc, 4)
+        forms[form](zero)
+        kind.apply(acc, 100)
+
+    kind.apply(acc, 2)
+    step(tf.constant(0))
+    assert (mean.numpy(), kind.drain(acc)) == (3, (1, 1, 100))

@@ -7,9 +7,13 @@ import warnings
 import tensorflow as tf
 from tensorflow.python.saved_model.save_context import in_save_context
 
+from gradquorum.tensorflow.callbacks.ordering import keep_in_order
+
 
 def note_callback(name: str) -> None:
-    """Record that the functions being traced call the accumulator `name`, so that exporting one of them warns.
+    """Record that the functions being traced call the accumulator `name`.
+
+    Their calls then keep program order, and exporting one of them warns.
 
     Raises:
         tf.errors.InvalidArgumentError: one of the functions has ``jit_compile=True``. XLA raises the same class.
@@ -24,6 +28,7 @@ def note_callback(name: str) -> None:
         )
     graph = tf.compat.v1.get_default_graph()
     while isinstance(graph, tf.__internal__.FuncGraph):
+        keep_in_order(graph)
         if getattr(graph, "_saveable", None) is True:
             graph._saveable = _SaveableWithWarning(name)  # noqa: SLF001
         graph = graph.outer_graph

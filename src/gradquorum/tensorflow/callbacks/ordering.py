@@ -1,0 +1,46 @@
+"""Keeps an accumulator's operations in program order in a `tf.function`, across conditionals, loops and calls.
+
+TensorFlow orders the stateful operations that share a resource. Those without any, such as our callbacks, share an
+imaginary one. A `tf.cond` that uses a variable has a resource, and so could overtake an earlier `apply_grad`. We give
+such an operation the imaginary resource too, if it contains a callback. A real resource would make exports fail.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Iterator, MutableSet
+from types import SimpleNamespace
+
+import tensorflow as tf
+from tensorflow.python.framework.auto_control_deps import register_acd_resource_resolver
+
+_IMAGINARY_RESOURCE = SimpleNamespace(_id=None, op=SimpleNamespace(type="NoOp"))
+"""What TensorFlow reads of a resource tensor, with the id under which it orders the operations that have none."""
+_FUNCTIONAL_OPERATIONS = "If", "Case", "While", "StatefulPartitionedCall"
+
+_ordered_graphs: weakref.WeakSet[tf.Graph] = weakref.WeakSet()
+
+
+def keep_in_order(graph: tf.Graph) -> None:
+    """Order the operations that run this function's graph with the callbacks around them."""
+    _ordered_graphs.add(graph)
+
+
+def _called_graphs(op: tf.Operation) -> Iterator[tf.Graph]:
+    for attribute in op.node_def.attr.values():
+        for reference in attribute.func, *attribute.list.func:
+            if function := op.graph._get_function(reference.name):  # noqa: SLF001
+                yield function.graph
+
+
+def _order_accumulator_calls(op: tf.Operation, reads: MutableSet[object], writes: MutableSet[object]) -> bool:
+    """Add to the resources that an operation writes, and return whether they have changed."""
+    if op.type not in _FUNCTIONAL_OPERATIONS or op.graph not in _ordered_graphs or _IMAGINARY_RESOURCE in writes:
+        return False
+    if not any(graph in _ordered_graphs for graph in _called_graphs(op)):
+        return False
+    writes.add(_IMAGINARY_RESOURCE)
+    return True
+
+
+register_acd_resource_resolver(_order_accumulator_calls)
