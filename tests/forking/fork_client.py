@@ -18,7 +18,7 @@ STARTUP_VARIABLES = (
     *("OMP_", "GOMP_", "MKL_", "OPENBLAS_", "CUDA_", "ATEN_", "THP_", "TORCH", "PYTORCH_", "TF_", "KERAS_"),
 )
 """Prefixes of the variables that are read before the fork. Programs share a server only if they agree on these."""
-READ_LATER = "RAY_JOB_ID", "RAY_WARN_", "PYTORCH_NVML_", "TORCHELASTIC_", "TORCHINDUCTOR_CACHE_DIR", "TORCH_NCCL_"
+READ_LATER = "RAY_WARN_", "PYTORCH_NVML_", "TORCHELASTIC_", "TORCHINDUCTOR_CACHE_DIR", "TORCH_NCCL_"
 RAY_WORKER = "ray", "ray._common.pydantic_compat", "pyarrow"
 FORWARDED_SIGNALS = signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2
 

@@ -54,14 +54,14 @@ def run(folder, arguments, program=EXAMPLE):
     return run_python(program, *arguments.split(), preload=TORCH, cwd=folder, timeout=800).stdout
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="session")  # The test on Ray runs long after the others.
 def folder(tmp_path_factory):
     folder = tmp_path_factory.mktemp("tutorial")
     (folder / "build").mkdir()
     return folder
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="session")
 def begin():
     """Return a function that creates a model and returns the data as `main` does. The data is read only once."""
     torch.manual_seed(0)
@@ -74,7 +74,7 @@ def begin():
     return begin
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="session")
 def trained(begin, folder):
     """Train with one worker into build/first.pt, and return the output."""
     with contextlib.redirect_stdout(io.StringIO()) as output:
