@@ -18,6 +18,7 @@ def read_files():
     if not any(FOLDER.glob("data.*")):
         sys.exit(f"{FOLDER} has no data; run make coverage")
     measurement = coverage.Coverage(data_file=FOLDER / "data", config_file=False, branch=True)
+    measurement.exclude(r"if \S*TYPE_CHECKING:")
     measurement.combine(keep=True)
     measurement.json_report([str(path) for path in SOURCE.rglob("*.py")], outfile=str(FOLDER / "report.json"))
     return json.loads((FOLDER / "report.json").read_text())["files"]

@@ -3,6 +3,7 @@
 import multiprocessing
 import os
 import signal
+import sys
 import tempfile
 import traceback
 from multiprocessing.connection import wait
@@ -89,6 +90,7 @@ class ForkedRanks:
                 dist.barrier()  # An unmatched collective must hang this call, and not the next one.
             except Exception:
                 result = RaisedError(f"rank {rank} raised:\n{traceback.format_exc()}")
+            save_coverage()
             pipe.send(result)
 
     def _collect(self):
@@ -103,6 +105,12 @@ class ForkedRanks:
             if num_idle_polls == MAX_IDLE_POLLS:
                 raise CrashedError("the ranks are deadlocked")
         return [results[pipe] for pipe in self._pipes]
+
+
+def save_coverage():
+    """Write what `make coverage` has measured so far, because the ranks end by being killed."""
+    if (coverage := sys.modules.get("coverage")) and (measurement := coverage.Coverage.current()):
+        measurement.get_data()
 
 
 def is_asleep(process):
