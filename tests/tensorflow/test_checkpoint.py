@@ -3,6 +3,7 @@
 import copy
 import pickle
 import threading
+import time
 from pathlib import Path
 
 import pytest
@@ -88,18 +89,30 @@ def test_stored_tensor_is_an_accumulator_checkpoint(tf, kind, save, tmp_path):
 def test_resumed_accumulator_drops_stale_gradients(kind, save, restore):
     acc = kind.make()
     restore(save(acc=filled(kind)), acc=acc)
+    kind.apply(acc, 3, local_step=7)
     kind.apply(acc, 100, local_step=6)
     with pytest.warns(gq.StaleGradientWarning):
         kind.apply(acc, 100, local_step=0)
-    assert kind.drain(acc) == FILLED
+    assert kind.drain(acc) == (7, 3, 3)
 
 
-def test_resumed_program_may_count_its_steps_from_zero(kind, save, restore, caplog, run_thread):
+@pytest.mark.parametrize(("local_step", "expected"), [(2, FILLED), (3, (3, 3, 4)), (None, (7, 3, 4))])
+def test_restored_step_is_undone_only_if_that_saves_the_first_gradient(tf, kind, save, restore, local_step, expected):
+    acc, path = kind.make(), save(acc=filled(kind))
+    acc.set_global_step(3)
+    for _ in range(2):
+        restore(path, acc=acc)
+    tf.function(lambda: kind.apply(acc, 6, local_step), autograph=False)()
+    assert kind.drain(acc) == expected
+
+
+@pytest.mark.parametrize("first_step", [0, 1, 6])
+def test_resumed_program_may_count_from_an_earlier_step(kind, save, restore, caplog, run_thread, first_step):
     acc = kind.make()
     restore(save(acc=filled(kind)), acc=acc)
     take = run_thread(lambda: kind.take(acc, 3))
     wait_for_waiters(acc.accumulator_ref, 1)
-    kind.apply(acc, 6, local_step=0)
+    kind.apply(acc, 6, local_step=first_step)
     assert (take.result(), acc.accumulator_ref.global_step) == (4, 1)
     assert "global_step was lowered from 7 to 0" in caplog.text
 
@@ -162,6 +175,21 @@ def test_function_saves_the_state_of_each_call(tf, kind, restore, tmp_path):
         step()
         restore(path, acc=resumed)
         assert kind.drain(resumed) == (0, count, 5)
+
+
+def test_conditional_save_has_the_gradient_that_was_applied_before_it(tf, kind, restore, tmp_path):
+    acc, is_due, path = kind.make(), tf.Variable(True), str(tmp_path / "saved")
+    checkpoint = tf.train.Checkpoint(acc=acc, is_due=is_due)
+
+    @tf.function(autograph=False)
+    def step():
+        tf.numpy_function(lambda: time.sleep(0.05), [], [])  # This delays only the operations that are ordered.
+        kind.apply(acc, 5)
+        tf.cond(is_due, lambda: checkpoint.write(path), lambda: "")
+
+    step()
+    restore(path, acc=acc, is_due=is_due)
+    assert kind.drain(acc) == (0, 1, 5)
 
 
 def test_asynchronous_checkpoint_has_the_state_at_the_call(tf, kind, tmp_path):

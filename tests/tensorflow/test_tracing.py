@@ -96,3 +96,20 @@ def test_operations_keep_program_order_around_control_flow_that_uses_a_variable(
     kind.apply(acc, 2)
     step(tf.constant(0))
     assert (mean.numpy(), kind.drain(acc)) == (3, (1, 1, 100))
+
+
+def test_operations_keep_program_order_around_loops_over_a_dataset(tf, gqtf):
+    acc, weight, batches = gqtf.ConditionalAccumulator(tf.float32), tf.Variable(1.0), tf.data.Dataset.range(3)
+
+    @tf.function
+    def count_after_each_loop():
+        for _ in batches:
+            acc.apply_grad(weight)
+        count = acc.num_accumulated()
+        for batch in batches:
+            acc.apply_grad(weight)
+            if batch == 1:
+                break
+        return tf.stack([count, acc.num_accumulated()])
+
+    assert count_after_each_loop().numpy().tolist() == [3, 5]

@@ -145,8 +145,8 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase):
     ``/job:ps``, keeps its state on that parameter server, and uses only built-in TensorFlow operations.
 
     `tf.train.Checkpoint` stores the gradients and the global step of an accumulator that was created in eager mode,
-    unless it is on a server. Keras's own files and SavedModels do not store them. A function that uses an accumulator
-    cannot have ``jit_compile=True``.
+    unless it is on a server. SavedModels, ``.keras`` files and ``.h5`` files do not store them. A function that uses an
+    accumulator cannot have ``jit_compile=True``.
 
     Args:
         dtype: as for `gradquorum.SparseConditionalAccumulator`.

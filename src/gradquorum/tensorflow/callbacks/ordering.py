@@ -16,7 +16,7 @@ from tensorflow.python.framework.auto_control_deps import register_acd_resource_
 
 _IMAGINARY_RESOURCE = SimpleNamespace(_id=None, op=SimpleNamespace(type="NoOp"))
 """What TensorFlow reads of a resource tensor, with the id under which it orders the operations that have none."""
-_FUNCTIONAL_OPERATIONS = "If", "Case", "While", "StatefulPartitionedCall"
+_FUNCTIONAL_OPERATIONS = "If", "Case", "While", "StatefulPartitionedCall", "ReduceDataset"
 
 _ordered_graphs: weakref.WeakSet[tf.Graph] = weakref.WeakSet()
 
@@ -37,7 +37,8 @@ def _order_accumulator_calls(op: tf.Operation, reads: MutableSet[object], writes
     """Add to the resources that an operation writes, and return whether they have changed."""
     if op.type not in _FUNCTIONAL_OPERATIONS or op.graph not in _ordered_graphs or _IMAGINARY_RESOURCE in writes:
         return False
-    if not any(graph in _ordered_graphs for graph in _called_graphs(op)):
+    # AutoGraph may put the body of a loop over a dataset into an earlier stage, which `ReduceDataset` does not name.
+    if op.type != "ReduceDataset" and not any(graph in _ordered_graphs for graph in _called_graphs(op)):
         return False
     writes.add(_IMAGINARY_RESOURCE)
     return True

@@ -12,10 +12,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-import numpy as np
-
 from gradquorum.api.internal import check_take
 from gradquorum.core.errors import StaleGradientWarning, level_of_caller
+from gradquorum.core.inputs.arrays import as_integer
 from gradquorum.core.system.locks import new_lock
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
 
@@ -46,15 +45,16 @@ class StepMonitor:
         self._has_backup_workers = False
         """Whether a streak has ever ended with an accepted gradient."""
         self._has_warned = False
-        self._resumed_at: int | None = None
-        """The step that a checkpoint gave to a new accumulator, until the first gradient arrives."""
+        self._skipped = range(0)
+        """The steps that restoring a checkpoint has skipped, until the first gradient arrives."""
 
     def apply(self, gradient: Sequence[object], local_step: Any) -> None:
-        if self._resumed_at is not None:
+        if self._skipped:
             with _lock:
-                if self._resumed_at == self._acc.global_step and np.array_equal(local_step, 0):
-                    self._acc.set_global_step(0)  # This logs that the step was lowered.
-                self._resumed_at = None
+                is_behind = local_step is not None and as_integer("local_step", local_step) in self._skipped
+                if is_behind and self._acc.global_step == self._skipped.stop:
+                    self._acc.set_global_step(self._skipped.start)  # This logs that the step was lowered.
+                self._skipped = range(0)
         receipt = self._acc.apply_grad(*gradient, local_step=local_step)
         if receipt.status is ApplyStatus.STALE and receipt.lag > 0:
             self._count_stale(receipt)
@@ -64,17 +64,18 @@ class StepMonitor:
 
     def set_global_step(self, step: Any) -> None:
         self._acc.set_global_step(step)
-        self._resumed_at = None
+        self._skipped = range(0)
 
     def restored(self, step_before: int) -> None:
         """Record that a checkpoint has replaced the global step.
 
-        A program need not save its own step, and may count from 0 in each run. The restored step would make all its
-        gradients stale. So a new accumulator goes back to step 0 if its first gradient has that step.
+        A program may count its steps anew in each run, or repeat the step at which it saved. The restored step would
+        make its gradients stale. So the accumulator goes back to `step_before` if that saves the first gradient.
         """
         self._streak = None
-        if step_before in (0, self._resumed_at):
-            self._resumed_at = self._acc.global_step
+        if self._skipped and step_before == self._skipped.stop:  # That step came from a checkpoint, too.
+            step_before = self._skipped.start
+        self._skipped = range(step_before, self._acc.global_step)
 
     def before_take(self, num_required: Any) -> None:
         """Warn if a whole quorum has just been dropped. A single training loop would now wait forever."""

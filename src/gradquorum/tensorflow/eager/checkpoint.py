@@ -21,6 +21,7 @@ from gradquorum.core.checkpoint.container import DamageError, make_header, read_
 from gradquorum.core.errors import ClosedError, InvalidArgumentError
 from gradquorum.tensorflow.backend import tensorflow_errors
 from gradquorum.tensorflow.callbacks.pending_takes import wait_for_deliveries
+from gradquorum.tensorflow.callbacks.tracing import note_callback
 
 STATE_NAME = "accumulator_state"
 """The name of a `CheckpointState` under its accumulator. It is part of the format."""
@@ -106,6 +107,8 @@ def _drop_gradients(accumulator: Any) -> None:
 def _save(trackables: Mapping[str, CheckpointState | _Snapshot], file_prefix: tf.Tensor) -> tf.Tensor:
     """Write one shard, and return its prefix. TensorFlow merges the shard into the checkpoint."""
     keys = list(trackables)
+    if tf.inside_function():
+        note_callback(keys[0])
     with tf.device("CPU:0"), tensorflow_errors():
         contents = [tf.numpy_function(trackables[key].serialize, [], tf.uint8) for key in keys]
         saved = tf.raw_ops.SaveV2(
