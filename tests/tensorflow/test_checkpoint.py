@@ -245,11 +245,15 @@ def test_model_with_accumulators_in_untrackable_containers_is_saved_without_them
     model.replaced, model.emptied = [kind.make()], [kind.make()]
     model.replaced[0] = kind.make()
     model.emptied.pop()
+    model.replaced.append(tf.Variable(5.0))
+    model.by_number["bias"] = tf.Variable(6.0)
+    variables = model.weight, model.replaced[1], model.by_number["bias"]
     path = save(model=model)
     tf.saved_model.save(model, str(tmp_path / "exported"))
-    model.weight.assign(0)
+    for variable in variables:
+        variable.assign(0)
     restore(path, model=model)
-    assert model.weight.numpy() == 2
+    assert [variable.numpy() for variable in variables] == [2, 5, 6]
     assert caplog.text.count("Checkpoints leave out the accumulators") == 1
 
     model.by_number[1] = tf.Variable(3.0)

@@ -18,7 +18,7 @@ _logger = logging.getLogger("gradquorum")
 
 
 def skip_untrackable_containers(kind: type) -> None:
-    """Make checkpoints leave out, rather than reject, such a container if its trackable objects are all of `kind`."""
+    """Make checkpoints leave out the objects of `kind` in such a container, if its other objects can be saved."""
     for wrapper in data_structures.ListWrapper, type(data_structures.wrap_or_unwrap({})):
         _patch(wrapper, kind)
 
@@ -32,14 +32,26 @@ def _patch(wrapper: type[Trackable], kind: type) -> None:
             return original(container, *args, **kwargs)
         except ValueError:
             # The base class still lists the objects that were removed from the container.
-            tracked = Trackable._trackable_children(container).values()  # noqa: SLF001
-            held = list(_trackables_in([container, *tracked]))
-            if not held or not all(isinstance(one, kind) for one in held):
+            tracked = Trackable._trackable_children(container)  # noqa: SLF001
+            others = _other_children(container, kind)
+            is_our_fault = any(isinstance(one, kind) for one in _trackables_in([container, tracked]))
+            if not is_our_fault or any(tracked.get(name) is not value for name, value in others.items()):
                 raise
         _warn_once()
-        return {}
+        return others
 
     wrapper._trackable_children = children  # noqa: SLF001
+
+
+def _other_children(container: Trackable, kind: type) -> dict[object, object]:
+    """Return the elements that hold trackable objects of another kind, by their names in a checkpoint."""
+    if not isinstance(container, Mapping):
+        container = {str(index): value for index, value in enumerate(container)}
+    return {
+        name: value
+        for name, value in container.items()
+        if not all(isinstance(one, kind) for one in _trackables_in([value]))
+    }
 
 
 def _trackables_in(values: Iterable[object]) -> Iterator[Trackable]:
