@@ -24,7 +24,8 @@ portrait = {
     "streams": [(one.encoding, one.errors, one.line_buffering) for one in (sys.stdin, sys.stdout, sys.stderr)],
     "input": sys.stdin.read(),
     "locale": locale.setlocale(locale.LC_CTYPE),
-    "hooks": [repr(one) for one in (sys.excepthook, sys.unraisablehook, sys.gettrace(), sys.getprofile(), __import__)],
+    "hooks": [repr(one) for one in (sys.excepthook, sys.unraisablehook, sys.getprofile(), __import__)],
+    "tracer": repr(type(sys.gettrace())),  # Under `make coverage`, each process has its own instance.
     "signals": {int(number): repr(signal.getsignal(number)) for number in signal.valid_signals()},
     "threads": threading.active_count(),
     "start method": multiprocessing.get_start_method(allow_none=True),
