@@ -1,5 +1,6 @@
 """`gq.WorkerPool` with processes: each batch counts once and in order, even if workers fail (docs/pool.md)."""
 
+import contextlib
 import importlib
 import os
 import random
@@ -16,6 +17,8 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.pool import schedule
+from gradquorum.pool.calls import call_each
+from gradquorum.pool.processes import ProcessBackend
 from tests.pool.support import is_first_time, living
 from tests.support import STRICT_PYTHON, TIMEOUT, wait_until
 
@@ -419,3 +422,30 @@ def test_keyed_member_is_bitwise_identical_on_one_worker_and_on_three(server):
         return [array.tobytes() for array in rows[:3]]
 
     assert train(1) == train(3)
+
+
+def test_request_is_sent_later_if_the_socket_is_full(pool, group, monkeypatch):
+    write, full = ProcessBackend._write, []
+
+    def refuse(*_):
+        full.append(True)
+        raise BlockingIOError
+
+    def write_to_full_socket(self, connection):
+        with monkeypatch.context() as patch:
+            if not full:
+                patch.setattr(
+                    connection, "socket", types.SimpleNamespace(sendmsg=refuse, fileno=connection.socket.fileno)
+                )
+            write(self, connection)
+
+    monkeypatch.setattr(ProcessBackend, "_write", write_to_full_socket)
+    assert rows_of(pool, group, one_row, range(3)) == [[0, 1, 2]]
+    assert full
+
+
+def test_request_to_a_dead_worker_reports_the_death_and_not_a_broken_pipe():
+    with contextlib.closing(ProcessBackend()) as backend:
+        backend._template.close()  # Now no process holds the other end of a new socket.
+        with pytest.raises(ChildProcessError, match="worker 0 has died"):
+            call_each(backend, [os.getpid])

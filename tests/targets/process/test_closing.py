@@ -401,3 +401,14 @@ def test_session_drops_its_leases_on_accumulators_closed_by_others(closing):
     assert hosted.closed
     session.release(session.add(kept, kept.state.open()))
     assert not session._leases
+
+
+def test_repr_of_a_server_shows_its_address_and_state(closing, monkeypatch):
+    start = f"<Server at {closing.address}: "
+    with monkeypatch.context() as patch:
+        patch.setattr(closing._service._address, "_pid", 0)  # A forked child also finds a PID that is not its own.
+        assert repr(closing) == start + "owned by the parent process>"
+    with sparse(closing.address, "users"), sparse(closing.address, "items"):
+        assert repr(closing) == start + "2 accumulators>"
+    closing.close()
+    assert repr(closing) == start + "closed>"

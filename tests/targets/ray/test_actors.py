@@ -22,7 +22,7 @@ from gradquorum.targets.ray.client.session import Client
 from gradquorum.targets.ray.client.take import Taker
 from gradquorum.targets.ray.client.target import RayTarget
 from gradquorum.targets.ray.coordinator.committed import CommittedState
-from gradquorum.targets.ray.coordinator.reducers import RemoteReducer, Shards, compacted
+from gradquorum.targets.ray.coordinator.reducers import RemoteCompactor, RemoteReducer, Shards, compacted
 from gradquorum.targets.ray.coordinator.take import TakeQueue
 from gradquorum.targets.ray.protocol.codec import pack_replies, pack_rows
 from gradquorum.targets.ray.protocol.messages import (
@@ -359,3 +359,16 @@ def test_shard_reserves_for_all_rows_of_a_compacted_block(engine, monkeypatch):
     monkeypatch.setattr(shard, "on_tables", lambda method, counts: asyncio.sleep(0, counts))
     plan = SimpleNamespace(member=0, entries=[None, None])
     assert asyncio.run(shard.reserve(shard._incarnation, [plan])) == {"emb": 200}
+
+
+def test_failed_compaction_is_logged_and_tried_again_with_the_next_gradient(monkeypatch, caplog):
+    def fail(state):
+        raise gq.UnavailableError("a shard has died")
+
+    compactor = RemoteCompactor(SPEC, [], None, SimpleNamespace(submit=lambda call, state: call(state)))
+    monkeypatch.setattr(compactor, "compact", fail)
+    state = SimpleNamespace(log_bytes=2, compact_above_bytes=1, wait_stats=lambda: SimpleNamespace(have=100))
+    with caplog.at_level("INFO", "gradquorum"):
+        compactor.compact_if_large(state)
+        compactor.compact_if_large(state)
+    assert caplog.messages.count("a round was not compacted: a shard has died") == 2

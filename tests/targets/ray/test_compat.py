@@ -3,6 +3,7 @@
 import os
 import re
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -59,3 +60,9 @@ def test_no_other_module_uses_a_private_name_of_ray():
     private = re.compile(r"(?<![\w.])ray\._[a-z]|\._actor_id\b")
     files = Path(gq.__file__).parent.rglob("*.py")
     assert [file for file in files if private.search(file.read_text(encoding="utf-8"))] == [Path(_compat.__file__)]
+
+
+def test_native_thread_is_not_taken_for_the_io_thread_without_proc(monkeypatch, tmp_path):
+    monkeypatch.setattr(_compat, "threading", SimpleNamespace(current_thread=object, _DummyThread=object))
+    monkeypatch.setattr(_compat, "Path", lambda _: tmp_path / "missing")
+    assert not _compat.is_in_io_thread()

@@ -1,13 +1,16 @@
 """Handles can be passed to tasks and actors, results match the local target, and closing frees everything."""
 
 import pickle
+import queue
 import threading
+import time
 
 import numpy as np
 import pytest
 
 import gradquorum as gq
 from gradquorum.ray import Pipeline, Target
+from gradquorum.targets.ray._compat import is_in_io_thread
 from gradquorum.targets.ray.client import session
 from tests.support import TIMEOUT, Call, assert_rows, assert_same_bits, look_into, wait_for_waiters, wait_until
 
@@ -268,3 +271,26 @@ def test_sessions_of_closed_accumulators_are_evicted(ray_cluster):
     wait_until(lambda: not before.usable, "the end of the round")
     gq.SparseConditionalAccumulator("float32", target="ray").close()
     assert before not in session._clients.values()
+
+
+@pytest.mark.linux
+@pytest.mark.usefixtures("pooled")
+def test_close_in_the_io_thread_of_ray_does_not_hang(make, tmp_path):
+    acc, gate, closed = make(), tmp_path / "gate", queue.SimpleQueue()
+
+    def wait_for_gate(_):
+        while not gate.exists():
+            time.sleep(0.01)
+
+    def close(_):
+        # If the thread is not recognized, a close would hang all later tests.
+        closed.put(acc.close() if is_in_io_thread() else "not recognized")
+
+    waiting = Call(acc.take_grad, 1, timeout=TIMEOUT)
+    wait_for_waiters(acc, 1)
+    reply = acc._target._client.shards[0].__ray_call__.remote(wait_for_gate)
+    reply.future().add_done_callback(close)
+    gate.touch()
+    assert closed.get(timeout=TIMEOUT) == 0
+    assert isinstance(waiting.error(), gq.CancelledError)
+    wait_until(lambda: all(thread.name != "gradquorum-finalizer" for thread in threading.enumerate()))

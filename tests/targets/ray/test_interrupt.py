@@ -6,9 +6,11 @@ import threading
 
 import pytest
 
+import gradquorum as gq
 from gradquorum.targets.ray.client import apply
 from gradquorum.targets.ray.client.session import Client
-from tests.support import TIMEOUT, Call, look_into, num_blocked, wait_until
+from gradquorum.targets.ray.client.take import Taker
+from tests.support import TIMEOUT, Call, assert_rows, look_into, num_blocked, wait_until
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.usefixtures("pooled")]
 
@@ -79,3 +81,36 @@ def test_ctrl_c_after_submission_adds_the_outcome_as_a_note(make, monkeypatch, i
             acc.apply_grad(*ROW)
     assert caught.value.__notes__ == [note]
     assert acc.num_accumulated() == 1
+
+
+def interrupt_take(acc, error):
+    """Press Ctrl-C as a take receives its round, and make the call that gives the round back raise `error`."""
+    deliver, call, errors = Taker._deliver, Client.call, [error]
+
+    def deliver_and_interrupt(self, take):
+        deliver(self, take)
+        raise KeyboardInterrupt
+
+    def failing(self, method, *arguments):
+        if method._method_name == "give_back":
+            raise errors.pop()
+        return call(self, method, *arguments)
+
+    acc.apply_grad(*ROW)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Taker, "_deliver", deliver_and_interrupt)
+        patch.setattr(Client, "call", failing)
+        with pytest.raises(KeyboardInterrupt):
+            acc.take_grad(1, timeout=TIMEOUT)
+    assert not errors
+
+
+def test_interrupted_take_keeps_its_round_although_ray_loses_a_call(ray_cluster, make):
+    acc = make()
+    interrupt_take(acc, ray_cluster.exceptions.RayError("lost"))
+    assert_rows(acc.take_grad(1, timeout=TIMEOUT), [1], [1.0])
+    assert (acc.global_step, acc.num_undelivered) == (1, 0)
+
+
+def test_close_during_an_interrupted_take_does_not_hide_the_ctrl_c(make):
+    interrupt_take(make(), gq.ClosedError("closed"))

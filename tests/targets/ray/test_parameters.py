@@ -416,3 +416,16 @@ def test_durable_group_keeps_its_gradients_for_an_update_across_a_restart(ray_cl
         assert params.update(1, timeout=TIMEOUT) == (2, 1, (0,))
         assert params.export("emb").tolist() == [[-3]] * 6
         assert group.apply(ONES, 9, worker=0).status is gq.ApplyStatus.STALE
+
+
+def test_interrupted_constructor_leaves_the_group_free_for_other_parameters(group, monkeypatch):
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr("gradquorum.targets.ray.client.store.ShardStore._assign", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            gq.Parameters(group, Adagrad(0.1), init={"emb": np.ones((6, 1))})
+    with gq.Parameters(group, SGD(1.0), init={"emb": np.full((6, 1), 5.0)}) as params:
+        step(params)
+        assert params.export("emb").ravel().tolist() == [4] * 6

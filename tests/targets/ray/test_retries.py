@@ -1,6 +1,7 @@
 """Retries leave no threads behind and never start Ray. Uses Ray's module, but no cluster."""
 
 import pickle
+import signal
 import threading
 from concurrent.futures import Future
 from types import SimpleNamespace
@@ -10,9 +11,10 @@ import pytest
 import gradquorum as gq
 from gradquorum.core.inputs.specs import Options, RoundSpec
 from gradquorum.ray import Target
-from gradquorum.targets.ray import cluster
+from gradquorum.targets.ray import cluster, shutdown
 from gradquorum.targets.ray.client import session
 from gradquorum.targets.ray.client.take import Taker
+from gradquorum.targets.ray.coordinator import placement
 from gradquorum.targets.ray.shutdown import while_connected
 from tests.support import Call
 
@@ -121,3 +123,42 @@ def test_target_pickled_without_a_start_timeout_gets_the_default(monkeypatch):
     monkeypatch.setattr(Target, "__getstate__", lambda self: (None, state))
     target = pickle.loads(pickle.dumps(Target()))
     assert (target.num_shards, target.start_timeout) == (3, 60.0)
+
+
+@pytest.mark.parametrize("error", [ConnectionError, RuntimeError])
+def test_constructor_raises_unavailable_if_ray_cannot_connect(ray, monkeypatch, error):
+    def init():
+        raise error("nobody answers")
+
+    monkeypatch.setattr(ray, "init", init)
+    with pytest.raises(gq.UnavailableError, match="there is no Ray cluster: nobody answers"):
+        gq.SparseConditionalAccumulator("float32", target="ray")
+
+
+def test_shard_is_gone_only_if_ray_says_so(ray, monkeypatch):
+    def get_actor(name, namespace):
+        if ":shard:1:" in name:
+            raise ValueError("Failed to look up actor")
+        if ":shard:2:" in name:
+            raise ray.exceptions.GetTimeoutError
+        return object()
+
+    context = SimpleNamespace(namespace="ours", get_actor_id=lambda: "coordinator")
+    monkeypatch.setattr(ray, "get_runtime_context", lambda: context)
+    monkeypatch.setattr(ray, "get_actor", get_actor)
+    monkeypatch.setattr(ray, "is_initialized", lambda: True)
+    assert [placement.is_shard_gone("emb", index) for index in range(3)] == [False, True, False]
+
+
+def test_ctrl_c_waits_for_the_end_of_a_call_into_ray_on_python_3_14(ray, monkeypatch):
+    finished = []
+
+    def call():
+        signal.raise_signal(signal.SIGINT)
+        finished.append(True)
+
+    monkeypatch.setattr(shutdown, "sys", SimpleNamespace(version_info=(3, 14)))
+    monkeypatch.setattr(ray, "is_initialized", lambda: True)
+    with pytest.raises(KeyboardInterrupt):
+        while_connected(call)()
+    assert finished

@@ -3,6 +3,7 @@
 import collections
 import copy
 import dataclasses
+import functools
 import gc
 import itertools
 import os
@@ -598,3 +599,16 @@ def test_documented_pool_examples_train_and_resume(tmp_path, monkeypatch, capsys
     exec(with_numpy, {"__name__": "__main__"})
     first, *_, last, of_numpy = map(float, re.findall(r"loss (\S+)", capsys.readouterr().out))
     assert (names["pool"].step, last < min(first, 0.1), of_numpy < 0.01) == (100, True, True)
+
+
+def test_error_names_a_trainable_tensor_behind_a_partial_and_a_method(pool_for):
+    class Trainer:
+        def __init__(self):
+            self.extras = {"scales": [1.0, torch.ones((), requires_grad=True)]}
+
+        def loss(self, model, ids, index):
+            return model(ids) * self.extras["scales"][index]
+
+    pool = pool_for(Net())
+    with pytest.raises(gq.InvalidArgumentError, match=r"func\.self\.extras\.scales\.1: a tensor of shape \[\]"):
+        list(pool.backward(functools.partial(Trainer().loss, index=1), BATCHES))
