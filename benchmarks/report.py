@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.measure import digits, quartiles
+from gradquorum import __version__
 
 
 @dataclass
@@ -134,6 +135,7 @@ def environment(engines: Sequence[str]) -> dict[str, Any]:
             versions[package] = importlib.metadata.version(package)
         except importlib.metadata.PackageNotFoundError:
             continue
+    versions["gradquorum"] = __version__  # The metadata of an editable install can be outdated.
     return {
         "date": datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
         "commit": _commit(),

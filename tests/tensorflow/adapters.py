@@ -2,6 +2,7 @@
 
 import functools
 import types
+import uuid
 
 import numpy as np
 
@@ -31,6 +32,11 @@ def classes_on(gqtf, target):
     """Return both accumulator classes, with a target filled in."""
     kinds = gqtf.SparseConditionalAccumulator, gqtf.ConditionalAccumulator
     return types.SimpleNamespace(**{kind.__name__: functools.partial(kind, target=target) for kind in kinds})
+
+
+def tensorflows_eager_accumulator(tf, dtype, **options):
+    """Return TensorFlow's dense accumulator. Without a shared name, it makes a later `tf.random.set_seed` abort."""
+    return tf.compat.v1.ConditionalAccumulator(dtype, shared_name=uuid.uuid4().hex, **options)
 
 
 class _Facade:
@@ -70,7 +76,9 @@ class EagerFacade(_Facade):
         name = "SparseConditionalAccumulator" if program.kind == "sparse" else "ConditionalAccumulator"
         arguments = {"shape": program.shape, "reduction_type": program.reduction}
         self.acc = getattr(gqtf, name)(program.dtype, **arguments, target=target)
-        self._static = getattr(tf.compat.v1, name)(program.dtype, **arguments) if program.kind == "dense" else None
+        self._static = (
+            tensorflows_eager_accumulator(tf, program.dtype, **arguments) if program.kind == "dense" else None
+        )
 
     def __enter__(self):
         return self

@@ -12,6 +12,7 @@ import pytest
 
 import gradquorum as gq
 from tests.interpreters import TENSORFLOW, run_python
+from tests.tensorflow.adapters import tensorflows_eager_accumulator
 
 pytestmark = [
     pytest.mark.frameworks,
@@ -180,7 +181,7 @@ def test_stale_default_local_step_warns_unlike_in_tensorflow(tf, gqtf):
 
 
 def test_name_is_kept_in_eager_mode_unlike_in_tensorflow(tf, gqtf):
-    assert tf.compat.v1.ConditionalAccumulator(tf.float32, name="scope/Q").name == ""
+    assert tensorflows_eager_accumulator(tf, tf.float32, name="scope/Q").name == ""
     assert gqtf.ConditionalAccumulator(tf.float32, name="scope/Q").name == "Q"
 
 

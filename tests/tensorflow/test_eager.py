@@ -5,6 +5,7 @@ import pytest
 
 import gradquorum as gq
 from tests.support import wait_for_waiters
+from tests.tensorflow.adapters import tensorflows_eager_accumulator
 
 pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
@@ -156,7 +157,7 @@ def test_round_is_kept_if_the_conversion_to_tensors_fails(tf, gqtf, monkeypatch)
 
 def test_dense_accumulator_behaves_like_tensorflows(tf, gqtf):
     acc = gqtf.ConditionalAccumulator(tf.float32, shape=[2])
-    theirs = tf.compat.v1.ConditionalAccumulator(tf.float32, shape=[2])
+    theirs = tensorflows_eager_accumulator(tf, tf.float32, shape=[2])
     for each in (acc, theirs):
         assert each.apply_grad([1.0, 2.0]) is None
         each.apply_grad(tf.constant([3.0, 4.0]))
