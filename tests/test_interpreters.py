@@ -130,7 +130,7 @@ def test_system_without_fork_starts_a_new_interpreter(monkeypatch):
 def test_program_inherits_sitecustomize_and_can_import_the_tests(preload, tmp_path, monkeypatch):
     (tmp_path / "sitecustomize.py").write_text("import sys; sys.is_customized = True")
     monkeypatch.setenv("PYTHONPATH", python_path(tmp_path))
-    run_python("-c", "import sys, tests.manual; sys.is_customized", preload=preload, cwd=tmp_path)
+    run_python("-c", "import sys, tests.manual; assert sys.is_customized", preload=preload, cwd=tmp_path)
 
 
 def test_no_test_overwrites_the_inherited_python_path():

@@ -81,7 +81,9 @@ def test_backup_workers_cause_no_warning(kind, acc, apply_at, run_thread):
         apply_at(step, step - 1, step - 7)
 
 
+@pytest.mark.filterwarnings("error::gradquorum.StaleGradientWarning")
 def test_worker_that_is_always_late_causes_no_warning(acc, apply_at):
     for step in range(500, 540):
         acc.accumulator_ref.set_global_step(step)  # Other processes complete the rounds.
         apply_at(step - 3)
+    assert acc.num_accumulated() == 0
