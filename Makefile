@@ -364,7 +364,7 @@ soak-frameworks: $(ALL_INSTALLED)
 soak-ray: $(ALL_INSTALLED)
 	$(call soak_tests,$(RAY_TESTS))
 
-soak-released: $(ALL_INSTALLED)
+soak-released: $(ALL_INSTALLED) $(ESTIMATOR)/.group-test
 	$(call check_engine,$(ALL)/bin/python)
 	$(ALL)/bin/python -m tests.released.old_tests $(addprefix --release=,$(RELEASE)) $(PYTEST_SPREAD) $(PYTEST_ARGS)
 

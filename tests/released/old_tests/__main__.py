@@ -26,10 +26,13 @@ RELEASES = sorted((file.stem for file in HERE.glob("*.toml")), key=lambda name: 
 
 MANUAL_TEST = "tests/test_docs.py::test_programs_print_what_the_page_says"
 NO_FRAMEWORKS = [f"--ignore=tests/{name}" for name in ("torch", "jax", "tensorflow", "frameworks", "facade")]
+ESTIMATOR_TESTS = "tests/tensorflow/estimator"
+ESTIMATOR_PYTHON = ROOT / ".venv-estimator/bin/python"
 GROUPS = [
     ["tests/torch"],
     ["tests", *NO_FRAMEWORKS, "-m", "not ray and not frameworks"],
-    ["tests", "--ignore=tests/torch", "-m", "frameworks"],
+    ["tests", "--ignore=tests/torch", f"--ignore={ESTIMATOR_TESTS}", "-m", "frameworks"],
+    [ESTIMATOR_TESTS],
     ["tests", *NO_FRAMEWORKS, "-m", "ray and not frameworks"],
     ["tests/old_programs.py"],
 ]
@@ -85,12 +88,16 @@ def summary(version, verdicts):
     return "\n".join([head, *(f"{count:7} {reason}" for reason, count in counts.most_common())])
 
 
+def pytest_command(group):
+    python = ESTIMATOR_PYTHON if group[0].startswith(ESTIMATOR_TESTS) else sys.executable
+    plugins = ["-p", "harness", "-p", "known_failures"]
+    return [python, "-m", "pytest", *plugins, "--slow", "--require-all", "--continue-on-collection-errors", *group]
+
+
 def run(folder, only, options):
     """Run a prepared release. Return whether some tests ran, and only the known ones failed."""
-    command = [sys.executable, "-m", "pytest", "-p", "harness", "-p", "known_failures"]
-    command += ["--slow", "--require-all", "--continue-on-collection-errors"]
     groups = [only] if only else [group for group in GROUPS if (folder / group[0]).exists()]
-    statuses = {subprocess.run([*command, *group, *options], cwd=folder).returncode for group in groups}
+    statuses = {subprocess.run([*pytest_command(group), *options], cwd=folder).returncode for group in groups}
     return statuses - {pytest.ExitCode.NO_TESTS_COLLECTED} == {pytest.ExitCode.OK}
 
 
