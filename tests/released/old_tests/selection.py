@@ -15,7 +15,11 @@ REPEATED = "are identical to a newer test"
 TOOLS = "test the build or the project's tools"
 STARTS_RAY = "start Ray without `local_cluster`"
 
-_TOOLS = re.compile(r"tests/(benchmarks|fuzz|install|released)/|/test_(benchmarks|instruction_counts|site|tiers)\.py")
+_TOOLS = re.compile(
+    r"tests/(benchmarks|fuzz|install|released)/"
+    r"|/test_(benchmarks|instruction_counts|site|tiers)\.py"
+    r"|::test_every_named_block_is_used_by_a_test"
+)
 _STARTS_RAY = re.compile(r"Cluster\(initialize_head|ray\.init\(address=\W+local")
 
 
