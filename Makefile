@@ -26,7 +26,7 @@ SHELL := /bin/sh
 .DELETE_ON_ERROR:
 .NOTPARALLEL:
 .PHONY: help demo compare tutorial test test-core test-torch test-slow test-frameworks test-ray test-newest test-oldest test-dist test-all lint bench \
-        soak soak-plain soak-frameworks soak-ray soak-released soak-sanitize soak-threads soak-systems sanitize sanitize-cpp sanitize-python fuzz guard \
+        soak soak-plain soak-newest soak-frameworks soak-ray soak-released soak-sanitize soak-threads soak-systems sanitize sanitize-cpp sanitize-python fuzz guard \
         accept-instructions docs dist build-main build-all build-newest build-fuzzers build-sanitized build-dist clean FORCE
 
 MAIN := .venv
@@ -319,6 +319,10 @@ test-newest: $(NEWEST)/.group-test
 	  -m "not ray and not frameworks and not reference" $(PYTEST_ARGS)
 	@echo "make test-newest: everything passed."
 
+soak-newest: $(NEWEST)/.group-test
+	$(call check_engine,$(NEWEST)/bin/python)
+	$(NEWEST)/bin/python $(PYTEST) --require-all $(PLAIN_TESTS) $(PYTEST_ARGS)
+
 # Tests of features that this PyTorch lacks are skipped, and listed.
 # Without the variable, this Ray looks up the route to a public address when it creates an error outside a cluster.
 OLDEST_TESTS ?= tests/torch
@@ -344,7 +348,7 @@ halves = $(foreach target,$(1),$(target):1/2 $(target):2/2)
 thirds = $(foreach target,$(1),$(target):1/3 $(target):2/3 $(target):3/3)
 RELEASES := $(sort $(basename $(notdir $(wildcard tests/released/old_tests/*.toml))))
 SOAK_PARTS := $(RELEASES:%=soak-released-%) soak-plain $(call halves,soak-frameworks soak-ray test-oldest test-latest) soak-estimator \
-              soak-sanitize soak-threads build-macos test-macos test-windows-cpp $(call halves,test-windows) \
+              soak-newest soak-sanitize soak-threads build-macos test-macos test-windows-cpp $(call halves,test-windows) \
               test-arm $(call thirds,test-arm-python)
 soak:
 	@$(PYTHON) -m tests.soak.runner $(SOAK_PARTS) $(SOAK_ARGS)
