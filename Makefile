@@ -173,9 +173,10 @@ $(LATEST)/.package: %/.package: %/.interpreter $(NATIVE_INPUTS)
 	@$(call INSTALL_PACKAGE)
 
 # Each run upgrades to the versions that a new environment would get. pip's warnings about fastai's dependencies are off.
+# TensorFlow 2.22 fails to import beside NumPy 2.6, so only `make soak-newest` tests the newest NumPy.
 $(LATEST)/.frameworks: $(LATEST)/.package FORCE
 	@echo "make: installing the newest frameworks into $(@D)"
-	@$(PIP_INSTALL) --no-warn-conflicts --upgrade --upgrade-strategy eager --group test --group latest
+	@$(PIP_INSTALL) --no-warn-conflicts --upgrade --upgrade-strategy eager --group test --group latest 'numpy<2.6'
 
 # The group `models` is installed without the group `torch` that it includes.
 $(OLDEST)/.frameworks: $(OLDEST)/.group-test
@@ -208,7 +209,7 @@ $(1)/.group-$(2): $(1)/.package pyproject.toml
 	@echo "make: installing the $(2) tools into $$(@D)"
 	@$$(PIP_INSTALL) --group $(2) && touch $$@
 endef
-$(foreach venv,$(VENVS),$(foreach group,lint test torch frameworks models rivals ray tutorial docs dist cross coverage,$(eval $(call group_rule,$(venv),$(group)))))
+$(foreach venv,$(VENVS),$(foreach group,build lint test torch frameworks models rivals ray tutorial docs dist cross coverage,$(eval $(call group_rule,$(venv),$(group)))))
 
 # --- commands ---------------------------------------------------------------------------------------------------------
 
@@ -319,7 +320,7 @@ test-newest: $(NEWEST)/.group-test
 	  -m "not ray and not frameworks and not reference" $(PYTEST_ARGS)
 	@echo "make test-newest: everything passed."
 
-soak-newest: $(NEWEST)/.group-test
+soak-newest: $(NEWEST)/.group-test $(NEWEST)/.group-build
 	$(call check_engine,$(NEWEST)/bin/python)
 	$(NEWEST)/bin/python $(PYTEST) --require-all $(PLAIN_TESTS) $(PYTEST_ARGS)
 
