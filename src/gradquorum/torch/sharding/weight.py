@@ -158,7 +158,7 @@ def _are_ids(index: object) -> bool:
 
 def groups_in(model: nn.Module) -> list[ShardGroup]:
     """Return the groups of a model's sharded tables. A table does not count while it is gathered."""
-    if not GROUPS:
+    if not torch.compiler.is_compiling() and not GROUPS:  # The compiler of PyTorch 2.6 cannot trace a `WeakSet`.
         return []
     return list(dict.fromkeys(one.group for one in model.parameters() if type(one) is ShardedTable))
 
