@@ -37,6 +37,7 @@ def state_of(model, optimizer):
         pytest.param(lambda: nn.Embedding(70_000, 4), torch.optim.Adam, id="automatic"),
     ],
 )
+@pytest.mark.filterwarnings("ignore:TypedStorage is deprecated")  # The writer of PyTorch 2.6 uses it.
 def test_fixed_size_table_resumes(tmp_path, new_table, kind):
     with gqt.enable(quiet=True):
         first, resumed = train(*start(new_table(), kind)), start(new_table(), kind)
