@@ -97,6 +97,7 @@ def unwatch_kept_tensors() -> None:
 
 def _is_storage_kept(memory: Tensor) -> bool:
     """Return whether the program holds a tensor's storage object, as `torch.save` does while it writes."""
+    _compat.release_saved_storages()
     unknown = torch.empty(1, device="cpu")
     return sys.getrefcount(memory.untyped_storage()) > sys.getrefcount(unknown.untyped_storage())
 
