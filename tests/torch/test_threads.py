@@ -10,7 +10,7 @@ pytest.importorskip("torch")
 pytest.importorskip("gradquorum._native", exc_type=ImportError)
 
 PRELUDE = """
-import os, signal, threading, time
+import faulthandler, os, signal, threading, time
 import numpy as np, torch
 torch.set_num_threads(2)
 
@@ -28,6 +28,7 @@ def theirs():
 
 def in_child(*works):
     if not (child := os.fork()):
+        faulthandler.register(signal.SIGALRM, chain=True)
         signal.alarm(30)
         for work in works:
             work()
@@ -74,4 +75,4 @@ def test_kernels_share_pytorchs_threads_safely(name):
     environment = {key: value for key, value in os.environ.items() if "OMP_" not in key}
     command = [sys.executable, "-W", "ignore", "-c", PRELUDE + PROGRAMS[name]]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=100, check=False)
-    assert (done.returncode, done.stderr) == (0, "")
+    assert (done.returncode, done.stderr) == (0, ""), done.stderr
