@@ -119,8 +119,8 @@ _surviving_picklers: weakref.WeakSet[type] = weakref.WeakSet()
 def release_saved_storages() -> None:
     """Drop the references to storages that finished calls of `torch.save` still hold.
 
-    Before PyTorch 2.10, each call defines a pickler class that refers to them. Only the garbage collector frees a class,
-    and a training loop may never trigger it. A full collection is slow, so each call causes at most one.
+    Before PyTorch 2.10, each call defines a pickler class that refers to them. Only the garbage collector frees a
+    class, and a training loop may never trigger it. A full collection is slow, so each call causes at most one.
     """
 
     def new_picklers() -> list[type]:
