@@ -10,11 +10,8 @@ of sparse tensors, and the methods that subclasses of `Module` and `Optimizer` o
 from __future__ import annotations
 
 import ctypes
-import gc
 import inspect
 import operator
-import pickle
-import weakref
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
@@ -99,6 +96,8 @@ _use_count = _function("_C._storage_Use_Count", "sparsify, checkpoints and pools
 _handle_of = _attribute("_cdata", "sparsify, checkpoints and pools")
 _READS_USE_COUNT = not hasattr(torch._C, "_storage_Use_Count") and torch.__version__.startswith("2.6.")  # noqa: SLF001
 """PyTorch 2.6 without CUDA lacks `_storage_Use_Count`. We then read the count from the C++ storage object's memory."""
+SAVE_LEAKS = torch.__version__ < "2.10"
+"""Whether `torch.save` leaves the storages that it saved in a reference cycle."""
 
 
 def num_users(tensor: Tensor) -> int:
@@ -110,28 +109,6 @@ def num_users(tensor: Tensor) -> int:
     else:
         count = _use_count(_handle_of(storage))
     return count - 1  # Do not count the local variable `storage`.
-
-
-_SAVE_LEAKS = torch.__version__ < "2.10"
-_surviving_picklers: weakref.WeakSet[type] = weakref.WeakSet()
-
-
-def release_saved_storages() -> None:
-    """Drop the references to storages that finished calls of `torch.save` still hold.
-
-    Before PyTorch 2.10, each call defines a pickler class that refers to them. Only the garbage collector frees a
-    class, and a training loop may never trigger it. A full collection is slow, so each call causes at most one.
-    """
-
-    def new_picklers() -> list[type]:
-        classes = pickle.Pickler.__subclasses__()
-        return [one for one in classes if one.__module__ == "torch.serialization" and one not in _surviving_picklers]
-
-    if _SAVE_LEAKS and gc.isenabled():
-        for generation in 1, 2:
-            if new_picklers():
-                gc.collect(generation)
-        _surviving_picklers.update(new_picklers())
 
 
 _lazy_clone = _function("_lazy_clone", "sparsify")

@@ -1,6 +1,7 @@
 """A kept `state_dict` follows the weights as in plain PyTorch, and updates stay sparse."""
 
 import copy
+import gc
 import io
 import pickle
 import threading
@@ -81,6 +82,22 @@ def test_checkpoint_of_each_epoch_costs_one_full_update(compare, evaluates):
         return kept, saved
 
     assert [table.num_quick_steps for table in gqt.explain().tables] == [196]
+
+
+def test_storage_that_the_program_holds_causes_only_one_full_collection(compare, monkeypatch):
+    monkeypatch.setattr("gradquorum.torch._compat.SAVE_LEAKS", True)
+    generations = []
+
+    @compare
+    def program(run):
+        kept = run.model.state_dict()
+        storage = kept["weight"].untyped_storage()
+        with monkeypatch.context() as patch:
+            patch.setattr(gc, "collect", generations.append)
+            run.train(8, defers=False)
+        return kept, storage.nbytes()
+
+    assert generations == [1, 2]
 
 
 def test_tensor_outlives_its_dict_and_keeps_its_attributes(compare):

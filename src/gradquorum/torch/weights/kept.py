@@ -25,6 +25,8 @@ from gradquorum.torch.weights.watched import Alias, Watched
 
 _COPIERS = Tensor.__deepcopy__.__code__, Tensor.__reduce_ex__.__code__
 """These methods check a tensor's class more than once, so the class must not change while they run."""
+_collected_for: weakref.WeakSet[Record] = weakref.WeakSet()
+"""The records for which another garbage collection would be in vain."""
 
 
 class KeptTensors:
@@ -43,6 +45,8 @@ class KeptTensors:
         deferred, memory = weight.deferred, weight.memory()
         earlier, self._records = self._records, weakref.WeakSet()
         kept = tracked(id(memory.untyped_storage()))
+        if kept and _compat.SAVE_LEAKS:
+            _release_saved_storage(memory, {record for _, record in kept})
         if kept and deferred.is_private and _may_watch(memory):
             for tensor, record in kept:
                 if _try_watch(tensor, record, memory) and type(tensor) is Alias:
@@ -97,9 +101,20 @@ def unwatch_kept_tensors() -> None:
 
 def _is_storage_kept(memory: Tensor) -> bool:
     """Return whether the program holds a tensor's storage object, as `torch.save` does while it writes."""
-    _compat.release_saved_storages()
     unknown = torch.empty(1, device="cpu")
     return sys.getrefcount(memory.untyped_storage()) > sys.getrefcount(unknown.untyped_storage())
+
+
+def _release_saved_storage(memory: Tensor, records: set[Record]) -> None:
+    """Collect garbage if `torch.save` may have leaked a storage. A training loop may never trigger a collection."""
+    if gc.isenabled() and not _collected_for.issuperset(records):
+        for generation in 1, 2:  # A full collection is slow, and rarely needed.
+            if _is_storage_kept(memory):
+                gc.collect(generation)
+        if _is_storage_kept(memory):
+            _collected_for.update(record for _, record in tracked())
+    if not _is_storage_kept(memory):
+        _collected_for.difference_update(records)
 
 
 def _is_any_thread_copying() -> bool:
