@@ -189,7 +189,9 @@ def digest(results):
     return total.hexdigest()[:16]
 
 
-@pytest.mark.parametrize("compute", DIGESTS)
+@pytest.mark.parametrize(
+    "compute", [pytest.param(one, marks=pytest.mark.linux) if one is keyed_tables else one for one in DIGESTS]
+)
 def test_results_are_bitwise_identical_to_the_recorded_ones(compute, engine):
     assert digest(compute(engine)) == DIGESTS[compute]
 
