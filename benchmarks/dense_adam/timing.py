@@ -8,12 +8,13 @@ import itertools
 import statistics
 from collections.abc import Callable, Iterator
 from concurrent.futures import Executor
-from time import perf_counter
+from time import perf_counter, sleep
 
 import torch
 
 from benchmarks.bench_dense_adam import CURVE, FROZEN, FUSED, IMPORT, PLAIN, SPARSIFY
 from benchmarks.dense_adam.models import PROGRAMS, Program, facts, perceptron
+from benchmarks.variants import SETTLE_SECONDS
 from gradquorum.torch import optim, sparsify
 
 VARIANTS = {
@@ -47,6 +48,7 @@ def _facts_of(program: Program) -> tuple[torch.Tensor, ...]:
 def seconds_of_step(model: torch.nn.Module, run: Iterator[None]) -> float:
     """Time one turn. The final `state_dict` applies all deferred updates, so their cost is included."""
     tables = [one.deferred for one in model.parameters() if hasattr(one, "deferred")]
+    sleep(SETTLE_SECONDS)
     start, count = perf_counter(), 0
     while count < 2 or perf_counter() - start < TURN_SECONDS:
         next(run)
