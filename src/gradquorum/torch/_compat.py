@@ -410,11 +410,6 @@ def unusual_ddp_option(ddp: nn.Module) -> str | None:
     return next((option for name, option in options.items() if getattr(ddp, name, None)), None)
 
 
-def uses_join(ddp: nn.Module) -> bool:
-    """Return whether the program has used the wrapper's `join`."""
-    return hasattr(ddp, "_divide_by_initial_world_size")
-
-
 def divides_by_initial_world_size(ddp: nn.Module) -> bool:
     """Return the `divide_by_initial_world_size` argument of the last call to ``ddp.join``."""
     return bool(getattr(ddp, "_divide_by_initial_world_size", True))

@@ -565,9 +565,16 @@ def small_table(sparse, joins, run):
             )
 
 
-for name, sparse, joins in ("sparse", True, False), ("dense", False, False), ("joined", False, True):
-    function = functools.partial(small_table, sparse, joins)
+for name, joins in ("dense", False), ("joined", True):
+    function = functools.partial(small_table, False, joins)
     scenario(function, name=f"small_{name}_table_is_left_to_ddp", reason="it is faster", ways=["enabled"])
+
+
+@scenario(is_sparse=False)
+def small_sparse_table_avoids_gloos_sparse_all_reduce(run):
+    small_table(True, False, run)
+    exchange = gqt.explain().exchange
+    assert run.way == "plain" or (exchange.reason, exchange.num_exchanges) == (None, 3)
 
 
 def skipped_buckets_and_join(run):

@@ -35,16 +35,15 @@ def needs_all_reduce(table: Table, counts: Sequence[int]) -> bool:
 
 def why_plain_ddp_is_faster(tables: Sequence[Table], counts_by_table: Sequence[Sequence[int]]) -> str | None:
     """Return why the exchange saves less than its two additional collectives cost, or None."""
-    layouts = [table.layout for table in tables]
-    # Plain DDP runs three collectives for each sparse gradient, and is slow at merging many rows.
-    if layouts == [Layout.SPARSE]:
-        [counts] = counts_by_table
-        if min(counts) >= 0 and sum(counts) * tables[0].shape[1] <= sparsify.SMALL_TABLE // 32:
-            return "it is faster for one table with sparse=True and few ids"
-    elif set(layouts) == {Layout.DENSE} and sum(math.prod(one.shape) for one in tables) <= 4 * sparsify.SMALL_TABLE:
-        pairs = zip(tables, counts_by_table, strict=True)
-        if all(Count.DENSE in counts or 2 * _num_rows(counts) > table.shape[0] for table, counts in pairs):
-            return "it is faster for small tables if a step touches most of their rows"
+    # Gloo's sparse all-reduce is faster for few ids, but can corrupt the heap. Gloo's threads assign the name of each
+    # finished collective to one `std::string` without a lock, and "_ALLREDUCE_SPARSE" is too long to be stored inline.
+    if any(table.layout is not Layout.DENSE for table in tables):
+        return None
+    if sum(math.prod(table.shape) for table in tables) > 4 * sparsify.SMALL_TABLE:
+        return None
+    pairs = zip(tables, counts_by_table, strict=True)
+    if all(Count.DENSE in counts or 2 * _num_rows(counts) > table.shape[0] for table, counts in pairs):
+        return "it is faster for small tables if a step touches most of their rows"
     return None
 
 

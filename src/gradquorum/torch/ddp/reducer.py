@@ -116,9 +116,6 @@ class SparseReducer:
         for table in self._trained:
             if type(table.weight) is SparsifiedWeight and not table.weight.policy.is_automatic:
                 return False
-            # Plain DDP raises if a rank has no sparse gradient.
-            if table.layout is Layout.SPARSE and (ddp.find_unused_parameters or _compat.uses_join(ddp)):
-                return False
         # New buckets would replace the `.grad` tensors, and a new reducer cannot hook a frozen parameter.
         return not ddp.gradient_as_bucket_view and all(one.parameter.requires_grad for one in self._all_parameters)
 
