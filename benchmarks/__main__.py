@@ -89,14 +89,16 @@ def main() -> None:
         report = reports[benchmark] = median_of_runs([module.run(options) for _ in range(num_runs)])
         result["figures"][benchmark] = [asdict(figure) for figure in report.figures]
         result["questions"][benchmark] = {"title": report.title, **report.data}
-        if arguments.json:  # Saving now keeps these measurements if a later benchmark fails.
+        # Saving now keeps these measurements if a later benchmark fails.
+        if arguments.json:
             arguments.json.write_text(json.dumps(result, indent=1) + "\n")
+        if arguments.write_docs:
+            docs.store(result)
         report.show()
         print(f"({benchmark}: {time.monotonic() - start:.0f} s)", flush=True)
     if arguments.json:
         print(f"written: {arguments.json}")
-    if arguments.write_docs:  # The results are stored first, so that an error in formatting them loses nothing.
-        print("written:", *docs.store(result))
+    if arguments.write_docs:
         print("written:", *docs.write())
     if summary := docs.summary(result):
         print(f"\n## Summary\n\n{summary}")

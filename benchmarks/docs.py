@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks import bench_dense_adam, bench_sharding, bench_trainers, plot, readme, rivals
-from benchmarks.report import Figure, environment_line, figures_tables
+from benchmarks.report import Figure, figures_tables, machine_line
 
 ROOT = Path(__file__).parents[1]
 STEPS, ROUNDS = "benchmarks/results/steps.json", "benchmarks/results/rounds.json"
@@ -110,14 +110,14 @@ def stored() -> dict[str, Any]:
 def pages(runs: dict[str, Any]) -> dict[str, str]:
     """Return the text of each page, by path, with its generated blocks filled from `runs`."""
     by_mark = {}
-    headings_by_source: dict[str, list[str]] = {}
+    runs_by_heading = {}
     for heading, benchmark in SECTIONS.items():
         run = runs.get(STANDALONE.get(benchmark, ROUNDS))
         if run is None:  # A benchmark without results must not block the other sections.
             continue
         by_mark[benchmark] = "\n".join([_tables(run, benchmark), *_PICTURES.get(benchmark, [])])
-        headings_by_source.setdefault(_source(run), []).append(heading)
-    by_mark["machine"] = _sources(headings_by_source)
+        runs_by_heading[heading] = run
+    by_mark["machine"] = _sources(runs_by_heading)
     trainings = _data(runs[STANDALONE["trainers"]], "trainers")["trainings"]
     headline = readme.describe(trainings, _figures(runs[STANDALONE["ddp"]], "ddp"), _figures(runs[ROUNDS], "shapes"))
     marks_by_page = {"README.md": {"headline": headline}, "docs/benchmarks.md": by_mark}
@@ -131,17 +131,26 @@ def _filled(path: str, figures_by_mark: dict[str, str]) -> str:
     return text
 
 
-def _sources(headings_by_source: dict[str, list[str]]) -> str:
-    if len(headings_by_source) == 1:
-        return next(iter(headings_by_source))
-    return "\n".join(f"* **{'; '.join(headings)}.** {source}" for source, headings in headings_by_source.items())
+def _sources(runs_by_heading: dict[str, Any]) -> str:
+    """Return each machine with its versions, followed by a list of its runs and their sections."""
+    machines: dict[str, dict[str, list[str]]] = {}
+    for heading, run in runs_by_heading.items():
+        env = run["environment"]
+        label = f"{'Quick run' if run['quick'] else 'Run'} of {env['date'][:10]}, commit {env['commit']}"
+        machines.setdefault(machine_line(env), {}).setdefault(label, []).append(heading)
+    paragraphs = []
+    for machine, runs in machines.items():
+        items = [f"* {label}: {'; '.join(headings)}." for label, headings in runs.items()]
+        paragraphs += [f"{machine}.", "\n".join(items)]
+    return "\n\n".join(paragraphs)
 
 
 def store(result: dict[str, Any]) -> list[str]:
-    """Replace the stored results of the benchmarks in this run. Return the paths written."""
+    """Replace each results file whose benchmarks are all in this run. Return the paths written."""
     paths = []
     for path in _RESULTS:
-        if asked := [name for name in result["questions"] if STANDALONE.get(name, ROUNDS) == path]:
+        asked = [name for name in SECTIONS.values() if STANDALONE.get(name, ROUNDS) == path]
+        if all(name in result["questions"] for name in asked):
             run = result | {key: {name: result[key][name] for name in asked} for key in ("figures", "questions")}
             (ROOT / path).write_text(json.dumps(run, indent=1) + "\n")
             paths.append(path)
@@ -166,12 +175,6 @@ def write() -> list[str]:
     for path, (draw, data) in pictures.items():
         draw(data, str(ROOT / path))
     return [*files, *pictures]
-
-
-def _source(result: dict[str, Any]) -> str:
-    """Return the date, machine and versions of a run."""
-    env = result["environment"] | {"load": None}  # Runs that differ only in system load are listed together.
-    return f"{'Quick run' if result['quick'] else 'Run'} of {env['date'][:10]}: {environment_line(env)}."
 
 
 def _figures(result: dict[str, Any], benchmark: str) -> list[Figure]:

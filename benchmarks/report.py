@@ -148,11 +148,14 @@ def environment(engines: Sequence[str]) -> dict[str, Any]:
     }
 
 
-def environment_line(env: dict[str, Any]) -> str:
+def machine_line(env: dict[str, Any]) -> str:
     versions = ", ".join(f"{name} {version}" for name, version in env["versions"].items())
-    load = "" if env["load"] is None else f", load {env['load']:.1f}"
-    engines = ", ".join(env["engines"])
-    return f"{env['cpu']}, {env['num_cpus']} cores{load}; {versions}; commit {env['commit']}; engine {engines}"
+    return f"{env['cpu']}, {env['num_cpus']} cores; {versions}; engine {', '.join(env['engines'])}"
+
+
+def environment_line(env: dict[str, Any]) -> str:
+    load = "" if env["load"] is None else f"; load {env['load']:.1f}"
+    return f"{machine_line(env)}; commit {env['commit']}{load}"
 
 
 def _commit() -> str | None:

@@ -8,7 +8,7 @@ import sys
 import numpy as np
 import pytest
 
-from benchmarks import bench_ddp, bench_ray, docs, huge_pages
+from benchmarks import bench_ddp, bench_process, bench_ray, docs, huge_pages
 from benchmarks.__main__ import BENCHMARKS, main, parse
 from benchmarks.bench_shapes import Measured
 from benchmarks.cases import CASES, Case
@@ -139,6 +139,21 @@ def test_published_headline_figures_are_medians_of_three_runs(monkeypatch):
     monkeypatch.setenv(huge_pages.VARIABLE, "1")  # `main` sets this, and later tests must not inherit it.
     main()
     assert [Figure(**figure) for figure in stored] == [Figure("speedup", 2.0, (1.5, 5.5), num_runs=3)]
+
+
+def test_failing_benchmark_keeps_the_finished_results_files(tmp_path, monkeypatch):
+    (tmp_path / docs.ROUNDS).parent.mkdir(parents=True)
+    for module in bench_ddp, bench_process:
+        monkeypatch.setattr(module, "run", lambda _: Report(""))
+    monkeypatch.setattr(bench_ray, "run", lambda _: 1 / 0)
+    monkeypatch.setattr(docs, "missing", lambda _: [])
+    monkeypatch.setattr(docs, "ROOT", tmp_path)
+    names = ["ddp", "process", "ray", "shapes", "micro_batches"]
+    monkeypatch.setattr(sys, "argv", ["benchmarks", "--write-docs", "--only", *names])
+    monkeypatch.setenv(huge_pages.VARIABLE, "1")
+    with pytest.raises(ZeroDivisionError):
+        main()
+    assert list(docs.stored()) == [docs.STANDALONE["ddp"]]
 
 
 def test_benchmarks_that_share_a_file_are_published_only_together(monkeypatch):
