@@ -14,20 +14,43 @@ from benchmarks.report import Figure, Options, Report, figures_tables
 from benchmarks.variants import OURS, SETTLE_SECONDS, UNMODIFIED, rotated
 
 _BOTH = UNMODIFIED, OURS
+_NUM_RETRIES = 5
 
 Turns = dict[str, list[dict[str, float]]]
 """The measurements of each turn, by variant. Each measurement is the worst among the ranks."""
 
 
+class CrashError(Exception):
+    """A rank has died."""
+
+    def __init__(self, case: HardCase, variant: str) -> None:
+        super().__init__(f"{case.title}: a rank of the variant {variant!r} has died")
+        self.variant = variant
+
+
 def measure(launcher: Launcher, case: HardCase, variants: Sequence[str], num_turns: int) -> Turns:
-    """Run each variant on two ranks, in interleaved turns."""
+    """Run each variant on two ranks, in interleaved turns. Start again if plain DDP crashes with `sparse=True`."""
+    for _ in range(_NUM_RETRIES if case.sparse else 0):
+        try:
+            return _measure_once(launcher, case, variants, num_turns)
+        except CrashError as error:
+            if error.variant != UNMODIFIED:
+                raise
+            print(f"{error}; starting again", flush=True)
+    return _measure_once(launcher, case, variants, num_turns)
+
+
+def _measure_once(launcher: Launcher, case: HardCase, variants: Sequence[str], num_turns: int) -> Turns:
     turns: Turns = {variant: [] for variant in variants}
     with launcher.started(case, variants, 2) as teams:
         for count in range(num_turns):
             for variant in rotated(variants, count):
                 time.sleep(SETTLE_SECONDS)
                 teams[variant].begin_turn(case.num_steps)
-                answers = teams[variant].answers()
+                try:
+                    answers = teams[variant].answers()
+                except EOFError as error:
+                    raise CrashError(case, variant) from error
                 turns[variant].append({key: max(answer[key] for answer in answers) for key in answers[0]})
     return turns
 

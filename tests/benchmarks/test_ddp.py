@@ -1,9 +1,11 @@
 """The DistributedDataParallel benchmark computes its ratios correctly, and each variant does what its name says."""
 
+from unittest import mock
+
 import pytest
 
 from benchmarks import bench_ddp, bench_ddp_overhead
-from benchmarks.ddp.cases import BPR, CLICKS, UNDER_ENABLE, VARIANTS, Case
+from benchmarks.ddp.cases import BPR, CLICKS, SMALL_TABLES, UNDER_ENABLE, VARIANTS, Case
 from benchmarks.ddp.teams import Launcher
 from benchmarks.variants import OURS, TUNED, UNMODIFIED
 
@@ -30,6 +32,20 @@ def test_each_variant_updates_and_exchanges_as_its_name_says(monkeypatch):
     assert dense["exchange"]["sent_bytes"] == dense["exchange"]["dense_bytes"] == 2 * 30_000 * 64 * 4
     assert exchange["num_ranks"] == 3
     assert 0 < exchange["sent_bytes"] < exchange["dense_bytes"] / 4
+
+
+def measure_with_one_crash(variant):
+    team = mock.Mock()
+    team.answers.side_effect = [EOFError, [{"seconds": 1.0}]]
+    launcher = mock.MagicMock()
+    launcher.started.return_value.__enter__.return_value = {variant: team}
+    return bench_ddp_overhead.measure(launcher, SMALL_TABLES[0], [variant], 1)
+
+
+def test_only_a_crash_of_plain_ddp_is_retried():
+    assert measure_with_one_crash(UNMODIFIED) == {UNMODIFIED: [{"seconds": 1.0}]}
+    with pytest.raises(bench_ddp_overhead.CrashError, match="'ours' has died"):
+        measure_with_one_crash(OURS)
 
 
 def test_overhead_figures_compare_ours_with_unmodified():
