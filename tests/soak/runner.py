@@ -12,7 +12,6 @@ import time
 from pathlib import Path
 
 FOLDER = Path("build/soak")
-RESULTS = FOLDER / "results.json"
 MAX_MINUTES = 45
 NOT_RUN = {"commit": "-", "minutes": 0, "result": "not run"}
 
@@ -26,10 +25,19 @@ def log_of(part):
     return FOLDER / f"{part.replace(':', '-').replace('/', '-of-')}.log"
 
 
-def save(results):
-    draft = RESULTS.with_suffix(".tmp")
-    draft.write_text(json.dumps(results, indent=2))
-    draft.replace(RESULTS)
+def result_file(part):
+    """Each part has its own file, so that runs side by side keep each other's results."""
+    return log_of(part).with_suffix(".json")
+
+
+def load(part):
+    return json.loads(result_file(part).read_text()) if result_file(part).exists() else NOT_RUN
+
+
+def save(part, entry):
+    draft = result_file(part).with_suffix(".tmp")
+    draft.write_text(json.dumps(entry, indent=2))
+    draft.replace(result_file(part))
 
 
 def make(part):
@@ -46,16 +54,16 @@ def make(part):
         process.wait()
 
 
-def run(part, results):
+def run(part):
     print(f"{time.strftime('%H:%M')} {part}: running, see {log_of(part)}", flush=True)
-    entry = results[part] = {"commit": current_commit(), "minutes": 0, "result": "interrupted"}
-    save(results)  # This entry remains if the process is killed.
+    entry = {"commit": current_commit(), "minutes": 0, "result": "interrupted"}
+    save(part, entry)  # This entry remains if the process is killed.
     started = time.monotonic()
     try:
         entry["result"] = "passed" if make(part) else "failed"
     finally:
         entry["minutes"] = (time.monotonic() - started) / 60
-        save(results)
+        save(part, entry)
     print(f"{time.strftime('%H:%M')} {part}: {entry['result']}", flush=True)
 
 
@@ -83,25 +91,27 @@ def main():
     options = parser.parse_args()
 
     FOLDER.mkdir(parents=True, exist_ok=True)
-    saved = json.loads(RESULTS.read_text()) if RESULTS.exists() and not options.fresh else {}
-    results = {part: saved.get(part, NOT_RUN) for part in options.parts}
-    chosen = [part for part, entry in results.items() if entry["result"] != "passed"]
+    parts = options.parts
+    if options.fresh:
+        for part in parts:
+            result_file(part).unlink(missing_ok=True)
+    chosen = [part for part in parts if load(part)["result"] != "passed"]
     if options.only:
-        names = {part: {part, part.partition(":")[0]} for part in results}
+        names = {part: {part, part.partition(":")[0]} for part in parts}
         if unknown := set(options.only).difference(*names.values()):
-            parser.error(f"no part is named {', '.join(sorted(unknown))}; the parts are {' '.join(results)}")
-        chosen = [part for part in results if names[part].intersection(options.only)]
+            parser.error(f"no part is named {', '.join(sorted(unknown))}; the parts are {' '.join(parts)}")
+        chosen = [part for part in parts if names[part].intersection(options.only)]
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         if not options.status:
             for part in chosen:
-                run(part, results)
+                run(part)
     except KeyboardInterrupt:
         sys.exit("The soak was interrupted. `make soak` resumes it.")
     finally:
-        print_table(results)
-    sys.exit(any(results[part]["result"] != "passed" for part in chosen))
+        print_table({part: load(part) for part in parts})
+    sys.exit(any(load(part)["result"] != "passed" for part in chosen))
 
 
 if __name__ == "__main__":

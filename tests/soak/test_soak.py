@@ -74,6 +74,18 @@ def test_interrupted_soak_resumes_with_the_interrupted_part(project, name):
     assert soak() == (0, ["second", "last1/2", "last2/2"])
 
 
+def test_runs_side_by_side_keep_each_others_results(project):
+    Path("first.hangs").touch()
+    process = subprocess.Popen([*COMMAND, "--only", "first"], process_group=0)
+    try:
+        wait_until(lambda: not Path("first.hangs").exists())
+        assert soak("--only", "second") == (0, ["second"])
+    finally:
+        os.killpg(process.pid, signal.SIGTERM)
+    process.wait(TIMEOUT)
+    assert (row_of("first")[-1], row_of("second")[-1]) == ("interrupted", "passed")
+
+
 def test_passed_parts_run_again_on_request(project):
     everything = soak()
     assert soak("--only", "first", "last:2/2") == (0, ["first", "last2/2"])
