@@ -7,7 +7,7 @@ import types
 import numpy as np
 import pytest
 
-from tests.support import TIMEOUT
+from tests.support import TIMEOUT, wait_until
 from tests.tensorflow.adapters import classes_on
 
 pytestmark = [
@@ -254,7 +254,10 @@ def test_tensorflows_sync_replicas_optimizer_trains_with_these_accumulators(tf, 
         hooks = [optimizer.make_session_run_hook(is_chief=True, num_tokens=2)]
         config = v1.ConfigProto(operation_timeout_in_ms=3000)  # The timeout ends the last take, which is still waiting.
         with v1.train.MonitoredTrainingSession(hooks=hooks, config=config) as session:
-            for _ in range(5):  # The last run needs a token from the second round.
+            for _ in range(2):
+                session.run(train)
+            wait_until(lambda: session.run(step) == 1)  # Otherwise a third gradient could join the first round.
+            for _ in range(3):  # The last run needs a token from the second round.
                 session.run(train)
             assert session.run(step) == 2
             assert session.run(table).tolist() == [[1.0, 1.0], [0.625, 0.625], [1.0, 1.0], [0.625, 0.625]]
