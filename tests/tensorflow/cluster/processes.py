@@ -67,23 +67,27 @@ class Training:
 
     def events(self, index, kind):
         """Return the events of this kind that a worker has recorded, across all its restarts."""
-        path = self._folder / f"{kind}-{index}"
-        path.touch()
-        return [json.loads(line) for line in path.read_text().split("\n")[:-1]]
+        return [json.loads(line) for line in self._lines(index, kind)]
 
     def wait_for(self, index, kind, count=1):
         """Wait until a worker has recorded `count` events of this kind, and return event number `count`."""
         deadline = time.monotonic() + TIMEOUT
-        while len(events := self.events(index, kind)) < count:
+        while len(lines := self._lines(index, kind)) < count:
             assert not (errors := [text for each in range(3) for text in self.events(each, "error")]), errors[0]
-            assert time.monotonic() < deadline, f"worker {index} has {len(events)} of {count} events {kind!r}"
+            assert time.monotonic() < deadline, f"worker {index} has {len(lines)} of {count} events {kind!r}"
             time.sleep(0.02)
-        return events[count - 1]
+        return json.loads(lines[count - 1])
 
     def wait_for_progress(self, *indices):
         """Wait until each of these workers has run more steps than its spare tokens alone would allow."""
         for index in indices:
-            self.wait_for(index, "run", len(self.events(index, "run")) + 12)
+            self.wait_for(index, "run", len(self._lines(index, "run")) + 12)
+
+    def _lines(self, index, kind):
+        """Return the events unparsed. Parsing thousands of them at each poll would starve the workers."""
+        path = self._folder / f"{kind}-{index}"
+        path.touch()
+        return path.read_bytes().split(b"\n")[:-1]
 
     def _ask(self, request):
         print(json.dumps(request), file=self._launcher.stdin, flush=True)
