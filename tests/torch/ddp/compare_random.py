@@ -73,6 +73,7 @@ def compare(ranks, program, ways, totals):
     try:
         expected = ranks.call(run_rank, program, "plain")
         totals["plain finished"] += 1
+        totals["must fall back"] += "skip_all_reduce_unused_params" in program.options
     except RaisedError:
         # These passes would make the ranks differ whatever we did about the error, so judge the program without them.
         if unaveraged := program.with_unaveraged_passes():

@@ -19,7 +19,7 @@ def test_random_programs_behave_as_under_plain_ddp(seeds):
     totals = json.loads(done.stdout)
     assert totals["plain finished"] >= 0.7 * len(seeds), totals
     for way in compare_random.WAYS:
-        assert totals[f"{way} exchanged"] >= 0.8 * totals["plain finished"], totals
+        assert totals[f"{way} exchanged"] == totals["plain finished"] - totals["must fall back"], totals
         assert totals[f"{way} sent rows"] >= 0.5 * totals["plain finished"], totals
 
 
