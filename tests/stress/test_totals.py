@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from tests.support import TIMEOUT, Call
+from tests.support import TIMEOUT, Call, wait_until
 
 NUM_APPLIES = [150, pytest.param(10_000, marks=pytest.mark.soak)]
 """The number of calls that each thread makes."""
@@ -40,11 +40,16 @@ def run_workers(work, count=8):
     return tallies, calls
 
 
-def finish(calls):
-    deadline = time.monotonic() + 4 * TIMEOUT
+def finish(tallies, calls):
+    """Wait for the workers. Only a lack of progress fails, so a busy machine does not look like a deadlock."""
+
+    def progress():
+        return [call.running for call in calls], [tally.accepted for tally in tallies]
+
+    while any((before := progress())[0]):
+        time.sleep(0.05)
+        wait_until(lambda: progress() != before)
     for call in calls:
-        while call.running and time.monotonic() < deadline:
-            time.sleep(0.01)
         call.result()
 
 
@@ -86,7 +91,7 @@ def test_totals_of_eight_threads_are_exact(make, num_applies, options):
 
     taker = Call(take)
     tallies, calls = run_workers(work)
-    finish(calls)
+    finish(tallies, calls)
     stop.set()
     taker.result()
     while acc.num_accumulated():
@@ -126,7 +131,7 @@ def test_totals_with_cancels_timeouts_and_discards_are_exact(make, num_applies):
 
     takers = [Call(take) for _ in range(2)]
     tallies, calls = run_workers(work, 6)
-    finish(calls)
+    finish(tallies, calls)
     stop.set()
     for taker in takers:
         taker.result()
@@ -162,7 +167,7 @@ def test_totals_with_a_blocking_memory_budget_are_exact(make, num_applies):
 
     taker = Call(take)
     tallies, calls = run_workers(work)
-    finish(calls)
+    finish(tallies, calls)
     taken.set()
     taker.result()
     while acc.num_accumulated():
