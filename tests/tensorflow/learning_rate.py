@@ -29,7 +29,7 @@ def update_size(v1, optimizer, classes, reduction, batches):
 
 def table_row(v1, gqtf, optimizer, exponent, size=4096):
     """Return a row of the manual's table: the sizes relative to one process that trains on all batches."""
-    rng = np.random.default_rng(0)
+    rng = np.random.RandomState(0)  # The Zipf samples of `default_rng` depend on NumPy's version.
     batches = [np.minimum(rng.zipf(exponent, size), ROWS) - 1 for _ in range(WORKERS)]
     batches = np.searchsorted(np.unique(batches), batches)  # This shrinks the table, and keeps the order of the ids.
     alone = update_size(v1, optimizer, v1, "SUM", [np.concatenate(batches)])
