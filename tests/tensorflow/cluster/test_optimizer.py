@@ -92,7 +92,10 @@ def wait_for_gradients(w, count):
 
 
 @pytest.mark.parametrize("resource", [False, True])
-def test_update_uses_the_mean_and_updates_the_moving_averages(v1, worker, monitored, threads, resource):
+def test_update_uses_the_mean_and_updates_the_moving_averages(v1, worker, monitored, threads, resource, request):
+    if not resource:  # Otherwise TensorFlow may read a reference variable for its average before initializing it.
+        v1.disable_control_flow_v2()
+        request.addfinalizer(v1.enable_control_flow_v2)
     averages = [v1.train.ExponentialMovingAverage(0.5) for _ in range(2)]
     chief, other = (worker(i, 2, resource=resource, variable_averages=averages[i]) for i in range(2))
     with monitored(chief), monitored(other):
