@@ -67,6 +67,15 @@ def test_installed_script_sees_the_same_process_state(option):
 
 
 @pytest.mark.posix
+def test_program_keeps_its_parent_if_python_itself_is_a_wrapper_script():
+    wrapper = Path("python").absolute()
+    wrapper.write_text(f'#!/bin/sh\nexec "{sys.executable}" "$@"')
+    wrapper.chmod(0o755)
+    main = f"import runpy, sys; sys.executable = {str(wrapper)!r}; runpy.run_module('gradquorum', run_name='__main__')"
+    assert portrait(*PYTHON, "-c", main, "run", "--quiet", "train.py")["parent"] == os.getpid()
+
+
+@pytest.mark.posix
 def test_script_under_a_wrapper_command_differs_only_in_its_parent():
     with open(os.devnull) as file:
         command, options = ["nohup", *PYTHON, "train.py"], {"pass_fds": [file.fileno()]}

@@ -83,7 +83,7 @@ def start(command: list[str], environment: dict[str, str]) -> int:
 def _starts_our_python(command: list[str]) -> bool:
     """Return whether the command runs this Python interpreter, with only the options in `_HARMLESS_OPTIONS`."""
     path, *arguments = command
-    if interpreter := _interpreter_of(path):
+    if not _is_our_python(path) and (interpreter := _interpreter_of(path)):  # Our Python may itself be a script.
         path, *arguments = *interpreter.split(maxsplit=1), path
     return _is_our_python(path) and _has_only_harmless_options(arguments)
 
