@@ -72,7 +72,8 @@ in_child(theirs, ours)
 @pytest.mark.linux
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_kernels_share_pytorchs_threads_safely(name):
-    environment = {key: value for key, value in os.environ.items() if "OMP_" not in key}
+    # An earlier test may have imported scikit-learn, which sets KMP_INIT_AT_FORK. See docs/install.md.
+    environment = {key: value for key, value in os.environ.items() if not key.startswith(("OMP_", "GOMP_", "KMP_"))}
     command = [sys.executable, "-W", "ignore", "-c", PRELUDE + PROGRAMS[name]]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=100, check=False)
     assert (done.returncode, done.stderr) == (0, ""), done.stderr
