@@ -244,6 +244,9 @@ endef
 # tests/tiers.py sorts the cases into tiers. They run in three groups, in separate processes: many tests fork, which may deadlock
 # beside JAX's threads (collecting the frameworks' folders starts those), and the tests on Ray share a cluster.
 PYTEST := -m pytest $(PYTEST_SPREAD) $(if $(SHARE),-p tests.soak.selection --share=$(SHARE))
+# TensorFlow's servers listen on all interfaces, so each command that may start one has this prefix. pip cannot work under it.
+# It is empty where namespaces are not allowed. The tests and benchmarks then skip what needs it.
+CONFINED = $(shell tests/only-loopback true && echo tests/only-loopback)
 # The tests of the site and the wheel need those builds, so `make docs` and `make dist` run them.
 SITE_TESTS := tests/test_site.py
 DIST_TESTS := tests/install/test_dist.py
@@ -281,7 +284,7 @@ test-slow: $(MAIN)/.group-test build-fuzzers
 test-torch test-frameworks test-oldest soak-released coverage: export OMP_WAIT_POLICY := passive
 test-frameworks: $(ALL_INSTALLED)
 	$(call check_engine,$(ALL)/bin/python)
-	$(ALL)/bin/python $(PYTEST) --tier ci --require-all $(SLOW_FRAMEWORK_TESTS) $(PYTEST_ARGS)
+	$(CONFINED) $(ALL)/bin/python $(PYTEST) --tier ci --require-all $(SLOW_FRAMEWORK_TESTS) $(PYTEST_ARGS)
 	@echo "make test-frameworks: everything passed."
 
 # These tests are about threads, signals, processes and our own tools, which no version of NumPy or another dependency affects.
@@ -301,12 +304,12 @@ test-estimator: $(ESTIMATOR)/.group-test
 	$(ESTIMATOR)/bin/python -m pip check
 	$(call check_engine,$(ESTIMATOR)/bin/python)
 	$(ESTIMATOR)/bin/python $(PYTEST) --require-all $(PLAIN_TESTS) $(SAME_ON_LOWER_BOUNDS:%=--ignore=%) $(PYTEST_ARGS)
-	$(ESTIMATOR)/bin/python $(PYTEST) --tier ci --require-all $(ESTIMATOR_TESTS) -m "not ray" $(PYTEST_ARGS)
+	$(CONFINED) $(ESTIMATOR)/bin/python $(PYTEST) --tier ci --require-all $(ESTIMATOR_TESTS) -m "not ray" $(PYTEST_ARGS)
 	@echo "make test-estimator: everything passed."
 
 soak-estimator: $(ESTIMATOR)/.group-test
 	$(call check_engine,$(ESTIMATOR)/bin/python)
-	$(ESTIMATOR)/bin/python $(PYTEST) --tier ci -rfEs tests/tensorflow tests/parity $(ESTIMATOR_TESTS:%=--ignore=%) \
+	$(CONFINED) $(ESTIMATOR)/bin/python $(PYTEST) --tier ci -rfEs tests/tensorflow tests/parity $(ESTIMATOR_TESTS:%=--ignore=%) \
 	  -m "not ray" $(PYTEST_ARGS)
 
 test-ray: $(ALL_INSTALLED)
@@ -337,7 +340,7 @@ test-latest: export OMP_WAIT_POLICY := passive
 test-latest: $(LATEST)/.frameworks
 	@$(LATEST)/bin/python -m tests.latest
 	$(call check_engine,$(LATEST)/bin/python)
-	$(LATEST)/bin/python $(PYTEST) --tier ci --require-all $(FRAMEWORK_TESTS) $(PYTEST_ARGS)
+	$(CONFINED) $(LATEST)/bin/python $(PYTEST) --tier ci --require-all $(FRAMEWORK_TESTS) $(PYTEST_ARGS)
 	$(LATEST)/bin/python $(PYTEST) --tier ci --require-all $(RAY_TESTS) $(PYTEST_ARGS)
 	@echo "make test-latest: everything passed."
 
@@ -354,24 +357,24 @@ SOAK_PARTS := $(RELEASES:%=soak-released-%) soak-plain $(call halves,soak-framew
 soak:
 	@$(PYTHON) -m tests.soak.runner $(SOAK_PARTS) $(SOAK_ARGS)
 
-# $(1): the tests to run in the soak tier.
+# $(1): the tests to run in the soak tier. $(2): a prefix for the command.
 define soak_tests
 	$(call check_engine,$(ALL)/bin/python)
-	$(ALL)/bin/python $(PYTEST) --tier soak -p tests.soak.selection --beyond-ci --require-all $(1) $(PYTEST_ARGS)
+	$(2) $(ALL)/bin/python $(PYTEST) --tier soak -p tests.soak.selection --beyond-ci --require-all $(1) $(PYTEST_ARGS)
 endef
 
 soak-plain: $(ALL_INSTALLED)
 	$(call soak_tests,$(PLAIN_TESTS))
 
 soak-frameworks: $(ALL_INSTALLED)
-	$(call soak_tests,$(FRAMEWORK_TESTS))
+	$(call soak_tests,$(FRAMEWORK_TESTS),$(CONFINED))
 
 soak-ray: $(ALL_INSTALLED)
 	$(call soak_tests,$(RAY_TESTS))
 
 soak-released: $(ALL_INSTALLED) $(ESTIMATOR)/.group-test
 	$(call check_engine,$(ALL)/bin/python)
-	$(ALL)/bin/python -m tests.released.old_tests $(addprefix --release=,$(RELEASE)) $(PYTEST_SPREAD) $(PYTEST_ARGS)
+	$(CONFINED) $(ALL)/bin/python -m tests.released.old_tests $(addprefix --release=,$(RELEASE)) $(PYTEST_SPREAD) $(PYTEST_ARGS)
 
 soak-released-%:
 	@$(MAKE) --no-print-directory soak-released RELEASE=$*
@@ -388,17 +391,17 @@ soak-systems: test-arm test-arm-python test-windows-cpp test-windows build-macos
 # Failed tests do not stop this, because measuring disturbs the tests of imports, memory and signals.
 # The fuzzers, the installs and mypy run none of our Python.
 .PHONY: coverage coverage-report
-MEASURE = COVERAGE_FILE=$(CURDIR)/build/coverage/data $(ALL)/bin/coverage run --rcfile=tests/measuring/coverage.ini \
+MEASURE = env COVERAGE_FILE=$(CURDIR)/build/coverage/data $(ALL)/bin/coverage run --rcfile=tests/measuring/coverage.ini \
           $(PYTEST) -p tests.measuring.tracer --tier ci --tb=line \
           $(addprefix --ignore=tests/,fuzz/test_libfuzzer.py install/test_install.py typing) $(PYTEST_ARGS)
 coverage: $(ALL_INSTALLED) $(ALL)/.group-coverage
 	@rm -rf build/coverage && mkdir -p build/coverage
 	@cp tests/measuring/ray_coverage.py $(ALL)/lib/python*/site-packages
 ifdef COVERAGE_TESTS
-	-$(MEASURE) $(COVERAGE_TESTS)
+	-$(CONFINED) $(MEASURE) $(COVERAGE_TESTS)
 else
 	-$(MEASURE) $(PLAIN_TESTS)
-	-$(MEASURE) $(FRAMEWORK_TESTS)
+	-$(CONFINED) $(MEASURE) $(FRAMEWORK_TESTS)
 	-$(MEASURE) $(RAY_TESTS)
 endif
 	@$(ALL)/bin/python -m tests.measuring.report
@@ -437,8 +440,11 @@ $(ALL)/.torchrec: $(ALL)/.group-frameworks $(ALL)/.group-rivals
 	@$(PIP_INSTALL) --no-deps tqdm torchrec==1.8.0 && touch $@
 
 BENCH := $(if $(RIVALS),$(ALL),$(MAIN))
+# The trainers' libraries are installed first, because the benchmarks have no network.
+WITH_TRAINERS = $(if $(findstring --only,$(BENCH_ARGS)),$(findstring trainers,$(BENCH_ARGS)),yes)
 bench: $(BENCH)/.package $(if $(RIVALS),$(BENCH)/.group-frameworks $(BENCH)/.group-models $(BENCH)/.group-tutorial $(BENCH)/.torchrec $(BENCH)/.group-ray)
-	$(BENCH)/bin/python -m benchmarks $(BENCH_ARGS)
+	$(and $(RIVALS),$(WITH_TRAINERS),$(BENCH)/bin/python -c 'from benchmarks.trainers.environment import prepare; prepare()')
+	$(if $(RIVALS),$(CONFINED)) $(BENCH)/bin/python -m benchmarks $(BENCH_ARGS)
 
 sanitize: sanitize-cpp sanitize-python
 	@echo "make sanitize: everything passed, no reports."

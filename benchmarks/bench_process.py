@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import importlib.util
 import itertools
 import statistics
 from collections.abc import Callable
@@ -17,6 +16,7 @@ from benchmarks.cases import Case
 from benchmarks.crew import Crew, end, receive, start
 from benchmarks.measure import Timing, digits
 from benchmarks.report import Figure, Options, Report, table
+from benchmarks.rivals import tensorflow_ps
 
 CASES = [Case("256 x 32", 256, 32, 2, 100_000), Case("4096 x 64", 4096, 64, 2, 1_000_000)]
 
@@ -37,9 +37,7 @@ def prepare_apply(acc: gq.SparseConditionalAccumulator, case: Case, index: int) 
 def latencies(engine: str, quick: bool, report: Report) -> list[Figure]:
     """Time concurrent applies by two workers, alternating between our server and TensorFlow's."""
     figures, rows = [], []
-    with_tensorflow = importlib.util.find_spec("tensorflow") is not None
-    if not with_tensorflow:
-        report.text.append("skipped: TF parameter server (tensorflow is not installed)\n")
+    with_tensorflow = can_start_parameter_server(report)
     for case in CASES:
         with ExitStack() as stack:
             server = stack.enter_context(gq.Server())
@@ -66,6 +64,13 @@ def latencies(engine: str, quick: bool, report: Report) -> list[Figure]:
     return figures
 
 
+def can_start_parameter_server(report: Report) -> bool:
+    """Return whether TensorFlow's server can run here. If not, add the reason to the report."""
+    if reason := tensorflow_ps.reason_to_skip():
+        report.text.append(f"skipped: TF parameter server ({reason})\n")
+    return not reason
+
+
 def parameter_server(case: Case, stack: ExitStack) -> Crew:
     """Start a TensorFlow parameter server with an accumulator, and return two workers that apply gradients to it.
 
@@ -78,8 +83,6 @@ def parameter_server(case: Case, stack: ExitStack) -> Crew:
 
 
 def _start_parameter_server(case: Case, stack: ExitStack) -> Crew:
-    from benchmarks.rivals import tensorflow_ps
-
     cluster = tensorflow_ps.free_cluster(2)
     process, connection = start(tensorflow_ps.serve, cluster)
     stack.callback(end, process, connection)

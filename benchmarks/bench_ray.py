@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 import gradquorum as gq
-from benchmarks.bench_process import parameter_server
+from benchmarks.bench_process import can_start_parameter_server, parameter_server
 from benchmarks.cases import Case
 from benchmarks.measure import cell, digits
 from benchmarks.report import Figure, Options, Report, table
@@ -77,9 +77,7 @@ def run(options: Options) -> Report:
 
 def _measure(ray: Any, options: Options, report: Report) -> None:
     workers = [ray.remote(Worker).options(num_cpus=0).remote() for _ in range(NUM_WORKERS)]
-    with_tensorflow = importlib.util.find_spec("tensorflow") is not None
-    if not with_tensorflow:
-        report.text.append("skipped: TF parameter server (tensorflow is not installed)\n")
+    with_tensorflow = can_start_parameter_server(report)
     rows = []
     for case in CASES:
         with ExitStack() as stack:

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import importlib.util
-
 from benchmarks.bench_step import output_of
 from benchmarks.report import Figure, Options, Report, figures_tables
+from benchmarks.rivals.tensorflow_ps import reason_to_skip
 
 CORNER = "SyncReplicasOptimizer"
 
 
 def run(options: Options) -> Report:
     report = Report("TensorFlow parameter servers")
-    if importlib.util.find_spec("tensorflow") is None:
-        report.text.append("skipped: it needs TensorFlow; make bench RIVALS=1 installs it\n")
+    if reason := reason_to_skip():
+        report.text.append(f"skipped: {reason}\n")
         return report
     report.data = output_of("benchmarks.tf_cluster", f"--turns={3 if options.quick else 11}")
     for rule, systems in report.data.items():

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks import bench_dense_adam, bench_sharding, bench_trainers, plot, readme, rivals
+from benchmarks.network import NOT_CONFINED, is_confined
 from benchmarks.report import Figure, figures_tables, machine_line
 
 ROOT = Path(__file__).parents[1]
@@ -62,7 +63,7 @@ COMMAND = "make bench RIVALS=1 BENCH_ARGS=--write-docs"
 
 
 def missing(benchmarks: Collection[str]) -> list[str]:
-    """Return a message for each missing package that `--write-docs` needs for these benchmarks."""
+    """Return a message for each thing that `--write-docs` lacks for these benchmarks."""
     lines = rivals.missing() + bench_dense_adam.missing()
     if importlib.util.find_spec("matplotlib") is None:
         lines.append("matplotlib is not installed")
@@ -70,6 +71,8 @@ def missing(benchmarks: Collection[str]) -> list[str]:
         lines.append("fbgemm-gpu-cpu is not installed")
     if {"keyed", "sharding"} & set(benchmarks) and importlib.util.find_spec("torchrec") is None:
         lines.append("torchrec is not installed")
+    if {"process", "ray", "tf_cluster"} & set(benchmarks) and not is_confined():
+        lines.append(NOT_CONFINED)
     return lines
 
 

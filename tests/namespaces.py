@@ -2,11 +2,12 @@
 
 import os
 import subprocess
+from pathlib import Path
 
 import pytest
 
 UNSHARE = ["unshare", "--net", *(["--map-root-user"] if os.name == "posix" and os.getuid() else [])]
-ONLY_LOOPBACK = [*UNSHARE, "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
+ONLY_LOOPBACK = [str(Path(__file__).with_name("only-loopback"))]
 """The prefix of a command that gets no network but loopback."""
 
 

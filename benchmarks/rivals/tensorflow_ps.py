@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.util
 import os
 import socket
 from collections.abc import Callable
@@ -9,13 +10,23 @@ from multiprocessing.connection import Connection
 from typing import Any
 
 from benchmarks.cases import Case
+from benchmarks.network import NOT_CONFINED, is_confined
 
 FUTURE_STEP = 2**62
 """A `local_step` so large that a gradient is never stale."""
 
 
+def reason_to_skip() -> str | None:
+    """Return why no server can be started here, or None if one can."""
+    if importlib.util.find_spec("tensorflow") is None:
+        return "it needs TensorFlow, which make bench RIVALS=1 installs"
+    return None if is_confined() else NOT_CONFINED
+
+
 def free_cluster(num_workers: int) -> dict[str, list[str]]:
-    """Return a cluster specification with local ports that are currently free."""
+    """Return a cluster specification with local ports that are currently free. Exit if they would be exposed."""
+    if not is_confined():
+        raise SystemExit(NOT_CONFINED)
     sockets = [socket.create_server(("localhost", 0)) for _ in range(num_workers + 1)]
     addresses = [f"localhost:{sock.getsockname()[1]}" for sock in sockets]
     for sock in sockets:

@@ -5,8 +5,15 @@ import warnings
 
 import pytest
 
+from benchmarks.network import NOT_CONFINED, is_confined
 from tests.parity.conftest import graphs, live  # noqa: F401 - fixtures
 from tests.tensorflow.kinds import kind  # noqa: F401 - a fixture
+
+
+def pytest_runtest_setup():
+    """Assume that each test in this folder starts a server, since a strategy or a child process can do so unseen."""
+    if not is_confined():
+        pytest.skip(NOT_CONFINED)
 
 
 @pytest.fixture(scope="session")

@@ -13,6 +13,7 @@ import warnings
 from pathlib import Path
 
 import pytest
+from network import NOT_CONFINED, is_confined
 
 from gradquorum.api import autosave
 from gradquorum.core import engine
@@ -86,6 +87,9 @@ def pytest_collection_modifyitems(config, items):
     items[:] = [case for case in items if case.path.name == "old_programs.py" or _function(case) in TESTS]
     if not hasattr(config.option, "tier"):
         items[:] = _like_ci_tier(items)
+    for case in items:
+        if "/tensorflow" in case.nodeid and not is_confined():  # This matches the folder and the examples.
+            case.add_marker(pytest.mark.skip(reason=NOT_CONFINED))
 
 
 @pytest.hookimpl(tryfirst=True)

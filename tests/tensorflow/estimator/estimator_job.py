@@ -16,8 +16,8 @@ from tests.support import wait_until
 
 NUM_STEPS, NUM_IDS, BATCH_SIZE = 12, 10, 4
 FIRST_ROW = 0.5
-CLUSTER = {"ps": ["127.0.0.1:2220", "127.0.0.1:2221"], "chief": ["127.0.0.1:2222"], "worker": ["127.0.0.1:2223"]}
-"""The job runs in a network namespace of its own, so these ports are free."""
+CLUSTER = {"ps": ["127.0.0.1:2230", "127.0.0.1:2231"], "chief": ["127.0.0.1:2232"], "worker": ["127.0.0.1:2233"]}
+"""The tests have their own network namespace, and no other test uses these ports."""
 
 
 def batches(job):

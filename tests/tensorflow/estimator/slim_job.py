@@ -13,8 +13,8 @@ import tf_slim
 from gradquorum.tensorflow import SyncReplicasOptimizer
 from tests.support import wait_until
 
-CLUSTER = {"ps": ["127.0.0.1:2220"], "worker": ["127.0.0.1:2221", "127.0.0.1:2222"]}
-"""The job runs in a network namespace of its own, so these ports are free."""
+CLUSTER = {"ps": ["127.0.0.1:2240"], "worker": ["127.0.0.1:2241", "127.0.0.1:2242"]}
+"""The tests have their own network namespace, and no other test uses these ports."""
 
 
 def train(folder, num_workers=1, index=0, master="", device=None):

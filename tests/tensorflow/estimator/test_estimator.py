@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 
 from tests import manual
-from tests.namespaces import ONLY_LOOPBACK, require
 from tests.tensorflow.estimator import estimator_job as job
 
 pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore")]
@@ -21,8 +20,7 @@ def estimator(tf):
 
 
 def run_job(name, folder):
-    require(*ONLY_LOOPBACK, "true")
-    command = [*ONLY_LOOPBACK, sys.executable, "-m", f"tests.tensorflow.estimator.{name}", folder]
+    command = [sys.executable, "-m", f"tests.tensorflow.estimator.{name}", folder]
     environment = os.environ | {"TF_CPP_MIN_LOG_LEVEL": "3", "CUDA_VISIBLE_DEVICES": "-1"}
     done = subprocess.run(command, cwd=manual.ROOT, env=environment, capture_output=True, text=True, timeout=300)
     assert done.returncode == 0, done.stderr
@@ -59,7 +57,6 @@ def numpy_model():
     return values
 
 
-@pytest.mark.linux
 @pytest.mark.usefixtures("estimator")
 def test_train_and_evaluate_on_a_cluster_matches_numpy(tf, tmp_path):
     run_job("estimator_job", tmp_path)
@@ -94,7 +91,6 @@ def test_canned_estimator_trains_twice_with_one_optimizer(tf, gqtf, estimator, t
         np.testing.assert_allclose(ours[name], plain[name], rtol=1e-5, err_msg=name)
 
 
-@pytest.mark.linux
 def test_slim_trains_in_one_session_and_on_a_cluster(tf, tmp_path):
     pytest.importorskip("tf_slim")
     run_job("slim_job", tmp_path)
