@@ -16,18 +16,20 @@ import numpy as np
 import torch
 
 import gradquorum.torch as gqt
+from gradquorum.torch.automatic import tables
+from gradquorum.torch.nn import sparsify
 from tests.torch.ddp.forked_ranks import CrashedError, ForkedRanks, RaisedError
-from tests.torch.ddp.random_programs import draw_program, for_sharded_tables, train
+from tests.torch.ddp.random_programs import DIM, ROWS, draw_program, for_sharded_tables, train
 from tests.torch.ddp.ranks import configure_process, run_in
 
 WAYS = ("class", "enabled")
-TOLERANCES = {torch.float32: 1e-5, torch.float64: 1e-10}
 
 
 class Result(NamedTuple):
-    """One rank's final weights, and what `explain` said about its run."""
+    """One rank's final weights, what it read between steps, and what `explain` said about its run."""
 
     weights: dict
+    seen: list
     has_exchanged: bool
     has_sent_rows: bool
     reason: str | None
@@ -35,11 +37,12 @@ class Result(NamedTuple):
 
 def run_rank(program, way):
     shards = way == "sharded"
-    _, weights = run_in("class" if shards else way, functools.partial(train, program, shards=shards))
+    _, (weights, seen) = run_in("class" if shards else way, functools.partial(train, program, shards=shards))
     report = gqt.explain().exchange
     if report is None:
-        return Result(weights, False, False, None)
-    return Result(weights, report.num_exchanges > 0, report.sent_bytes < report.dense_bytes, report.reason)
+        return Result(weights, seen, False, False, None)
+    reason = report.reason or report.partial_reason
+    return Result(weights, seen, report.num_exchanges > 0, report.sent_bytes < report.dense_bytes, reason)
 
 
 def differing_weights(results):
@@ -52,11 +55,18 @@ def differing_weights(results):
     }
 
 
+def tolerance_of(program):
+    if program.dtype is torch.float64:  # Autocast leaves this type alone.
+        return 1e-10
+    return 1e-3 if program.autocast else 1e-5  # A difference in the last bit can change the rounding to bfloat16.
+
+
 def check_matches(results, expected, tolerance):
     for rank, (ours, plain) in enumerate(zip(results, expected, strict=True)):
         for name, weight in plain.weights.items():
             error = np.abs(ours.weights[name] - weight).max()
             assert error <= tolerance, f"rank {rank}: {name} is {error:.2g} away from plain DDP's"
+        np.testing.assert_allclose(ours.seen, plain.seen, atol=10 * tolerance, err_msg=f"rank {rank} read other values")
     differing = differing_weights(results) - differing_weights(expected)
     assert not differing, f"only plain DDP keeps these identical: {sorted(differing)}"
     assert any(one.has_exchanged or one.reason for one in results), "there was no exchange, and no reason for that"
@@ -73,7 +83,8 @@ def compare(ranks, program, ways, totals):
     try:
         expected = ranks.call(run_rank, program, "plain")
         totals["plain finished"] += 1
-        totals["must fall back"] += "skip_all_reduce_unused_params" in program.options
+        totals["may send rows"] += not program.must_fall_back and program.tied is None
+        totals["must fall back"] += program.must_fall_back
     except RaisedError:
         # These passes would make the ranks differ whatever we did about the error, so judge the program without them.
         if unaveraged := program.with_unaveraged_passes():
@@ -94,7 +105,7 @@ def compare(ranks, program, ways, totals):
                 results = ranks.call(run_rank, program, way)
                 totals[f"{way} exchanged"] += any(one.has_exchanged and not one.reason for one in results)
                 totals[f"{way} sent rows"] += any(one.has_sent_rows for one in results)
-                check_matches(results, expected, TOLERANCES[program.dtype])
+                check_matches(results, expected, tolerance_of(program))
         except (AssertionError, RaisedError, CrashedError) as error:
             yield f"{way}: {error}"
 
@@ -104,6 +115,8 @@ def main(arguments):
     seeds = [int(word) for word in arguments if word not in options]
     ways = ["sharded"] if options else WAYS
     configure_process()
+    sparsify.SMALL_TABLE = ROWS * DIM
+    tables._PAUSE_STEPS = 3
     torch.optim.SGD([torch.zeros(1)]).step()  # The first optimizer imports much of PyTorch. Do that before forking.
     gc.freeze()  # This speeds up the search for modules among all objects.
     totals = collections.Counter()

@@ -2,11 +2,13 @@
 
 import contextlib
 import dataclasses
+import gc
 import itertools
 import random
 
 import torch
 from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.utils.checkpoint import checkpoint
 
 from gradquorum.torch import fetch
@@ -66,11 +68,15 @@ class Step:
     Attributes:
         zero_grad: "to_none", "in_place" or "never".
         clamps: whether the step clamps the `.grad` tensors, which the program keeps until it sets them to None.
+        shared: a table whose lookup all micro-batches share, so that they retain their graphs.
+        afterward: a method of `Trainer`, and the ranks that call it after the step.
     """
 
     zero_grad: str
     clamps: bool
     micro_batches: list[MicroBatch]
+    shared: str | None = None
+    afterward: tuple[str, range] | None = None
 
 
 @dataclasses.dataclass
@@ -82,6 +88,10 @@ class Program:
         options: the arguments of DDP.
         join: the arguments of DDP's `join`, or None if the program does not call it.
         num_steps: how many of the steps each rank runs.
+        tied: a table that is also the weight of a linear layer, so that its gradient is dense.
+        autocast: what runs under autocast: each "forward" pass, each "micro_batch", each whole "step", or None.
+        profiled: the steps that rank 0 profiles.
+        hooked: the step before which all ranks register a communication hook, or None.
     """
 
     layers: list[str]
@@ -92,6 +102,14 @@ class Program:
     join: dict | None
     num_steps: list[int]
     steps: list[Step]
+    tied: str | None = None
+    autocast: str | None = None
+    profiled: range = range(0)
+    hooked: int | None = None
+
+    @property
+    def must_fall_back(self):
+        return "skip_all_reduce_unused_params" in self.options or self.hooked is not None
 
     @property
     def num_ranks(self):
@@ -107,14 +125,17 @@ class Program:
     def __str__(self):
         lines = [f"{name}: {value}" for name, value in vars(self).items() if name != "steps"]
         for index, step in enumerate(self.steps):
-            lines.append(f"step {index}: zero_grad={step.zero_grad}, clamps={step.clamps}")
+            lines.append(f"step {index}: {describe(dataclasses.replace(step, micro_batches=[]))}")
             for micro_batch in step.micro_batches:
                 lines.append(f"  {micro_batch.context}, backward={micro_batch.backward}")
                 for rank, batch in enumerate(micro_batch.batches):
                     if index < self.num_steps[rank]:
-                        fields = ", ".join(f"{name}={value}" for name, value in vars(batch).items() if value)
-                        lines.append(f"    rank {rank}: {fields}")
+                        lines.append(f"    rank {rank}: {describe(batch)}")
         return "\n".join(lines)
+
+
+def describe(record):
+    return ", ".join(f"{name}={value}" for name, value in vars(record).items() if value)
 
 
 def draw_program(seed):
@@ -124,10 +145,13 @@ def draw_program(seed):
 def for_sharded_tables(program):
     """Remove what sharded tables do not support from a program, and return it."""
     program.join, program.num_steps = None, [len(program.steps)] * program.num_ranks
+    program.tied = program.hooked = None
     for micro_batch in program.with_unaveraged_passes():
         micro_batch.backward = "sum"
     for step in program.steps:
         step.clamps &= not program.options["gradient_as_bucket_view"]  # Plain DDP would lose the clamping.
+        if step.afterward and step.afterward[0] == "keep_state_dict":
+            step.afterward = None
         for micro_batch in step.micro_batches:
             for batch in micro_batch.batches:
                 batch.seed *= 2
@@ -143,7 +167,9 @@ class Author:
         self.is_careless = self.chance(0.2)
         self.finds_unused = self.chance(0.6)
         self.skips_unused = self.finds_unused and self.chance(0.2)
-        self.joins = self.chance(0.3)
+        # Under `join`, a mistake pairs collectives of different sizes. Whether Gloo then aborts is a matter of timing.
+        self.joins = not self.is_careless and self.chance(0.3)
+        self.has_large_batches = self.chance(0.15)
         self.zero_grad = self.pick({"to_none": 3, "in_place": 3, "never": 1})
         self.clamps = self.chance(0.35)
         tables = DENSE_TABLES
@@ -151,6 +177,10 @@ class Author:
             tables = DENSE_TABLES + SPARSE_TABLES
         self.layers = self.random.sample(tables, self.random.randint(1, 3)) + HEADS[: self.random.randint(0, 2)]
         self.random.shuffle(self.layers)
+        self.gains_nothing = seed % 5 == 0
+        """Whether the model has one table, whose gradient is always dense. This makes all our policies switch."""
+        if self.gains_nothing:
+            self.layers = [self.random.choice(DENSE_TABLES), *HEADS[: self.pick({0: 2, 1: 1})]]
         self.usual_layers = self.layers
         if self.may(self.finds_unused) and self.chance(0.5):
             self.usual_layers = self.some_layers()
@@ -161,8 +191,8 @@ class Author:
     def pick(self, weights):
         return self.random.choices(list(weights), list(weights.values()))[0]
 
-    def maybe_one_of(self, names):
-        return self.random.choice(names) if names and self.chance(0.15) else None
+    def maybe_one_of(self, names, probability=0.15):
+        return self.random.choice(names) if names and self.chance(probability) else None
 
     def may(self, is_allowed):
         return is_allowed or (self.is_careless and self.chance(0.2))
@@ -179,14 +209,15 @@ class Author:
         if not (self.skips_unused and self.joins) and self.chance(0.4):  # A joined rank skips no bucket.
             options["bucket_cap_mb"] = self.random.choice([1e-5, 1e-4, 1e-2])
         join = None
-        num_steps = [self.random.randint(3, 6)] * self.num_ranks
+        # A long program lets `enable` pause a table, and sparsify it again.
+        num_steps = [self.random.randint(3, 6) + 11 * (self.gains_nothing or self.chance(0.3))] * self.num_ranks
         if self.joins:
             join = {"divide_by_initial_world_size": self.chance(0.5)}
             num_steps[1:] = [self.random.randint(0, 6) for _ in num_steps[1:]]
             self.random.shuffle(num_steps)
             if self.finds_unused:  # Plain DDP's results vary from run to run if a rank then joins without any step.
                 num_steps = [max(count, 1) for count in num_steps]
-        return Program(
+        program = Program(
             layers=self.layers,
             dtype=self.random.choice([torch.float32, torch.float64]),
             optimizer=self.random.choice(["SGD", "Adam"]),
@@ -196,6 +227,34 @@ class Author:
             num_steps=num_steps,
             steps=[self.step() for _ in range(max(num_steps))],
         )
+        self.add_surroundings(program)
+        return program
+
+    def add_surroundings(self, program):
+        """Draw what a program does besides its forward and backward passes."""
+        num_steps = len(program.steps)
+        program.tied = self.maybe_one_of([name for name in self.layers if name in DENSE_TABLES], 0.3)
+        program.autocast = self.pick({None: 6, "forward": 1, "micro_batch": 2, "step": 1})
+        if self.gains_nothing:
+            program.tied = self.layers[0]
+            program.autocast = self.pick({None: 1, "micro_batch": 2, "step": 1})
+        if self.chance(0.25):
+            first = self.random.randrange(num_steps)
+            program.profiled = range(first, first + self.random.randint(1, 3))
+        if not (self.joins or self.is_careless) and self.chance(0.25):
+            program.hooked = self.random.randrange(min(num_steps, 4))
+        for index, step in enumerate(program.steps):
+            if self.chance(0.3):
+                interludes = ["collect_garbage", "keep_state_dict", "validate"]
+                # DDP's second forward pass is a collective, and under `join` so are all others.
+                if index > 0 and not self.joins:
+                    interludes.append("call_wrapper")
+                step.afterward = self.random.choice(interludes), range(self.random.choice([1, self.num_ranks]))
+            batches = [batch for micro_batch in step.micro_batches for batch in micro_batch.batches]
+            tables = [name for name in self.layers if name not in HEADS]
+            step.shared = self.maybe_one_of(
+                [name for name in tables if all(name != one.checkpointed for one in batches)]
+            )
 
     def step(self):
         contexts = [self.pick({"no_sync": 2, "sync": 1}) for _ in range(self.pick({0: 3, 1: 2, 2: 1}))]
@@ -211,7 +270,7 @@ class Author:
         return Step(zero_grad, self.clamps, micro_batches)
 
     def micro_batch(self, context, backward):
-        share_of_large = self.pick({0: 8, 0.5: 1, 1: 1})
+        share_of_large = self.has_large_batches or self.pick({0: 8, 0.5: 1, 1: 1})
         batches = [self.batch(context, self.chance(share_of_large)) for _ in range(self.num_ranks)]
         return MicroBatch(context, backward, batches)
 
@@ -257,6 +316,8 @@ class Model(nn.Module):
         self.layers = nn.ModuleDict({name: LAYERS[name]() for name in program.layers})
         self.output = program.output
         self.dtype = program.dtype
+        self.tied = program.tied
+        self.shared_rows = {}
         self.to(program.dtype)
 
     def forward(self, batch):
@@ -278,6 +339,10 @@ class Model(nn.Module):
 
     def add_layer(self, name, hidden, ids, batch):
         result = self.layers[name](hidden if name in HEADS else ids)
+        if name in self.shared_rows:
+            result = result + self.shared_rows[name]
+        if name == self.tied:
+            result = result + nn.functional.linear(hidden[:2], self.layers[name].weight).mean()
         if name == batch.blocked:
             result = BlockGradient.apply(result)
         return hidden + result.view(len(ids), -1, DIM).mean(1)
@@ -297,28 +362,105 @@ def draw_ids(batch):
     return torch.randint(20, (3, 2), generator=generator) * (ROWS // 20)  # Few distinct ids make batches overlap.
 
 
+class Trainer:
+    """Runs a program with the DDP class and the optimizers of a `Rank`.
+
+    Attributes:
+        seen: the numbers that the program has read between its steps.
+    """
+
+    def __init__(self, program, run, shards):
+        self.program, self.rank, self.shards = program, run.rank, shards
+        self.model = Model(program)
+        self.ddp = run.kind(self.model, **program.options, **({"shard_tables": True} if shards else {}))
+        self.optimizers = make_optimizers(program, self.model, run.optim)
+        self.kept_gradients = {}
+        self.kept_state = {}
+        self.seen = []
+
+    def train(self):
+        program = self.program
+        joined = contextlib.nullcontext() if program.join is None else self.ddp.join(**program.join)
+        with joined, contextlib.ExitStack() as profiling:
+            for index, step in enumerate(program.steps[: program.num_steps[self.rank]]):
+                if index == program.profiled.stop:
+                    profiling.close()
+                elif index == program.profiled.start and self.rank == 0:
+                    profiling.enter_context(torch.profiler.profile(record_shapes=True))
+                if index == program.hooked:
+                    self.ddp.register_comm_hook(None, allreduce_hook)
+                with self.autocast("step"):
+                    self.run_step(step)
+                if step.afterward:
+                    self.run_interlude(*step.afterward)
+        self.call_wrapper()  # DDP reports an unfinished reduction only in the next forward pass.
+
+    def autocast(self, scope):
+        return torch.autocast("cpu") if self.program.autocast == scope else contextlib.nullcontext()
+
+    def run_step(self, step):
+        if step.zero_grad != "never":
+            for optimizer in self.optimizers:
+                optimizer.zero_grad(set_to_none=step.zero_grad == "to_none")
+        if step.zero_grad == "to_none":
+            self.kept_gradients.clear()
+        if step.shared:
+            self.model.shared_rows[step.shared] = self.model.layers[step.shared](draw_ids(Batch(self.rank, []))).mean()
+        for micro_batch in step.micro_batches:
+            with self.autocast("micro_batch"):
+                self.run_micro_batch(micro_batch, micro_batch.batches[self.rank])
+        self.model.shared_rows.clear()
+        if step.clamps:
+            keep_and_clamp_gradients(self.model, self.kept_gradients)
+        for optimizer in self.optimizers:
+            optimizer.step()
+
+    def run_micro_batch(self, micro_batch, batch):
+        ddp, model = self.ddp, self.model
+        contexts = {"sync": contextlib.nullcontext, "no_sync": ddp.no_sync, "no_grad": torch.no_grad}
+        tables = [name for name in (*itertools.chain(*batch.losses), batch.penalized) if name and name not in HEADS]
+        ids = torch.cat([draw_ids(batch), draw_ids(batch) // 2])
+        with contexts[micro_batch.context](), fetch(ddp, {model.layers[name]: ids for name in tables}):
+            with self.autocast("forward"):
+                losses = losses_of(ddp(batch))
+            if batch.penalized:
+                losses[-1] = losses[-1] + model.penalty(batch)
+            total = sum(losses)
+            passes = {"sum": [total], "twice": [total, total], "each": losses, "first": losses[:1], "none": []}
+            roots = passes[micro_batch.backward]
+            for root in roots:
+                root.backward(retain_graph=len(roots) > 1 or bool(model.shared_rows))
+
+    def run_interlude(self, name, ranks):
+        with self.ddp.uneven_lookups() if self.shards else contextlib.nullcontext():
+            if self.rank in ranks:
+                getattr(self, name)()
+
+    def collect_garbage(self):
+        gc.collect()
+
+    def keep_state_dict(self):
+        self.seen += [tensor.mean().item() for tensor in self.kept_state.values()]
+        self.kept_state = self.model.state_dict()
+
+    @torch.no_grad()
+    def validate(self):
+        """Run enough batches for a sparsified table to notice the evaluation."""
+        for _ in range(2 if self.shards else 70):
+            losses = losses_of(self.model(Batch(1, [self.program.layers])))
+        self.seen.append(sum(losses).item())
+
+    def call_wrapper(self):
+        self.seen.append(sum(losses_of(self.ddp(Batch(0, [self.program.layers])))).item())
+
+
 def train(program, run, shards=False):
-    """Run a program with the DDP class and the optimizers of a `Rank`. Return the weights as arrays."""
-    model = Model(program)
-    ddp = run.kind(model, **program.options, **({"shard_tables": True} if shards else {}))
-    optimizers = make_optimizers(program, model, run.optim)
-    kept = {}
-    with contextlib.nullcontext() if program.join is None else ddp.join(**program.join):
-        for step in program.steps[: program.num_steps[run.rank]]:
-            if step.zero_grad != "never":
-                for optimizer in optimizers:
-                    optimizer.zero_grad(set_to_none=step.zero_grad == "to_none")
-            if step.zero_grad == "to_none":
-                kept.clear()
-            for micro_batch in step.micro_batches:
-                run_micro_batch(ddp, micro_batch, micro_batch.batches[run.rank])
-            if step.clamps:
-                keep_and_clamp_gradients(model, kept)
-            for optimizer in optimizers:
-                optimizer.step()
-    ddp(Batch(0, [program.layers]))  # DDP reports an unfinished reduction only in the next forward pass.
-    with ddp.gathered() if shards else contextlib.nullcontext():
-        return {name: weight.numpy().copy() for name, weight in model.state_dict().items()}
+    """Run a program on one rank. Return the weights as arrays, and `Trainer.seen`."""
+    trainer = Trainer(program, run, shards)
+    trainer.train()
+    gc.collect()  # A profiler that has ended holds the tables until it is freed.
+    with trainer.ddp.gathered() if shards else contextlib.nullcontext():
+        return {name: weight.numpy().copy() for name, weight in trainer.model.state_dict().items()}, trainer.seen
 
 
 def make_optimizers(program, model, optim):
@@ -335,21 +477,6 @@ def make_optimizers(program, model, optim):
     if for_sgd:
         optimizers.append(optim.SGD(for_sgd, lr=0.02))
     return optimizers
-
-
-def run_micro_batch(ddp, micro_batch, batch):
-    contexts = {"sync": contextlib.nullcontext, "no_sync": ddp.no_sync, "no_grad": torch.no_grad}
-    tables = [name for name in (*itertools.chain(*batch.losses), batch.penalized) if name and name not in HEADS]
-    ids = torch.cat([draw_ids(batch), draw_ids(batch) // 2])
-    with contexts[micro_batch.context](), fetch(ddp, {ddp.module.layers[name]: ids for name in tables}):
-        losses = losses_of(ddp(batch))
-        if batch.penalized:
-            losses[-1] = losses[-1] + ddp.module.penalty(batch)
-        total = sum(losses)
-        passes = {"sum": [total], "twice": [total, total], "each": losses, "first": losses[:1], "none": []}
-        roots = passes[micro_batch.backward]
-        for root in roots:
-            root.backward(retain_graph=len(roots) > 1)
 
 
 def losses_of(output):

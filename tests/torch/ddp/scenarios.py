@@ -567,7 +567,7 @@ def small_table(sparse, joins, run):
 
 for name, joins in ("dense", False), ("joined", True):
     function = functools.partial(small_table, False, joins)
-    scenario(function, name=f"small_{name}_table_is_left_to_ddp", reason="it is faster", ways=["enabled"])
+    scenario(function, name=f"small_{name}_table", is_sparse=False)
 
 
 @scenario(is_sparse=False)

@@ -37,9 +37,8 @@ def call(
     def adopt(name: str, weight: Tensor) -> None:
         adopted.adopt(weight, TableLog(name))
 
-    # `init` and `setstate` create DDP's reducer, which misses a weight's gradients if the weight's class changes later.
-    # Releasing a table changes that class, so release all tables before the reducer exists. `Wrapping` can adopt them
-    # again once it has replaced the reducer with ours.
+    # `init` and `setstate` create DDP's reducer, and a table that it has hooked cannot be released, not even for a
+    # compiler. So release all tables first. `Wrapping` can adopt them again once it has replaced the reducer with ours.
     if method != "sync_final_model":
         for parameter in module.parameters():
             adopted.release(parameter)

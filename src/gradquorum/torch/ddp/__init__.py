@@ -3,7 +3,7 @@
 The modules are listed from the lowest layer up.
 
 tables.py      finds the embedding tables, and converts their gradients to ids and rows
-costs.py       chooses between sending rows, an all-reduce and plain DDP
+costs.py       chooses between sending rows and an all-reduce
 exchange.py    runs the collectives of one backward pass, and computes the mean
 keyed.py       broadcasts keyed tables, which DDP cannot broadcast
 agreement.py   finds out whether all ranks run gradquorum and have the same tables

@@ -22,7 +22,7 @@ from torch import Tensor
 from gradquorum.api.groups import AccumulatorGroup
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.values.gradients import SparseGradient
-from gradquorum.torch.ddp.costs import ID_BYTES, Count, needs_all_reduce, why_plain_ddp_is_faster
+from gradquorum.torch.ddp.costs import ID_BYTES, Count, needs_all_reduce
 from gradquorum.torch.ddp.tables import Layout, Table
 from gradquorum.torch.modules import sparse_spec
 from gradquorum.torch.report import ledger
@@ -30,7 +30,7 @@ from gradquorum.torch.weights.gradients import Rows, has_rows
 from gradquorum.torch.weights.lockstep import Deferral
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
-PROTOCOL = 2
+PROTOCOL = 3
 """The version of the messages, and of the rules that keep the ranks bitwise identical."""
 
 _ALIGNMENT = 64
@@ -46,7 +46,6 @@ class _Headers(NamedTuple):
     deferrals: NDArray[np.int64]
     is_active: NDArray[np.bool_]
     """For each rank, whether it still has inputs."""
-    may_fall_back: bool
 
 
 class Exchange:
@@ -64,16 +63,12 @@ class Exchange:
         exiting, which aborts the process.
         """
 
-    def average(self, group: dist.ProcessGroup, *, include_joined: bool, may_fall_back: bool) -> str | None:
+    def average(self, group: dist.ProcessGroup, *, include_joined: bool) -> None:
         """Replace each table's `.grad` by the mean over the ranks, unless it is None or unused on every rank.
 
         Args:
             group: the process group.
             include_joined: whether the divisor includes the ranks that have run out of inputs.
-            may_fall_back: whether this rank could leave the tables to plain DDP from now on.
-
-        Returns:
-            Why all ranks should do that, or None.
 
         Raises:
             InvalidArgumentError: this rank's gradient or another rank's message is invalid.
@@ -81,14 +76,12 @@ class Exchange:
         gradients = [table.local_gradient() for table in self._tables]
         header = []
         for table, gradient in zip(self._tables, gradients, strict=True):
-            header.append((_count(gradient), _deferral(table), table.is_used, may_fall_back))
+            header.append((_count(gradient), _deferral(table), table.is_used))
             table.is_used = False
-        counts, deferrals, is_active, may_fall_back = self._gather_headers(group, header)
+        counts, deferrals, is_active = self._gather_headers(group, header)
         is_counted = is_active | include_joined
         messages, means = self._communicate(group, counts, gradients, int(is_counted.sum()))
-        reason = why_plain_ddp_is_faster(self._tables, counts.T.tolist()) if may_fall_back else None
-        if reason is None:
-            self._count_bytes(messages[group.rank()], [one for one in self._tables if one.name in means])
+        self._count_bytes(messages[group.rank()], [one for one in self._tables if one.name in means])
         means |= self._mean_of_rows([message for message, counted in zip(messages, is_counted, strict=True) if counted])
         for table, states in zip(self._tables, deferrals[is_active].T.tolist(), strict=True):
             mean = means.get(table.name)
@@ -98,20 +91,19 @@ class Exchange:
                 mean = Rows(grad.ids, grad.rows)
             if type(weight := table.weight) is SparsifiedWeight:
                 weight.policy.follow_ranks(weight, states, mean.ids if isinstance(mean, Rows) else None)
-        return reason
 
     def shadow(self, group: dist.ProcessGroup) -> None:
         """Run the same collectives as `average`, without gradients. A rank that has run out of inputs calls this."""
-        headers = self._gather_headers(group, [(Count.JOINED, Deferral.IMPOSSIBLE, False, False)] * len(self._tables))
+        headers = self._gather_headers(group, [(Count.JOINED, Deferral.IMPOSSIBLE, False)] * len(self._tables))
         self._communicate(group, headers.counts, [None] * len(self._tables), 1)
 
-    def _gather_headers(self, group: dist.ProcessGroup, header: Sequence[tuple[int, int, bool, bool]]) -> _Headers:
+    def _gather_headers(self, group: dist.ProcessGroup, header: Sequence[tuple[int, int, bool]]) -> _Headers:
         mine = np.array([header] * group.size(), np.int64)
         headers = np.empty_like(mine)
         # Gloo's all-to-all takes one round, whereas its all-gather goes around a ring.
         self._works = [group.alltoall_base(torch.from_numpy(headers), torch.from_numpy(mine), [], [])]
         self._works[0].wait()
-        counts, deferrals, is_used, may_fall_back = headers.transpose(2, 0, 1)
+        counts, deferrals, is_used = headers.transpose(2, 0, 1)
         for table, column in zip(self._tables, counts.T.tolist(), strict=True):
             _check_counts(table, column)
         is_active = counts[:, 0] != Count.JOINED
@@ -120,7 +112,7 @@ class Exchange:
             # A leftover gradient that is dense on one rank forces a full update there.
             deferrals[is_unused & (counts == Count.DENSE)] = Deferral.IMPOSSIBLE
             counts[:, is_unused] = Count.NO_GRADIENT
-        return _Headers(counts, deferrals, is_active, bool(may_fall_back.all()))
+        return _Headers(counts, deferrals, is_active)
 
     def _communicate(
         self, group: dist.ProcessGroup, counts: NDArray[np.int64], gradients: Sequence[Gradient], divisor: int
@@ -231,7 +223,7 @@ def _count(gradient: Gradient) -> int:
 def _deferral(table: Table) -> Deferral:
     """Return whether deferring the table's updates is impossible, possible or ongoing on this rank."""
     weight = table.weight
-    return weight.policy.deferral(weight) if type(weight) is SparsifiedWeight else Deferral.IMPOSSIBLE
+    return weight.policy.announce_deferral(weight) if type(weight) is SparsifiedWeight else Deferral.IMPOSSIBLE
 
 
 def _check_counts(table: Table, counts: Sequence[int]) -> None:

@@ -19,7 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
 from gradquorum.torch.ddp.exchange import Exchange
-from gradquorum.torch.ddp.stand_ins import StandIns
+from gradquorum.torch.ddp.stand_ins import StandIns, replace_reducer
 from gradquorum.torch.ddp.tables import Layout, Table
 from gradquorum.torch.report import ledger
 from gradquorum.torch.sharding.group import ShardGroup
@@ -34,7 +34,6 @@ class SparseReducer:
         tables: the embedding tables for which all ranks have agreed to use the exchange.
         release: a callback that receives each table's weight when `fall_back_to_ddp` returns the tables to DDP.
         shards: the sharded tables, or None.
-        is_optional: whether the program was written for plain DDP, so that we may fall back just to save time.
     """
 
     def __init__(
@@ -43,13 +42,11 @@ class SparseReducer:
         tables: Sequence[Table],
         release: Callable[[Tensor], None],
         shards: ShardGroup | None,
-        *,
-        is_optional: bool,
     ) -> None:
         self._wrapper = weakref.ref(ddp)
         self._tables = tables
         self._release = release
-        self._is_optional = is_optional
+        self._has_averaged = False
         self._all_parameters = _compat.reduced_parameters(ddp)
         reduced = {id(one.parameter) for one in self._all_parameters}
         trained = [table for table in tables if id(table.weight) in reduced]
@@ -100,24 +97,9 @@ class SparseReducer:
         for table in self._trained:
             if ddp.gradient_as_bucket_view and table.weight.grad is not None:
                 table.is_used = True  # The gradient would be part of a bucket, and so be averaged in any case.
-        if self._exchange is None:
-            return
-        # Only the first pass decides. A new reducer broadcasts its buckets in its second forward pass, and later in a
-        # run, that could be an evaluation on one rank.
-        may_fall_back, self._is_optional = self._is_optional and self._is_replaceable(), False
-        include_joined = _compat.divides_by_initial_world_size(ddp)
-        reason = self._exchange.average(ddp.process_group, include_joined=include_joined, may_fall_back=may_fall_back)
-        if reason is not None:
-            self.fall_back_to_ddp(reason)
-
-    def _is_replaceable(self) -> bool:
-        """Return whether the program would not notice if plain DDP's reducer took over now."""
-        ddp = self._ddp
-        for table in self._trained:
-            if type(table.weight) is SparsifiedWeight and not table.weight.policy.is_automatic:
-                return False
-        # New buckets would replace the `.grad` tensors, and a new reducer cannot hook a frozen parameter.
-        return not ddp.gradient_as_bucket_view and all(one.parameter.requires_grad for one in self._all_parameters)
+        self._has_averaged = True
+        if self._exchange is not None:
+            self._exchange.average(ddp.process_group, include_joined=_compat.divides_by_initial_world_size(ddp))
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _rebuild_buckets(self) -> bool:
@@ -159,9 +141,19 @@ class SparseReducer:
         """Switch all parameters back to DDP's own reducer. Every rank must call this before the same step."""
         check_may_fall_back(self._tables, reason)
         self._stand_ins.hooks.remove()
+        gradients = [(one.parameter, one.parameter.grad) for one in self._all_parameters if not one.is_sparse]
         for table in self._trained:
-            self._release(table.weight)
-        _compat.rebuild_reducer(self._ddp, self._all_parameters)
+            self._release(table.weight)  # If this fails, the table stays sparsified, which DDP supports too.
+        ddp = self._ddp
+        replace_reducer(ddp, self._all_parameters)
+        if self._has_averaged:
+            _compat.resume_bucket_rebuilding(ddp)
+        if (
+            ddp.gradient_as_bucket_view
+        ):  # The gradients have moved to new buckets, and the program may hold the old ones.
+            for parameter, old in gradients:
+                if old is not None and parameter.grad is not None:
+                    old.data = parameter.grad
         ledger.why_no_exchange = reason
 
 

@@ -6,6 +6,7 @@ the table. So it starts, finishes and raises as under plain DDP.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import weakref
 from collections.abc import Sequence
@@ -18,6 +19,19 @@ from torch.nn.parallel import DistributedDataParallel
 from gradquorum.torch import _compat
 from gradquorum.torch.ddp.tables import Table
 from gradquorum.torch.weights.node_hooks import NodeHooks
+from gradquorum.torch.weights.swapping import record_reducer_hooks
+
+
+def replace_reducer(ddp: DistributedDataParallel, reduced: Sequence[_compat.Reduced]) -> None:
+    """Give a wrapper a new PyTorch reducer for these parameters. This runs no collective."""
+    parameters = [one.parameter for one in reduced]
+    record_reducer_hooks(ddp, parameters)
+    with contextlib.ExitStack() as undo:
+        for parameter in parameters:
+            if not parameter.requires_grad:  # It was frozen after wrapping, and may be unfrozen again.
+                parameter.requires_grad_(True)
+                undo.callback(parameter.requires_grad_, False)
+        _compat.rebuild_reducer(ddp, reduced)
 
 
 class Listener(Protocol):
@@ -63,7 +77,7 @@ class StandIns:
             replaced[index] = _compat.Reduced(reduced[index].name, stand_in, False)
             with torch.enable_grad():
                 self._graphs[index] = stand_in.sum()
-        _compat.rebuild_reducer(ddp, replaced)
+        replace_reducer(ddp, replaced)
         self._reducer = ddp.reducer
         self._finds_unused = ddp.find_unused_parameters
         self._listener: Listener = weakref.proxy(listener)

@@ -156,6 +156,8 @@ def _layout_of(usage: Usage) -> Layout | None:
         is_matrix and weight.is_cpu and weight.dtype in SUPPORTED_DTYPES and gradient_dtype(weight) is weight.dtype
     ):
         return None
+    # Gloo's sparse all-reduce is faster for few ids, but can corrupt the heap. Gloo's threads assign the name of each
+    # finished collective to one `std::string` without a lock, and "_ALLREDUCE_SPARSE" is too long to be stored inline.
     if usage.has_sparse_gradients:
         return Layout.SPARSE
     if type(weight) is SparsifiedWeight or (usage.is_table and not is_small(weight)):

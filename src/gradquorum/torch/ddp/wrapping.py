@@ -34,6 +34,7 @@ from gradquorum.torch.sharding.moving import distribute, gathered
 from gradquorum.torch.tensors import check_optimizers
 from gradquorum.torch.weights.self_check import passes_check
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
+from gradquorum.torch.weights.swapping import record_reducer_hooks
 
 _SIGNATURE = inspect.signature(parallel.DistributedDataParallel.__init__)
 _logger = logging.getLogger("gradquorum")
@@ -105,6 +106,7 @@ class Wrapping(NamedTuple):
             offer = Offer(synchronizing_group, module, tables)
         try:
             with tables_hidden(module, sharded_names):
+                record_reducer_hooks(ddp, _synchronized_parameters(module))
                 construct()
         finally:
             if offer is not None:  # PyTorch's own error would describe the parameters that hide the tables.
@@ -128,7 +130,7 @@ class Wrapping(NamedTuple):
             broadcast_keyed(tables, ddp.process_group, 0)
         if _skips_unused_buckets(ddp):  # These tables have no fallback. Skipping nothing is always correct.
             ddp.skip_all_reduce_unused_params = False
-        reducer = SparseReducer(ddp, tables, self.release, shards, is_optional=not self.is_explicit)
+        reducer = SparseReducer(ddp, tables, self.release, shards)
         for table in tables:
             if table.layout is Layout.DENSE and type(table.weight) is not SparsifiedWeight:
                 self.sparsify(table.name, table.weight)
@@ -141,6 +143,12 @@ class Wrapping(NamedTuple):
         ledger.why_no_exchange = reason
         if self.is_explicit:
             _logger.warning("DistributedDataParallel leaves the tables to PyTorch, because %s", reason)
+
+
+def _synchronized_parameters(module: nn.Module) -> list[Tensor]:
+    ignored = set(getattr(module, _compat.DDP_IGNORED, ()))
+    named = module.named_parameters(remove_duplicate=False)
+    return [parameter for name, parameter in named if parameter.requires_grad and name not in ignored]
 
 
 def _has_gloo(group: dist.ProcessGroup) -> bool:

@@ -22,7 +22,7 @@ from gradquorum.torch.sharding.shard import AbstractShard, FixedShard, KeyedShar
 from gradquorum.torch.sharding.weight import ShardedTable
 from gradquorum.torch.weights.keyed import KeyedWeight
 from gradquorum.torch.weights.sparsified import SparsifiedWeight, make_plain
-from gradquorum.torch.weights.swapping import become
+from gradquorum.torch.weights.swapping import become, record_reducer_hooks, wrappers_hooking
 
 
 def distribute(tables: Sequence[Usage], process_group: dist.ProcessGroup) -> ShardGroup:
@@ -32,8 +32,11 @@ def distribute(tables: Sequence[Usage], process_group: dist.ProcessGroup) -> Sha
     group = ShardGroup(channel, [_new_shard(usage, channel) for usage in tables])
     for usage, shard in zip(tables, group.shards, strict=True):
         channel.announce(f"the sharding of {shard.name}")
+        # An earlier wrapper may still exist. Training through it cannot go unnoticed, because the step would raise.
+        for earlier in wrappers_hooking(usage.weight):
+            record_reducer_hooks(earlier, [])
         if type(usage.weight) is SparsifiedWeight:
-            make_plain(usage.weight)
+            make_plain(usage.weight)  # Even if the swap fails, the rows and the moments are then up to date.
         if usage.weight.is_meta and isinstance(shard, FixedShard):
             shard.draw(Normal(0, 1))
             padding = np.array([one.padding_idx for one in usage.embeddings if one.padding_idx is not None], np.int64)

@@ -48,7 +48,7 @@ class DeferredUpdates:
         full_access: describes the first operation since the last step that used the whole table, or is None.
         reads: counts the reads since the last step.
         lockstep: keeps the table identical on all `DistributedDataParallel` ranks if only this rank flushes. It is None
-            unless the ranks have agreed that the next step will defer updates.
+            unless the other ranks may defer updates in the next step.
     """
 
     owns_table = True

@@ -3,7 +3,7 @@
 Reading a whole table flushes it, which changes the rounding in later steps. So all ranks must flush at the same steps.
 When the ranks exchange gradients, they tell each other about their reads.
 
-But a rank may also read the table between the exchange and the update, for example for logging. It is then too late to
+But a rank may also read the table after its announcement, for logging or in another thread. It is then too late to
 tell the other ranks. So that rank copies the table before the read flushes it. At the update, it restores the copy,
 performs the same sparse update as the other ranks, and flushes again. The next exchange makes the other ranks flush.
 """
@@ -31,15 +31,20 @@ class Deferral(enum.IntEnum):
 
 
 class Lockstep:
-    """The ranks' agreement that a table's next update is sparse.
+    """A rank's promise that it can take a table's next update as a sparse one.
 
     Attributes:
-        ids: the row ids of the gradient that was averaged over the ranks.
+        ids: the row ids of the gradient that was averaged over the ranks. They are set when the exchange ends.
     """
 
-    def __init__(self, ids: NDArray[np.int64]) -> None:
-        self.ids = ids
+    def __init__(self) -> None:
+        self.ids = np.empty(0, np.int64)
         self._saved: tuple[AdamTable, Backlog] | None = None
+
+    @property
+    def has_flushed(self) -> bool:
+        """Whether this rank has applied updates that the other ranks still defer."""
+        return self._saved is not None
 
     def save(self, table: AdamTable, backlog: Backlog) -> None:
         """Copy a table and its backlog before a read flushes the table."""

@@ -134,8 +134,8 @@ def make_plain(weight: SparsifiedWeight) -> bool:
     with deferred.lock:
         deferred.flush()
         policy.unwatch_moments()
-        # A table that `enable` sparsified needs no `is_held_by_pytorch` check. Its only possible holders are views and
-        # autograd graphs, which keep working after `become` changes the weight's class in place.
+        # A table that `enable` sparsified needs no `is_held_by_pytorch` check. Views and autograd graphs keep working
+        # after a swap, and `become` knows of all DDP wrappers that were created under `enable`.
         if not policy.is_automatic and is_held_by_pytorch(weight):
             return False
         grad = weight.grad
@@ -208,7 +208,7 @@ class DeferralPolicy:
         """Make the moments of the last update plain tensors again. All rows must be up to date."""
         for reference in self._moments:
             if type(moment := reference()) is Alias:
-                become(moment, memory_of(moment), None)
+                become(moment, memory_of(moment), None)  # If this fails, the `Alias` behaves like a plain tensor.
 
     def try_step(
         self,
@@ -221,48 +221,50 @@ class DeferralPolicy:
         """Try to take the step as a sparse update. If this returns False, the caller must do a full update."""
         deferred = weight.deferred
         with deferred.lock, _compat.unguarded():
-            shape = weight.shape
             other_optimizer = self._follow_moments(deferred, state)
+            if step.penalty:  # No DDP rank can defer, whatever the ranks have agreed.
+                deferred.lockstep = None
+            lockstep = deferred.lockstep
             reason = self.why_full_update(weight, step, ids) or other_optimizer
+            if reason is None and lockstep is not None and lockstep.has_flushed:
+                reason = f"all of it is used by {_ONE_RANK}"
             if reason is None and deferred.table is None:
                 reason = self._begin(weight, state)
-            lockstep = deferred.lockstep
-            # `lockstep` is set if the DDP ranks have agreed on a sparse update. It reproduces their result on a rank
-            # that can no longer defer. It is not needed if this rank can defer (`reason` is None). Nor is it needed
-            # with a second optimizer or an L2 penalty, because then no rank can defer.
-            if reason is None or other_optimizer or step.penalty:
-                lockstep = deferred.lockstep = None
-            if lockstep is not None:
-                deferred.flush()
+            if reason is None and ids is not None and deferred.step(step, ids, values):
+                deferred.note_update()
+                self.count_sparse_update(weight.shape, ids)
+                return True
+            deferred.flush()
             deferred.note_update()
-        if reason is None and ids is not None and deferred.step(step, ids, values):
-            self.count_sparse_update(shape, ids)
-            return True
-        deferred.flush()
-        self.count_full_update(shape, reason or "its betas or its weight decay are too extreme")
-        if lockstep is None:
-            return False
-        table = AdamTable(*(as_array(memory_of(one)) for one in (weight, *(state[name] for name in MOMENTS))))
-        if not lockstep.step(step, table, deferred.make_backlog(table.weight), ids, values):
-            return False
-        deferred.full_access = _ONE_RANK
-        return True
+            is_done = False
+            if lockstep is not None:  # The other ranks take a sparse update, so reproduce their result.
+                table = AdamTable(*(as_array(memory_of(one)) for one in (weight, *(state[name] for name in MOMENTS))))
+                is_done = lockstep.step(step, table, deferred.make_backlog(table.weight), ids, values)
+            if is_done:
+                deferred.full_access = _ONE_RANK
+        self.count_full_update(weight.shape, reason or "its betas or its weight decay are too extreme")
+        return is_done
 
-    def deferral(self, weight: SparsifiedWeight) -> Deferral:
-        """Return whether this DDP rank can defer updates. The ranks exchange this to agree on the kind of update."""
-        with _compat.unguarded():
-            if not self.defers or weight.deferred.full_access or _is_held(weight):
+    def announce_deferral(self, weight: SparsifiedWeight) -> Deferral:
+        """Return whether this DDP rank can defer updates. The answer stays true even if another thread flushes."""
+        deferred = weight.deferred
+        with deferred.lock, _compat.unguarded():
+            if not self.defers or deferred.full_access or _is_held(weight):
                 return Deferral.IMPOSSIBLE
-        return Deferral.POSSIBLE if weight.deferred.table is None else Deferral.ONGOING
+            deferred.lockstep = Lockstep()
+            return Deferral.POSSIBLE if deferred.table is None else Deferral.ONGOING
 
     def follow_ranks(self, weight: SparsifiedWeight, deferrals: Sequence[int], ids: NDArray[np.int64] | None) -> None:
-        """Choose the same kind of update as all other ranks, given each rank's `deferral` and the gradient's ids."""
+        """Choose the same kind of update as all other ranks, given their announcements and the gradient's ids."""
         deferred = weight.deferred
-        deferred.lockstep = None
-        if Deferral.IMPOSSIBLE in deferrals or len(set(deferrals)) > 1:
-            deferred.full_access = deferred.full_access or _ONE_RANK
-        elif ids is not None and not _touches_many(weight, ids):
-            deferred.lockstep = Lockstep(ids)
+        with deferred.lock:
+            if Deferral.IMPOSSIBLE in deferrals or len(set(deferrals)) > 1:
+                deferred.full_access = deferred.full_access or _ONE_RANK
+                deferred.lockstep = None
+            elif ids is None or _touches_many(weight, ids):
+                deferred.lockstep = None
+            elif deferred.lockstep is not None:
+                deferred.lockstep.ids = ids
 
     def _follow_moments(self, deferred: DeferredUpdates, state: dict[str, Tensor]) -> str | None:
         """Remember the moments of this update. If they differ from the last update's, return a reason not to defer."""

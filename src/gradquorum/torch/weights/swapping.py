@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import sys
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.autograd.graph import get_gradient_edge
 
 from gradquorum.core.system.signals import HeldSignals
@@ -22,6 +22,22 @@ Gradients = tuple[Tensor | None, ...]
 
 _predecessors: weakref.WeakValueDictionary[tuple[int, int], Tensor] = weakref.WeakValueDictionary()
 """The old leaf tensors that graphs from before a swap still point to, keyed by ``(id(successor), id(old))``."""
+_hooked: weakref.WeakKeyDictionary[nn.Module, set[int]] = weakref.WeakKeyDictionary()
+"""For each DDP wrapper, the `id` of each parameter that PyTorch's reducer has hooked."""
+
+
+def record_reducer_hooks(ddp: nn.Module, parameters: Iterable[Tensor]) -> None:
+    """Forbid swaps of these parameters, until the wrapper is freed or gets another reducer.
+
+    PyTorch's reducer would keep waiting for the predecessor's gradient, so the ranks would silently stop averaging.
+    """
+    _hooked[ddp] = {id(parameter) for parameter in parameters}
+
+
+def wrappers_hooking(tensor: Tensor) -> list[nn.Module]:
+    """Return the DDP wrappers that forbid a swap of this tensor."""
+    wrappers = [reference() for reference in _hooked.keyrefs()]
+    return [ddp for ddp in wrappers if ddp is not None and id(tensor) in _hooked[ddp]]
 
 
 @torch.inference_mode(False)
@@ -65,9 +81,11 @@ def become(tensor: Tensor, content: Tensor, grad: Tensor | None) -> bool:
     graph still works. With `torch.utils.swap_tensors`, that backward pass would fail.
 
     Returns:
-        True on success. False if C++ holds a weak reference to the tensor, as the profiler and autocast do. The tensor
-        is then unchanged.
+        True on success. False if DDP's reducer has hooked the tensor, or if C++ holds a weak reference to it, as the
+        profiler and autocast do. The tensor is then unchanged.
     """
+    if wrappers_hooking(tensor):
+        return False
     with HeldSignals() as signals, _compat.unguarded():
         signals.hold()
         if getattr(tensor, "grad_dtype", tensor.dtype) is not tensor.dtype:
