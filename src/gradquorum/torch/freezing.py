@@ -21,7 +21,7 @@ from gradquorum.torch.replicas.copying import copying
 from gradquorum.torch.sharding.weight import ShardedTable
 from gradquorum.torch.weights.base import MemberWeight
 from gradquorum.torch.weights.keyed import KeyedWeight, is_keyed
-from gradquorum.torch.weights.sharded import ShardedWeight
+from gradquorum.torch.weights.ray import RayTable
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
 from gradquorum.torch.weights.table import AbstractTableWeight
 
@@ -66,7 +66,7 @@ def freeze(model: nn.Module) -> nn.Module:
             table = FrozenTable(cast(AbstractTableWeight, weight).export_rows(None)).to(weight.device, weight.dtype)
             memo[id(weight)] = nn.Parameter(table.rows[:0].clone())  # A placeholder, so `deepcopy` skips the table.
             keyed += [(module, table) for module in _keyed_owners(usage)]
-        elif isinstance(weight, (ShardedWeight, SparsifiedWeight)):
+        elif isinstance(weight, (RayTable, SparsifiedWeight)):
             memo[id(weight)] = nn.Parameter(_copy_of_values(weight))
     with copying(model, memo, {}):
         frozen = copy.deepcopy(model, memo)
@@ -92,7 +92,7 @@ def _check_has_values(usage: Usage) -> None:
             f"model: {usage.name}: this parameter is on the meta device and has no values; freeze the model while its "
             "pool is open, or load a checkpoint into a model on the CPU"
         )
-    if isinstance(weight, MemberWeight) and not isinstance(weight, (KeyedWeight, ShardedWeight)):
+    if isinstance(weight, MemberWeight) and not isinstance(weight, (KeyedWeight, RayTable)):
         raise InvalidArgumentError(
             f"model: {usage.name}: the values are stored in Parameters, not in the model; copy them into an ordinary "
             "model with gq.torch.load_parameters, and freeze that model"
@@ -113,7 +113,7 @@ def _keyed_owners(usage: Usage) -> list[AbstractKeyedEmbedding]:
 
 
 def _copy_of_values(weight: Tensor) -> Tensor:
-    if isinstance(weight, ShardedWeight):
+    if isinstance(weight, RayTable):
         with weight.current() as params:
             return torch.from_numpy(params.export(weight.member))
     return weight.detach().clone()

@@ -48,7 +48,7 @@ def test_whole_table_uses_raise_at_once_and_change_nothing(kind):
     uses = [wrapper.state_dict, optimizer.state_dict, wrapper.float, weight.norm, weight.detach, weight.numpy]
     uses += [lambda: weight.data, lambda: weight[3], lambda: torch.ones(DIM) @ weight.T, lambda: gqt.freeze(table)]
     uses += [lambda: pickle.dumps(wrapper), lambda: copy.deepcopy(wrapper), lambda: pickle.dumps(optimizer)]
-    uses += [weight.grad.sum, lambda: weight.grad.add_(1), lambda: weight.grad.norm(dim=1), weight.grad.t]
+    uses += [weight.grad.std, lambda: weight.grad.add_(1), lambda: weight.grad.norm(dim=1), weight.grad.t]
     uses += [lambda: pickle.dumps(weight.grad), lambda: weight.grad.clamp_(1, 2)]
     if kind == "keyed":
         uses += [lambda: len(table), lambda: 3 in table, table.export_rows, lambda: table.remove([3])]

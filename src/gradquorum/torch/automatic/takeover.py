@@ -25,21 +25,13 @@ from gradquorum.torch.patches import Function, Patches
 from gradquorum.torch.report import TOUCHES_MOST, Streak
 from gradquorum.torch.steps.adam import AdamStepper
 from gradquorum.torch.steps.arrays import is_supported
-from gradquorum.torch.steps.rows import AdagradStepper, SGDStepper, SparseAdamStepper
+from gradquorum.torch.steps.kinds import STEPPERS
+from gradquorum.torch.steps.rows import SGDStepper, SparseAdamStepper
 from gradquorum.torch.steps.stepper import AbstractStepper, Group, with_groups
 from gradquorum.torch.tensors import for_numpy
 from gradquorum.torch.weights.gradients import has_rows
 from gradquorum.torch.weights.sparsified import SparsifiedWeight, why_dense
 
-_STEPPERS: dict[str, type[AbstractStepper]] = {
-    "Adam": AdamStepper,
-    "AdamW": AdamStepper,
-    "Adagrad": AdagradStepper,
-    "SGD": SGDStepper,
-    "SparseAdam": SparseAdamStepper,
-}
-_NEEDS_SPARSE = {"Adam": False, "AdamW": False, "SparseAdam": True}
-"""Whether gradients must be sparse (True) or dense (False). A mismatch is left to PyTorch, which raises its error."""
 _FEW_ROWS = 1024
 """If a sparse gradient has fewer rows than this, PyTorch's SGD takes less time than our Python overhead alone."""
 
@@ -79,16 +71,15 @@ class Takeover:
 
     def _try_step(self, kind: type[Optimizer], original: Function, optimizer: Optimizer, matrices: Matrices) -> bool:
         """Take the step, or return False to leave the whole step to PyTorch."""
-        name = kind.__name__
-        if name not in _STEPPERS or not _steps_like(kind, type(optimizer)):
+        if kind not in STEPPERS or not _steps_like(kind, type(optimizer)):
             reason = f"{type(optimizer).__name__} is not among the optimizers that we speed up"
             self._choose(optimizer, matrices, lambda *_: reason)
             return False
-        stepper = _STEPPERS[name](optimizer, lambda groups: original(with_groups(kind, optimizer, groups)))
+        stepper = STEPPERS[kind](optimizer, lambda groups: original(with_groups(kind, optimizer, groups)))
         entries = self._choose(optimizer, matrices, functools.partial(_why_no_speedup, stepper))
-        if not entries or not _has_right_layouts(name, optimizer.param_groups):
+        if not entries or not _has_right_layouts(stepper):
             return False
-        return self._run_exclusively(optimizer, entries, lambda: self._update(name, stepper, entries))
+        return self._run_exclusively(optimizer, entries, lambda: self._update(stepper, entries))
 
     def prepare_tables(self, stepper: AbstractStepper, matrices: Matrices) -> None:
         """Sparsify or pause the tables of a `gradquorum.torch.optim` optimizer, which then runs its own step."""
@@ -131,7 +122,7 @@ class Takeover:
         if table.why_paused:
             self.adopted.pause(weight, is_dense=False)
 
-    def _update(self, kind: str, stepper: AbstractStepper, entries: list[Entry]) -> bool:
+    def _update(self, stepper: AbstractStepper, entries: list[Entry]) -> bool:
         """Run the step with our kernels. Return False if PyTorch must run the whole step instead."""
         if not self._prepare_all(stepper, entries):
             return False
@@ -139,7 +130,7 @@ class Takeover:
         # Split off the parameters that are not tables, for PyTorch to update. `AdamStepper` accepts all parameters.
         if not isinstance(stepper, AdamStepper):
             groups, others = _split(groups, {id(entry.weight) for entry in entries})
-        if kind == "SparseAdam":  # Our stepper reads `weight_decay`, which PyTorch's SparseAdam lacks.
+        if type(stepper) is SparseAdamStepper:  # Our stepper reads `weight_decay`, which PyTorch's SparseAdam lacks.
             groups = [{**group, "weight_decay": 0} for group in groups]
         try:
             actions = stepper.prepare(groups, others)
@@ -224,9 +215,9 @@ def _steps_like(kind: type[Optimizer], subclass: type[Optimizer]) -> bool:
     return own is inherited or inspect.unwrap(own) is inspect.unwrap(inherited)
 
 
-def _has_right_layouts(kind: str, groups: Sequence[Group]) -> bool:
-    """Return whether the optimizer named `kind` accepts the layouts of all gradients."""
-    if kind not in _NEEDS_SPARSE:
+def _has_right_layouts(stepper: AbstractStepper) -> bool:
+    """Return whether PyTorch's optimizer accepts the layouts of all gradients. If not, it must raise its own error."""
+    if stepper.pytorch_needs_sparse is None:
         return True
-    grads = (one.grad for group in groups for one in group["params"])
-    return all(grad is None or grad.is_sparse is _NEEDS_SPARSE[kind] for grad in grads)
+    grads = (one.grad for group in stepper.optimizer.param_groups for one in group["params"])
+    return all(grad is None or grad.is_sparse is stepper.pytorch_needs_sparse for grad in grads)

@@ -27,7 +27,7 @@ from gradquorum.torch.checkpoints.trees import bytes_of, has_plain_values
 from gradquorum.torch.sharding.weight import ShardedTable
 from gradquorum.torch.weights.base import MemberWeight
 from gradquorum.torch.weights.keyed import KeyedWeight
-from gradquorum.torch.weights.sharded import ShardedWeight
+from gradquorum.torch.weights.ray import RayTable
 
 _CHUNK_ELEMENTS = 1 << 20
 """The number of elements that are in memory at a time."""
@@ -53,7 +53,7 @@ def backed_up(folder: str, model: nn.Module, optimizers: Sequence[Optimizer], st
             backup.add(model, with_values=False)
             for module in filter(custom.has_extra_state, model.modules()):
                 backup.add_extra_state(module)
-            if sharded := [one for one in model.parameters() if isinstance(one, ShardedWeight)]:
+            if sharded := [one for one in model.parameters() if isinstance(one, RayTable)]:
                 backup.add_shards(sharded[0], files.enter_context(tempfile.TemporaryDirectory(".backup", dir=folder)))
         except OSError as error:
             _logger.warning(
@@ -116,7 +116,7 @@ class _Backup:
         with contextlib.suppress(RuntimeError):
             self._undo.callback(restore, copy.deepcopy(module.get_extra_state()))
 
-    def add_shards(self, weight: ShardedWeight, folder: str) -> None:
+    def add_shards(self, weight: RayTable, folder: str) -> None:
         """Back up all tables of the worker pool that owns `weight`."""
 
         def restore() -> None:

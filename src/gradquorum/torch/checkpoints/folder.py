@@ -39,7 +39,8 @@ from gradquorum.torch.sharding.weight import ShardedTable
 from gradquorum.torch.tensors import check_optimizers
 from gradquorum.torch.weights.base import MemberWeight
 from gradquorum.torch.weights.keyed import KeyedWeight, is_keyed
-from gradquorum.torch.weights.sharded import ShardedWeight
+from gradquorum.torch.weights.ray import RayTable
+from gradquorum.torch.weights.remote import AbstractRemoteTable
 
 
 def save_checkpoint(
@@ -229,7 +230,7 @@ def _hidden_from_state_dict(members: Iterable[Tensor]) -> Iterator[None]:
     """
     with contextlib.ExitStack() as undo:
         for weight in members:
-            if isinstance(weight, (KeyedWeight, ShardedWeight, ShardedTable)):
+            if isinstance(weight, (KeyedWeight, AbstractRemoteTable)):
                 undo.callback(setattr, weight, "passes_for_meta", weight.passes_for_meta)
                 weight.passes_for_meta = True
         yield
@@ -242,7 +243,7 @@ def _local_tables(
     return {usage.name: table for usage in usages if (table := LocalTable.of(usage, inner, saved.get(usage.name)))}
 
 
-def _sharded_tables(usages: list[Usage]) -> list[ShardedWeight]:
+def _sharded_tables(usages: list[Usage]) -> list[RayTable]:
     """Return the tables on a pool's shards.
 
     Raise if any other parameter has no values to save or load. That is the case for a parameter on ``meta``, and for a
@@ -250,7 +251,7 @@ def _sharded_tables(usages: list[Usage]) -> list[ShardedWeight]:
     """
     sharded = {}
     for name, weight, _ in usages:
-        if isinstance(weight, ShardedWeight):
+        if isinstance(weight, RayTable):
             sharded[name] = weight
         elif weight.is_meta:
             raise InvalidArgumentError(

@@ -18,13 +18,12 @@ from torch.optim import Optimizer
 
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.tables.checkpoint import SPLIT_BYTES
-from gradquorum.tables.optimizers import Adagrad, SparseAdam
 from gradquorum.torch import _compat
 from gradquorum.torch.checkpoints import custom
 from gradquorum.torch.checkpoints.trees import Decoder, Encoder, OwnRows, has_plain_values
-from gradquorum.torch.pool.ray.optimizers import state_rule
 from gradquorum.torch.sharding.shard import FixedShard, per_row_entries
 from gradquorum.torch.sharding.weight import ShardedTable
+from gradquorum.torch.steps.kinds import counts_steps, state_rule
 from gradquorum.torch.weights.sparsified import flush_moments
 
 StateDict = dict[str, Any]
@@ -178,7 +177,7 @@ class OptimizerStates:
             if id(parameter) in self._members:
                 rule, state = state_rule(optimizer, group), saved["state"].pop(key, {})
                 stored = {"ids", *rule.state_names} if rule else set()
-                if isinstance(rule, (Adagrad, SparseAdam)):
+                if rule and counts_steps(rule):
                     stored.add("step")
                 if type(parameter) is ShardedTable:
                     stored.update(per_row_entries(state))

@@ -14,11 +14,11 @@ from gradquorum.tables.checkpoint import Manifest
 from gradquorum.torch.checkpoints.optimizers import has_own_state, innermost_of, with_hooks
 from gradquorum.torch.checkpoints.ranks import Ranks
 from gradquorum.torch.checkpoints.trees import Decoder
-from gradquorum.torch.pool.ray.optimizers import group_of
 from gradquorum.torch.sharding.group import GROUPS
 from gradquorum.torch.sharding.optimizers import ShardState, shard_state
 from gradquorum.torch.sharding.shard import AbstractShard
 from gradquorum.torch.sharding.weight import ShardedTable, groups_in
+from gradquorum.torch.steps.kinds import group_of
 from gradquorum.torch.weights.keyed import KeyedWeight
 from gradquorum.torch.weights.sparsified import flush_moments
 

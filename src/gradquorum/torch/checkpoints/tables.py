@@ -21,9 +21,9 @@ from gradquorum.tables.settings import TableSpec
 from gradquorum.tables.share import Slots, slices
 from gradquorum.tables.table import Part, TableLayout
 from gradquorum.torch.modules import Usage
-from gradquorum.torch.pool.ray.optimizers import columns_of, group_of, num_updates_of, state_of, state_rule
 from gradquorum.torch.sharding.shard import FixedShard, per_row_entries
 from gradquorum.torch.sharding.weight import ShardedTable
+from gradquorum.torch.steps.kinds import columns_of, group_of, num_updates_of, state_of, state_rule
 from gradquorum.torch.tensors import SUPPORTED_DTYPES
 from gradquorum.torch.weights.keyed import KeyedWeight
 from gradquorum.torch.weights.sparsified import flush_moments

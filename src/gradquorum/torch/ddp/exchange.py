@@ -26,8 +26,9 @@ from gradquorum.torch.ddp.costs import ID_BYTES, Count, needs_all_reduce
 from gradquorum.torch.ddp.tables import Layout, Table
 from gradquorum.torch.modules import sparse_spec
 from gradquorum.torch.report import ledger
-from gradquorum.torch.weights.gradients import Rows, has_rows
+from gradquorum.torch.weights.gradients import has_rows
 from gradquorum.torch.weights.lockstep import Deferral
+from gradquorum.torch.weights.row_operations import Rows
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
 PROTOCOL = 3

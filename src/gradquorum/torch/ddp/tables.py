@@ -15,8 +15,9 @@ from gradquorum.torch.bags import coalesced
 from gradquorum.torch.modules import Usage, survey
 from gradquorum.torch.nn.sparsify import is_small
 from gradquorum.torch.tensors import SUPPORTED_DTYPES, as_sparse, for_numpy, gradient_dtype
-from gradquorum.torch.weights.gradients import KeyedGradient, RowGradient, Rows, TableGradient, has_rows
+from gradquorum.torch.weights.gradients import KeyedGradient, RowGradient, TableGradient, has_rows
 from gradquorum.torch.weights.keyed import KeyedWeight
+from gradquorum.torch.weights.row_operations import Rows
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
 

@@ -13,8 +13,9 @@ from gradquorum.core.inputs.arguments import check_count
 from gradquorum.torch.modules import survey
 from gradquorum.torch.tensors import SUPPORTED_DTYPES
 from gradquorum.torch.weights.kept import unwatch_kept_tensors
+from gradquorum.torch.weights.optimizer_check import watch_optimizers
 from gradquorum.torch.weights.self_check import passes_check
-from gradquorum.torch.weights.sparsified import SparsifiedWeight, make_plain, make_sparsified, watch_pytorchs_adam
+from gradquorum.torch.weights.sparsified import SparsifiedWeight, make_plain, make_sparsified
 
 M = TypeVar("M", bound=nn.Module | Tensor)
 
@@ -103,7 +104,7 @@ def sparsify_table(name: str, weight: Tensor, *, defer: bool = True, min_numel: 
     if type(weight) is not SparsifiedWeight:
         _convert(name, weight, min_numel or SMALL_TABLE)
     if type(weight) is SparsifiedWeight:
-        watch_pytorchs_adam()
+        watch_optimizers()
         weight.policy.log.name = name
         # Under `gradquorum run`, this callback turns a table back into a plain parameter during evaluation. Clear it,
         # because a table that the user has sparsified explicitly must stay sparsified.

@@ -11,9 +11,9 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.tables import optimizers
 from gradquorum.torch.automatic.switch import find_tables_if_enabled
 from gradquorum.torch.sharding.optimizers import check_state_is_whole, groups_with_shards
+from gradquorum.torch.steps.kinds import counts_steps
 from gradquorum.torch.steps.stepper import AbstractStepper, Group, with_groups
 from gradquorum.torch.weights.keyed import OPTIMIZERS, KeyedWeight
 from gradquorum.torch.weights.module_table import check_optimizer_state
@@ -133,8 +133,7 @@ class FusedOptimizer:
             if type(parameter) is KeyedWeight and state:
                 where = f"load_state_dict: state[{key!r}]"
                 check_optimizer_state(where, state, stepper.rule.state_names, stepper.state_shape(parameter)[1:])
-                counts_steps = stepper.rule in (optimizers.Adagrad, optimizers.SparseAdam)
-                if counts_steps and not state.get("step", -1) >= 0:
+                if counts_steps(stepper.rule) and not state.get("step", -1) >= 0:
                     raise InvalidArgumentError(f"{where}: step: expected a number of steps, got {state.get('step')}")
 
     def _states_to_cast(self, saved: dict[str, Any]) -> dict[Any, Any]:

@@ -103,6 +103,11 @@ class Channel:
 
         return result
 
+    def gather_floats(self, operation: str, numbers: ArrayLike) -> torch.Tensor:
+        """Announce a number for each table, and return those of all ranks, `[ranks, tables]`."""
+        bits = np.asarray(numbers, np.float64).view(np.int64)
+        return torch.from_numpy(self.announce(operation, flags=bits).flags.view(np.float64))
+
     def all_to_all(self, arrays: Sequence[NDArray[Any]], sent: Ints, received: Ints) -> list[NDArray[Any]]:
         """Exchange the rows of several arrays in one collective, and return new arrays, ordered by sender.
 

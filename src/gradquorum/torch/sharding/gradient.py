@@ -6,21 +6,15 @@ import dataclasses
 from collections.abc import Callable, Sequence
 from typing import Any, NoReturn, Self, SupportsIndex
 
-import numpy as np
 import torch
 from torch import Tensor
 
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
-from gradquorum.torch.bags import merged
 from gradquorum.torch.sharding.shard import AbstractShard
 from gradquorum.torch.tensors import DTYPES, check_order
 from gradquorum.torch.weights.base import find, name_of
-from gradquorum.torch.weights.gradients import ONE_BY_ONE, Rows
-
-_SCALING = frozenset({"mul", "div", "neg"})
-"""These operations distribute over the two parts of a gradient."""
-_ELEMENTWISE = frozenset({"clamp", "clamp_min", "clamp_max", "nan_to_num"})
+from gradquorum.torch.weights.row_operations import LINEAR, NORMS, REDUCTIONS, AbstractRowGradient, Call, Rows, Terms
 
 
 @dataclasses.dataclass
@@ -38,87 +32,70 @@ class Parts:
         """Change the values in place."""
         self.unsent, self.mean, self.norms = unsent, mean, {}
 
-    def map(self, function: Callable[[Tensor], Tensor]) -> tuple[Rows | None, Rows | None]:
-        """Return both parts with a function applied to their values."""
-        unsent, mean = (part and Rows(part.ids, function(part.values)) for part in (self.unsent, self.mean))
-        return unsent, mean
+
+NormFunction = Callable[[AbstractShard, Parts, float], None]
 
 
-NormFunction = Callable[[AbstractShard, Parts, float], float]
-
-
-class ShardedTableGradient(Tensor):
-    """Stands for the gradient of the whole table. It supports accumulation, zeroing, scaling, clamping and norms."""
+class ShardedTableGradient(AbstractRowGradient):
+    """Stands for the gradient of the whole table. Reducing it is a collective."""
 
     shard: AbstractShard
     parts: Parts
     _whole_norm: NormFunction
 
-    __torch_function__ = _compat.no_torch_function
-
-    def __new__(cls, shard: AbstractShard, whole_norm: NormFunction, parts: Parts) -> Self:
-        """Wrap the parts. `whole_norm` computes a norm of the mean together with the other ranks."""
-        (num_rows, dim), dtype = shard.spec
-        self = _compat.make_wrapper_subclass(cls, (max(num_rows, 0), dim), dtype=DTYPES[dtype], device="cpu")
+    def __new__(
+        cls, shard: AbstractShard, whole_norm: NormFunction, parts: Parts, dtype: torch.dtype | None = None
+    ) -> Self:
+        """Wrap the parts. `whole_norm` adds an order to `Parts.norms`, together with the other ranks."""
+        num_rows, dim = shard.spec.shape
+        dtype = dtype or DTYPES[shard.spec.dtype]
+        self = _compat.make_wrapper_subclass(cls, (max(num_rows, 0), dim), dtype=dtype, device="cpu")
         self.shard, self._whole_norm, self.parts = shard, whole_norm, parts
         return self
 
+    def _terms(self) -> Terms:
+        return self.parts.unsent, self.parts.mean
+
+    def _set_terms(self, terms: Terms) -> None:
+        self.parts.set(*terms)
+
+    def _like(self, terms: Terms | None, dtype: torch.dtype) -> Self:
+        parts = self.parts if terms is None else Parts(terms[0], terms[1])
+        return type(self)(self.shard, self._whole_norm, parts, dtype)
+
+    def _allows(self, call: Call, operands: Sequence[Self], of_other_rows: Tensor | None) -> bool:
+        if any(one.shard is not self.shard or one.dtype is not self.dtype for one in operands):
+            return False
+        if call.kind in REDUCTIONS:
+            self._check_is_one_part(call.kind)
+            return call.reduces_everything
+        if of_other_rows is None:
+            return True
+        is_linear = call.kind in LINEAR and len(operands) == 1 and not call.kwargs.get("rounding_mode")
+        if is_linear and of_other_rows.is_floating_point():  # It distributes over the two parts.
+            return of_other_rows.is_cpu
+        self._check_is_one_part(call.kind)
+        return of_other_rows.dtype is torch.bool or not of_other_rows
+
+    def _reduce(self, call: Call) -> Tensor:
+        unsent, mean = self._terms()
+        if unsent is not None:  # As under `no_sync` in plain DDP, this is the rank's own gradient.
+            return self._reduce_rows(call, unsent, has_other_rows=len(unsent.ids) != len(self))
+        if call.kind in NORMS:
+            order = check_order(call.order)
+            if order not in self.parts.norms:
+                self._whole_norm(self.shard, self.parts, order)
+            return self._reduce_rows(call, None, has_other_rows=True).fill_(self.parts.norms[order])
+        ours = self._reduce_rows(call, mean, has_other_rows=not mean or len(mean.ids) < self.shard.max_rows)
+        by_rank = self.shard.channel.gather_floats(f"{call.kind}() of the gradient of {self.shard.name}", float(ours))
+        return call.operator(by_rank[:, 0].to(ours.dtype), **call.kwargs)
+
     @classmethod
-    def __torch_dispatch__(
-        cls, operator: Any, types: Sequence[type], args: Sequence[Any] = (), kwargs: Any = None
-    ) -> Any:
-        name, kwargs = name_of(operator), kwargs or {}
-        if name in ONE_BY_ONE and not kwargs and not any(isinstance(one, list) for one in args[1:]):
-            results = [ONE_BY_ONE[name](one, *args[1:]) for one in args[0]]
-            return None if name.endswith("_") else results
-        if type(args[0]) is not cls or "out" in kwargs:
-            cls._reject(find(cls, (*args, *kwargs.values()))[0], name)
-        return cls._run(args[0], operator, args[1:], kwargs)
-
-    def _run(self, operator: Callable[..., Tensor], others: Sequence[Any], kwargs: dict[str, Any]) -> Tensor:
-        name, parts = name_of(operator), self.parts
-        kind = name.removesuffix("_")
-        if name in ("detach", "alias"):
-            with torch.inference_mode(self.is_inference()):
-                return type(self)(self.shard, self._whole_norm, parts)
-        if name in ("linalg_vector_norm", "norm") and not any(others[1:]):
-            norm = self._norm(check_order(others[0] if others and others[0] is not None else 2))
-            return torch.tensor(norm, dtype=kwargs.get("dtype") or self.dtype, device="cpu")
-
-        def apply(values: Tensor) -> Tensor:
-            return operator(values, *others, **kwargs)
-
-        tensors: list[Any] = [one for one in others if isinstance(one, Tensor) and one.ndim]
-        if any(type(one) is not type(self) or one.shard is not self.shard for one in tensors):
-            self._reject(name)
-        if kind == "add" and tensors and not kwargs:
-            unsent, mean = tensors[0].parts.unsent, tensors[0].parts.mean
-            result = add_rows(parts.unsent, unsent), add_rows(parts.mean, mean)
-        elif kind == "clone":
-            result = parts.map(torch.clone)
-        elif kind == "copy" and tensors:  # Autograd clones a gradient with `new_empty_strided` and `copy_`.
-            result = tensors[0].parts.map(torch.clone)
-        elif kind in ("zero", "new_empty_strided"):
-            result = None, None
-        elif kind in _SCALING and not tensors and not kwargs:
-            result = parts.map(apply)
-        elif kind in _ELEMENTWISE and not tensors and not apply(torch.zeros((), dtype=self.dtype, device="cpu")):
-            self._check_is_one_part(name)
-            result = parts.map(apply)
-        else:
-            self._reject(name)
-        if kind == name:
-            return type(self)(self.shard, self._whole_norm, Parts(*result))
-        parts.set(*result)
-        return self
-
-    def _norm(self, order: float) -> float:
-        self._check_is_one_part("norm")
-        if self.parts.unsent is not None:  # As under `no_sync` in plain DDP, this is the rank's own gradient.
-            return norm_of(self.parts.unsent, order)
-        if order not in self.parts.norms:
-            return self._whole_norm(self.shard, self.parts, order)
-        return self.parts.norms[order]
+    def _fall_back(cls, operator: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Tensor:
+        grad: ShardedTableGradient = find(cls, (*args, *kwargs.values()))[0]
+        if name_of(operator) == "mean" and len(args) == 1 and not kwargs and grad.numel():
+            return grad.sum() / grad.numel()
+        cls._reject(grad, name_of(operator))
 
     def _check_is_one_part(self, what: str) -> None:
         if self.parts.unsent is not None and self.parts.mean is not None:
@@ -134,7 +111,8 @@ class ShardedTableGradient(Tensor):
             )
         raise InvalidArgumentError(
             f"{what}: expected a tensor with values, got the gradient of {self.shard.name!r}, which is sharded over "
-            "the ranks; you can take its norm, scale it, clip it, and apply it with an optimizer of gq.torch.optim"
+            "the ranks; you can reduce it to one number, scale it, clip it, and apply it with an optimizer of "
+            "gq.torch.optim"
         )
 
     @property
@@ -144,7 +122,7 @@ class ShardedTableGradient(Tensor):
 
     @data.setter
     def data(self, data: Tensor) -> None:
-        if type(data) is not ShardedTableGradient or data.shard is not self.shard:
+        if type(data) is not ShardedTableGradient or data.shard is not self.shard or data.dtype is not self.dtype:
             self._reject("an assignment to .data")
         self.parts = data.parts
 
@@ -156,14 +134,6 @@ class ShardedTableGradient(Tensor):
 
     def __repr__(self) -> str:
         return f"<gradient of {self.shard.name!r}, sharded over the ranks>"
-
-
-def add_rows(first: Rows | None, second: Rows | None) -> Rows | None:
-    """Return the sum of two parts, in new memory."""
-    if first is None or second is None:
-        only = first or second
-        return only and Rows(only.ids, only.values.clone())
-    return Rows(*merged(np.concatenate([first.ids, second.ids]), torch.cat([first.values, second.values])))
 
 
 def norm_of(rows: Rows | None, order: float) -> float:

@@ -21,9 +21,9 @@ from gradquorum.torch import _compat
 from gradquorum.torch.bags import merged
 from gradquorum.torch.report import ledger
 from gradquorum.torch.sharding.channel import Channel, Headers, Ints
-from gradquorum.torch.sharding.gradient import Parts, ShardedTableGradient, add_rows, norm_of
+from gradquorum.torch.sharding.gradient import Parts, ShardedTableGradient, norm_of
 from gradquorum.torch.sharding.shard import AbstractShard
-from gradquorum.torch.weights.gradients import Rows
+from gradquorum.torch.weights.row_operations import Rows, add_rows
 from gradquorum.torch.weights.table import Fetched, pick_rows
 
 GROUPS: weakref.WeakSet[ShardGroup] = weakref.WeakSet()
@@ -248,16 +248,14 @@ class ShardGroup:
         self._log.count(self.channel.sent_bytes, plain_bytes)
         self.channel.sent_bytes = 0
 
-    def _whole_norm(self, wanted: AbstractShard, its_parts: Parts, order: float) -> float:
-        """Return the norm of a table's mean gradient. Clipping will need the other tables' norms, so compute all."""
+    def _whole_norm(self, wanted: AbstractShard, its_parts: Parts, order: float) -> None:
+        """Store the norm of a table's mean gradient. Clipping will need the other tables' norms, so compute all."""
         everything = [its_parts if shard is wanted else parts_in(shard) or Parts() for shard in self.shards]
         ours = np.array([norm_of(parts.mean, order) for parts in everything])
         operation = f"the {order:g}-norm of the gradient of {wanted.name}"
-        by_rank = self.channel.announce(operation, flags=ours.view(np.int64)).flags.view(np.float64)
-        norms = torch.linalg.vector_norm(torch.from_numpy(by_rank), order, dim=0)
+        norms = torch.linalg.vector_norm(self.channel.gather_floats(operation, ours), order, dim=0)
         for parts, norm in zip(everything, norms.tolist(), strict=True):
             parts.norms[order] = norm
-        return its_parts.norms[order]
 
     # Ids
 

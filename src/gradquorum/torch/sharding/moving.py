@@ -11,23 +11,23 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
 
-from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.tables.initializers import Normal
 from gradquorum.torch.modules import Usage
 from gradquorum.torch.sharding.channel import Channel
 from gradquorum.torch.sharding.gradient import ShardedTableGradient
 from gradquorum.torch.sharding.group import ShardGroup
-from gradquorum.torch.sharding.optimizers import reject_pytorchs_optimizers, shard_state
+from gradquorum.torch.sharding.optimizers import shard_state
 from gradquorum.torch.sharding.shard import AbstractShard, FixedShard, KeyedShard
 from gradquorum.torch.sharding.weight import ShardedTable
 from gradquorum.torch.weights.keyed import KeyedWeight
+from gradquorum.torch.weights.optimizer_check import watch_optimizers
 from gradquorum.torch.weights.sparsified import SparsifiedWeight, make_plain
-from gradquorum.torch.weights.swapping import become, record_reducer_hooks, wrappers_hooking
+from gradquorum.torch.weights.swapping import record_reducer_hooks, replace_table, wrappers_hooking
 
 
 def distribute(tables: Sequence[Usage], process_group: dist.ProcessGroup) -> ShardGroup:
     """Shard tables, with rank 0's values. A table on ``meta`` is initialized as `nn.Embedding` would do it."""
-    reject_pytorchs_optimizers()
+    watch_optimizers()
     channel = Channel(process_group, len(tables))
     group = ShardGroup(channel, [_new_shard(usage, channel) for usage in tables])
     for usage, shard in zip(tables, group.shards, strict=True):
@@ -86,15 +86,6 @@ def _gather_state(group: ShardGroup, shard: AbstractShard, optimizer: Optimizer,
         undo.callback(torch.inference_mode(False)(shard_state), optimizer, shard)
 
 
-@torch.inference_mode(False)
 def _replace(shard: AbstractShard, content: Tensor) -> None:
-    """Give a table's parameter new content. It keeps the user's attributes, and a sharded gradient."""
-    weight = shard.weight
-    ours = getattr(weight, "OWN_ATTRIBUTES", ())
-    for name in vars(weight).keys() - ours:
-        vars(content).setdefault(name, vars(weight)[name])
-    content.requires_grad_(weight.requires_grad)
-    if not become(weight, content, weight.grad if type(weight.grad) is ShardedTableGradient else None):
-        raise InvalidArgumentError(
-            f"{shard.name}: a profiler or autocast holds this table; shard and gather tables outside of their blocks"
-        )
+    grad = shard.weight.grad
+    replace_table(shard.name, shard.weight, content, grad if type(grad) is ShardedTableGradient else None)

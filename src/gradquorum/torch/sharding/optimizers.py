@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 from collections.abc import Iterator
 from typing import Any
 
@@ -11,14 +10,13 @@ import numpy as np
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch.sharding.gradient import ShardedTableGradient
 from gradquorum.torch.sharding.group import GROUPS, parts_in
 from gradquorum.torch.sharding.shard import AbstractShard, State
 from gradquorum.torch.sharding.weight import ShardedTable
-from gradquorum.torch.weights.gradients import Rows
+from gradquorum.torch.weights.row_operations import Rows
 
 
 class ShardState(dict[str, Any]):
@@ -88,22 +86,3 @@ def check_state_is_whole(parameter: Tensor, state: State) -> None:
             "the optimizer's state is sharded over the ranks; save it with gq.torch.save_checkpoint, or inside "
             "`with ddp.gathered(optimizer):`. Both need all ranks"
         )
-
-
-@functools.cache
-def reject_pytorchs_optimizers() -> None:
-    """Make PyTorch's optimizers reject sharded tables before a step. Otherwise they would fail halfway through it."""
-    register_optimizer_step_pre_hook(_check_optimizer)
-
-
-def _check_optimizer(optimizer: Optimizer, *_: object) -> None:
-    if not type(optimizer).__module__.startswith("torch.optim."):
-        return
-    for group in optimizer.param_groups:
-        for parameter in group["params"]:
-            if type(parameter) is ShardedTable and parameter.requires_grad:
-                raise InvalidArgumentError(
-                    f"optimizer: torch.optim.{type(optimizer).__name__} does not support the sharded table "
-                    f"{parameter.member!r}; use SGD, Adagrad, RowWiseAdagrad, Adam, AdamW or SparseAdam from "
-                    "gradquorum.torch.optim. Nothing has changed"
-                )

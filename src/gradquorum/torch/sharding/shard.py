@@ -23,9 +23,10 @@ from gradquorum.tables.share import Share, Slots, slices
 from gradquorum.torch.report import ledger
 from gradquorum.torch.sharding.channel import Channel, Ints
 from gradquorum.torch.tensors import as_array, as_sparse
-from gradquorum.torch.weights.gradients import KeyedGradient, Rows, TableGradient
+from gradquorum.torch.weights.gradients import KeyedGradient, TableGradient
 from gradquorum.torch.weights.keyed import KeyedWeight
 from gradquorum.torch.weights.module_table import ModuleTable
+from gradquorum.torch.weights.row_operations import Rows
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
 State = dict[str, Any]
@@ -40,6 +41,7 @@ class AbstractShard(ABC):
 
     Attributes:
         name: the table's name in the model.
+        channel: the connection to the other ranks.
         share: the ids that this rank owns.
         spec: the shape and dtype of the whole table.
         local: the parameter that holds the rows, which only optimizers and checkpoints see.
@@ -57,7 +59,7 @@ class AbstractShard(ABC):
         # The weight's gradient refers to this shard, and Python cannot collect a cycle that leads through `.grad`.
         self._weight = weakref.ref(weight)
         self.share = Share(channel.rank, channel.size)
-        self._channel = channel
+        self.channel = channel
 
     @property
     def weight(self) -> Tensor:
@@ -130,7 +132,7 @@ class FixedShard(AbstractShard):
     def draw(self, initializer: Initializer) -> None:
         """Fill the table with values that depend only on rank 0's random generator. This is a collective."""
         seed = int(torch.randint(2**63 - 1, (), device="cpu"))
-        seed = int(self._channel.announce(f"the initialization of {self.name}", flags=seed).flags[0, 0])
+        seed = int(self.channel.announce(f"the initialization of {self.name}", flags=seed).flags[0, 0])
         rows = self._rows()
         for some in slices(len(rows), INIT_CHUNK_ELEMENTS // rows.shape[1]):
             rows[some] = initializer.draw(seed, self.name, self.slots.ids(some), rows.shape[1])
@@ -148,7 +150,7 @@ class FixedShard(AbstractShard):
                 f"{list(whole.shape)}; convert or resize a table before you shard it"
             )
         for some in self._chunks(len(whole)):
-            self.assign(np.arange(some.start, some.stop), self._channel.broadcast(whole[some], 0))
+            self.assign(np.arange(some.start, some.stop), self.channel.broadcast(whole[some], 0))
 
     def gather(self) -> Tensor:
         return nn.Parameter(self._gathered(self._rows()))
@@ -175,10 +177,10 @@ class FixedShard(AbstractShard):
 
     def _gathered(self, column: Floats) -> Tensor:
         whole = torch.empty(self.spec.shape[0], *column.shape[1:], dtype=self.local.dtype, device="cpu")
-        for rank in range(self._channel.size):
+        for rank in range(self.channel.size):
             slots = Slots(len(whole), self.share._replace(shard=rank))
             for some in self._chunks(len(slots)):
-                as_array(whole)[slots.ids(some)] = self._channel.broadcast(column[some], rank)
+                as_array(whole)[slots.ids(some)] = self.channel.broadcast(column[some], rank)
         return whole
 
 
@@ -240,10 +242,10 @@ class KeyedShard(AbstractShard):
         return state | {name: column[order] for name, column in columns.items()}
 
     def _broadcast(self, tensors: dict[str, Tensor], source: int) -> dict[str, Tensor]:
-        return {key: torch.from_numpy(self._channel.broadcast(one.numpy(), source)) for key, one in tensors.items()}
+        return {key: torch.from_numpy(self.channel.broadcast(one.numpy(), source)) for key, one in tensors.items()}
 
     def _concatenated(self, tensors: dict[str, Tensor]) -> dict[str, Tensor]:
-        by_rank = [self._broadcast(tensors, rank) for rank in range(self._channel.size)]
+        by_rank = [self._broadcast(tensors, rank) for rank in range(self.channel.size)]
         return {key: torch.cat([part[key] for part in by_rank]) for key in tensors}
 
 

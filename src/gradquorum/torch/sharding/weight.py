@@ -5,12 +5,11 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, NoReturn, Self, SupportsIndex
+from typing import Any, NoReturn, Self
 
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.nn import functional
 
 from gradquorum.core.engine.dense_adam import Floats
 from gradquorum.core.engine.records import IdGroups
@@ -23,10 +22,9 @@ from gradquorum.torch.sharding.group import GROUPS, Request, ShardGroup
 from gradquorum.torch.sharding.shard import AbstractShard, FixedShard
 from gradquorum.torch.tensors import DTYPES, not_compiled
 from gradquorum.torch.weights.base import NEED_NO_VALUES, find, name_of
-from gradquorum.torch.weights.gradients import Rows
 from gradquorum.torch.weights.lookups import embed
-from gradquorum.torch.weights.sharded import embed_sharded
-from gradquorum.torch.weights.table import CONVERSIONS, AbstractTableWeight
+from gradquorum.torch.weights.remote import AbstractRemoteTable
+from gradquorum.torch.weights.row_operations import Rows
 
 _INITIALIZERS: dict[str, Callable[..., Initializer]] = {
     "normal_": lambda tensor, mean=0.0, std=1.0, generator=None: Normal(mean, std),
@@ -37,20 +35,18 @@ _INITIALIZERS: dict[str, Callable[..., Initializer]] = {
 """The functions behind `nn.init` that need no other rank's rows, with PyTorch's names for their arguments."""
 
 
-class ShardedTable(AbstractTableWeight):
+class ShardedTable(AbstractRemoteTable):
     """A parameter with the shape of the whole table. It supports lookups and initialization, and other uses raise.
 
     Attributes:
         group: the sharded tables of the same wrapper.
         shard: this rank's rows.
-        passes_for_meta: whether `state_dict` returns a ``meta`` tensor instead of raising. Checkpoints set this.
     """
 
     OWN_ATTRIBUTES = "group", "shard", "member", "table", "passes_for_meta"
 
     group: ShardGroup
     shard: AbstractShard
-    passes_for_meta = False
 
     def __new__(cls, group: ShardGroup, shard: AbstractShard) -> Self:
         """Create the placeholder. Its memory is a single NaN."""
@@ -72,36 +68,28 @@ class ShardedTable(AbstractTableWeight):
     def __torch_function__(
         cls, function: Callable[..., Any], types: Sequence[type], args: Sequence[Any] = (), kwargs: Any = None
     ) -> Any:
-        name, kwargs = name_of(function), kwargs or {}
-        weight: ShardedTable = find(cls, (*args, *kwargs.values()))[0]
+        return super().__torch_function__(function, types, args, kwargs)
+
+    def _call(self, function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+        name = name_of(function)
         with _compat.unguarded():
-            if function in (functional.embedding, functional.embedding_bag) and args[1] is weight:
-                return embed_sharded(weight, function, args[0], kwargs)
-            if name == "__getitem__" and _are_ids(args[1]) and not weight.table.is_keyed:
-                return embed(weight, args[1], None)
+            if name == "__getitem__" and _are_ids(args[1]) and not self.table.is_keyed:
+                return embed(self, args[1], None)
             if name == "full_like" and len(args) == 2:  # Adagrad's constructor must not allocate the whole table.
-                return function(weight.new_empty(()), args[1], **kwargs).expand(weight.shape)
+                return function(self.new_empty(()), args[1], **kwargs).expand(self.shape)
             if name in NEED_NO_VALUES or name == "__format__":
                 return function(*args, **kwargs)
-            if name in CONVERSIONS:
-                # Convert an empty tensor, to learn whether the conversion does anything.
-                empty = weight.new_empty(0)
-                result = function(*(empty if one is weight else one for one in args), **kwargs)
-                if result is empty:
-                    return weight
-                if args[0] is not weight or isinstance(result, str):
-                    return result
-            if name == "data=" and args[0] is args[1]:  # `Module.to` does this.
-                return None
-            if weight.passes_for_meta and name == "detach":
-                return torch.empty_like(weight, device="meta")
-            if weight.passes_for_meta and name == "copy_" and args[1].is_meta:
-                return weight
-        if name in _INITIALIZERS and isinstance(weight.shard, FixedShard) and kwargs.get("generator") is None:
-            weight.group.forget_fetched(weight.shard)
-            weight.shard.draw(_INITIALIZERS[name](*args, **kwargs))
-            return weight
-        return weight.raise_no_values("state_dict or detach" if name == "detach" else name)
+        if name in _INITIALIZERS and isinstance(self.shard, FixedShard) and kwargs.get("generator") is None:
+            self.group.forget_fetched(self.shard)
+            self.shard.draw(_INITIALIZERS[name](*args, **kwargs))
+            return self
+        self.raise_no_values("state_dict or detach" if name == "detach" else name)
+
+    def check_pytorchs_optimizer(self, name: str) -> NoReturn:
+        raise InvalidArgumentError(
+            f"optimizer: torch.optim.{name} does not support the sharded table {self.member!r}; use SGD, Adagrad, "
+            "RowWiseAdagrad, Adam, AdamW or SparseAdam from gradquorum.torch.optim. Nothing has changed"
+        )
 
     @classmethod
     def __torch_dispatch__(
@@ -123,9 +111,6 @@ class ShardedTable(AbstractTableWeight):
             f"Both need all ranks{advice}"
         )
 
-    def check_may_be_left_out(self, what: str) -> NoReturn:
-        self.raise_no_values(what)
-
     def num_rows(self) -> NoReturn:
         self.raise_no_values("len")
 
@@ -140,12 +125,6 @@ class ShardedTable(AbstractTableWeight):
 
     def remove(self, ids: Ints) -> NoReturn:
         self.raise_no_values("remove")
-
-    def __reduce_ex__(self, protocol: SupportsIndex) -> NoReturn:
-        self.raise_no_values("pickling")
-
-    def __deepcopy__(self, memo: dict[int, object]) -> NoReturn:
-        self.raise_no_values("deepcopy")
 
     def __repr__(self) -> str:
         return f"<weight {self.member!r} of shape {list(self.shape)}, sharded over {self.group.channel.size} ranks>"

@@ -57,6 +57,7 @@ class AdamStepper(AbstractStepper):
     rule = optimizers.SparseAdam
     """The class that supplies the names and shapes of the state tensors. `Adam` has the same state as `SparseAdam`."""
     unsupported_options = ("amsgrad", "capturable", "differentiable")
+    pytorch_needs_sparse = False
 
     def why_unsupported(self, group: Group) -> str | None:
         """Return why the options of a group need PyTorch's code, or None if the kernels support them."""

@@ -50,13 +50,14 @@ class AbstractRowStepper(AbstractStepper):
                 )
         OPTIMIZERS.add(self.optimizer)
         parameter.own.attach_optimizer_state(  # `own` wraps the parameter's keyed table.
-            self.state[parameter] if self.rule.state_names else {}, self._row_optimizer()
+            self.state[parameter] if self.rule.state_names else {}, self.state_rule(self.optimizer)
         )
         return KeyedStep.of(parameter, negate=group.get("maximize", False))
 
-    def _row_optimizer(self) -> optimizers.RowOptimizer:
+    @classmethod
+    def state_rule(cls, optimizer: torch.optim.Optimizer) -> optimizers.RowOptimizer:
         """Return the settings from which a keyed table initializes the optimizer state of a new row."""
-        return self.rule()
+        return cls.rule()
 
 
 class SGDStepper(AbstractRowStepper):
@@ -75,8 +76,10 @@ class AdagradStepper(AbstractRowStepper):
     rule = optimizers.Adagrad
     unsupported_options = ("weight_decay", "differentiable", "fused")
 
-    def _row_optimizer(self) -> optimizers.RowOptimizer:
-        return optimizers.Adagrad(initial_accumulator_value=self.optimizer.defaults["initial_accumulator_value"])
+    @classmethod
+    def state_rule(cls, optimizer: torch.optim.Optimizer) -> optimizers.RowOptimizer:
+        """Return settings with the optimizer's initial sum."""
+        return optimizers.Adagrad(initial_accumulator_value=optimizer.defaults["initial_accumulator_value"])
 
     def _begin_step(self, group: Group, parameter: Any) -> RowUpdate:
         state = self.state[parameter]
@@ -94,6 +97,7 @@ class SparseAdamStepper(AbstractRowStepper):
     """The step of `SparseAdam`."""
 
     rule = optimizers.SparseAdam
+    pytorch_needs_sparse = True
 
     def _skips_zero_rows(self, group: Group) -> bool:
         return False

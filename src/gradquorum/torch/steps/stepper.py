@@ -35,6 +35,8 @@ class AbstractStepper(ABC):
     """The class in `gradquorum.optim` that gives the names and shapes of this optimizer's state tensors."""
     unsupported_options: tuple[str, ...] = ()
     """A group that sets any of these options falls back to PyTorch."""
+    pytorch_needs_sparse: bool | None = None
+    """Whether PyTorch's optimizer accepts only sparse (True) or only dense (False) gradients."""
 
     def __init__(self, optimizer: Optimizer, fallback: Callable[[Sequence[Group]], None]) -> None:
         self.optimizer = optimizer

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple, Self, SupportsIndex, TypeGuard
+from typing import Any, Self, SupportsIndex, TypeGuard
 
 import numpy as np
 import torch
@@ -13,41 +13,11 @@ from torch import Tensor
 
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
-from gradquorum.torch.bags import merged
-from gradquorum.torch.tensors import SUPPORTED_DTYPES
-from gradquorum.torch.weights.base import READ_MEMORY, TransparentTensorMeta, find, name_of, replaced, user_call_site
+from gradquorum.torch.weights.base import READ_MEMORY, TransparentTensorMeta, name_of, replaced, user_call_site
+from gradquorum.torch.weights.row_operations import COMPARISONS, REDUCTIONS, AbstractRowGradient, Call, Rows, Terms
 
 USE_OURS = "update a keyed table with SGD, Adagrad, RowWiseAdagrad or SparseAdam from gradquorum.torch.optim"
 """The advice in errors about updating a keyed table."""
-
-_ROW_BY_ROW = frozenset(
-    {
-        "clone",
-        "_to_copy",
-        "neg",
-        "abs",
-        "mul",
-        "div",
-        "pow",
-        "clamp",
-        "clamp_min",
-        "clamp_max",
-        "nan_to_num",
-        "isnan",
-        "isinf",
-    }
-)
-"""The elementwise operations that can run on the stored rows."""
-_DETACH = torch.ops.aten.detach.default
-_OF_ALL_ROWS = frozenset({"linalg_vector_norm", "norm", "sum", "any", "_is_any_true"})
-"""The reductions that can run on the stored rows."""
-
-
-class Rows(NamedTuple):
-    """A gradient that is zero except in some rows. The ids are ascending and unique."""
-
-    ids: NDArray[np.int64]
-    values: Tensor
 
 
 @dataclasses.dataclass
@@ -62,12 +32,10 @@ class _Content:
     """The line of user code that needed the dense values. `gradquorum run` reports it at exit."""
 
 
-class RowGradient(Tensor):
-    """Base class of gradients stored as ids and rows. Addition, norms, scaling and zeroing work on the rows."""
+class RowGradient(AbstractRowGradient):
+    """Base class of the gradients whose rows are all in this process."""
 
     content: _Content
-
-    __torch_function__ = _compat.no_torch_function
 
     @classmethod
     def _holding(cls, content: _Content, shape: Sequence[int]) -> Self:
@@ -93,68 +61,20 @@ class RowGradient(Tensor):
         """Give this gradient and its aliases the values of `other`, without a copy."""
         vars(self.content).update(vars(other.content))
 
-    def _ignores_other_rows(self, operator: Any, others: list[Any], kwargs: dict[str, Any]) -> bool:
-        """Return whether running an operation on only the stored rows gives the correct result."""
-        return True
+    def _terms(self) -> Terms:
+        return [Rows(self.ids, self.rows)]
 
-    @classmethod
-    def _fall_back(cls, operator: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
-        """Handle an operation that cannot run on the stored rows alone."""
-        raise NotImplementedError
+    def _set_terms(self, terms: Terms) -> None:
+        self.content.ids, self.content.rows = terms[0] or (self.ids[:0], self.rows[:0])
 
-    @classmethod
-    def __torch_dispatch__(
-        cls, operator: Any, types: Sequence[type], args: Sequence[Any] = (), kwargs: Any = None
-    ) -> Any:
-        if operator is _DETACH and torch.is_inference_mode_enabled() == args[0].is_inference():
-            # This is a fast path, because autograd detaches each new `.grad`.
-            return cls._holding(args[0].content, args[0].shape)
-        kwargs = kwargs or {}
-        if args and type(args[0]) is cls and "out" not in kwargs:
-            result = cls._on_rows(args[0], operator, list(args[1:]), kwargs)
-            if result is not NotImplemented:
-                return result
-        return cls._fall_back(operator, args, kwargs)
+    def _like(self, terms: Terms | None, dtype: torch.dtype) -> Self:
+        if terms is None:
+            return self._holding(self.content, self.shape)
+        ids, rows = terms[0] or (self.ids[:0], self.rows[:0])
+        return self._holding(_Content(ids, rows), self.shape)
 
-    def _on_rows(self, operator: Any, others: list[Any], kwargs: dict[str, Any]) -> Any:
-        """Run an operation on only the stored rows, or return NotImplemented if that is not possible."""
-        name = name_of(operator)
-        kind = name.removesuffix("_")
-        if name in ("detach", "alias"):
-            with torch.inference_mode(self.is_inference()):
-                return self._holding(self.content, self.shape)
-        tensors = [one for one in others if isinstance(one, Tensor) and one.ndim]
-        if any(type(one) is not type(self) for one in tensors):
-            return NotImplemented
-        if not self._ignores_other_rows(operator, others, kwargs):
-            return NotImplemented
-        if kind == "add" and tensors:
-            ids, rows = _sum(self, others[0], **kwargs)
-        elif kind == "copy" and tensors:  # Autograd clones a gradient with `new_empty_strided` and `copy_`.
-            ids, rows = others[0].ids, others[0].rows.clone()
-        elif kind in ("zero", "new_empty_strided"):
-            ids, rows = self.ids[:0], self.rows[:0]
-        elif kind in _ROW_BY_ROW and not tensors:
-            ids, rows = self.ids, operator(self.rows, *others, **kwargs)
-        elif kind in _OF_ALL_ROWS:
-            return operator(self.rows if len(self.ids) else self.rows.new_zeros(1, 1), *others, **kwargs)
-        else:
-            return NotImplemented
-        if kind == name:  # The operation is not in-place.
-            return self._holding(_Content(ids, rows), self.shape)
-        self.content.ids, self.content.rows = ids, rows
-        return self
-
-
-def _sum(first: RowGradient, second: RowGradient, alpha: float = 1) -> tuple[NDArray[np.int64], Tensor]:
-    added = second.rows
-    if alpha != 1:
-        added = added * alpha
-    ids, rows = np.concatenate([first.ids, second.ids]), torch.cat([first.rows.to(added), added])
-    if rows.dtype not in SUPPORTED_DTYPES:
-        rows = rows.float()
-    ids, rows = merged(ids, rows)
-    return ids, rows.to(added)
+    def _reduce(self, call: Call) -> Tensor:
+        return self._reduce_rows(call, self._terms()[0], has_other_rows=len(self.ids) != len(self))
 
 
 class KeyedGradient(RowGradient):
@@ -186,6 +106,9 @@ class KeyedGradient(RowGradient):
 
     def _nnz(self) -> int:
         return len(self.ids)
+
+    def _allows(self, call: Call, operands: Sequence[Self], of_other_rows: Tensor | None) -> bool:
+        return call.kind not in ("all", "max", "min") or call.reduces_everything
 
     @classmethod
     def _fall_back(cls, operator: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
@@ -254,25 +177,20 @@ class TableGradient(RowGradient, metaclass=TransparentTensorMeta):
         """Make the dense values the storage of `self`, so that code that bypasses `__torch_dispatch__` sees them."""
         _DATA.__set__(self, self.dense())
 
-    def _ignores_other_rows(self, operator: Any, others: list[Any], kwargs: dict[str, Any]) -> bool:
-        kind, content = name_of(operator).removesuffix("_"), self.content
+    def _allows(self, call: Call, operands: Sequence[Self], of_other_rows: Tensor | None) -> bool:
+        kind, content = call.kind, self.content
         # Zeroing makes the gradient sparse again, unless another tensor shares the dense values.
         if kind == "zero" and content.dense is not None and _compat.num_users(content.dense) == 1:
             content.dense = None
-        for one in find(TableGradient, [self, *others]):
-            if not has_rows(one) or one.shape != self.shape or one.dtype is not self.dtype:
-                return False
+        if not all(has_rows(one) and one.shape == self.shape and one.dtype is self.dtype for one in operands):
+            return False
         if kind == "new_empty_strided":
-            return tuple(others[0]) == self.shape and kwargs.get("dtype", self.dtype) is self.dtype
-        if kind in ("linalg_vector_norm", "norm"):  # The arguments are the order and the dims.
-            order = others[0] if others else None
-            return (order is None or order >= 0) and (len(others) < 2 or not others[1])
-        if kind in _OF_ALL_ROWS:
-            return not others
-        if kind in _ROW_BY_ROW:  # The operation must map zero to zero. Multiplying by NaN does not.
-            is_unary = kind != "_to_copy" and not find(TableGradient, others)
-            return is_unary and not operator(self.rows.new_zeros(1, 1), *others, **kwargs)
-        return bool(kwargs.get("alpha", 1) * 0 == 0)  # In `add`, an infinite or NaN `alpha` turns zero rows into NaN.
+            return tuple(call.others[0]) == self.shape and call.kwargs.get("dtype", self.dtype) is self.dtype
+        if kind in REDUCTIONS:
+            return call.reduces_everything
+        if of_other_rows is not None:  # The operation must map zero to zero. Multiplying by NaN does not.
+            return len(operands) == 1 and kind != "_to_copy" and kind not in COMPARISONS and not of_other_rows
+        return bool(call.kwargs.get("alpha", 1) * 0 == 0)  # An infinite or NaN `alpha` turns zero rows into NaN.
 
     @classmethod
     def _fall_back(cls, operator: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
@@ -284,13 +202,10 @@ class TableGradient(RowGradient, metaclass=TransparentTensorMeta):
             if has_rows(grad) and _is_dense_like(total, grad):
                 add = total.index_add if name == "add" else total.index_add_
                 return add(0, torch.from_numpy(grad.ids), grad.rows)
-        if name in _STATISTICS and not kwargs and len(args) == 1 and has_rows(args[0]):
-            return _STATISTICS[name](args[0])
+        if name == "mean" and not kwargs and len(args) == 1 and has_rows(args[0]):
+            return args[0].rows.sum() / args[0].numel()
         if name == "_amp_foreach_non_finite_check_and_unscale_" and args[2].isfinite():
             return operator(*replaced(cls, lambda one: one.rows if has_rows(one) else one.dense(), args))
-        if name in ONE_BY_ONE and not kwargs and not any(isinstance(one, list) for one in args[1:]):
-            results = [ONE_BY_ONE[name](one, *args[1:]) for one in args[0]]
-            return None if name.endswith("_") else results
         # An in-place view operation changes the shape or storage, so the gradient must adopt the result.
         if torch.Tag.inplace_view in operator.tags and type(args[0]) is cls:
             args[0].data = operator(*replaced(cls, cls.dense, args), **kwargs)
@@ -303,22 +218,6 @@ class TableGradient(RowGradient, metaclass=TransparentTensorMeta):
 
 
 _DATA: Any = Tensor.data
-ONE_BY_ONE: dict[str, Callable[..., Tensor]] = {
-    "_foreach_norm": lambda one, order=2, dtype=None: torch.linalg.vector_norm(one, order, dtype=dtype),
-    **{f"_foreach_{name}": getattr(Tensor, name) for name in ("mul_", "div_", "zero_", "clamp_min_", "clamp_max_")},
-}
-"""The operations that clipping and `zero_grad` use with ``foreach=True``, and their single-tensor equivalents."""
-_STATISTICS: dict[str, Callable[[TableGradient], Tensor]] = {
-    "mean": lambda grad: grad.rows.sum() / grad.numel(),
-    "max": lambda grad: _elements_of(grad).max(),
-    "min": lambda grad: _elements_of(grad).min(),
-}
-"""The statistics that programs commonly log for a gradient. They include the implicit zero rows."""
-
-
-def _elements_of(grad: TableGradient) -> Tensor:
-    """Return the elements of the stored rows, plus one zero if the gradient has implicit zero rows."""
-    return torch.cat([grad.rows.ravel(), grad.rows.new_zeros(int(len(grad.ids) < len(grad)))])
 
 
 def _is_dense_like(thing: object, grad: Tensor) -> bool:

@@ -9,7 +9,6 @@ from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
-from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.tables.keyed import KeyedRows
@@ -18,6 +17,7 @@ from gradquorum.torch.report import TableLog
 from gradquorum.torch.tensors import DTYPES
 from gradquorum.torch.weights.gradients import USE_OURS
 from gradquorum.torch.weights.module_table import ModuleTable, remove_from_state
+from gradquorum.torch.weights.optimizer_check import watch_optimizers
 from gradquorum.torch.weights.table import AbstractTableWeight, empty_like_table
 
 OPTIMIZERS: weakref.WeakSet[Any] = weakref.WeakSet()
@@ -51,7 +51,7 @@ class KeyedWeight(AbstractTableWeight):
         cls, own: ModuleTable, requires_grad: bool = True, dtype: Any = None, is_meta: bool = False
     ) -> KeyedWeight:
         """Create the weight of a table. `dtype` may differ from the table's dtype, e.g. after `Module.half`."""
-        _watch_pytorchs_optimizers()
+        watch_optimizers()
         empty = empty_like_table(own.table.layout.spec).to(dtype)
         if is_meta:
             empty = empty.to("meta")
@@ -99,6 +99,11 @@ class KeyedWeight(AbstractTableWeight):
         for optimizer in OPTIMIZERS:
             remove_from_state(optimizer.state.get(self, {}), ids)
 
+    def check_pytorchs_optimizer(self, name: str) -> None:
+        raise InvalidArgumentError(
+            f"optimizer: torch.optim.{name} does not support keyed tables; {USE_OURS}. Nothing has changed"
+        )
+
     def _convert_to(self, other: AbstractTableWeight) -> bool:
         """Convert the table to the dtype of `other`, for `Module.to`. Return False if `other` has another table."""
         if not isinstance(other, KeyedWeight) or other.own is not self.own:
@@ -132,23 +137,6 @@ class KeyedWeight(AbstractTableWeight):
 
 def _reading(spec: TableSpec, handle: Any, requires_grad: bool, dtype: Any) -> KeyedWeight:
     return KeyedWeight(ModuleTable.reading(spec, handle), requires_grad, dtype)
-
-
-def check_optimizer(optimizer: Any, *_: Any) -> None:
-    """Raise if a `torch.optim` optimizer is about to update a keyed table."""
-    if type(optimizer).__module__.startswith("torch.optim.") and any(
-        type(one) is KeyedWeight and one.requires_grad for group in optimizer.param_groups for one in group["params"]
-    ):
-        raise InvalidArgumentError(
-            f"optimizer: torch.optim.{type(optimizer).__name__} does not support keyed tables; {USE_OURS}. Nothing has "
-            "changed"
-        )
-
-
-@functools.cache
-def _watch_pytorchs_optimizers() -> None:
-    """Install `check_optimizer`. Otherwise PyTorch's optimizers would fail mid-step, with misleading advice."""
-    register_optimizer_step_pre_hook(check_optimizer)
 
 
 def is_keyed(parameter: Any) -> bool:

@@ -12,9 +12,6 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
-from torch.optim.adam import Adam
-from torch.optim.adamw import AdamW
-from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from gradquorum.core.engine.dense_adam import AdamStep, AdamTable, Backlog, Floats
 from gradquorum.core.system.mappings import is_loaded_checkpoint
@@ -107,6 +104,11 @@ class SparsifiedWeight(Watched, torch.nn.Parameter):
             # operation might be about to replace the weight's memory, which would invalidate the cached tensor.
             if num_elements and type(self) is SparsifiedWeight:
                 deferred.current = self.memory()
+
+    def check_pytorchs_optimizer(self, name: str) -> None:
+        """Warn if PyTorch's own Adam undoes the gain of `sparsify`. After `enable`, it uses our step."""
+        if name in ("Adam", "AdamW") and not ledger.is_enabled and has_rows(self.grad):
+            self.policy.warn_of_torch_optimizer(self.shape, name)
 
     def __deepcopy__(self, memo: dict[int, object]) -> Tensor:
         if self.policy.is_automatic:  # `enable` finds and sparsifies the copy if the copy is trained.
@@ -399,22 +401,6 @@ def why_dense(weight: SparsifiedWeight) -> str:
         return f"all of it is used by {use}{advice}"
     line = weight.grad.content.needed_at if type(weight.grad) is TableGradient else None
     return f"all of its gradient is used at {line}" if line else "its gradient is dense"
-
-
-@functools.cache
-def watch_pytorchs_adam() -> None:
-    """Install a hook that warns if a program calls `sparsify` but still uses PyTorch's Adam or AdamW."""
-    register_optimizer_step_pre_hook(_check_optimizer)
-
-
-def _check_optimizer(optimizer: torch.optim.Optimizer, *_: object) -> None:
-    if ledger.is_enabled or torch.compiler.is_compiling():  # After `enable`, PyTorch's optimizers use our step.
-        return
-    if type(optimizer) is Adam or type(optimizer) is AdamW:
-        for group in optimizer.param_groups:
-            for one in group["params"]:
-                if type(one) is SparsifiedWeight and has_rows(one.grad):
-                    one.policy.warn_of_torch_optimizer(one.shape, type(optimizer).__name__)
 
 
 def flush_moments(state: dict[str, Tensor]) -> None:

@@ -6,6 +6,7 @@ the old C++ tensor, the *predecessor*. So this module forwards the predecessor's
 
 from __future__ import annotations
 
+import gc
 import sys
 import weakref
 from collections.abc import Callable, Iterable
@@ -14,6 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import get_gradient_edge
 
+from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.system.signals import HeldSignals
 from gradquorum.torch import _compat
 from gradquorum.torch.weights.node_hooks import renew_node_hooks
@@ -74,27 +76,53 @@ def _references_to_accumulator(tensor: Tensor) -> int:
     return sys.getrefcount(accumulator)
 
 
+def _may_swap(tensor: Tensor) -> bool:
+    try:
+        _compat.swap_contents(tensor, tensor)  # A swap with itself changes nothing, but runs PyTorch's checks.
+    except RuntimeError:
+        return False
+    return not wrappers_hooking(tensor)
+
+
+def check_may_replace(name: str, weight: Tensor) -> None:
+    """Drop the caches and the garbage that would prevent `replace_table`. Raise if something else prevents it."""
+    for release in torch.clear_autocast_cache, gc.collect:
+        if not _may_swap(weight):
+            release()
+    if not _may_swap(weight):
+        raise InvalidArgumentError(
+            f"{name}: this table cannot be moved while a profiler or another DistributedDataParallel holds it; end the "
+            "profiler's block, and delete that object"
+        )
+
+
+@torch.inference_mode(False)
+def replace_table(name: str, weight: Tensor, content: Tensor, grad: Tensor | None) -> None:
+    """Swap a table for its placeholder, or back. The parameter keeps `requires_grad` and the user's attributes."""
+    for attribute in vars(weight).keys() - getattr(weight, "OWN_ATTRIBUTES", ()):
+        vars(content).setdefault(attribute, vars(weight)[attribute])
+    content.requires_grad_(weight.requires_grad)
+    check_may_replace(name, weight)
+    if not become(weight, content, grad):
+        raise InvalidArgumentError(f"{name}: this table cannot be moved while a profiler runs; end its block first")
+
+
 def become(tensor: Tensor, content: Tensor, grad: Tensor | None) -> bool:
     """Give the leaf `tensor` the class and attributes of `content`, and the gradient `grad`.
 
-    `content` must share its memory with the tensor. The tensor keeps its hooks, and the backward pass of an earlier
-    graph still works. With `torch.utils.swap_tensors`, that backward pass would fail.
+    The tensor keeps its hooks, and the backward pass of an earlier graph still works. With
+    `torch.utils.swap_tensors`, that backward pass would fail.
 
     Returns:
         True on success. False if DDP's reducer has hooked the tensor, or if C++ holds a weak reference to it, as the
         profiler and autocast do. The tensor is then unchanged.
     """
-    if wrappers_hooking(tensor):
-        return False
     with HeldSignals() as signals, _compat.unguarded():
         signals.hold()
         if getattr(tensor, "grad_dtype", tensor.dtype) is not tensor.dtype:
             content.grad_dtype = tensor.grad_dtype
         content.grad = grad
-        try:
-            for one in tensor, content:
-                _compat.swap_contents(one, one)  # A swap with itself changes nothing, but runs PyTorch's checks.
-        except RuntimeError:
+        if not (_may_swap(tensor) and _may_swap(content)):
             return False
         # Python does not switch threads from here until `swap_contents` returns, so no thread sees half a swap.
         tensor.__class__, content.__class__ = content.__class__, tensor.__class__
@@ -123,7 +151,7 @@ def _forward_gradients(old: Tensor, successor: Tensor) -> None:
     _predecessors[id(successor), id(old)] = old
     # Drop the values of `old`, because earlier graphs need only its shape. Otherwise a stored graph would keep sharing
     # the successor's memory, and our optimizers cannot defer row updates while another tensor shares that memory.
-    if not is_held_by_pytorch(old):
+    if old.layout is torch.strided and not is_held_by_pytorch(old):
         with _compat.undispatched():
             old.data = old.new_zeros(()).expand(old.shape)
 

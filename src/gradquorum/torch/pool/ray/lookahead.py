@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from gradquorum.core.engine import get_engine
 from gradquorum.core.engine.records import IdGroups
 from gradquorum.torch.pool.ray.id_sources import Arrays, Ids, IdSource, arrays_in, find_sources
-from gradquorum.torch.weights.sharded import ShardedWeight
+from gradquorum.torch.weights.ray import RayTable
 from gradquorum.torch.weights.table import pick_rows
 
 
@@ -45,7 +45,7 @@ class Lookahead:
     ids appear nowhere in the batch. So relearning backs off exponentially.
     """
 
-    def __init__(self, weights: Mapping[str, ShardedWeight]) -> None:
+    def __init__(self, weights: Mapping[str, RayTable]) -> None:
         """Intercept the lookups in a model's tables. `weights` maps each table's name to its weight."""
         self._weights = weights
         self._sources: dict[str, list[IdSource]] = {}

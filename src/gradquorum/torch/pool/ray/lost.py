@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 
 from gradquorum.core.errors import UnavailableError
 from gradquorum.torch.weights.keyed import KeyedWeight
-from gradquorum.torch.weights.sharded import ShardedWeight
+from gradquorum.torch.weights.ray import RayTable
 
 _is_metadata_only = ContextVar("is_metadata_only", default=False)
 
@@ -42,7 +42,7 @@ def guard_module(name: str, module: nn.Module) -> None:
         weight = module.weight
         if isinstance(weight, KeyedWeight):
             return weight.own.table is placeholder and not weight.num_rows()
-        return isinstance(weight, Tensor) and not isinstance(weight, ShardedWeight) and _is_all_nan(weight)
+        return isinstance(weight, Tensor) and not isinstance(weight, RayTable) and _is_all_nan(weight)
 
     module.register_state_dict_pre_hook(_Guard(f"model: {name}", is_lost))
 

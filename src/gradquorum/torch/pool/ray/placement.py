@@ -23,11 +23,11 @@ from gradquorum.targets.ray.options import Target
 from gradquorum.torch.pool.pickling import bytes_of
 from gradquorum.torch.pool.placement import AbstractLink, AbstractPlacement, write_error
 from gradquorum.torch.pool.ray.lookahead import Lookahead
-from gradquorum.torch.pool.ray.tables import ShardedTables, choose_tables
+from gradquorum.torch.pool.ray.tables import RayTables, choose_tables
 from gradquorum.torch.tensors import check_optimizers
 from gradquorum.torch.weights.gradients import as_slices
 from gradquorum.torch.weights.keyed import is_keyed
-from gradquorum.torch.weights.sharded import reporting_deaths
+from gradquorum.torch.weights.ray import reporting_deaths
 
 _STAMP = "stamp"
 """The parcel with this key holds the id of the tables' latest update. A worker's lookups wait for that update."""
@@ -45,7 +45,7 @@ class RayPlacement(AbstractPlacement):
         self._members = {id(table.weight): name for name, table in tables.items()}
         """The member name of each table, keyed by the `id` of its weight."""
         self._split_parameters(dict(model.named_parameters()))
-        self._tables = ShardedTables(tables, target, seed) if tables else None
+        self._tables = RayTables(tables, target, seed) if tables else None
         """The tables on the shards. `_tables.round` tracks their gradients in the current step."""
         self._bundles: dict[str, _Bundle] = {}
         self._parcels: dict[Hashable, Parcel] = {}

@@ -13,7 +13,7 @@ from gradquorum.tables.optimizers import RowOptimizer
 from gradquorum.targets.ray.client.store import ShardStore
 from gradquorum.targets.ray.protocol.parameters import MemberStep
 from gradquorum.torch.gradients import apply_grad, take_grad
-from gradquorum.torch.weights.sharded import ShardedGradient, reporting_deaths
+from gradquorum.torch.weights.ray import RayTableGradient, reporting_deaths
 
 
 class TableRound:
@@ -34,7 +34,7 @@ class TableRound:
 
     def __init__(self, group: AccumulatorGroup, params: Parameters, weights: Mapping[str, Any]) -> None:
         self.store = cast(ShardStore, store_of(params))
-        self.pending: dict[str, ShardedGradient] = {}
+        self.pending: dict[str, RayTableGradient] = {}
         self.stamp = (0, 0)
         self._group, self._weights = group, weights
         self._step = 0
@@ -61,7 +61,7 @@ class TableRound:
     def complete(self, num_gradients: int, reached: Iterable[str]) -> None:
         """Record that the round has all its gradients. `reached` names the tables that got a gradient."""
         self._num_gradients, self._norms = num_gradients, {}
-        self.pending = {name: ShardedGradient(self._weights[name]) for name in reached}
+        self.pending = {name: RayTableGradient(self._weights[name]) for name in reached}
 
     def abort(self) -> None:
         """Abort the round. The accumulator is emptied before its next use."""
@@ -136,7 +136,7 @@ class TableRound:
         self._is_empty = False
         return self._step
 
-    def _reset(self) -> tuple[int, dict[str, MemberStep], dict[str, ShardedGradient]]:
+    def _reset(self) -> tuple[int, dict[str, MemberStep], dict[str, RayTableGradient]]:
         """Clear the round's state, and return its number of gradients, requested updates and pending gradients."""
         known = self._num_gradients, self._steps, self.pending
         self._num_gradients, self._steps, self.pending, self._norms = 0, {}, {}, {}

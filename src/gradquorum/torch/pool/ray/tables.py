@@ -26,25 +26,23 @@ from gradquorum.tables.table import Part, TableLayout
 from gradquorum.torch import _compat
 from gradquorum.torch.modules import Usage, sparse_spec, survey
 from gradquorum.torch.pool.ray.lost import guard_module, guard_optimizer
-from gradquorum.torch.pool.ray.optimizers import (
-    DENSE_HINT,
-    columns_of,
-    group_of,
-    num_updates_of,
-    row_optimizer,
-    state_of,
-)
+from gradquorum.torch.pool.ray.optimizers import DENSE_HINT, row_optimizer
 from gradquorum.torch.pool.ray.round import TableRound
+from gradquorum.torch.steps.kinds import columns_of, group_of, num_updates_of, state_of
 from gradquorum.torch.tensors import DTYPES
-from gradquorum.torch.weights.keyed import KeyedWeight, check_optimizer, is_keyed
+from gradquorum.torch.weights.keyed import KeyedWeight, is_keyed
 from gradquorum.torch.weights.module_table import ModuleTable
-from gradquorum.torch.weights.sharded import ShardedWeight, hooks_error, options_error, reporting_deaths
+from gradquorum.torch.weights.optimizer_check import check_optimizer
+from gradquorum.torch.weights.ray import RayTable, hooks_error, reporting_deaths
+from gradquorum.torch.weights.remote import options_error
 from gradquorum.torch.weights.sparsified import DeferralPolicy, SparsifiedWeight
+from gradquorum.torch.weights.swapping import replace_table
 
 
 class MovedTable(NamedTuple):
     """A table's configuration before the pool moved it to the shards."""
 
+    name: str
     weight: Any
     """The user's parameter, whose class and content change."""
     kind: type
@@ -80,7 +78,7 @@ def choose_tables(model: Any, optimizers: Sequence[Any]) -> dict[str, MovedTable
 
 def _belongs_on_shards(usage: Usage) -> bool:
     if is_keyed(usage.weight):
-        return isinstance(usage.weight, (KeyedWeight, ShardedWeight))
+        return isinstance(usage.weight, (KeyedWeight, RayTable))
     return usage.is_table and (usage.weight.is_meta or all(module.sparse for module in usage.embeddings))
 
 
@@ -88,7 +86,7 @@ def _check_table(usage: Usage, optimizers: Sequence[torch.optim.Optimizer]) -> M
     name = usage.name
     weight = usage.weight
     modules = usage.embeddings
-    if isinstance(weight, ShardedWeight):
+    if isinstance(weight, RayTable):
         raise InvalidArgumentError(f"model: {name}: this table belongs to another pool; close that pool first")
     if weight.dtype not in DTYPES.values():
         raise InvalidDTypeError(f"{name}: expected float32 or float64 for the shards, got {weight.dtype}; {DENSE_HINT}")
@@ -105,11 +103,11 @@ def _check_table(usage: Usage, optimizers: Sequence[torch.optim.Optimizer]) -> M
     padding_ids = [module.padding_idx for module in modules if module.padding_idx is not None]
     # While a keyed table is in the chief, `weight.own` (a `ModuleTable`) holds its ids, rows and optimizer state.
     keying = weight.own.table.keying if isinstance(weight, KeyedWeight) else None
-    if keying is not None:
+    if keying is not None and optimizer is not None:
         check_optimizer(optimizer)
     holders = [module for module, attribute in usage.owners if attribute == "weight"]
     policy = weight.policy if type(weight) is SparsifiedWeight else None
-    table = MovedTable(weight, type(weight), holders, padding_ids, optimizer, rule, None, keying, policy)
+    table = MovedTable(name, weight, type(weight), holders, padding_ids, optimizer, rule, None, keying, policy)
     return table._replace(meta_state=table.state) if weight.is_meta else table
 
 
@@ -118,7 +116,7 @@ def _check_no_hooks(name: str, weight: Any) -> None:
         raise hooks_error(name)
 
 
-class ShardedTables:
+class RayTables:
     """Keeps tables and their optimizer state on the shards until `close`, and redirects optimizer steps to the shards.
 
     Attributes:
@@ -255,7 +253,7 @@ class ShardedTables:
     # Moving tables
 
     def _on_shards(self) -> list[str]:
-        return [name for name, weight in self.weights.items() if isinstance(weight, ShardedWeight)]
+        return [name for name, weight in self.weights.items() if isinstance(weight, RayTable)]
 
     @torch.inference_mode(False)
     def _scatter(self, names: list[str]) -> None:
@@ -280,9 +278,9 @@ class ShardedTables:
                 self.round.store.write_table(name, content, num_updates_of(self._tables[name].state))
         with _uninterrupted():
             for name in names:
-                weight = ShardedWeight(self.params, name)
+                weight = RayTable(self.params, name)
                 weight.table_round = self.round
-                _replace_weight(self._tables[name], weight, ShardedWeight, None)
+                _replace_weight(self._tables[name], weight, RayTable, None)
 
     def _gather(self, names: list[str]) -> None:
         """Move tables and their gradients into the chief. No parameter changes until all tables have been read."""
@@ -352,13 +350,9 @@ def _replace_weight(table: MovedTable, content: Any, kind: type, state: dict[str
     if kind is SparsifiedWeight and table.policy is not None:
         content = SparsifiedWeight.on(content.detach())
         content.policy = table.policy
-    grad, content.requires_grad = weight.grad, weight.requires_grad
-    _compat.swap_contents(weight, content)
-    ours = getattr(weight, "OWN_ATTRIBUTES", ())
-    users = {name: value for name, value in vars(weight).items() if name not in ours and name not in vars(content)}
-    weight.__dict__ = vars(content)
-    vars(weight).update(users)
-    weight.__class__ = kind
+    grad = weight.grad
+    content.__class__ = kind
+    replace_table(table.name, weight, content, None)
     if grad is not None and not grad.is_meta:
         weight.grad = grad if grad.is_sparse else grad.to_sparse(1)
     if table.optimizer is not None:
