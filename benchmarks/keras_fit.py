@@ -12,7 +12,7 @@ from examples.keras_wordnet import BATCH_SIZE, SparseEmbedding, build_model
 
 
 class StockAccumulator:
-    """The two methods that the example needs of an accumulator, built from stock operations for a single thread."""
+    """The methods that the example needs of an accumulator, built from stock operations for a single thread."""
 
     def __init__(self, dim: int) -> None:
         self._ids = tf.Variable(tf.zeros([0], tf.int64), shape=[None])
@@ -24,13 +24,16 @@ class StockAccumulator:
         self._rows.assign(tf.concat([self._rows, grad.values], 0))
         return tf.identity(self._count.assign_add(1))
 
-    def take_grad(self, num_required: int) -> tuple[tf.Tensor, tf.Tensor, None]:
+    def num_accumulated(self) -> tf.Tensor:
+        return self._count.read_value()
+
+    def take_grad(self, num_required: int) -> tuple[tf.Tensor, tf.Tensor, tf.Tensor]:
         ids, places = tf.unique(self._ids)
         mean = tf.math.unsorted_segment_sum(self._rows, places, tf.size(ids)) / self._count
         self._ids.assign(self._ids[:0])
         self._rows.assign(self._rows[:0])
         self._count.assign(0)
-        return ids, mean, None
+        return ids, mean, tf.shape(mean)
 
 
 class StockEmbedding(SparseEmbedding):

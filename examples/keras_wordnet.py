@@ -31,19 +31,25 @@ class SparseEmbedding(keras.Layer):
 
     def __init__(self, rows, dim, **kwargs):
         super().__init__(**kwargs)
-        # Keras's optimizer would allocate and update full-size state for a trainable table.
-        self.table = self.add_weight(shape=(rows, dim), initializer="uniform", trainable=False)
+        if self.compute_dtype != self.dtype:
+            raise ValueError(f"SparseEmbedding does not support mixed precision, got {self.dtype_policy.name}")
+        self.table = self.add_weight(shape=(rows, dim), initializer="uniform")
         self.squares = self.add_weight(shape=(rows, dim), initializer="zeros", trainable=False)
-        self.batches = self.add_weight(shape=(), initializer="zeros", dtype="int64", trainable=False)
         self.accumulator = gqtf.SparseConditionalAccumulator(self.dtype, (rows, dim), reduction_type="MEAN_BY_COUNT")
 
     def call(self, ids):
-        return tf.gather(self.table.value, ids)  # Keras's own lookup would copy the table.
+        return tf.gather(self.table.value, tf.cast(ids, "int64"))  # Keras's own lookup would copy the table.
 
-    def accumulate(self, gradient, adagrad):
+    def accumulate(self, gradient, adagrad, batch):
+        tf.cond(batch == 0, self.reset, lambda: None)  # A new optimizer must not inherit the state of the last one.
         self.accumulator.apply_indexed_slices_grad(gradient, local_step=None)
-        is_due = self.batches.value.assign_add(1) % adagrad.gradient_accumulation_steps == 0
+        is_due = (batch + 1) % adagrad.gradient_accumulation_steps == 0
         tf.cond(is_due, lambda: self.update(adagrad), lambda: None)
+
+    def reset(self):
+        # `assign` would allocate a full-size tensor of zeros.
+        self.squares.value.scatter_update(tf.IndexedSlices(0.0, tf.range(self.squares.shape[0])))
+        tf.cond(self.accumulator.num_accumulated() > 0, lambda: tf.group(self.accumulator.take_grad(1)), tf.no_op)
 
     def update(self, adagrad):
         # This takes all gradients. Requiring a full round would block after `load_weights`, which restores none.
@@ -58,19 +64,42 @@ class SparseEmbedding(keras.Layer):
 class SparseModel(keras.Model):
     """A model that hands each `SparseEmbedding` its gradient. Keras's optimizer trains the other layers."""
 
+    def sparse_embeddings(self):
+        # `self.layers` would miss those inside another layer.
+        return [layer for layer in self._flatten_layers() if isinstance(layer, SparseEmbedding) and layer.trainable]
+
+    @property
+    def trainable_weights(self):
+        """Leave out the tables, for which Keras's optimizer would allocate and update full-size state."""
+        tables = {id(layer.table) for layer in self.sparse_embeddings()}
+        return [weight for weight in super().trainable_weights if id(weight) not in tables]
+
+    trainable_variables = trainable_weights
+
+    def check_optimizer(self):
+        if not isinstance(self.optimizer, keras.optimizers.Adagrad) or not self.optimizer.gradient_accumulation_steps:
+            raise ValueError("SparseModel needs Adagrad with gradient_accumulation_steps, and no mixed precision")
+        for option in "clipnorm", "clipvalue", "global_clipnorm", "weight_decay", "use_ema", "loss_scale_factor":
+            if getattr(self.optimizer, option):
+                raise ValueError(f"SparseModel needs Adagrad without {option}")
+
     def train_step(self, data):
+        self.check_optimizer()
         x, y, sample_weight = keras.utils.unpack_x_y_sample_weight(data)
-        embeddings = [layer for layer in self.layers if isinstance(layer, SparseEmbedding)]
-        tables = [layer.table.value for layer in embeddings]
         with tf.GradientTape() as tape:
-            tape.watch(tables)
             predictions = self(x, training=True)
             loss = self.compute_loss(x, y, predictions, sample_weight)
-        sparse, dense = tape.gradient(loss, [tables, self.trainable_weights])
+        embeddings = self.sparse_embeddings()
+        sparse, dense = tape.gradient(loss, [[layer.table for layer in embeddings], self.trainable_weights])
+        batch = self.optimizer.variables[0].value  # This counts the batches, and `iterations` counts the updates.
         for layer, gradient in zip(embeddings, sparse, strict=True):
-            layer.accumulate(gradient, self.optimizer)
-        self.optimizer.apply(dense, self.trainable_weights)
-        self.metrics[0].update_state(loss, tf.shape(y)[0])  # The first metric is the mean loss.
+            if gradient is not None:
+                layer.accumulate(gradient, self.optimizer, batch)
+        if dense:
+            self.optimizer.apply(dense, self.trainable_weights)
+        else:
+            batch.assign_add(1)  # `apply` would not count the batch.
+        self.metrics[0].update_state(loss, tf.shape(keras.tree.flatten(x)[0])[0])  # The first metric is the mean loss.
         return self.compute_metrics(x, y, predictions, sample_weight)
 
 
