@@ -1,10 +1,12 @@
 """`tf.train.Checkpoint` stores an accumulator's gradients and step."""
 
+import collections
 import copy
 import pickle
 import threading
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -30,6 +32,10 @@ def filled(kind, **options):
     return acc
 
 
+def logged(caplog):
+    return [record.getMessage() for record in caplog.records if record.name == "gradquorum"]
+
+
 @pytest.fixture
 def save(tf, tmp_path):
     return lambda **objects: tf.train.Checkpoint(**objects).write(str(tmp_path / "saved"))
@@ -48,7 +54,117 @@ def test_restore_replaces_the_gradients_and_the_step(kind, save, restore, dtype,
     kind.apply(acc, 100)
     restore(path, acc=acc)
     assert kind.drain(acc) == FILLED
-    assert not [record for record in caplog.records if record.name == "gradquorum"]
+    [warning] = logged(caplog)
+    assert "acc: the restore brought in 2 pending gradients, and dropped 1." in warning
+    assert "trackable=False" in warning
+    assert "Strategy" not in warning
+
+
+@pytest.mark.parametrize(("num_stored", "num_held"), [(0, 0), (2, 0), (0, 3)])
+def test_restore_warns_once_if_it_brings_in_or_drops_gradients(kind, save, restore, caplog, num_stored, num_held):
+    stored, held = [kind.make(), kind.make()], [kind.make(), kind.make()]
+    for acc in stored * num_stored + held * num_held:
+        kind.apply(acc, 1)
+    restore(save(all=stored), all=held)
+    words = f"all/0 and 1 more: the restore brought in {num_stored} pending gradients, and dropped {num_held}."
+    assert [words in warning for warning in logged(caplog)] == [True] * bool(num_stored + num_held)
+
+
+def summing_model(tf, kind, **options):
+    model = tf.Module()
+    model.total, model.acc = tf.Variable(0.0), kind.make(reduction_type="SUM", **options)
+    return model
+
+
+def train(kind, model, batches):
+    for batch in batches:
+        kind.apply(model.acc, batch + 1)
+        if batch % 4 == 3:
+            model.total.assign_add(kind.take(model.acc, 1))
+    return model.total.numpy()
+
+
+@pytest.mark.parametrize("was_trackable", [False, True])
+def test_untrackable_accumulator_resumes_at_the_start_of_the_round(tf, kind, save, restore, caplog, was_trackable):
+    model, resumed = summing_model(tf, kind, trackable=was_trackable), summing_model(tf, kind, trackable=False)
+    train(kind, model, range(6))
+    restore(save(model=model), model=resumed)
+    assert train(kind, resumed, range(4, 8)) == 36
+    assert not logged(caplog)
+
+
+def test_untrackable_accumulator_adds_no_tensor_and_keeps_its_gradients(tf, kind, save, restore, caplog):
+    model = summing_model(tf, kind, trackable=False)
+    model.by_number = {0: kind.make(trackable=False)}
+    path = save(model=model)
+    assert [shape for _, shape in tf.train.list_variables(path)] == [[], []]  # These are the graph and the total.
+    train(kind, model, range(6))
+    restore(path, model=model)
+    assert kind.drain(model.acc) == (1, 2, 11)
+    assert not logged(caplog)
+
+
+def test_trackable_must_be_a_bool(kind):
+    with pytest.raises(TypeError, match="trackable: expected True or False, got 'no'"):
+        kind.make(trackable="no")
+
+
+@pytest.mark.parametrize("num_batches", [6, 7])
+def test_own_file_loads_over_restored_gradients(tf, kind, save, restore, tmp_path, num_batches):
+    model, resumed = summing_model(tf, kind), summing_model(tf, kind)
+    train(kind, model, range(6))
+    path = save(model=model)
+    train(kind, model, range(6, num_batches))
+    model.acc.accumulator_ref.save(tmp_path / "own")
+    for _ in range(2):
+        restore(path, model=resumed)
+        resumed.acc.set_global_step(5)
+        resumed.acc.accumulator_ref.load(tmp_path / "own")
+        assert train(kind, resumed, range(num_batches, 8)) == 36
+
+
+def test_rejected_load_after_a_restore_changes_nothing(kind, save, restore):
+    acc = filled(kind)
+    restore(save(acc=acc), acc=acc)
+    with pytest.raises(gq.InvalidArgumentError, match="expected the state of"):
+        acc.accumulator_ref.load_state_dict(kind.make("float64").accumulator_ref.state_dict())
+    kind.apply(acc, 6)
+    with pytest.raises(gq.InvalidArgumentError, match="without gradients"):
+        acc.accumulator_ref.load_state_dict(kind.make().accumulator_ref.state_dict())
+    assert kind.drain(acc) == (7, 3, 4)
+
+
+@pytest.mark.parametrize("other", [{"dtype": "float64"}, {"shape": (5, 1)}, {"reduction_type": "MEAN"}], ids=str)
+def test_empty_accumulator_of_another_spec_restores_its_step(kind, save, restore, other):
+    stored, acc = kind.make(**{"reduction_type": "SUM", **other}), kind.make(reduction_type="SUM")
+    stored.set_global_step(7)
+    restore(save(acc=stored), acc=acc)
+    kind.apply(acc, 2)
+    kind.apply(acc, 4)
+    assert kind.drain(acc) == (7, 2, 6)
+
+
+def test_one_rejected_accumulator_leaves_all_as_they_were(tf, kind, save, restore):
+    held = [filled(kind), kind.make(), filled(kind)]
+    with pytest.raises(tf.errors.InvalidArgumentError, match="all/1/accumulator_state") as raised:
+        restore(save(all=[kind.make(), filled(kind, reduction_type="SUM"), kind.make()]), all=held)
+    assert [kind.drain(acc) for acc in held] == [FILLED, (0, 0, None), FILLED]
+    assert "trackable=False" in raised.value.message
+
+
+@pytest.mark.parametrize("is_layer", [False, True])
+@pytest.mark.parametrize(
+    "hold", [set, collections.deque, lambda all_: dict(enumerate(all_)), lambda all_: SimpleNamespace(all=all_)]
+)
+def test_saving_warns_once_of_an_accumulator_that_it_leaves_out(tf, kind, save, caplog, hold, is_layer):
+    model, acc = tf.keras.layers.Layer() if is_layer else tf.Module(), kind.make()
+    model.held = hold([acc])
+    save(model=model, acc=acc)
+    assert not logged(caplog)
+    save(model=model)
+    save(model=model)
+    [warning] = logged(caplog)
+    assert f"leave out the accumulators in {type(model).__name__}.held" in warning
 
 
 @pytest.mark.parametrize("other", [{"dtype": "float64"}, {"shape": (None, 1)}, {"reduction_type": "SUM"}], ids=str)
@@ -234,9 +350,8 @@ def test_handles_with_one_shared_name_restore_their_gradients_once(kind, save, r
 
 
 def test_model_with_accumulators_in_untrackable_containers_is_saved_without_them(
-    tf, gqtf, kind, save, restore, caplog, tmp_path
+    tf, kind, save, restore, caplog, tmp_path
 ):
-    gqtf.eager.containers._warn_once.cache_clear()
     model = tf.Module()
     model.weight = tf.Variable(2.0)
     model.by_variable = {model.weight.ref(): kind.make()}

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
+from tests.tensorflow.test_checkpoint import STORED, logged
 
 pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
@@ -92,3 +93,68 @@ def test_accumulators_in_a_tuple_are_stored(tf, kind, tmp_path):
 def test_fit_with_jit_compile_is_rejected_with_advice(tf, make_model):
     with pytest.raises(tf.errors.InvalidArgumentError, match=r"pass jit_compile=False to model\.compile"):
         fit(make_model(jit_compile=True), 1)
+
+
+def add_accumulators(tf, kind, layer):
+    """Put accumulators into each kind of container, and return them."""
+    made = [kind.make() for _ in range(7)]
+    tower = tf.keras.layers.Layer()
+    tower.acc, tower.listed = made[5], [made[6]]
+    layer.acc, layer.listed, layer.named, layer.nested = made[0], [made[1]], {"a/b": made[3]}, ([made[4]],)
+    layer.listed.append(made[2])
+    layer.towers = [tower]
+    return made
+
+
+@pytest.mark.parametrize("is_built_later", [False, True])
+def test_accumulators_in_lists_and_dicts_are_restored(tf, kind, tmp_path, caplog, is_built_later):
+    model = tf.keras.Model()
+    for index, acc in enumerate(add_accumulators(tf, kind, model)):
+        kind.apply(acc, index)
+    paths = [tf.train.Checkpoint(model=model).write(str(tmp_path / "saved"))]
+    assert not logged(caplog)
+    if kind.name == "sparse" and not tf.__version__.startswith("2.15."):
+        paths.append(str(STORED / "keras-containers"))  # Keras 3 wrote this from the model above. Never change it.
+    for path in paths:
+        resumed = tf.keras.Model()
+        if not is_built_later:
+            made = add_accumulators(tf, kind, resumed)
+        status = tf.train.Checkpoint(model=resumed).read(path)
+        if is_built_later:
+            made = add_accumulators(tf, kind, resumed)
+        assert tf.function(made[1].num_accumulated, autograph=False)() == 1
+        assert [kind.drain(acc) for acc in made] == [(0, 1, index) for index in range(7)]
+        status.assert_consumed()
+
+
+def test_accumulator_of_the_first_step_is_created_again_after_loading_a_saved_model(tf, kind, tmp_path):
+    class Lazy(tf.keras.Model):
+        def __init__(self, **options):
+            super().__init__(**options)
+            self.acc = self.pair = None
+
+        def call(self, batch):
+            return batch
+
+        def train_step(self, batch):
+            if self.acc is None:
+                self.acc = kind.make()
+            if self.pair is None:
+                self.pair = kind.make(), kind.make()
+            for acc in self.acc, self.pair[1]:
+                kind.apply(acc, 1)
+            return {}
+
+    def count_after_fit(model):
+        model(tf.ones((1, 1)))
+        model.compile("sgd", run_eagerly=True)
+        model.fit(np.ones((1, 1)), verbose=0)
+        return model.acc.num_accumulated()
+
+    model = Lazy()
+    assert count_after_fit(model) == 1
+    if tf.__version__.startswith("2.15."):  # Keras 3 cannot load a SavedModel.
+        model.save(str(tmp_path))
+        assert count_after_fit(tf.keras.models.load_model(str(tmp_path), {"Lazy": Lazy})) == 1
+    tf.saved_model.save(model, str(tmp_path))
+    assert not {"acc", "pair"} & vars(tf.saved_model.load(str(tmp_path))).keys()

@@ -17,9 +17,10 @@ def parameters_of(function):
 
 
 @pytest.mark.parametrize("name", CLASSES)
-def test_constructor_matches_tensorflows_except_for_target(tf, gqtf, name):
+def test_constructor_matches_tensorflows_except_for_our_keywords(tf, gqtf, name):
     ours, theirs = parameters_of(getattr(gqtf, name).__init__), parameters_of(getattr(tf.compat.v1, name).__init__)
     if name != "ConditionalAccumulatorBase":
+        assert ours.pop() == ("trackable", inspect.Parameter.KEYWORD_ONLY, True)
         assert ours.pop() == ("target", inspect.Parameter.KEYWORD_ONLY, None)
     assert ours == theirs
 

@@ -18,7 +18,7 @@ from gradquorum.tensorflow.callbacks.operations import OperationsBackend
 from gradquorum.tensorflow.cluster.backends import ClusterDenseBackend, ClusterSparseBackend
 from gradquorum.tensorflow.eager.backend import EagerBackend
 from gradquorum.tensorflow.eager.checkpoint import STATE_NAME
-from gradquorum.tensorflow.eager.containers import skip_untrackable_containers
+from gradquorum.tensorflow.eager.containers import restore_late_arrivals, track_in_containers
 from gradquorum.tensorflow.placement import GRAPH_TARGET, current_device, is_in_cluster, is_served_here
 from gradquorum.tensorflow.session.dense import SessionDenseBackend
 from gradquorum.tensorflow.session.server_wait import ServerWait
@@ -69,6 +69,8 @@ class ConditionalAccumulatorBase(tf.__internal__.tracking.Trackable):  # type: i
         self._name = ""
 
     _backend: AbstractBackend
+    _may_await_restore = False
+    """Whether the accumulator is trackable and has had no gradient, so that an earlier restore may still reach it."""
 
     @property
     def _operations(self) -> AbstractBackend:
@@ -80,10 +82,19 @@ class ConditionalAccumulatorBase(tf.__internal__.tracking.Trackable):  # type: i
                     "it; build the operation in that graph and run it in a session, or create the accumulator in "
                     "eager mode"
                 )
+        if self._may_await_restore:
+            restore_late_arrivals()
         return self._backend
 
-    def _open(self, forms: _Forms, arguments: tuple[Any, ...], target: TargetLike | None) -> None:
+    def _apply(self, gradient: tuple[object, ...], step: TensorLike | None, name: str | None) -> tf.Operation | None:
+        backend = self._operations
+        self._may_await_restore = False
+        return backend.apply(gradient, _as_local_step(step), name)
+
+    def _open(self, forms: _Forms, arguments: tuple[Any, ...], target: TargetLike | None, trackable: bool) -> None:
         """Initialize either subclass. `arguments` holds the five arguments of TensorFlow's constructors."""
+        if not isinstance(trackable, bool):
+            raise TypeError(f"trackable: expected True or False, got {trackable!r}")
         dtype, given, shared_name, name, reduction_type = arguments
         shape = _as_shape(given)
         arguments = dtype, shape, shared_name or None, name, reduction_type
@@ -95,15 +106,9 @@ class ConditionalAccumulatorBase(tf.__internal__.tracking.Trackable):  # type: i
         elif isinstance(self._backend, OperationsBackend):  # in a graph, with a `gradquorum.Server`
             name = tf.compat.v1.get_default_graph().unique_name(name)
         self._name = name.rsplit("/", 1)[-1]
-        if self._backend.checkpoint_state is not None:
+        if trackable and self._backend.checkpoint_state is not None:
             self._track_trackable(self._backend.checkpoint_state, STATE_NAME)
-
-    def _trackable_children(self, save_type: str = "checkpoint", **kwargs: Any) -> dict[str, Any]:
-        """Leave the state out of a SavedModel, which must load without gradquorum."""
-        children = dict(super()._trackable_children(save_type, **kwargs))
-        if save_type != "checkpoint":
-            children.pop(STATE_NAME, None)
-        return children
+            self._may_await_restore = True
 
     @property
     def accumulator_ref(self) -> Any:
@@ -112,6 +117,8 @@ class ConditionalAccumulatorBase(tf.__internal__.tracking.Trackable):  # type: i
         In eager mode or with a `gradquorum.Server`, this is a gradquorum accumulator. In all other cases, it is the
         handle tensor of a built-in TensorFlow accumulator.
         """
+        if self._may_await_restore:
+            restore_late_arrivals()
         return self._accumulator_ref
 
     @property
@@ -155,7 +162,7 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase):
         name: the accumulator's name. In a graph, the name is made unique, as in TensorFlow.
         reduction_type: ``"MEAN"`` divides a row by the number of gradients that contain it, ``"MEAN_BY_COUNT"`` by the
             number of all gradients, and ``"SUM"`` does not divide.
-        target: where the accumulator lives. This is the only argument that TensorFlow lacks.
+        target: where the accumulator lives. TensorFlow lacks this argument and the next.
 
             * The address of a `gradquorum.Server` selects that server.
             * ``"local"`` averages the gradients in this process.
@@ -165,11 +172,13 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase):
 
             A complex or integer accumulator on a cluster's device therefore defaults to ``"local"``. That works only if
             the parameter server runs in this process.
+        trackable: with False, `tf.train.Checkpoint` neither stores nor restores the accumulator, as in TensorFlow. Pass
+            False if a resumed program does not continue with the batch that followed the save.
 
     Raises:
         ValueError: `shape` is invalid, or, in a graph, another argument is invalid.
-        TypeError: `shape` has the wrong type.
-        tf.errors.InvalidArgumentError: in eager mode, an argument other than `shape` is invalid.
+        TypeError: `shape` or `trackable` has the wrong type.
+        tf.errors.InvalidArgumentError: in eager mode, an argument other than those two is invalid.
 
     Example:
         >>> import gradquorum.tensorflow as gqtf
@@ -192,9 +201,10 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase):
         reduction_type: str = "MEAN",
         *,
         target: TargetLike | None = None,
+        trackable: bool = True,
     ) -> None:
         arguments = dtype, shape, shared_name, name, reduction_type
-        self._open(_SPARSE, arguments, target)
+        self._open(_SPARSE, arguments, target, trackable)
 
     def apply_grad(
         self,
@@ -221,7 +231,7 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase):
                 accumulator is unchanged.
             TypeError: a dtype is wrong, and this is detected while a graph or function is built.
         """
-        return self._operations.apply((grad_indices, grad_values, grad_shape), _as_local_step(local_step), name)
+        return self._apply((grad_indices, grad_values, grad_shape), local_step, name)
 
     def apply_indexed_slices_grad(
         self, grad: tf.IndexedSlices, local_step: TensorLike | None = 0, name: str | None = None
@@ -282,9 +292,10 @@ class ConditionalAccumulator(ConditionalAccumulatorBase):
         reduction_type: str = "MEAN",
         *,
         target: TargetLike | None = None,
+        trackable: bool = True,
     ) -> None:
         arguments = dtype, shape, shared_name, name, reduction_type
-        self._open(_DENSE, arguments, target)
+        self._open(_DENSE, arguments, target, trackable)
 
     def apply_grad(
         self, grad: TensorLike, local_step: TensorLike | None = 0, name: str | None = None
@@ -303,7 +314,7 @@ class ConditionalAccumulator(ConditionalAccumulatorBase):
         if self._shape.rank or tf.is_tensor(grad):
             # Check the shape and the dtype. A tensor of another dtype is rejected, because a cast could overflow.
             tf.convert_to_tensor(grad, self._dtype).shape.assert_is_compatible_with(self._shape)
-        return self._operations.apply((grad,), _as_local_step(local_step), name)
+        return self._apply((grad,), local_step, name)
 
     def take_grad(self, num_required: TensorLike, name: str | None = None) -> tf.Tensor:
         """Wait for `num_required` gradients and return their mean (or sum), as a tensor.
@@ -376,4 +387,4 @@ def _open_backend(forms: _Forms, arguments: tuple[Any, ...], target: TargetLike 
     return EagerBackend(accumulator, **options)
 
 
-skip_untrackable_containers(ConditionalAccumulatorBase)
+track_in_containers(ConditionalAccumulatorBase)
