@@ -7,6 +7,7 @@ also *mark* the token, by overwriting its value in place. The mark shows that th
 * `run_finalizers`: tells Python when a run has ended.
 * `delivery`: passes the mean from Python to the graph, and records that the mean has arrived.
 * `pending_takes`: puts the gradients back into the accumulator if the mean never arrives.
+* `replicas`: lets a take inside `strategy.run` get the gradients of later replicas.
 * `steps`: warns if the program's step has fallen behind the accumulator's.
 * `tracing`: reports a function that is compiled with XLA or exported.
 * `operations`: builds the operations that call a gradquorum accumulator from a graph.

@@ -20,6 +20,7 @@ from gradquorum.tensorflow.backend import (
     as_step_tensor,
 )
 from gradquorum.tensorflow.callbacks.pending_takes import AbstractListener, PendingTakes
+from gradquorum.tensorflow.callbacks.replicas import build_apply, taking_offers
 from gradquorum.tensorflow.callbacks.steps import StepMonitor
 from gradquorum.tensorflow.callbacks.tracing import note_callback
 
@@ -63,16 +64,17 @@ class OperationsBackend(AbstractBackend):
         if self._sparse:
             tensors = GradientTensors.of(gradient, self._dtype)
             call = functools.partial(self._apply_sparse, has_shape=tensors.has_shape)
-            return tf.numpy_function(call, [*tensors[:3], step], [], name=name)
+            return build_apply(self.reference, call, [*tensors[:3], step], name)
         grad = tf.convert_to_tensor(gradient[0], self._dtype)
-        return tf.numpy_function(self._apply_dense, [grad, step], [], name=name)
+        return build_apply(self.reference, self._apply_dense, [grad, step], name)
 
     def take(self, num_required: TensorLike, name: str | None) -> Sequence[tf.Tensor]:
         note_callback(self.reference.name)
         number = as_integer_tensor("num_required", num_required)
         values = np.zeros(0, self._dtype.as_numpy_dtype)
         empty = [np.zeros(0, np.int64), values, np.zeros(0, np.int64)] if self._sparse else [values]
-        with tf.name_scope(name or f"{self._kind}AccumulatorTakeGradient") as scope:
+        name = name or f"{self._kind}AccumulatorTakeGradient"
+        with taking_offers(self.reference, number), tf.name_scope(name) as scope:
             result = self._wait.build(self._takes, number, empty, scope)
             if tf.inside_function():
                 # If the result is unused, TensorFlow prunes its delivery, unless a stateful operation depends on it.
