@@ -224,6 +224,49 @@ def test_worker_that_leaves_an_ended_job_gives_the_next_job_no_token(worker, mon
         assert_trains_in_lockstep(threads, chief, other)
 
 
+@pytest.fixture
+def no_grace(gqtf, impatient, monkeypatch):
+    monkeypatch.setattr(gqtf.cluster.chief, "RETURN_SECONDS", 0, raising=False)
+
+
+@pytest.mark.usefixtures("no_grace")
+@pytest.mark.parametrize("has_chief_ended", [False, True])
+def test_chief_finishes_the_epochs_that_a_worker_began_too_early(worker, monitored, threads, caplog, has_chief_ended):
+    def run_two_epochs():
+        for _ in range(2):
+            with monitored(early := worker(1, 2)):
+                early.run([0])
+
+    chief, other = worker(0, 2), worker(1, 2)
+    with monitored(chief):
+        with monitored(other):
+            assert_trains_in_lockstep(threads, chief, other)
+        if not has_chief_ended:
+            run_two_epochs()
+    if has_chief_ended:
+        run_two_epochs()
+    for _ in range(2):
+        with monitored(chief):
+            assert [chief.run([0]) for _ in range(4)] == [0, 1, 1, 2]
+    assert caplog.text.count("goes on without 1 of the workers") == 2
+
+
+@pytest.mark.usefixtures("no_grace")
+@pytest.mark.parametrize("was_early", [False, True])
+def test_chief_waits_for_a_worker_that_is_only_slow(worker, monitored, threads, caplog, was_early):
+    chief, other = worker(0, 2), worker(1, 2)
+    with monitored(chief):
+        for _ in range(1 + was_early):
+            monitored(other).close()
+    with monitored(chief):
+        if was_early:
+            monitored(other)
+        waiting = threads.submit(chief.run, [0])
+        wait_until(lambda: caplog.text.count("has 1 gradients and needs 2") > 2)
+        with other.session if was_early else monitored(other):
+            assert other.run([0]) == waiting.result(TIMEOUT) == 1
+
+
 def test_worker_that_missed_two_restarts_of_the_chief_rejoins_in_lockstep(worker, monitored, threads):
     chief, other = worker(0, 2), worker(1, 2)
     monitored(chief)

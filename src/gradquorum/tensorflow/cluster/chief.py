@@ -24,6 +24,8 @@ from gradquorum.tensorflow.cluster.protocol import ClusterRound, Status
 WATCH_SECONDS = 1.0
 FIRST_REPORT_SECONDS = 60.0
 NEXT_REPORT_SECONDS = 600.0
+RETURN_SECONDS = 5.0
+"""How long a round waits for a worker that has used up its session, because that worker may yet open another."""
 
 _NO_TIMEOUT = tf.compat.v1.RunOptions(timeout_in_ms=10 * 365 * 86_400_000)
 """Disables the session's timeout, because a timeout could lose a round or interrupt an update. The value is ten years,
@@ -51,6 +53,7 @@ class _Operations(NamedTuple):
     ping: list[tf.Tensor]
     replace_tokens: tf.Operation
     """Refills the token queue until it holds one token for each gradient that the round still needs."""
+    excuse_early_workers: tf.Tensor
     release: tf.Operation
     """Refills the token queue, so that waiting training steps return."""
     interrupt: tf.Operation
@@ -87,6 +90,7 @@ class ChiefRunner(tf.compat.v1.train.QueueRunner):  # type: ignore[misc]
             heartbeat=round_.heartbeat(),
             ping=ping,
             replace_tokens=round_.replace_tokens(),
+            excuse_early_workers=round_.excuse_early_workers(),
             release=round_.top_up(round_.num_tokens),
             interrupt=round_.interrupt(),
             end=round_.end(),
@@ -216,6 +220,17 @@ class ChiefRunner(tf.compat.v1.train.QueueRunner):  # type: ignore[misc]
                     self._report(status, now - since)
                 if self.replaces_tokens:
                     session.run(self._operations.replace_tokens, options=_NO_TIMEOUT)
+            if status.num_gradients and now - since >= RETURN_SECONDS:
+                self._excuse_early_workers(session)
+
+    def _excuse_early_workers(self, session: tf.compat.v1.Session) -> None:
+        if number := session.run(self._operations.excuse_early_workers, options=_NO_TIMEOUT):
+            _logger.warning(
+                "SyncReplicasOptimizer: this session goes on without %d of the workers, so their batches are missing. "
+                "They opened their next session before the chief did, and it ended with the chief's earlier one. Use "
+                "one session for all epochs, or let the workers wait until the chief has opened its session",
+                number,
+            )
 
     def _report(self, status: Status, seconds: float) -> None:
         _logger.warning(

@@ -18,6 +18,9 @@ Failures are handled as follows:
   update enqueues at least one token per worker, so training continues as long as the other workers make a quorum.
 * A worker starts. It reads the current round number without dequeuing a token.
 * A worker exits normally. It enqueues a token, to replace the last one that it dequeued and did not use.
+* A worker opens its next session before the chief has begun the next job. That session ends with the current job, so
+  the worker will be missing from a later one. When a round stalls, the chief enqueues a token for each absent worker
+  that has already closed as many sessions as there have been jobs.
 * A new chief starts. It skips to a new round, and empties the gate. It must release the steps of earlier rounds, but
   cannot know how many there are, and a spare token would let a worker run ahead and lose its gradients. So there are
   two token queues, which swap roles. The *current* queue starts empty. Steps of earlier rounds use the *retired* queue,
@@ -34,6 +37,7 @@ from __future__ import annotations
 
 import enum
 import hashlib
+import secrets
 from collections import defaultdict
 from typing import NamedTuple
 
@@ -51,6 +55,8 @@ _RANDOM_BITS = 48
 """The number of random bits in a ticket. The 15 bits above them identify the worker."""
 _END = -1
 """The round number in the tokens that end the training."""
+_PRESENT = 2**63 - 1
+"""Stands for the round in which a worker left, while its session is open."""
 _END_QUEUE = "the_chief_has_ended_the_training"
 """A queue name that doubles as a message. TensorFlow quotes the name in the error that ends the training."""
 _COLLECTION = ("gradquorum/cluster rounds",)  # Graph exports skip a collection whose key is not a string.
@@ -75,6 +81,7 @@ class _Field(enum.IntEnum):
     """The index of the current token queue, 0 or 1."""
     JOB_ROUND = 8
     """The round with which the current job began. A job lasts through restarts, until a chief ends the training."""
+    NUM_EARLIER_JOBS = 9
 
 
 class Status(NamedTuple):
@@ -113,6 +120,9 @@ class ClusterRound:
         self.num_tokens = num_tokens
         self._global_step = global_step
         self._worker = host_of(worker)
+        self._worker_key = _rank(worker)
+        if tf.DeviceSpec.from_string(worker).task is None:  # Other workers may have the same device.
+            self._worker_key = secrets.randbits(63)
         self._server = host_of(global_step.device)
         self._name = name = _shared_name(pairs, worker)
         by_server = defaultdict(list)
@@ -122,6 +132,9 @@ class ClusterRound:
         with on_device(self._server):
             self._state = _table(tf.int64, f"{name}/state")
             self._failures = _table(tf.string, f"{name}/failure")
+            # These tables have an entry for each worker.
+            self._num_closed_sessions = _table(tf.int64, f"{name}/closed_sessions")
+            self._left_in_round = _table(tf.int64, f"{name}/left_in_round")
             self._gate = self._open_gate()
             self._queues = [
                 tf.queue.FIFOQueue(-1, tf.int64, [[2]], shared_name=f"{name}/tokens/{index}", name="tokens")
@@ -146,7 +159,10 @@ class ClusterRound:
 
     def join(self) -> tf.Tensor:
         """Build a worker's initializer, which reads the current round and global step. It may run before `begin`."""
-        with on_device(self._server):
+        with (
+            on_device(self._server),
+            tf.control_dependencies([_insert(self._left_in_round, self._worker_key, _PRESENT)]),
+        ):
             token = tf.stack([*self._read(_Field.ROUND), self._step()])
         with on_device(self._worker):
             return self._set_local_step(token, self._local_round.assign(token[:1]).op)
@@ -179,9 +195,12 @@ class ClusterRound:
             round_ = self._local_round.read_value()[0]
         with on_device(self._server):
             (job_round,) = self._read(_Field.JOB_ROUND)
-            number = tf.cast(round_ >= job_round, tf.int32)
-            with tf.control_dependencies([self._departures.enqueue_many([tf.fill([number], True)])]):
-                return self.add_tokens(number)
+            key, counts = self._worker_key, self._num_closed_sessions
+            return tf.group(
+                _insert(counts, key, _find(counts, key) + 1),
+                _insert(self._left_in_round, key, round_),
+                self._depart(tf.cast(round_ >= job_round, tf.int32)),
+            )
 
     def status(self) -> Status:
         """Build the reads of the training's state."""
@@ -247,6 +266,19 @@ class ClusterRound:
         with on_device(self._server):
             return self.top_up(self.num_required - self._gate.num_accumulated())
 
+    def excuse_early_workers(self) -> tf.Tensor:
+        """Build the exit of the absent workers that have used up their session for this job. Return their number."""
+        with on_device(self._server):
+            job_round, num_earlier_jobs = self._read(_Field.JOB_ROUND, _Field.NUM_EARLIER_JOBS)
+            keys, counts = tf.raw_ops.LookupTableExportV2(
+                table_handle=self._num_closed_sessions, Tkeys=tf.int64, Tvalues=tf.int64
+            )
+            is_early = (counts > num_earlier_jobs) & (_find(self._left_in_round, keys) < job_round)
+            early = tf.gather_nd(keys, tf.where(is_early))
+            recorded = _insert(self._left_in_round, early, tf.fill(tf.shape(early), job_round))
+            with tf.control_dependencies([recorded, self._depart(tf.size(early))]):
+                return tf.size(early)
+
     def interrupt(self) -> tf.Operation:
         """Build an operation that makes `chosen` raise `tf.errors.OutOfRangeError`, by submitting dummy tickets.
 
@@ -267,6 +299,10 @@ class ClusterRound:
                 return _enqueue(self._current_queue(), _end_token(), self.num_tokens)
 
     # Helpers, whose operations are placed on the caller's device
+
+    def _depart(self, number: tf.Tensor) -> tf.Operation:
+        with tf.control_dependencies([self._departures.enqueue_many([tf.fill([number], True)])]):
+            return self.add_tokens(number)
 
     def _interrupt_earlier_chief(self, quorum: tf.Tensor) -> tf.Tensor:
         """Do as `interrupt` does, for a quorum that is known only at run time.
@@ -304,6 +340,7 @@ class ClusterRound:
                 _Field.FIRST_STEP: self._step(),
                 _Field.JOB_ROUND: tf.where(has_ended > 0, first, job_round),
                 _Field.CURRENT_QUEUE: 1 - retired,
+                _Field.NUM_EARLIER_JOBS: self._read(_Field.NUM_EARLIER_JOBS)[0] + has_ended,
             }
             opened = self._write(start | {_Field.HAS_ENDED: 0, _Field.HAS_FAILED: 0, _Field.HEARTBEAT: 0})
             # Setting the gate's step again keeps it equal to the round if two chiefs start at once.
@@ -375,15 +412,11 @@ class ClusterRound:
 
     def _read(self, *fields: _Field) -> list[tf.Tensor]:
         """Read fields atomically."""
-        keys = tf.constant(fields, tf.int64)
-        values = tf.raw_ops.LookupTableFindV2(table_handle=self._state, keys=keys, default_value=tf.zeros([], tf.int64))
-        return list(tf.unstack(values, len(fields)))
+        return list(tf.unstack(_find(self._state, fields), len(fields)))
 
     def _write(self, fields: dict[_Field, tf.Tensor | int]) -> tf.Operation:
         """Write fields atomically."""
-        keys = tf.constant(list(fields), tf.int64)
-        values = tf.convert_to_tensor(list(fields.values()), tf.int64)
-        return tf.raw_ops.LookupTableInsertV2(table_handle=self._state, keys=keys, values=values)
+        return _insert(self._state, list(fields), list(fields.values()))
 
 
 def _shared_name(pairs: Pairs, worker: str) -> str:
@@ -414,13 +447,26 @@ def _table(value_dtype: tf.DType, shared_name: str) -> tf.Tensor:
     return tf.raw_ops.MutableHashTableV2(key_dtype=tf.int64, value_dtype=value_dtype, shared_name=shared_name)
 
 
+def _find(table: tf.Tensor, keys: object) -> tf.Tensor:
+    keys = tf.convert_to_tensor(keys, tf.int64)
+    return tf.raw_ops.LookupTableFindV2(table_handle=table, keys=keys, default_value=tf.zeros([], tf.int64))
+
+
+def _insert(table: tf.Tensor, keys: object, values: object) -> tf.Operation:
+    keys, values = tf.convert_to_tensor(keys, tf.int64), tf.convert_to_tensor(values, tf.int64)
+    return tf.raw_ops.LookupTableInsertV2(table_handle=table, keys=keys, values=values)
+
+
+def _rank(worker: str) -> int:
+    device = tf.DeviceSpec.from_string(worker)
+    return int(2 * (device.task or 0) + (device.job == "worker"))  # An Estimator's chief is task 0 of another job.
+
+
 def _new_ticket(worker: str) -> tf.Tensor:
     """Build a unique id for one step.
 
     Gradients are summed in ticket order. The high bits hold the worker's rank, which makes that order reproducible.
     The low bits are random. The random operation ignores the graph's seed, and works even in deterministic mode.
     """
-    device = tf.DeviceSpec.from_string(worker)
-    rank = 2 * (device.task or 0) + (device.job == "worker")  # An Estimator's chief is task 0 of another job.
     random = tf.raw_ops.NonDeterministicInts(shape=tf.constant([], tf.int32), dtype=tf.int64)
-    return tf.bitwise.bitwise_and(random, 2**_RANDOM_BITS - 1) + ((rank % 2**15) << _RANDOM_BITS)
+    return tf.bitwise.bitwise_and(random, 2**_RANDOM_BITS - 1) + ((_rank(worker) % 2**15) << _RANDOM_BITS)
