@@ -476,17 +476,6 @@ def rebuild_reducer(ddp: nn.Module, reduced: Sequence[Reduced]) -> None:
     _attribute("_ddp_init_helper", _DDP)(ddp)(parameters, are_sparse, dict(enumerate(names)), ddp.static_graph)
 
 
-def resume_bucket_rebuilding(ddp: nn.Module) -> None:
-    """Bring a new reducer as far as the one that it replaces, which has averaged. This may run a collective.
-
-    A reducer broadcasts its buckets once, in the forward pass after its first reduction. The program expects no such
-    collective in later forward passes, so it may run those on one rank alone.
-    """
-    _attribute("_push_all_rebuilt_params", _DDP)(ddp.reducer)()
-    if _attribute("_has_rebuilt_buckets", _DDP)(ddp):
-        _attribute("_rebuild_buckets", _DDP)(ddp.reducer)()
-
-
 # Modules
 
 own_parameters: Callable[[nn.Module], dict[str, Tensor | None]] = _attribute("_parameters", "fuse and pools")

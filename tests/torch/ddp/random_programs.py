@@ -246,8 +246,8 @@ class Author:
         for index, step in enumerate(program.steps):
             if self.chance(0.3):
                 interludes = ["collect_garbage", "keep_state_dict", "validate"]
-                # DDP's second forward pass is a collective, and under `join` so are all others.
-                if index > 0 and not self.joins:
+                # A reducer's second forward pass is a collective, and under `join` so are all others.
+                if index not in (0, program.hooked) and not self.joins:
                     interludes.append("call_wrapper")
                 step.afterward = self.random.choice(interludes), range(self.random.choice([1, self.num_ranks]))
             batches = [batch for micro_batch in step.micro_batches for batch in micro_batch.batches]

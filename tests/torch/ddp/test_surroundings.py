@@ -84,7 +84,9 @@ PROGRAMS["static_graph_while_the_table_is_held"] = functools.partial(wrap_while_
 PROGRAMS["disable_while_the_table_is_held"] = functools.partial(wrap_while_the_table_is_held, True)
 
 
-def rank_0_calls_the_wrapper(run):
+@program
+def rank_0_calls_the_wrapper_after_two_steps(run):
+    run.start(OneTable(), "SGD").train(2)
     if run.rank == 0:
         run.ddp(run.ids())
     torch.distributed.barrier()
@@ -92,18 +94,25 @@ def rank_0_calls_the_wrapper(run):
 
 
 @program
-def rank_0_calls_the_wrapper_after_two_steps(run):
-    run.start(OneTable(), "SGD").train(2)
-    rank_0_calls_the_wrapper(run)
+def hook_is_registered_after_an_uneven_join(run):
+    with run.start(OneTable(), "SGD").ddp.join():
+        run.train(3 * run.rank)
+    run.ddp.register_comm_hook(None, hooks.allreduce_hook)
+    run.train(3)
 
 
 @program
-def rank_0_calls_the_wrapper_after_a_late_hook(run):
-    for num_steps in 1, 2:
-        run.start(OneTable(), "SGD").train(num_steps)
-        run.ddp.register_comm_hook(None, hooks.allreduce_hook)
-        run.train(1)
-        rank_0_calls_the_wrapper(run)
+def hook_is_registered_within_a_step(run):
+    loss = run.start(OneTable(), "SGD").ddp(run.ids())
+    run.ddp.register_comm_hook(None, hooks.allreduce_hook)
+    loss.backward()
+    run.optimizer.step()
+    run.model.spare = torch.nn.Parameter(torch.zeros(8))
+    with run.start(run.model, "SGD", find_unused_parameters=True).ddp.no_sync():
+        run.backward(run.model.spare)
+    run.ddp.register_comm_hook(None, hooks.allreduce_hook)
+    run.backward()
+    run.optimizer.step()
 
 
 @program

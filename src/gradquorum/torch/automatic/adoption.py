@@ -57,10 +57,9 @@ class AdoptedTables:
         if self._lasting is not None:
             self._lasting.close()
         self._release_all()
-        # We no longer learn of new DDP wrappers, so an evaluation must not swap a table that is still sparsified.
         for weight in list(self._weights.values()):
             if type(weight) is SparsifiedWeight:
-                weight.policy.release_if_idle = None
+                weight.policy.has_outlived_enable = True
 
     def patch_pytorch(self) -> None:
         """Install the `_lasting` patches.

@@ -46,7 +46,6 @@ class SparseReducer:
         self._wrapper = weakref.ref(ddp)
         self._tables = tables
         self._release = release
-        self._has_averaged = False
         self._all_parameters = _compat.reduced_parameters(ddp)
         reduced = {id(one.parameter) for one in self._all_parameters}
         trained = [table for table in tables if id(table.weight) in reduced]
@@ -97,7 +96,6 @@ class SparseReducer:
         for table in self._trained:
             if ddp.gradient_as_bucket_view and table.weight.grad is not None:
                 table.is_used = True  # The gradient would be part of a bucket, and so be averaged in any case.
-        self._has_averaged = True
         if self._exchange is not None:
             self._exchange.average(ddp.process_group, include_joined=_compat.divides_by_initial_world_size(ddp))
 
@@ -146,11 +144,8 @@ class SparseReducer:
             self._release(table.weight)  # If this fails, the table stays sparsified, which DDP supports too.
         ddp = self._ddp
         replace_reducer(ddp, self._all_parameters)
-        if self._has_averaged:
-            _compat.resume_bucket_rebuilding(ddp)
-        if (
-            ddp.gradient_as_bucket_view
-        ):  # The gradients have moved to new buckets, and the program may hold the old ones.
+        self._stand_ins.hand_over_to(ddp.reducer)
+        if ddp.gradient_as_bucket_view:  # The program may hold the gradients that were in the old buckets.
             for parameter, old in gradients:
                 if old is not None and parameter.grad is not None:
                     old.data = parameter.grad

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from typing import Protocol
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
@@ -83,6 +84,7 @@ class StandIns:
         self._listener: Listener = weakref.proxy(listener)
         self._is_blind = False
         """Whether DDP found no tensor in the latest output, so that it cannot know which tables to wait for."""
+        self._used_without_sync: set[int] = set()
         self.hooks = NodeHooks(parameters, self._note_gradient)
         self.reset()
 
@@ -126,6 +128,7 @@ class StandIns:
             table.is_used = True
         if not self._is_expecting:
             self._has_local_gradients |= self._is_blind
+            self._used_without_sync.add(index)
             if table is not None:
                 self._run_reducers_hook(index)  # The reducer records the parameters that `no_sync` passes use.
             return
@@ -160,6 +163,13 @@ class StandIns:
             stand_in.grad = torch.zeros_like(stand_in) if self._tables[index].is_used else None
         _compat.mark_ready(self._reducer, index)
 
+    def hand_over_to(self, reducer: dist.Reducer) -> None:
+        """Tell a reducer that takes over within a step what has happened in that step."""
+        for index in self._used_without_sync:
+            _compat.mark_ready(reducer, index)
+        if self._is_expecting:  # With `find_unused_parameters`, the backward pass raises for lack of the outputs.
+            reducer.prepare_for_backward([])
+
     def used_tables(self) -> list[Table]:
         """Return the tables whose stand-ins the reducer has just averaged."""
         if not self._finds_unused:
@@ -179,4 +189,5 @@ class StandIns:
     def _after_reducer(self) -> None:
         if not _compat.is_reducing(self._reducer):
             self.reset()
+            self._used_without_sync.clear()
             self._listener.finish_averaging()

@@ -138,7 +138,7 @@ def make_plain(weight: SparsifiedWeight) -> bool:
         policy.unwatch_moments()
         # A table that `enable` sparsified needs no `is_held_by_pytorch` check. Views and autograd graphs keep working
         # after a swap, and `become` knows of all DDP wrappers that were created under `enable`.
-        if not policy.is_automatic and is_held_by_pytorch(weight):
+        if (not policy.is_automatic or policy.has_outlived_enable) and is_held_by_pytorch(weight):
             return False
         grad = weight.grad
         if type(grad) is TableGradient:
@@ -173,6 +173,7 @@ class DeferralPolicy:
         log: holds the table's name, and counts its updates for the report of what was sped up.
         defers: whether updates may be deferred at all. This is the `defer` argument of `sparsify`.
         release_if_idle: a callback that makes the table a plain parameter during an evaluation. Only `enable` sets it.
+        has_outlived_enable: whether `disable` failed to release the table, so that an unknown DDP wrapper may hold it.
         pinned_by: the DDP reducers that exchange the table's rows. While any exists, `release_if_idle` is not called.
         sharing: the worker pool whose shared memory holds the table, or None. The pool may already be closed.
         kept: the tensors from `state_dict`s that share the weight's memory, but do not prevent deferring.
@@ -182,6 +183,7 @@ class DeferralPolicy:
         self.log = TableLog("a table")
         self.defers = True
         self.release_if_idle: Callable[[SparsifiedWeight], None] | None = None
+        self.has_outlived_enable = False
         self.pinned_by: weakref.WeakSet[object] = weakref.WeakSet()
         self.sharing: Sharing | None = None
         self.kept = KeptTensors()
