@@ -195,6 +195,12 @@ def is_in_backward() -> bool:
     return backward_id() != -1
 
 
+def is_differentiating() -> bool:
+    """Return whether this thread runs the derivative of an operator. This only improves an error message."""
+    current_node = _first("_C._current_autograd_node")
+    return current_node is not None and "Backward" in type(current_node()).__name__
+
+
 def after_backward(callback: Callable[[], None]) -> None:
     """Queue a callback for the end of the running backward pass."""
     _function("autograd.Variable._execution_engine.queue_callback", "DistributedDataParallel")(callback)
@@ -492,6 +498,10 @@ LOAD_METHOD = "_load_from_state_dict"
 """The method by which a module loads its own entries."""
 CONVERT_METHOD = "_apply"
 """The method behind `Module.to`, `cuda`, `half` and similar conversions."""
+ZERO_PADDING_METHOD = "_fill_padding_idx_with_zero"
+"""The method that an embedding's `reset_parameters` calls last. Without it, that may raise for a sharded table."""
+TRUNCATED_NORMAL = "_no_grad_trunc_normal_"
+"""The function of `nn.init` behind `trunc_normal_`. Without it, that may raise for a sharded table."""
 CHILDREN = "_modules"
 """The attribute that holds a module's children."""
 METADATA = "_metadata"

@@ -46,7 +46,12 @@ def test_whole_table_uses_raise_at_once_and_change_nothing(kind):
     table = wrapper.module.table
     weight = table.weight
     uses = [wrapper.state_dict, optimizer.state_dict, wrapper.float, weight.norm, weight.detach, weight.numpy]
-    uses += [lambda: weight.data, lambda: weight[3], lambda: torch.ones(DIM) @ weight.T, lambda: gqt.freeze(table)]
+    uses += [
+        lambda: weight.data.sum(),
+        lambda: weight[3],
+        lambda: torch.ones(DIM) @ weight.T,
+        lambda: gqt.freeze(table),
+    ]
     uses += [lambda: pickle.dumps(wrapper), lambda: copy.deepcopy(wrapper), lambda: pickle.dumps(optimizer)]
     uses += [weight.grad.std, lambda: weight.grad.add_(1), lambda: weight.grad.norm(dim=1), weight.grad.t]
     uses += [lambda: pickle.dumps(weight.grad), lambda: weight.grad.clamp_(1, 2)]
@@ -55,8 +60,6 @@ def test_whole_table_uses_raise_at_once_and_change_nothing(kind):
     for use in uses if dist.get_rank() == 1 else []:
         with rejects("sharded over the ranks"):
             use()
-    with pytest.raises((gq.InvalidArgumentError, RuntimeError), match="gathered"):
-        table.load_state_dict(twin.table.state_dict())
     with wrapper.gathered():
         with rejects(r"gathered\(optimizer\)"):
             optimizer.state_dict()
@@ -171,10 +174,12 @@ def test_counts_and_ids_from_other_ranks_are_checked(kind):
     group, ids = table.weight.group, torch.arange(30)
     if dist.get_rank() == 1:
         group.channel.announce("a lookup in table.weight", -5)
-        table.weight.shard.local_ids = lambda ids: ids + ROWS
     else:
         with rejects("table.weight: rank 1 sent an invalid row count, -5"):
             table(ids)
+    table = wrap(Model(kind)).module.table
+    if dist.get_rank() == 1:
+        table.weight.shard.local_ids = lambda ids: ids + ROWS
     with rejects("table.weight: rank 1 sent ids that rank . does not own"):
         table(ids)
 
@@ -217,7 +222,7 @@ def test_unsupported_training_is_rejected_and_changes_nothing():
     with rejects("communication hook"):
         wrapper.register_comm_hook(None, lambda state, bucket: None)
     with rejects("another wrapper has sharded"):
-        wrap(wrapper.module)
+        wrap(wrapper.module, shard_tables=False)
     wrapper.module(batch(1)).backward()
     with rejects("not the inner model"):
         optimizer.step()

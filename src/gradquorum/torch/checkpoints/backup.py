@@ -27,6 +27,7 @@ from gradquorum.torch.checkpoints.trees import bytes_of, has_plain_values
 from gradquorum.torch.sharding.weight import ShardedTable
 from gradquorum.torch.weights.base import MemberWeight
 from gradquorum.torch.weights.keyed import KeyedWeight
+from gradquorum.torch.weights.partial import PartialTensor
 from gradquorum.torch.weights.ray import RayTable
 
 _CHUNK_ELEMENTS = 1 << 20
@@ -89,7 +90,7 @@ class _Backup:
             self._add_keyed_table(thing.own.table)
         elif isinstance(thing, Tensor):
             # A `MemberWeight` is a parameter whose values are stored elsewhere, for example on the shards.
-            if with_values and not isinstance(thing, MemberWeight) and not nn.parameter.is_lazy(thing):
+            if with_values and not isinstance(thing, (MemberWeight, PartialTensor)) and not nn.parameter.is_lazy(thing):
                 self._add_tensor(thing)
         elif isinstance(thing, dict):
             self._undo.callback(_refill, thing, dict(thing))

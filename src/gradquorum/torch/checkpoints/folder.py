@@ -58,7 +58,7 @@ def save_checkpoint(
 
     If `DistributedDataParallel` has sharded tables, call this on all ranks, with a folder that they share. Each rank
     writes its own rows, and rank 0 writes everything else, including its `extra`. The wrapper and its module give the
-    same checkpoint. An error on one rank raises on all.
+    same checkpoint. An error on one rank raises on all, and so does a step that only some ranks have taken.
 
     Args:
         folder: the destination. It is created if necessary, and any checkpoint in it is replaced. On Ray, it must be
@@ -86,7 +86,8 @@ def save_checkpoint(
     try:
         with shards.on_all_ranks("save_checkpoint", model) as ranks:
             path = check_folder("folder", folder)
-            _save(path, shards.unwrapped(model), check_optimizers(optimizer), extra, ranks)
+            with shards.plain_states(model, optimizers := check_optimizers(optimizer)):
+                _save(path, shards.unwrapped(model), optimizers, extra, ranks)
     except OSError as error:
         if error.errno is None:
             raise
@@ -127,13 +128,13 @@ def load_checkpoint(
         path = check_folder("folder", folder)
         if not os.path.exists(path) or not folders.can_resume(path):
             raise FileNotFoundError(f"{path}: no checkpoint found, because {checkpoint.MANIFEST} is missing")
-        return _load(path, model, check_optimizers(optimizer), ranks)
+        with shards.plain_states(model, optimizers := check_optimizers(optimizer)):
+            return _load(path, model, optimizers, ranks)
 
 
 @folders.waiting_for_lock
 @torch.inference_mode(False)
 def _save(folder: str, model: nn.Module, optimizers: list[Optimizer], extra: object, ranks: Ranks | None) -> None:
-    shards.prepare_states(model, optimizers)
     usages = survey(model)
     sharded = _sharded_tables(usages)
     local = {}
@@ -165,7 +166,7 @@ def _save(folder: str, model: nn.Module, optimizers: list[Optimizer], extra: obj
 @folders.waiting_for_lock
 @torch.inference_mode(False)
 def _load(folder: str, model: nn.Module, optimizers: list[Optimizer], ranks: Ranks | None) -> object:
-    on_ranks = shards.prepare_states(model, optimizers)
+    on_ranks = [one for one in model.parameters() if type(one) is ShardedTable]
     sharded = _sharded_tables(survey(model))
     with contextlib.ExitStack() as stack:
         stack.enter_context(HeldSignals()).hold()  # Ctrl-C must not leave the model partially loaded.
@@ -190,7 +191,7 @@ def _load(folder: str, model: nn.Module, optimizers: list[Optimizer], ranks: Ran
         stack.enter_context(metadata_only())  # Allow `state_dict` even if a table was lost when a shard died.
 
         dense = {id(one.weight) for one in usages if one.name in local and not one.has_sparse_gradients}
-        unshare_states(optimizers, [one for one in members if id(one) not in dense])
+        unshare_states(optimizers, [*on_ranks, *(one for one in members if id(one) not in dense)])
         decoder = Decoder(folder, manifest)
         model_state = ModelState(model, members)
         optimizer_states = OptimizerStates(model, optimizers, members)
@@ -215,8 +216,9 @@ def _load(folder: str, model: nn.Module, optimizers: list[Optimizer], ranks: Ran
         model_state.apply(folder)
         optimizer_states.apply({id(one.weight): one.loaded_state(destinations[name]) for name, one in local.items()})
         if ranks:
-            shards.finish_load(on_ranks, optimizers)
             ranks.check()  # If a hook has raised on another rank, this one restores its backup too.
+        for weight in on_ranks:
+            weight.group.note_step(weight.shard)
         for table in local.values():
             table.finish_load()
     return extra

@@ -77,7 +77,7 @@ class Ranks:
         try:
             yield
         except Exception as error:
-            if not self._has_failed:
+            if not (self._has_failed or self._channel.why_closed):
                 self.check(error)
             raise
         self.check()
@@ -89,7 +89,8 @@ class Ranks:
         return [msgspec.json.decode(message, type=kind) for message in messages]
 
     def _broadcast(self, value: object, source: int) -> bytes:
-        return self._channel.broadcast(np.frombuffer(msgspec.json.encode(value), np.uint8), source).tobytes()
+        message = np.frombuffer(msgspec.json.encode(value), np.uint8)
+        return self._channel.broadcast(self._operation, message, source).tobytes()
 
     def write(self, folder: str, tables: Mapping[str, LocalTable]) -> Manifest:
         """Write each rank's shards, and rank 0's other tables. Rank 0 must be inside `folders.save`."""

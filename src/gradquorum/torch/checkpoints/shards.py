@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator, Sequence
 
+import torch
 from torch import nn
 from torch.optim import Optimizer
 
@@ -15,7 +16,7 @@ from gradquorum.torch.checkpoints.optimizers import has_own_state, innermost_of,
 from gradquorum.torch.checkpoints.ranks import Ranks
 from gradquorum.torch.checkpoints.trees import Decoder
 from gradquorum.torch.sharding.group import GROUPS
-from gradquorum.torch.sharding.optimizers import ShardState, shard_state
+from gradquorum.torch.sharding.optimizers import ShardState, set_shard_state, shard_state
 from gradquorum.torch.sharding.shard import AbstractShard
 from gradquorum.torch.sharding.weight import ShardedTable, groups_in
 from gradquorum.torch.steps.kinds import group_of
@@ -39,7 +40,13 @@ def on_all_ranks(operation: str, model: nn.Module) -> Iterator[Ranks | None]:
         ranks = None
         if groups:
             stack.enter_context(HeldSignals()).hold()  # A handler that saves would mix its collectives with ours.
+            stack.enter_context(groups[0].channel.exclusively(operation))
             ranks = Ranks(groups[0].channel, operation)
+            if operation == "save_checkpoint" and (reason := groups[0].why_inconsistent(operation)):
+                raise InvalidArgumentError(
+                    f"{reason}; nothing was saved. To stop cleanly, let a signal handler only set a flag, and have all "
+                    "ranks save between two steps"
+                )
             stack.enter_context(ranks.together())
         yield ranks
 
@@ -67,14 +74,29 @@ def as_saved(model: nn.Module, folder: str, manifest: Manifest) -> nn.Module:
     return model if "module" in saved_modules else module
 
 
-def prepare_states(model: nn.Module, optimizers: Sequence[Optimizer]) -> list[ShardedTable]:
-    """Return a model's sharded tables, and give each an up-to-date `ShardState` in its optimizers.
+@contextlib.contextmanager
+def plain_states(model: nn.Module, optimizers: Sequence[Optimizer]) -> Iterator[None]:
+    """Give the optimizers a plain, up-to-date dict for each shard of the model, for the length of the block.
 
     Raises:
         InvalidArgumentError: an optimizer has the state of a shard, which would be taken for that of a whole table.
     """
-    if not GROUPS:
-        return []
+    with contextlib.ExitStack() as undo:
+        with torch.inference_mode(False):
+            for optimizer, shard in _owners(model, optimizers) if GROUPS else ():
+                state = optimizer.state[shard.weight] = shard_state(optimizer, shard)
+                undo.callback(_guard_state, optimizer, shard)
+                flush_moments(state)
+        yield
+
+
+def _guard_state(optimizer: Optimizer, shard: AbstractShard) -> None:
+    set_shard_state(optimizer, shard, optimizer.state[shard.weight])
+
+
+def _owners(model: nn.Module, optimizers: Sequence[Optimizer]) -> list[tuple[Optimizer, AbstractShard]]:
+    """Return each pair of an optimizer and a shard that it updates."""
+    owners = []
     tables = {id(one): one for one in model.parameters() if type(one) is ShardedTable}
     plain = [innermost_of(one) for one in optimizers if not has_own_state(one)]
     for optimizer in with_hooks(optimizers):
@@ -88,14 +110,5 @@ def prepare_states(model: nn.Module, optimizers: Sequence[Optimizer]) -> list[Sh
             if group_of(optimizer, table) is not None:
                 if optimizer not in plain:
                     raise InvalidArgumentError(f"optimizer: {table.member} is sharded; pass its optimizer unwrapped")
-                flush_moments(shard_state(optimizer, table.shard))
-    return list(tables.values())
-
-
-def finish_load(tables: Sequence[ShardedTable], optimizers: Sequence[Optimizer]) -> None:
-    """Drop the fetched rows, and mark the loaded states as those of shards."""
-    for table in tables:
-        table.group.forget_fetched(table.shard)
-        for optimizer in with_hooks(optimizers):
-            if group_of(optimizer, table) is not None:
-                optimizer.state[table] = ShardState(optimizer.state[table])
+                owners.append((optimizer, table.shard))
+    return owners

@@ -116,6 +116,7 @@ class LocalTable:
         if isinstance(self._rows, KeyedWeight):
             if self._rule.state_names:
                 self._rows.own.attach_optimizer_state(self._state(), self._rule)
+                self._rows.own.guard_optimizer_state()
             table = self._rows.own.table
         else:
             if isinstance(self.shard, FixedShard):  # The next step must round as the first step after a load does.
@@ -153,6 +154,7 @@ class LocalTable:
         """Link a keyed table to its optimizer's new state dict, or tell autograd that an ordinary weight changed."""
         if isinstance(self._rows, KeyedWeight):
             self._rows.own.set_state_owner(self._state())
+            self._rows.own.guard_optimizer_state()
         else:
             torch.autograd.graph.increment_version(self._rows)
 

@@ -237,24 +237,24 @@ class DistributedDataParallel(parallel.DistributedDataParallel):
         """
         optimizers = check_optimizers(optimizer)
         shards = _shards_of(self)
-        return gathered(shards, optimizers) if shards else contextlib.nullcontext()
+        return gathered(shards, self.module, optimizers) if shards else contextlib.nullcontext()
 
     def uneven_lookups(self) -> contextlib.AbstractContextManager[None]:
         """Let each rank make any lookups, or none, in a ``with`` block. All ranks must enter the block.
 
         A rank that reaches the end of the block serves rows until all ranks have reached it. Run no other collective
-        in the block. So call `module` instead of the wrapper, which may broadcast buffers. Without sharded tables, this
-        does nothing.
+        in the block. So call `module` instead of the wrapper, which may broadcast buffers. The block also covers
+        other wrappers on the same ranks. Without sharded tables, this does nothing.
         """
         shards = _shards_of(self)
-        return shards.uneven_lookups() if shards else contextlib.nullcontext()
+        return shards.reader.uneven_lookups() if shards else contextlib.nullcontext()
 
     def will_sync_module_buffers(self) -> bool:
         """Return whether `forward` broadcasts buffers. Raise inside `uneven_lookups`, where that would hang."""
         if not super().will_sync_module_buffers():  # type: ignore[no-untyped-call]
             return False
         shards = _shards_of(self)
-        if shards and shards.is_uneven:
+        if shards and shards.reader.is_uneven:
             raise InvalidArgumentError(
                 "uneven_lookups: the wrapper broadcasts buffers, which needs all ranks; call ddp.module in this block"
             )

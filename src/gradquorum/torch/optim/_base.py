@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch.automatic.switch import find_tables_if_enabled
-from gradquorum.torch.sharding.optimizers import check_state_is_whole, groups_with_shards
+from gradquorum.torch.sharding.optimizers import groups_with_shards, whole_state
 from gradquorum.torch.steps.kinds import counts_steps
 from gradquorum.torch.steps.stepper import AbstractStepper, Group, with_groups
 from gradquorum.torch.weights.keyed import OPTIMIZERS, KeyedWeight
@@ -146,7 +146,7 @@ class FusedOptimizer:
 
     def _saved_state(self, parameter: Tensor, state: dict[str, Any]) -> dict[str, Any]:
         """Return a parameter's whole state in plain tensors, after applying any deferred updates."""
-        check_state_is_whole(parameter, state)
+        state = whole_state(cast(Optimizer, self), parameter, state)
         if type(parameter) is KeyedWeight:
             return parameter.own.whole_state(state)
         return state_to_save(parameter, state)

@@ -2,25 +2,32 @@
 
 from __future__ import annotations
 
+import contextlib
+import ctypes
 import datetime
 import itertools
 import logging
 import math
 import secrets
+import threading
+import weakref
 import zlib
-from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 import torch
 import torch.distributed as dist
 from numpy.typing import ArrayLike, NDArray
 
-from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.errors import InvalidArgumentError, UnavailableError
 from gradquorum.core.system.cores import batch_scheduling
+from gradquorum.core.system.forks import at_fork
+from gradquorum.core.system.locks import new_rlock, try_acquire
 from gradquorum.core.values.text import printable
 from gradquorum.torch import _compat
 
+T = TypeVar("T")
 Ints = NDArray[np.int64]
 
 _PATIENCE = datetime.timedelta(seconds=30)
@@ -31,7 +38,15 @@ _ADVICE = (
     "gq.torch.fetch. To evaluate on some ranks only, enter `with ddp.uneven_lookups():` on all ranks"
 )
 
+_RESTART = (
+    "the sharded tables cannot be used or saved any more, so restart from your last checkpoint. To stop cleanly, let a "
+    "signal handler only set a flag, and have all ranks save between two steps"
+)
+
 _logger = logging.getLogger("gradquorum")
+_channels: weakref.WeakSet[Channel] = weakref.WeakSet()
+_inherited: list[Channel] = []
+"""The channels that exist during a fork."""
 
 
 class Headers(NamedTuple):
@@ -41,13 +56,27 @@ class Headers(NamedTuple):
     flags: Ints
 
 
+class Announcement:
+    """The beginning of an exchange. `received` has the ranks' headers once `work` is done."""
+
+    work: dist.Work
+
+    def __init__(self, operation: str, received: NDArray[np.void]) -> None:
+        self.operation, self.received = operation, received
+        self.thread = threading.get_ident()
+
+
 class Channel:
-    """Connects the ranks of a process group. The constructor and all methods are collectives.
+    """Connects the ranks of a process group. The constructor and the methods are collectives.
 
     Each operation begins with a header of a fixed size, which names it. So ranks that disagree raise an error, whereas
-    Gloo would abort on messages of unexpected sizes.
+    Gloo would abort on messages of unexpected sizes. For the same reason, an interrupted exchange closes the channel.
 
     Attributes:
+        token: a large random number that identifies the channel on all its ranks.
+        ranks: the global ranks.
+        has_disagreed: whether the ranks began different operations in the latest exchange.
+        why_closed: why the channel cannot be used, or None.
         sent_bytes: the number of bytes that `all_to_all` has sent to other ranks.
     """
 
@@ -55,53 +84,108 @@ class Channel:
         self.rank, self.size = group.rank(), group.size()
         self.sent_bytes = 0
         # The store may have outlived an elastic restart, and still hold the addresses of dead ranks.
-        token = torch.tensor(secrets.randbits(63), device="cpu")
+        token = torch.tensor(secrets.randbits(62) | 1 << 62, device="cpu")
         dist.broadcast(token, dist.get_global_rank(group, 0), group)
-        store = dist.PrefixStore(f"gradquorum/shards/{int(token)}", _compat.store_of(group))
+        self.token, self.ranks = int(token), dist.get_process_group_ranks(group)
+        store = dist.PrefixStore(f"gradquorum/shards/{self.token}", _compat.store_of(group))
         # Gloo's I/O thread spins while another thread holds a connection's lock, so it must not preempt that thread.
         with batch_scheduling():
             self._group = _compat.gloo_group_like(group, store)
         self._header = np.dtype(
             [("name", f"S{_NAME_BYTES}"), ("checksum", np.int64), ("numbers", np.int64, (2, num_tables))]
         )
-        self._operation = ""
         self._work: dist.Work | None = None
         """Keeps the latest tensors alive. A Gloo thread that frees one while Python is exiting aborts the process."""
+        self._lock = new_rlock()
+        self._unfinished: list[Announcement] = []
+        """The exchanges that have begun. Only success removes one, so no interruption can go unnoticed."""
+        self.has_disagreed = False
+        self.why_closed: str | None = None
+        _channels.add(self)
 
-    def announce(self, operation: str, counts: ArrayLike = 0, flags: ArrayLike = 0) -> Headers:
-        """Begin an operation, and return the headers of all ranks.
+    @contextlib.contextmanager
+    def exclusively(self, operation: str) -> Iterator[None]:
+        """Keep other threads away from the tables. This is not a collective."""
+        [is_acquired] = try_acquire(self._lock)
+        try:
+            if not is_acquired:
+                raise _other_thread_error(operation)
+            yield
+        finally:
+            if is_acquired:
+                self._lock.release()
+
+    def begin(
+        self, operation: str, counts: ArrayLike = 0, flags: ArrayLike = 0, *, during: Announcement | None = None
+    ) -> Announcement:
+        """Send the headers of an exchange without waiting. Pass the result to `finish`.
 
         Args:
             operation: a noun phrase for messages, such as "a lookup".
             counts: a number for each receiver and table.
             flags: a number for each table.
+            during: an exchange that all ranks have begun, and will finish after this one.
+
+        Raises:
+            UnavailableError: an earlier exchange was interrupted.
+        """
+        name = operation.encode(errors="replace")
+        sent, received = np.empty((2, self.size), self._header)
+        sent["name"], sent["checksum"] = name, zlib.crc32(name)  # The header truncates a long name.
+        sent["numbers"][:, 0], sent["numbers"][:, 1] = counts, flags
+        with self.exclusively(operation):
+            for earlier in self._unfinished[-1:]:
+                if earlier.thread != threading.get_ident() and not self.why_closed:
+                    raise _other_thread_error(operation)
+                if earlier is not during:
+                    self._close(earlier)
+            if self.why_closed:
+                raise UnavailableError(f"{operation}: {self.why_closed}")
+            announcement = Announcement(operation, received)
+            self._unfinished.append(announcement)
+            announcement.work = self._group.alltoall_base(_bytes_of(received), _bytes_of(sent), [], [])
+        return announcement
+
+    def finish(self, announcement: Announcement, communicate: Callable[[Headers], T]) -> T:
+        """Wait for the headers of all ranks, and return ``communicate(headers)``, which may call `all_to_all`.
 
         Raises:
             InvalidArgumentError: the ranks have begun different operations. All of them raise.
         """
-        return self.announce_async(operation, counts, flags)()
-
-    def announce_async(self, operation: str, counts: ArrayLike, flags: ArrayLike) -> Callable[[], Headers]:
-        """Start `announce`, and return a function that waits for its result."""
-        name = operation.encode(errors="replace")
-        checksum = zlib.crc32(name)  # The header truncates a long name.
-        sent, received = np.empty((2, self.size), self._header)
-        sent["name"], sent["checksum"] = name, checksum
-        sent["numbers"][:, 0], sent["numbers"][:, 1] = counts, flags
-        work = self._group.alltoall_base(_bytes_of(received), _bytes_of(sent), [], [])
-
-        def result() -> Headers:
-            self._operation = operation
-            self._wait(work)
-            for rank, other in enumerate(received["checksum"].tolist()):
-                if other != checksum:
-                    theirs = printable(received["name"][rank].decode(errors="replace"))
-                    raise InvalidArgumentError(
-                        f"rank {self.rank} has reached {operation}, but rank {rank} has reached {theirs}. {_ADVICE}"
-                    )
-            return Headers(received["numbers"][:, 0], received["numbers"][:, 1])
-
+        operation, received = announcement.operation, announcement.received
+        try:
+            self._wait(announcement.work)
+            checksums = received["checksum"].tolist()
+            others = [rank for rank, checksum in enumerate(checksums) if checksum != checksums[self.rank]]
+            self.has_disagreed = bool(others)
+            if not others:
+                result = communicate(Headers(received["numbers"][:, 0], received["numbers"][:, 1]))
+        except InvalidArgumentError:  # The other ranks may be about to report the same invalid message.
+            raise
+        except BaseException:
+            self._close(announcement)
+            raise
+        self._unfinished.remove(announcement)
+        if others:
+            theirs = printable(received["name"][others[0]].decode(errors="replace"))
+            raise InvalidArgumentError(
+                f"rank {self.rank} has reached {operation}, but rank {others[0]} has reached {theirs}. {_ADVICE}"
+            )
         return result
+
+    def _close(self, unfinished: Announcement) -> None:
+        """Refuse further use, and disconnect, so that the other ranks raise instead of waiting."""
+        if self.why_closed:
+            return
+        self.why_closed = f"{unfinished.operation} was interrupted on rank {self.rank}; {_RESTART}"
+        # Gloo has no method to disconnect, but it closes all connections when a receive times out.
+        for rank in set(range(self.size)) - {self.rank}:
+            with contextlib.suppress(RuntimeError):
+                self._group.recv([torch.empty(1, device="cpu")], rank, 0).wait(datetime.timedelta(milliseconds=1))
+
+    def announce(self, operation: str, counts: ArrayLike = 0, flags: ArrayLike = 0) -> Headers:
+        """Exchange only headers. See `begin` and `finish`."""
+        return self.finish(self.begin(operation, counts, flags), lambda headers: headers)
 
     def gather_floats(self, operation: str, numbers: ArrayLike) -> torch.Tensor:
         """Announce a number for each table, and return those of all ranks, `[ranks, tables]`."""
@@ -137,20 +221,22 @@ class Channel:
             for index, array in enumerate(arrays)
         ]
 
-    def broadcast(self, array: NDArray[Any], source: int) -> NDArray[Any]:
+    def broadcast(self, operation: str, array: NDArray[Any], source: int) -> NDArray[Any]:
         """Return a copy of the source's array. The first dimension may differ between ranks."""
-        operation = self._operation
-        shape = list(array.shape)
-        if shape:
-            shape[0] = int(self.announce(operation, len(array)).counts[source, 0])
-            if shape[0] < 0:
-                raise InvalidArgumentError(f"{operation}: rank {source} sent an invalid row count, {shape[0]}")
-        result = array.copy() if self.rank == source else np.empty(shape, array.dtype)
-        if result.size:
-            options = dist.BroadcastOptions()
-            options.rootRank = source
-            self._wait(self._group.broadcast([_bytes_of(result)], options))
-        return result
+
+        def communicate(headers: Headers) -> NDArray[Any]:
+            length = int(headers.counts[source, 0])
+            if length < 0:
+                raise InvalidArgumentError(f"{operation}: rank {source} sent an invalid row count, {length}")
+            shape = (length, *array.shape[1:]) if array.ndim else ()
+            result = array.copy() if self.rank == source else np.empty(shape, array.dtype)
+            if result.size:
+                options = dist.BroadcastOptions()
+                options.rootRank = source
+                self._wait(self._group.broadcast([_bytes_of(result)], options))
+            return result
+
+        return self.finish(self.begin(operation, len(np.atleast_1d(array))), communicate)
 
     def _wait(self, work: dist.Work) -> None:
         self._work = work
@@ -160,8 +246,28 @@ class Channel:
         except RuntimeError:
             if not work.is_completed():
                 message = "rank %d has waited %g seconds for the other ranks to reach %s. %s"
-                _logger.warning(message, self.rank, _PATIENCE.total_seconds(), self._operation, _ADVICE)
+                _logger.warning(message, self.rank, _PATIENCE.total_seconds(), self._unfinished[-1].operation, _ADVICE)
         work.wait()  # This raises if a rank has died, or at the process group's timeout.
+
+
+def _other_thread_error(operation: str) -> InvalidArgumentError:
+    return InvalidArgumentError(
+        f"{operation}: another thread is using the sharded tables; train, evaluate and save them in one thread, "
+        "because all ranks must do that in the same order"
+    )
+
+
+def _abandon_inherited() -> None:
+    """Leak the channels in a forked child. Freeing a Gloo group would wait for threads that only the parent has."""
+    for channel in _inherited:
+        channel.why_closed = "a forked process, such as a DataLoader worker, cannot use sharded tables; return the ids"
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(channel))
+    _inherited.clear()
+
+
+at_fork(
+    before=lambda: _inherited.extend(_channels), after_in_parent=_inherited.clear, after_in_child=_abandon_inherited
+)
 
 
 def _bytes_of(array: NDArray[Any]) -> torch.Tensor:

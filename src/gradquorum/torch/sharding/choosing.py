@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable
 
 import torch
@@ -16,19 +17,20 @@ from gradquorum.torch.tensors import SUPPORTED_DTYPES, gradient_dtype
 from gradquorum.torch.weights.keyed import KeyedWeight
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
+_logger = logging.getLogger("gradquorum")
+
 
 def choose_tables(model: nn.Module, shard_tables: bool | Iterable[nn.Module], num_ranks: int) -> list[Usage]:
     """Return the tables to shard, in the model's order.
 
     Raises:
-        InvalidArgumentError: a table that is listed or on ``meta`` cannot be sharded, or one is sharded already.
+        InvalidArgumentError: a table that is listed or on ``meta`` cannot be sharded.
     """
     usages = survey(model)
     ignored = set(getattr(model, _compat.DDP_IGNORED, ()))
     usages = [usage for usage in usages if usage.name not in ignored]
-    taken = {id(shard.weight) for group in GROUPS for shard in group.shards}
-    if name := next((usage.name for usage in usages if id(usage.weight) in taken), None):
-        raise InvalidArgumentError(f"module: another wrapper has sharded {name!r}; keep using that wrapper")
+    if sharded := _already_sharded(usages, shard_tables):
+        return sharded
     if shard_tables is False:
         return []
     tables = [usage for usage in usages if usage.embeddings or type(usage.weight) is KeyedWeight]
@@ -45,7 +47,33 @@ def choose_tables(model: nn.Module, shard_tables: bool | Iterable[nn.Module], nu
                 f"shard_tables: {usage.name!r} cannot be sharded, because {reason}; to replicate it, create it on the "
                 "CPU and do not list it"
             )
+    if shard_tables is True and not chosen:
+        reasons = [f"{one.name!r}, because {_why_not(one, num_ranks) or 'it is small'}" for one in tables[:3]]
+        _logger.warning(
+            "shard_tables=True shards nothing. %s",
+            f"It skips {'; '.join(reasons)}" if tables else "Put each table into an nn.Embedding or nn.EmbeddingBag",
+        )
     return chosen
+
+
+def _already_sharded(usages: list[Usage], shard_tables: bool | Iterable[nn.Module]) -> list[Usage]:
+    """Return the tables that an earlier wrapper has sharded. Raise unless the new one takes over exactly those."""
+    groups = {id(shard.weight): group for group in GROUPS for shard in group.shards}
+    sharded = [usage for usage in usages if id(usage.weight) in groups]
+    if not sharded:
+        return []
+    group = groups[id(sharded[0].weight)]
+    theirs = {id(shard.weight) for shard in group.shards}
+    if isinstance(shard_tables, bool):
+        wanted = [one for one in usages if shard_tables and (id(one.weight) in groups or one.weight.is_meta)]
+    else:
+        wanted = _listed(usages, shard_tables)
+    if group.is_gathered or {id(one.weight) for one in wanted} != theirs or len(sharded) != len(theirs):
+        raise InvalidArgumentError(
+            f"module: another wrapper has sharded {[shard.name for shard in group.shards]}; wrap exactly these tables "
+            "with shard_tables again, outside of gathered(), or load a checkpoint into a new model"
+        )
+    return sharded
 
 
 def _is_large(usage: Usage) -> bool:

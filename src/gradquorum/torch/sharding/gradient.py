@@ -14,7 +14,16 @@ from gradquorum.torch import _compat
 from gradquorum.torch.sharding.shard import AbstractShard
 from gradquorum.torch.tensors import DTYPES, check_order
 from gradquorum.torch.weights.base import find, name_of
-from gradquorum.torch.weights.row_operations import LINEAR, NORMS, REDUCTIONS, AbstractRowGradient, Call, Rows, Terms
+from gradquorum.torch.weights.row_operations import (
+    LINEAR,
+    NORMS,
+    REDUCTIONS,
+    AbstractRowGradient,
+    Call,
+    Rows,
+    Terms,
+    second_derivative_error,
+)
 
 
 @dataclasses.dataclass
@@ -105,6 +114,8 @@ class ShardedTableGradient(AbstractRowGradient):
             )
 
     def _reject(self, what: str) -> NoReturn:
+        if _compat.is_differentiating():
+            raise second_derivative_error()
         if what.startswith("_amp_"):
             raise InvalidArgumentError(
                 f"GradScaler does not support the sharded table {self.shard.name!r}; use bfloat16 without a scaler"

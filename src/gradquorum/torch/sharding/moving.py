@@ -3,44 +3,69 @@
 from __future__ import annotations
 
 import contextlib
+import logging
+import weakref
 from collections.abc import Iterator, Sequence
 
 import numpy as np
 import torch
 import torch.distributed as dist
-from torch import Tensor
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.system.signals import HeldSignals
 from gradquorum.tables.initializers import Normal
+from gradquorum.torch import _compat
 from gradquorum.torch.modules import Usage
 from gradquorum.torch.sharding.channel import Channel
 from gradquorum.torch.sharding.gradient import ShardedTableGradient
 from gradquorum.torch.sharding.group import ShardGroup
-from gradquorum.torch.sharding.optimizers import shard_state
-from gradquorum.torch.sharding.shard import AbstractShard, FixedShard, KeyedShard
+from gradquorum.torch.sharding.leftovers import Leftovers, References, recording_entries
+from gradquorum.torch.sharding.optimizers import set_shard_state, shard_state
+from gradquorum.torch.sharding.shard import AbstractShard, FixedShard, KeyedShard, per_row_entries
 from gradquorum.torch.sharding.weight import ShardedTable
+from gradquorum.torch.sharding.writes import patch_initializers
+from gradquorum.torch.weights.base import memory_of
 from gradquorum.torch.weights.keyed import KeyedWeight
 from gradquorum.torch.weights.optimizer_check import watch_optimizers
 from gradquorum.torch.weights.sparsified import SparsifiedWeight, make_plain
-from gradquorum.torch.weights.swapping import record_reducer_hooks, replace_table, wrappers_hooking
+from gradquorum.torch.weights.swapping import (
+    free_for_swap,
+    held_error,
+    record_reducer_hooks,
+    replace_table,
+    wrappers_hooking,
+)
+
+_logger = logging.getLogger("gradquorum")
 
 
 def distribute(tables: Sequence[Usage], process_group: dist.ProcessGroup) -> ShardGroup:
     """Shard tables, with rank 0's values. A table on ``meta`` is initialized as `nn.Embedding` would do it."""
+    if type(weight := tables[0].weight) is ShardedTable:  # `choose_tables` has checked that they are one group's.
+        if weight.group.channel.ranks != dist.get_process_group_ranks(process_group):
+            raise InvalidArgumentError(
+                f"process_group: expected the ranks {weight.group.channel.ranks}, which store {weight.member!r}; to "
+                "change them, save a checkpoint, and load it into a new model"
+            )
+        return weight.group
     watch_optimizers()
+    patch_initializers()
     channel = Channel(process_group, len(tables))
     group = ShardGroup(channel, [_new_shard(usage, channel) for usage in tables])
-    for usage, shard in zip(tables, group.shards, strict=True):
-        channel.announce(f"the sharding of {shard.name}")
+    for usage in tables:
         # An earlier wrapper may still exist. Training through it cannot go unnoticed, because the step would raise.
         for earlier in wrappers_hooking(usage.weight):
             record_reducer_hooks(earlier, [])
+    _agree_to_move(group, "the sharding of the tables")
+    for usage, shard in zip(tables, group.shards, strict=True):
         if type(usage.weight) is SparsifiedWeight:
             make_plain(usage.weight)  # Even if the swap fails, the rows and the moments are then up to date.
         if usage.weight.is_meta and isinstance(shard, FixedShard):
             shard.draw(Normal(0, 1))
             padding = np.array([one.padding_idx for one in usage.embeddings if one.padding_idx is not None], np.int64)
-            shard.assign(padding, np.zeros((len(padding), 1)))
+            shard.assign(padding, torch.zeros(len(padding), 1, device="cpu"))
         else:
             shard.scatter()
         _replace(shard, ShardedTable(group, shard))
@@ -53,37 +78,86 @@ def _new_shard(usage: Usage, channel: Channel) -> AbstractShard:
     return FixedShard(usage.name, usage.weight, channel, usage.has_sparse_gradients)
 
 
+def _agree_to_move(group: ShardGroup, operation: str) -> None:
+    """Raise on all ranks if one of them cannot swap a table."""
+    are_held = group.channel.announce(operation, flags=[not free_for_swap(one.weight) for one in group.shards]).flags
+    for rank, index in np.argwhere(are_held):
+        raise held_error(f"{operation}: {group.shards[index].name} on rank {rank}")
+
+
 @contextlib.contextmanager
-def gathered(group: ShardGroup, optimizers: Sequence[Optimizer]) -> Iterator[None]:
+def gathered(group: ShardGroup, model: nn.Module, optimizers: Sequence[Optimizer]) -> Iterator[None]:
     """Give every rank the whole tables, and these optimizers' state for them. Rank 0's changes to tables are kept."""
+    is_outermost = not group.is_gathered
     # The shards stay as they are, so that a rank can leave the block with an exception without any collective.
     with contextlib.ExitStack() as undo:
-        with torch.inference_mode(False):
+        with torch.inference_mode(False), HeldSignals() as signals:
+            signals.hold()
             for optimizer in optimizers:
                 for shard in group.shards:
-                    _gather_state(group, shard, optimizer, undo)
-            if is_outermost := not group.is_gathered:
-                group.channel.announce("gathered()")
-                for shard in group.shards:
-                    group.forget_fetched(shard)
-                    placeholder = ShardedTable(group, shard)
-                    _replace(shard, shard.gather())
-                    undo.callback(_replace, shard, placeholder)
-                group.is_gathered = True
-                undo.callback(setattr, group, "is_gathered", False)
+                    _gather_state(shard, optimizer, undo)
+            if is_outermost:
+                _gather_tables(group, model, undo)
         yield
         if is_outermost:
-            group.channel.announce("the end of gathered()")
-            for shard in group.shards:
-                shard.scatter()
+            with HeldSignals() as signals:
+                signals.hold()
+                group.channel.announce("the end of gathered()")
+                for shard in group.shards:
+                    shard.scatter()
+                    group.note_step(shard)
+                undo.close()
 
 
-def _gather_state(group: ShardGroup, shard: AbstractShard, optimizer: Optimizer, undo: contextlib.ExitStack) -> None:
-    if any(one is shard.weight for its_group in optimizer.param_groups for one in its_group["params"]):
-        state = shard_state(optimizer, shard)
-        group.channel.announce(f"gathered() with the state {sorted(state)} of {shard.name}")
-        optimizer.state[shard.weight] = shard.gather_state(state)
-        undo.callback(torch.inference_mode(False)(shard_state), optimizer, shard)
+def _gather_tables(group: ShardGroup, model: nn.Module, undo: contextlib.ExitStack) -> None:
+    _agree_to_move(group, "gathered()")
+    if reason := group.why_inconsistent("gathered()"):  # The block may be about to load a good state.
+        _logger.warning("%s; do not save this model over a good checkpoint", reason)
+    followers: References = []
+    entries = {id(one): followers for one in model.parameters() if one.requires_grad and type(one) is not ShardedTable}
+    for shard in group.shards:
+        group.reader.forget_fetched(shard)
+        _replace(shard, shard.gather())
+        undo.callback(_restore_placeholder, group, shard)
+        if isinstance(shard, FixedShard):  # The `state_dict` of a keyed table is a copy in any case.
+            shard.leftovers.append(Leftovers(entries.setdefault(id(shard.weight), []), followers))
+    undo.enter_context(recording_entries(entries))
+    group.is_gathered = True
+    undo.callback(setattr, group, "is_gathered", False)
+
+
+def _gather_state(shard: AbstractShard, optimizer: Optimizer, undo: contextlib.ExitStack) -> None:
+    if not any(one is shard.weight for group in optimizer.param_groups for one in group["params"]):
+        return
+    state = shard_state(optimizer, shard)
+    shard.channel.announce(f"gathered() with the state {sorted(state)} of {shard.name}")
+    whole = shard.gather_state(state)
+    optimizer.state.pop(shard.weight, None)
+    if whole:
+        optimizer.state[shard.weight] = whole
+    undo.callback(_scatter_state, shard, optimizer)
+    if isinstance(shard, FixedShard):  # The step count beside these copies follows the training.
+        copies = [weakref.ref(one) for one in per_row_entries(whole).values()]
+        shard.leftovers.append(Leftovers(copies, copies))
+
+
+@torch.inference_mode(False)
+def _scatter_state(shard: AbstractShard, optimizer: Optimizer) -> None:
+    set_shard_state(optimizer, shard, shard_state(optimizer, shard))
+
+
+@torch.inference_mode(False)
+def _restore_placeholder(group: ShardGroup, shard: AbstractShard) -> None:
+    weight, placeholder = shard.weight, ShardedTable(group, shard)
+    if free_for_swap(weight):
+        _replace(shard, placeholder)
+        return
+    # A profiler holds the table, but training must go on. Without a swap, the placeholder lacks `__torch_dispatch__`.
+    # Code that bypasses `__torch_function__` then reads NaN instead of raising.
+    with _compat.unguarded():
+        weight.data = memory_of(placeholder)
+    weight.__class__ = ShardedTable
+    vars(weight).update(vars(placeholder))
 
 
 def _replace(shard: AbstractShard, content: Tensor) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections import UserDict
 from collections.abc import Iterator
 from typing import Any
 
@@ -10,79 +11,139 @@ import numpy as np
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
+from torch.optim.adagrad import Adagrad
 
 from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.system.signals import HeldSignals
 from gradquorum.torch.sharding.gradient import ShardedTableGradient
 from gradquorum.torch.sharding.group import GROUPS, parts_in
 from gradquorum.torch.sharding.shard import AbstractShard, State
 from gradquorum.torch.sharding.weight import ShardedTable
+from gradquorum.torch.weights.partial import PartialTensor
 from gradquorum.torch.weights.row_operations import Rows
 
+_SHARDED_STATE = (
+    "an optimizer's state that is sharded over the ranks; read or change it inside `with ddp.gathered(optimizer):`"
+)
 
-class ShardState(dict[str, Any]):
-    """An optimizer's state for this rank's rows. A plain dict is a state for the whole table."""
+
+class ShardState(UserDict[str, Any]):
+    """An optimizer's state for this rank's rows. A plain dict is a state for the whole table.
+
+    The entries are in `data`. The program gets a guard for each one that has a value per row.
+    """
+
+    def __getitem__(self, name: str) -> Any:
+        value = self.data[name]
+        if not isinstance(value, Tensor) or not value.ndim:
+            return value
+        return PartialTensor(value, value.read if type(value) is PartialTensor else lambda: value, _SHARDED_STATE)
+
+    def __setitem__(self, name: str, value: Any) -> None:
+        if type(value) is PartialTensor:
+            value = value.rows("an assignment")
+        self.data[name] = value
 
 
-def shard_state(optimizer: Optimizer, shard: AbstractShard) -> ShardState:
-    """Return an optimizer's state for a shard. A state for the whole table is replaced by this rank's part of it."""
-    state = optimizer.state[shard.weight]
-    if type(state) is not ShardState:
-        if isinstance(sums := state.get("sum"), Tensor) and sums.is_meta:  # Adagrad has seen the table on ``meta``.
-            initial = torch.tensor(optimizer.defaults["initial_accumulator_value"], dtype=sums.dtype, device="cpu")
-            state = state | {"sum": initial.expand(sums.shape)}
-        state = optimizer.state[shard.weight] = ShardState(shard.select_state(state))
-    return state
+def shard_state(optimizer: Optimizer, shard: AbstractShard) -> State:
+    """Return an optimizer's state for a shard. Of a state for the whole table, select this rank's part."""
+    state: State | ShardState = optimizer.state.get(shard.weight, {})
+    if isinstance(state, ShardState):
+        return state.data
+    if isinstance(optimizer, Adagrad) and ("sum" not in state or _is_unallocated(optimizer, state)):
+        sums = torch.full_like(shard.local, optimizer.defaults["initial_accumulator_value"])
+        return {"step": torch.tensor(0.0, device="cpu")} | state | {"sum": sums}
+    return dict(shard.select_state(state))
+
+
+def set_shard_state(optimizer: Optimizer, shard: AbstractShard, state: State) -> None:
+    """Store a shard's state. An empty one gets no entry, because libraries take any entry as proof of a step."""
+    if not state:
+        optimizer.state.pop(shard.weight, None)
+    elif getattr(optimizer.state.get(shard.weight), "data", None) is not state:
+        guarded = ShardState()
+        guarded.data = state  # A keyed table recognizes its state by identity.
+        optimizer.state[shard.weight] = guarded
+
+
+def _is_unallocated(optimizer: Optimizer, state: State) -> bool:
+    """Return whether this is what Adagrad's constructor made for a placeholder, or for a table on ``meta``."""
+    sums = state.get("sum")
+    if not isinstance(optimizer, Adagrad) or not isinstance(sums, Tensor) or state.get("step"):
+        return False
+    if sums.is_meta:
+        return True
+    return sums.stride() == (0, 0) and bool((sums[:1] == optimizer.defaults["initial_accumulator_value"]).all())
+
+
+def whole_state(optimizer: Optimizer, parameter: Tensor, state: State | ShardState) -> State:
+    """Return a state for `state_dict`. Raise if it has only one rank's rows."""
+    if not isinstance(state, ShardState):
+        is_placeholder = type(parameter) is ShardedTable and not parameter.passes_for_meta
+        if is_placeholder and _is_unallocated(optimizer, state):  # A copy of the sums would have the table's size.
+            return {name: value for name, value in state.items() if name != "sum"}
+        return state
+    if not state:
+        return {}
+    remedy = "enter the block as `with ddp.gathered(optimizer):`"
+    if type(parameter) is ShardedTable:
+        remedy = (
+            "call gq.torch.save_checkpoint(folder, ddp, optimizer) on all ranks, in place of a trainer's own saving"
+        )
+    raise InvalidArgumentError(f"the optimizer's state is sharded over the ranks; {remedy}")
 
 
 @contextlib.contextmanager
 def groups_with_shards(optimizer: Optimizer) -> Iterator[list[dict[str, Any]]]:
     """Yield the parameter groups for one step, in which each shard stands in for its table."""
-    if not GROUPS:
+    tables = _tables_of(optimizer) if GROUPS else []
+    if not tables:
         yield optimizer.param_groups
         return
-    shards: list[Tensor] = []
-    try:
+    with contextlib.ExitStack() as undo:
+        undo.enter_context(HeldSignals()).hold()  # No checkpoint may see half a step.
+        for group in {table.group for table in tables}:
+            undo.enter_context(group.channel.exclusively("step"))
+        updated = [table for table in tables if _prepare_shard(optimizer, table.shard, undo)]
         yield [
-            group | {"params": [_to_update(optimizer, parameter, shards) for parameter in group["params"]]}
+            group | {"params": [one.shard.local if type(one) is ShardedTable else one for one in group["params"]]}
             for group in optimizer.param_groups
         ]
-    finally:
-        for local in shards:
-            local.grad = None
-            optimizer.state.pop(local, None)
+        for table in updated:
+            table.group.note_step(table.shard)
+            while table.shard.leftovers:
+                table.shard.leftovers.pop().expire(table.member)
 
 
-def _to_update(optimizer: Optimizer, parameter: Tensor, shards: list[Tensor]) -> Tensor:
-    """Return the tensor that a step updates. A shard gets its table's gradient and state, and is added to `shards`."""
-    if type(parameter) is not ShardedTable:
+def _tables_of(optimizer: Optimizer) -> list[ShardedTable]:
+    parameters = [one for group in optimizer.param_groups for one in group["params"]]
+    others = [one for one in parameters if type(one) is not ShardedTable]
+    for parameter in others if any(group.is_gathered for group in GROUPS) else ():
         if type(parameter.grad) is ShardedTableGradient or type(optimizer.state.get(parameter)) is ShardState:
             raise InvalidArgumentError(
                 "step: the tables are gathered; train outside of `with ddp.gathered():`. Nothing has changed"
             )
-        return parameter
-    shard = parameter.shard
+    return list({id(one): one for one in parameters if type(one) is ShardedTable}.values())
+
+
+def _prepare_shard(optimizer: Optimizer, shard: AbstractShard, undo: contextlib.ExitStack) -> bool:
+    """Lend a shard its table's gradient and state. Return False if the table has no gradient."""
     parts = parts_in(shard)
     if parts is None:
-        return shard.local
+        return False
     if parts.unsent is not None:
         raise InvalidArgumentError(
             f"step: the gradient of {shard.name!r} has not reached the ranks that own its rows; call the "
             "DistributedDataParallel module and not the inner model, and run the last backward pass outside no_sync. "
             "If a batch does not use all parameters, pass find_unused_parameters=True. Nothing has changed"
         )
-    shards.append(shard.local)
     optimizer.state[shard.local] = shard_state(optimizer, shard)
+    undo.callback(_finish_shard, optimizer, shard)
     mean = parts.mean or Rows(np.empty(0, np.int64), shard.local.new_empty(0, shard.spec.shape[1]))
     shard.local.grad = shard.as_gradient(mean)
-    parameter.group.forget_fetched(shard)
-    return shard.local
+    return True
 
 
-def check_state_is_whole(parameter: Tensor, state: State) -> None:
-    """Raise if saving this optimizer state would save only one rank's rows."""
-    is_sharded = type(state) is ShardState or type(parameter) is ShardedTable
-    if state and is_sharded and not getattr(parameter, "passes_for_meta", False):
-        raise InvalidArgumentError(
-            "the optimizer's state is sharded over the ranks; save it with gq.torch.save_checkpoint, or inside "
-            "`with ddp.gathered(optimizer):`. Both need all ranks"
-        )
+def _finish_shard(optimizer: Optimizer, shard: AbstractShard) -> None:
+    shard.local.grad = None
+    set_shard_state(optimizer, shard, optimizer.state.pop(shard.local))

@@ -22,17 +22,18 @@ from gradquorum.tables.settings import TableSpec
 from gradquorum.tables.share import Share, Slots, slices
 from gradquorum.torch.report import ledger
 from gradquorum.torch.sharding.channel import Channel, Ints
+from gradquorum.torch.sharding.leftovers import Leftovers
 from gradquorum.torch.tensors import as_array, as_sparse
 from gradquorum.torch.weights.gradients import KeyedGradient, TableGradient
-from gradquorum.torch.weights.keyed import KeyedWeight
-from gradquorum.torch.weights.module_table import ModuleTable
+from gradquorum.torch.weights.keyed import OPTIMIZERS, KeyedWeight
+from gradquorum.torch.weights.module_table import ModuleTable, remove_from_state
 from gradquorum.torch.weights.row_operations import Rows
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
 State = dict[str, Any]
 """An optimizer's state for one parameter."""
 
-_CHUNK_ELEMENTS = 1 << 21
+_CHUNK_ELEMENTS = 1 << 19
 """Whole tables travel in pieces of about this size."""
 
 
@@ -47,12 +48,15 @@ class AbstractShard(ABC):
         local: the parameter that holds the rows, which only optimizers and checkpoints see.
         is_sparse: whether the table's gradient would be sparse in one process.
         max_rows: an upper bound on the number of rows.
+        last_step: the number of gradient exchanges before the latest update. It is equal on all ranks between steps.
+        leftovers: what the program may have kept from `gathered` since the latest update.
     """
 
     spec: TableSpec
     local: Tensor
     is_sparse: bool
     max_rows: int
+    last_step = 0
 
     def __init__(self, name: str, weight: Tensor, channel: Channel) -> None:
         self.name = name
@@ -60,12 +64,17 @@ class AbstractShard(ABC):
         self._weight = weakref.ref(weight)
         self.share = Share(channel.rank, channel.size)
         self.channel = channel
+        self.leftovers: list[Leftovers] = []
 
     @property
     def weight(self) -> Tensor:
         """The model's parameter: a placeholder, except inside `gathered`. Once it is freed, this is an empty tensor."""
         weight = self._weight()
         return torch.empty(0, device="cpu") if weight is None else weight
+
+    def broadcast(self, array: NDArray[Any], source: int) -> NDArray[Any]:
+        """Return a copy of a piece of the table that one rank has. This is a collective."""
+        return self.channel.broadcast(f"a transfer of {self.name}", array, source)
 
     @abstractmethod
     def local_ids(self, ids: Ints) -> Ints:
@@ -129,18 +138,25 @@ class FixedShard(AbstractShard):
         shape = self.max_rows, self.spec.shape[1]
         return as_sparse(*rows, shape) if self.is_sparse else TableGradient.of(*rows, shape)
 
-    def draw(self, initializer: Initializer) -> None:
+    def draw(self, initializer: Initializer, generator: torch.Generator | None = None) -> None:
         """Fill the table with values that depend only on rank 0's random generator. This is a collective."""
-        seed = int(torch.randint(2**63 - 1, (), device="cpu"))
+        seed = int(torch.randint(2**63 - 1, (), generator=generator, device="cpu"))
         seed = int(self.channel.announce(f"the initialization of {self.name}", flags=seed).flags[0, 0])
         rows = self._rows()
         for some in slices(len(rows), INIT_CHUNK_ELEMENTS // rows.shape[1]):
             rows[some] = initializer.draw(seed, self.name, self.slots.ids(some), rows.shape[1])
 
-    def assign(self, ids: Ints, rows: Floats) -> None:
-        """Overwrite those of the given rows that this rank owns."""
-        owned = self.share.find(ids)
-        self._rows()[self.slots.of(ids[owned])] = rows[owned]
+    def assign(self, ids: Ints | range, rows: Tensor, columns: int | slice = slice(None)) -> None:
+        """Overwrite rows with rank 0's values, in pieces. This is a collective, with the same ids on all ranks."""
+        for some in self._chunks(len(ids)):
+            part = ids[some]
+            if isinstance(part, range):
+                part = np.arange(part.start, part.stop, part.step)
+            owned = self.share.find(part)
+            values = self.broadcast(rows[some].to(self.local.dtype).numpy(force=True), 0)[owned]
+            slots = self.slots.of(part[owned])
+            self.local.deferred.use_rows(self.local, slots)
+            as_array(self.local.memory())[slots, columns] = values
 
     def scatter(self) -> None:
         whole = self.weight.detach().numpy()
@@ -149,8 +165,7 @@ class FixedShard(AbstractShard):
                 f"{self.name}: expected {self.spec.dtype} {list(self.spec.shape)}, got {whole.dtype} "
                 f"{list(whole.shape)}; convert or resize a table before you shard it"
             )
-        for some in self._chunks(len(whole)):
-            self.assign(np.arange(some.start, some.stop), self.channel.broadcast(whole[some], 0))
+        self.assign(range(len(whole)), torch.from_numpy(whole))
 
     def gather(self) -> Tensor:
         return nn.Parameter(self._gathered(self._rows()))
@@ -180,7 +195,7 @@ class FixedShard(AbstractShard):
         for rank in range(self.channel.size):
             slots = Slots(len(whole), self.share._replace(shard=rank))
             for some in self._chunks(len(slots)):
-                as_array(whole)[slots.ids(some)] = self.channel.broadcast(column[some], rank)
+                as_array(whole)[slots.ids(some)] = self.broadcast(column[some], rank)
         return whole
 
 
@@ -216,15 +231,20 @@ class KeyedShard(AbstractShard):
     def scatter(self) -> None:
         assert isinstance(self.weight, KeyedWeight)
         whole = self.weight.own
+        removed = self.broadcast(np.concatenate([np.empty(0, np.int64), *(whole.removed or ())]), 0)
         # Loading validates the ids, and returns any attached state to its optimizer.
         whole.load_state_dict(self._broadcast(whole.state_dict(), 0))
         self.local.own.replace(whole.copy(self.spec.dtype, self.share))
+        for optimizer in OPTIMIZERS if len(removed) else ():
+            state = optimizer.state.get(self.weight, {})
+            remove_from_state(getattr(state, "data", state), removed)  # `data` has the entries of a `ShardState`.
 
     def gather(self) -> Tensor:
         state = self.local.own.state_dict()
         per_id = {key: column for key, column in per_row_entries(state).items() if key != "init"}
         whole = ModuleTable.of(self.spec, self.local.own.table.keying)
         whole.load_state_dict(state | self._concatenated(per_id))
+        whole.removed = []
         return KeyedWeight(whole)
 
     def select_state(self, whole: State) -> State:
@@ -242,7 +262,7 @@ class KeyedShard(AbstractShard):
         return state | {name: column[order] for name, column in columns.items()}
 
     def _broadcast(self, tensors: dict[str, Tensor], source: int) -> dict[str, Tensor]:
-        return {key: torch.from_numpy(self.channel.broadcast(one.numpy(), source)) for key, one in tensors.items()}
+        return {key: torch.from_numpy(self.broadcast(one.numpy(), source)) for key, one in tensors.items()}
 
     def _concatenated(self, tensors: dict[str, Tensor]) -> dict[str, Tensor]:
         by_rank = [self._broadcast(tensors, rank) for rank in range(self.channel.size)]

@@ -14,29 +14,24 @@ from torch import Tensor, nn
 from gradquorum.core.engine.dense_adam import Floats
 from gradquorum.core.engine.records import IdGroups
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.tables.initializers import Initializer, Normal, Uniform
+from gradquorum.core.system.signals import HeldSignals
 from gradquorum.torch import _compat
 from gradquorum.torch.sharding.channel import Ints
 from gradquorum.torch.sharding.gradient import Parts
-from gradquorum.torch.sharding.group import GROUPS, Request, ShardGroup
+from gradquorum.torch.sharding.group import GROUPS, ShardGroup
+from gradquorum.torch.sharding.reading import Request
 from gradquorum.torch.sharding.shard import AbstractShard, FixedShard
+from gradquorum.torch.sharding.writes import as_write, split_index
 from gradquorum.torch.tensors import DTYPES, not_compiled
 from gradquorum.torch.weights.base import NEED_NO_VALUES, find, name_of
 from gradquorum.torch.weights.lookups import embed
 from gradquorum.torch.weights.remote import AbstractRemoteTable
 from gradquorum.torch.weights.row_operations import Rows
-
-_INITIALIZERS: dict[str, Callable[..., Initializer]] = {
-    "normal_": lambda tensor, mean=0.0, std=1.0, generator=None: Normal(mean, std),
-    "uniform_": lambda tensor, a=0.0, b=1.0, generator=None: Uniform(a, b),
-    "constant_": lambda tensor, val: Uniform(val, val),
-    "zero_": lambda tensor: Uniform(0, 0),
-}
-"""The functions behind `nn.init` that need no other rank's rows, with PyTorch's names for their arguments."""
+from gradquorum.torch.weights.table import CONVERSIONS
 
 
 class ShardedTable(AbstractRemoteTable):
-    """A parameter with the shape of the whole table. It supports lookups and initialization, and other uses raise.
+    """A parameter with the shape of the whole table. It supports lookups and writes, and other uses raise.
 
     Attributes:
         group: the sharded tables of the same wrapper.
@@ -57,7 +52,7 @@ class ShardedTable(AbstractRemoteTable):
         return self
 
     def _find(self, ids: Ints, initialize_missing: bool) -> tuple[IdGroups, Floats]:
-        return self.group.find(self.shard, Request(ids, initialize_missing))
+        return self.group.reader.find(self.shard, Request(ids, initialize_missing))
 
     def gradient_maker(self) -> Callable[[Ints, Tensor], Tensor]:
         group, shard = self.group, self.shard
@@ -73,17 +68,46 @@ class ShardedTable(AbstractRemoteTable):
     def _call(self, function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         name = name_of(function)
         with _compat.unguarded():
-            if name == "__getitem__" and _are_ids(args[1]) and not self.table.is_keyed:
-                return embed(self, args[1], None)
             if name == "full_like" and len(args) == 2:  # Adagrad's constructor must not allocate the whole table.
                 return function(self.new_empty(()), args[1], **kwargs).expand(self.shape)
             if name in NEED_NO_VALUES or name == "__format__":
                 return function(*args, **kwargs)
-        if name in _INITIALIZERS and isinstance(self.shard, FixedShard) and kwargs.get("generator") is None:
-            self.group.forget_fetched(self.shard)
-            self.shard.draw(_INITIALIZERS[name](*args, **kwargs))
-            return self
+        if isinstance(self.shard, FixedShard) and (args[0] if args else kwargs.get("tensor")) is self:
+            if self.group.is_gathered:
+                raise InvalidArgumentError(f"{name}: this is the .data of {self.member!r} from before gathered()")
+            if name == "data":
+                return ShardedTable(self.group, self.shard)
+            if name == "data=" and getattr(args[1], "shard", None) is self.shard:  # ``weight.data *= 2`` does this.
+                return None
+            if (rows := self._select(self.shard, name, [*args[1:], *map(kwargs.get, sorted(kwargs))])) is not None:
+                return rows
+            if write := as_write(self.shard, function, args, kwargs):
+                self.group.reader.forget_fetched(self.shard)
+                with HeldSignals() as signals:
+                    signals.hold()
+                    write()
+                return self
+        if name != "detach" and name not in CONVERSIONS and self.requires_grad and torch.is_grad_enabled():
+            raise InvalidArgumentError(
+                f"{name}: expected a tensor with values, got {self.member!r}, which is sharded over the ranks. If the "
+                "loss needs the whole table, leave it out of shard_tables=[...], or look up all rows with "
+                "table(torch.arange(n)); for an L2 penalty, use weight_decay. Outside of training, use it inside "
+                "`with ddp.gathered():` on all ranks"
+            )
         self.raise_no_values("state_dict or detach" if name == "detach" else name)
+
+    def _select(self, shard: FixedShard, name: str, others: Sequence[Any]) -> Tensor | None:
+        """Index the table, or return None. A slice or a single id would be a view, and a copy would lose writes."""
+        rows: Tensor | None = None
+        if name == "index_select" and len(others) == 2 and others[0] in (0, -2) and others[1].ndim <= 1:
+            rows = embed(self, others[1].reshape(-1), None)
+        elif name == "__getitem__" and _compat.is_tracing() and type(others[0]) is Tensor and others[0].ndim:
+            rows = embed(self, others[0], None)  # The trace must see the tensor of ids.
+        elif name == "__getitem__" and (selection := split_index(shard, others[0])):
+            ids, columns = selection
+            if isinstance(ids, np.ndarray) and ids.ndim:
+                rows = embed(self, ids, None)[..., columns].contiguous()
+        return rows
 
     def check_pytorchs_optimizer(self, name: str) -> NoReturn:
         raise InvalidArgumentError(
@@ -104,11 +128,10 @@ class ShardedTable(AbstractRemoteTable):
 
     def raise_no_values(self, what: str) -> NoReturn:
         """Raise the error for an operation that needs the whole table."""
-        advice = ". To initialize it, pass nn.init the weight without .data" if what == "data" else ""
         raise InvalidArgumentError(
             f"{what}: expected a tensor with values, got {self.member!r}, which is sharded over the ranks; save and "
             "load it with gq.torch.save_checkpoint and load_checkpoint, or use it inside `with ddp.gathered():`. "
-            f"Both need all ranks{advice}"
+            "Both need all ranks"
         )
 
     def num_rows(self) -> NoReturn:
@@ -128,11 +151,6 @@ class ShardedTable(AbstractRemoteTable):
 
     def __repr__(self) -> str:
         return f"<weight {self.member!r} of shape {list(self.shape)}, sharded over {self.group.channel.size} ranks>"
-
-
-def _are_ids(index: object) -> bool:
-    """Return whether indexing gives copies of whole rows. A single id gives a view, which the program may write to."""
-    return type(index) is Tensor and index.dtype in (torch.int64, torch.int32) and index.ndim > 0
 
 
 def groups_in(model: nn.Module) -> list[ShardGroup]:
@@ -158,5 +176,5 @@ def fetching(groups: Sequence[ShardGroup], pairs: Iterable[tuple[nn.Module, obje
         requests[weight.group][weight.shard] = Request(ids, module.training or not weight.table.is_keyed)
     with contextlib.ExitStack() as stack:
         for group in groups:
-            stack.enter_context(group.fetch(requests[group]))
+            stack.enter_context(group.reader.fetch(requests[group]))
         yield

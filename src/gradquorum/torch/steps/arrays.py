@@ -153,6 +153,7 @@ class KeyedStep(NamedTuple):
     def run(self, update: RowUpdate, state: Sequence[Tensor]) -> None:
         """Update the table."""
         self.table.update(update, self.indices, self.values, torch.get_num_threads())
+        self.parameter.own.guard_optimizer_state()
         self.parameter.count_update()
 
 

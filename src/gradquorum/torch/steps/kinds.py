@@ -35,7 +35,7 @@ STEPPERS: dict[type[Optimizer], type[AbstractStepper]] = {
 def row_stepper_of(optimizer: Optimizer) -> type[AbstractRowStepper] | None:
     """Return the stepper of a row optimizer, which may be ours, PyTorch's or a subclass. Return None for any other."""
     inherited = next((STEPPERS[kind] for kind in type(optimizer).__mro__ if kind in STEPPERS), None)
-    stepper = getattr(type(optimizer), "_stepper_class", inherited)
+    stepper: type[AbstractStepper] | None = getattr(type(optimizer), "_stepper_class", inherited)
     if stepper is None or not issubclass(stepper, AbstractRowStepper):
         return None
     return stepper

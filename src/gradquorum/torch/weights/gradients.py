@@ -14,7 +14,15 @@ from torch import Tensor
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
 from gradquorum.torch.weights.base import READ_MEMORY, TransparentTensorMeta, name_of, replaced, user_call_site
-from gradquorum.torch.weights.row_operations import COMPARISONS, REDUCTIONS, AbstractRowGradient, Call, Rows, Terms
+from gradquorum.torch.weights.row_operations import (
+    COMPARISONS,
+    REDUCTIONS,
+    AbstractRowGradient,
+    Call,
+    Rows,
+    Terms,
+    second_derivative_error,
+)
 
 USE_OURS = "update a keyed table with SGD, Adagrad, RowWiseAdagrad or SparseAdam from gradquorum.torch.optim"
 """The advice in errors about updating a keyed table."""
@@ -112,6 +120,8 @@ class KeyedGradient(RowGradient):
 
     @classmethod
     def _fall_back(cls, operator: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+        if _compat.is_differentiating():
+            raise second_derivative_error()
         raise InvalidArgumentError(
             f"{name_of(operator)}: expected an ordinary tensor, got a keyed table's gradient; read its .ids and .rows, "
             f"and {USE_OURS}. On several ranks, wrap the model in gq.torch.DistributedDataParallel"

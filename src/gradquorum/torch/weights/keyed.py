@@ -96,8 +96,11 @@ class KeyedWeight(AbstractTableWeight):
 
     def remove(self, ids: NDArray[np.int64]) -> None:
         self.own.table.remove(ids)
+        if self.own.removed is not None:
+            self.own.removed.append(ids.ravel())
         for optimizer in OPTIMIZERS:
-            remove_from_state(optimizer.state.get(self, {}), ids)
+            if isinstance(state := optimizer.state.get(self), dict):
+                remove_from_state(state, ids)
 
     def check_pytorchs_optimizer(self, name: str) -> None:
         raise InvalidArgumentError(

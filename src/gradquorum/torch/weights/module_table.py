@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import functools
+import weakref
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -23,6 +25,7 @@ from gradquorum.tables.settings import Keying, TableSpec
 from gradquorum.tables.share import Share
 from gradquorum.tables.table import Part, TableLayout
 from gradquorum.torch.weights.copies import WatchedCopies
+from gradquorum.torch.weights.partial import PartialTensor
 
 _ROW_KEYS = "ids", "weight", "last"
 _PENDING_KEYS = "pending_ids", "pending_counts", "pending_last"
@@ -34,6 +37,9 @@ been seen, but not yet often enough to get a row.
 
 ``init`` describes the distribution of new rows: its index in `DISTRIBUTIONS`, followed by its two arguments.
 """
+_STATE_BY_ID = (
+    "a keyed table's optimizer state, which is not indexed by id; optimizer.state_dict() has its rows and their ids"
+)
 _KINDS: list[Any] = [kind and kind.__name__ for kind in DISTRIBUTIONS]
 
 
@@ -54,6 +60,8 @@ class ModuleTable:
         """The copies of the weight that `state_dict` has returned. A write to a copy is lost, so we warn about it."""
         self._state_owner: dict[str, Any] = {}
         """The optimizer state dict that is attached, or an empty dict."""
+        self.removed: list[NDArray[np.int64]] | None = None
+        """If the table was gathered from shards, the ids that were removed since. The shards must drop their state."""
 
     @classmethod
     def of(
@@ -127,6 +135,14 @@ class ModuleTable:
         """Record which optimizer state dict is attached to the table."""
         self._state_owner = state
 
+    def guard_optimizer_state(self) -> None:
+        """Replace the empty tensors of the attached state, so that a program that uses one gets the real values."""
+        state = self._state_owner
+        for name in self._state_names:
+            if type(empty := state.get(name)) is Tensor:
+                read = functools.partial(_detached_entry, weakref.ref(self), state, name, empty)
+                state[name] = PartialTensor(empty, read, _STATE_BY_ID, has_all_rows=True)
+
     def whole_state(self, state: dict[str, Any]) -> dict[str, Any]:
         """Return an optimizer's state. If the state is attached, fill in its tensors with copies from the table."""
         rule = self.table.layout.optimizer
@@ -198,6 +214,14 @@ class ModuleTable:
         parts = {"ids": ids, "rows": rows, "last": last}, {"ids": pending_ids, "counts": counts, "last": pending_last}
         self.replace(self.of(spec, structs.replace(self.table.keying, **drawing), int(clock), parts))
         self.copies = WatchedCopies()
+        if self.removed:
+            self.removed = []
+
+
+def _detached_entry(table: weakref.ref[ModuleTable], state: dict[str, Tensor], name: str, empty: Tensor) -> Tensor:
+    if (owner := table()) is not None:
+        owner.detach_optimizer_state()
+    return state[name] if type(state.get(name)) is Tensor else empty
 
 
 def remove_from_state(state: dict[str, Any], ids: NDArray[np.int64]) -> None:

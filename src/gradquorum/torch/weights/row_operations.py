@@ -10,6 +10,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
 from gradquorum.torch.bags import merged
 from gradquorum.torch.tensors import SUPPORTED_DTYPES
@@ -174,6 +175,14 @@ class AbstractRowGradient(Tensor):
             else:
                 values = rows.values
         return call.operator(values, *call.others, **call.kwargs)
+
+
+def second_derivative_error() -> InvalidArgumentError:
+    """Return the error for a loss that depends on the gradient of a keyed or sharded table."""
+    return InvalidArgumentError(
+        "create_graph: the gradient of a keyed or sharded table cannot be differentiated; take the gradient with "
+        "respect to the embedding's output instead, or use a replicated nn.Embedding"
+    )
 
 
 def _has_ids_of(rows: Rows | None, other: Rows | None) -> bool:

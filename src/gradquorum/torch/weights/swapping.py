@@ -84,16 +84,20 @@ def _may_swap(tensor: Tensor) -> bool:
     return not wrappers_hooking(tensor)
 
 
-def check_may_replace(name: str, weight: Tensor) -> None:
-    """Drop the caches and the garbage that would prevent `replace_table`. Raise if something else prevents it."""
+def free_for_swap(weight: Tensor) -> bool:
+    """Drop the caches and the garbage that prevent a swap, and return whether one is possible now."""
     for release in torch.clear_autocast_cache, gc.collect:
         if not _may_swap(weight):
             release()
-    if not _may_swap(weight):
-        raise InvalidArgumentError(
-            f"{name}: this table cannot be moved while a profiler or another DistributedDataParallel holds it; end the "
-            "profiler's block, and delete that object"
-        )
+    return _may_swap(weight)
+
+
+def held_error(name: str) -> InvalidArgumentError:
+    """Return the error for a table that must be swapped, and cannot."""
+    return InvalidArgumentError(
+        f"{name}: a table cannot be moved while a profiler or plain DistributedDataParallel holds it; delete that "
+        "object, even if the profiler has stopped"
+    )
 
 
 @torch.inference_mode(False)
@@ -102,9 +106,8 @@ def replace_table(name: str, weight: Tensor, content: Tensor, grad: Tensor | Non
     for attribute in vars(weight).keys() - getattr(weight, "OWN_ATTRIBUTES", ()):
         vars(content).setdefault(attribute, vars(weight)[attribute])
     content.requires_grad_(weight.requires_grad)
-    check_may_replace(name, weight)
-    if not become(weight, content, grad):
-        raise InvalidArgumentError(f"{name}: this table cannot be moved while a profiler runs; end its block first")
+    if not (free_for_swap(weight) and become(weight, content, grad)):
+        raise held_error(name)
 
 
 def become(tensor: Tensor, content: Tensor, grad: Tensor | None) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Callable
-from typing import Any, NamedTuple, Self
+from typing import Any, NamedTuple, NoReturn, Self
 
 import numpy as np
 import torch
@@ -24,6 +24,7 @@ from gradquorum.torch.bags import Bags, sum_bags_backward
 from gradquorum.torch.tensors import DTYPES, as_sparse, not_compiled, take_saved
 from gradquorum.torch.weights.base import NEED_NO_VALUES, MemberWeight, find, lost_write, name_of, written_by
 from gradquorum.torch.weights.gradients import KeyedGradient
+from gradquorum.torch.weights.row_operations import second_derivative_error
 
 CONVERSIONS = frozenset({"to", "cpu", "cuda", "float", "double", "half", "bfloat16", "type", "type_as"})
 """The tensor methods that convert a dtype or device. They accept a placeholder as `self` or as an argument."""
@@ -267,7 +268,22 @@ class _Rows(torch.autograd.Function):
             ids = ids.copy()  # The user may modify the gradient in place.
         else:
             ids, grad = np.delete(ids, padding), torch.cat([grad[:padding], grad[padding + 1 :]])
-        return make_gradient(ids, grad), None, None, None, None
+        gradient = make_gradient(ids, grad)
+        if grad.requires_grad and torch.is_grad_enabled() and not gradient.requires_grad:
+            gradient = _OnceDifferentiable.apply(grad, [gradient])
+        return gradient, None, None, None, None
+
+
+class _OnceDifferentiable(torch.autograd.Function):
+    """Keeps a gradient from ``create_graph=True`` in the graph, so that differentiating it raises."""
+
+    @staticmethod
+    def forward(ctx: Any, rows: torch.Tensor, boxed: list[torch.Tensor]) -> torch.Tensor:
+        return boxed[0]
+
+    @staticmethod
+    def backward(ctx: Any, *_: torch.Tensor) -> NoReturn:
+        raise second_derivative_error()
 
 
 def _as_gradient(table: TableSpec, device: torch.device, ids: NDArray[np.int64], rows: torch.Tensor) -> torch.Tensor:
