@@ -5,6 +5,7 @@ To train faster:
 * `enable` speeds up PyTorch's own optimizers, as ``gradquorum run`` does. `explain` reports what was sped up.
 * `sparsify` and the optimizers in `optim` do the same for one model.
 * `DistributedDataParallel` is a drop-in replacement that sends only the touched rows of each table.
+* `StackedEmbedding` and `StackedEmbeddingBag` read many tables with one lookup.
 * `KeyedEmbedding` is a dynamic (hash) embedding table, and `freeze` prepares it for export.
 * `WorkerPool` computes the gradients of your training loop on many workers.
 
@@ -46,6 +47,7 @@ if _typing.TYPE_CHECKING:
     from gradquorum.torch.nn.fuse import fuse
     from gradquorum.torch.nn.keyed import KeyedEmbedding, KeyedEmbeddingBag
     from gradquorum.torch.nn.sparsify import sparsify, unsparsify
+    from gradquorum.torch.nn.stacked import StackedEmbedding, StackedEmbeddingBag
     from gradquorum.torch.pool.pool import WorkerPool
     from gradquorum.torch.replicas.parameters import load_parameters, make_parameters
     from gradquorum.torch.replicas.replica import fetch, make_replica
@@ -58,6 +60,8 @@ _HOMES = {
     "KeyedEmbedding": ".nn.keyed",
     "KeyedEmbeddingBag": ".nn.keyed",
     "MicroBatchAccumulator": ".micro_batches.accumulator",
+    "StackedEmbedding": ".nn.stacked",
+    "StackedEmbeddingBag": ".nn.stacked",
     "WorkerPool": ".pool.pool",
     "apply_grad": ".gradients",
     "assign_grads": ".assignment",
@@ -87,6 +91,8 @@ __all__ = [
     "KeyedEmbedding",
     "KeyedEmbeddingBag",
     "MicroBatchAccumulator",
+    "StackedEmbedding",
+    "StackedEmbeddingBag",
     "WorkerPool",
     "apply_grad",
     "assign_grads",
