@@ -458,7 +458,6 @@ def train(program, run, shards=False):
     """Run a program on one rank. Return the weights as arrays, and `Trainer.seen`."""
     trainer = Trainer(program, run, shards)
     trainer.train()
-    gc.collect()  # A profiler that has ended holds the tables until it is freed.
     with trainer.ddp.gathered() if shards else contextlib.nullcontext():
         return {name: weight.numpy().copy() for name, weight in trainer.model.state_dict().items()}, trainer.seen
 

@@ -233,3 +233,39 @@ def test_unsupported_training_is_rejected_and_changes_nothing():
     with rejects("torch.optim.AdamW does not support the sharded table 'table.weight'"):
         torch.optim.AdamW(wrapper.parameters()).step()
     assert_same_model(wrapper, twin)
+
+
+@on_ranks
+def test_state_dict_that_training_has_made_inconsistent_raises():
+    wrapper, twin = wrap_with_twin(Model())
+    optimizer = gqt.optim.Adagrad(wrapper.parameters())
+    with wrapper.gathered(optimizer):
+        kept = wrapper.module.state_dict(), optimizer.state_dict()
+        copied = copy.deepcopy(kept)
+    with wrapper.gathered():
+        only_the_table = wrapper.module.table.state_dict()
+    torch.testing.assert_close(kept[0], copied[0])
+    train(wrapper, optimizer, [1])
+    for state in kept:
+        with rejects("outdated"):
+            pickle.dumps(state)
+    with pytest.raises(RuntimeError, match=r"copy\.deepcopy"), wrapper.gathered():
+        wrapper.module.load_state_dict(kept[0])
+    wrapper.module.load_state_dict(copied[0])
+    assert_same_model(wrapper, twin)
+    torch.testing.assert_close(only_the_table, twin.table.state_dict())
+
+
+@on_ranks
+def test_loss_that_needs_a_whole_table_is_told_to_replicate_it():
+    with rejects(r"shard_tables=\[\.\.\.\].*arange.*weight_decay"):
+        wrap().module.table.weight.norm()
+
+
+@on_ranks
+def test_sharding_nothing_warns():
+    models = {"neither float32": Model().bfloat16(), "nn.Embedding": nn.ParameterList([torch.ones(ROWS, DIM)])}
+    for reason, model in models.items():
+        with mock.patch.object(channel._logger, "warning") as warning:
+            wrap(model)
+        assert reason in warning.call_args.args[1]

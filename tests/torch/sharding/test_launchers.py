@@ -34,6 +34,14 @@ def test_torchrun_restarts_from_the_checkpoint_and_ends_with_the_uninterrupted_r
     assert_trained(tmp_path, 2, start=4)
 
 
+def test_freshly_started_ranks_with_two_threads_each_give_the_model_of_plain_ddp(tmp_path, monkeypatch):
+    require(*ONLY_LOOPBACK, "true")
+    monkeypatch.setitem(launching.VARIABLES, "OMP_NUM_THREADS", "2")
+    options = ["--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"]
+    launching.run(tmp_path, *ONLY_LOOPBACK, *TORCHRUN, *options, LOOP, preload=())
+    assert_trained(tmp_path, 2)
+
+
 def test_killed_rank_ends_the_others_in_the_same_step(tmp_path):
     """The process group's timeout is 30 minutes, so a rank that waited for it would fail the test."""
     points = ["before a lookup", "in a lookup", "in backward", "in the gradient exchange"]

@@ -10,6 +10,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.utils.checkpoint import checkpoint
 
 import gradquorum.torch as gqt
 from tests.torch.ddp.scenarios import subgroup
@@ -261,3 +262,77 @@ def test_init_functions_fill_the_whole_table():
         init(table.weight)
         rows = table(torch.arange(ROWS))
         assert (rows.mean().item(), rows.std().item()) == pytest.approx((mean, std), abs=std / 10)
+
+
+@on_ranks
+def test_new_wrapper_takes_over_the_shards():
+    model = Model()
+    model.head.requires_grad_(False)
+    wrapper, twin = wrap_with_twin(model)
+    optimizer, its_optimizer = (gqt.optim.Adam(one.parameters(), 0.05) for one in (model, twin))
+    for _ in range(2):
+        train(wrapper, optimizer)
+        train(twin, its_optimizer)
+        twin.requires_grad_(True)
+        wrapper = wrap(model.requires_grad_(True))
+    assert_same_model(wrapper, twin)
+
+
+class Checkpointed(Model):
+    def forward(self, ids):
+        table = self.bag if len(ids) % 2 else self.table
+        with gqt.fetch(self, {table: ids}):
+            return checkpoint(lambda: self.head(table(ids).sin()).sum(), use_reentrant=False)
+
+
+@on_ranks
+def test_activation_checkpointing_repeats_fetched_lookups_locally():
+    models = wrap_with_twin(Checkpointed(), find_unused_parameters=True)
+    for model in models:
+        train(model, gqt.optim.SGD(model.parameters(), 0.05))
+    assert_same_model(*models)
+
+
+@pytest.mark.parametrize("device", ["cpu", "meta"])
+@on_ranks
+def test_new_adagrad_reloads_its_own_state_without_allocating_a_table(device):
+    model = Model(device=device)
+    if device == "cpu":
+        wrap(model)
+    optimizer = gqt.optim.Adagrad(model.parameters(), initial_accumulator_value=2)
+    wrapper = wrap(model)
+    assert "sum" not in optimizer.state_dict()["state"][0]
+    optimizer.load_state_dict(optimizer.state_dict())
+    with wrapper.gathered():
+        twin = copy.deepcopy(model)
+    train(wrapper, optimizer)
+    train(twin, torch.optim.Adagrad(twin.parameters(), initial_accumulator_value=2))
+    assert_same_model(wrapper, twin)
+
+
+@on_ranks
+def test_distributed_checkpoint_sees_that_a_gathered_optimizer_is_new(tmp_path):
+    from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
+
+    wrapper = wrap(nn.Embedding(ROWS, DIM))
+    optimizer = gqt.optim.Adam(wrapper.parameters())
+    gqt.save_checkpoint(tmp_path, wrapper, optimizer)
+    with wrapper.gathered(optimizer):  # That package loads only the entries that this function returns.
+        assert get_optimizer_state_dict(wrapper, optimizer)["state"]["weight"]["exp_avg"].shape == (ROWS, DIM)
+
+
+@pytest.mark.parametrize("gathers_state", [False, True])
+@on_ranks
+def test_id_that_is_removed_and_assigned_inside_gathered_starts_afresh(gathers_state):
+    models = wrapper, twin = wrap_with_twin(Model("keyed"))
+    optimizers = [gqt.optim.Adagrad(model.parameters(), 0.05) for model in models]
+    ids = torch.arange(50, 500, 50)
+    for pair in zip(models, optimizers, strict=True):
+        train(*pair)
+    with wrapper.gathered(optimizers[:gathers_state]):
+        for model in [twin] if dist.get_rank() else [twin, wrapper.module]:
+            model.table.remove(ids)
+            model.table.assign(ids, torch.ones(len(ids), DIM))
+    for pair in zip(models, optimizers, strict=True):
+        train(*pair)
+    assert_same_model(wrapper, twin)
