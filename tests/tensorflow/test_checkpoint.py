@@ -2,6 +2,8 @@
 
 import collections
 import copy
+import functools
+import gc
 import pickle
 import threading
 import time
@@ -165,6 +167,41 @@ def test_saving_warns_once_of_an_accumulator_that_it_leaves_out(tf, kind, save, 
     save(model=model)
     [warning] = logged(caplog)
     assert f"leave out the accumulators in {type(model).__name__}.held" in warning
+
+
+def test_export_neither_warns_nor_uses_up_the_warning(tf, kind, save, caplog, tmp_path):
+    model = tf.Module()
+    model.acc, model.held = kind.make(), {kind.make()}
+    tf.saved_model.save(model, str(tmp_path / "exported"))
+    assert not logged(caplog)
+    save(model=model)
+    [warning] = logged(caplog)
+    assert "accumulators in Module.held," in warning
+
+
+@pytest.mark.parametrize(("length", "depth"), [(20_001, 0), (1, 40)])
+def test_saving_warns_once_if_the_search_gives_up(tf, kind, save, caplog, length, depth):
+    model, acc = tf.Module(), kind.make()
+    model.vocabulary = set(range(20_001))
+    save(model=model)
+    assert not logged(caplog)
+    held = collections.deque([acc] * length)
+    model.held = functools.reduce(lambda inner, _: SimpleNamespace(inner=inner), range(depth), held)
+    save(model=model)
+    save(model=model)
+    [warning] = logged(caplog)
+    assert "Module.held: too large or too deeply nested" in warning
+
+
+def test_saving_does_not_search_the_data_if_all_accumulators_are_stored(tf, gqtf, kind, save):
+    class Data(collections.deque):
+        def __iter__(self):
+            pytest.fail("the data was searched")
+
+    model = tf.Module()
+    model.acc, model.loader = kind.make(), SimpleNamespace(data=Data())
+    of_all_tests = [one for one in gc.get_objects() if issubclass(type(one), gqtf.ConditionalAccumulatorBase)]
+    save(model=model, others=of_all_tests)
 
 
 @pytest.mark.parametrize("other", [{"dtype": "float64"}, {"shape": (None, 1)}, {"reduction_type": "SUM"}], ids=str)

@@ -18,7 +18,7 @@ from gradquorum.tensorflow.callbacks.operations import OperationsBackend
 from gradquorum.tensorflow.cluster.backends import ClusterDenseBackend, ClusterSparseBackend
 from gradquorum.tensorflow.eager.backend import EagerBackend
 from gradquorum.tensorflow.eager.checkpoint import STATE_NAME
-from gradquorum.tensorflow.eager.containers import restore_late_arrivals, track_in_containers
+from gradquorum.tensorflow.eager.containers import expect_in_checkpoints, restore_late_arrivals, track_in_containers
 from gradquorum.tensorflow.placement import GRAPH_TARGET, current_device, is_in_cluster, is_served_here
 from gradquorum.tensorflow.session.dense import SessionDenseBackend
 from gradquorum.tensorflow.session.server_wait import ServerWait
@@ -109,6 +109,7 @@ class ConditionalAccumulatorBase(tf.__internal__.tracking.Trackable):  # type: i
         if trackable and self._backend.checkpoint_state is not None:
             self._track_trackable(self._backend.checkpoint_state, STATE_NAME)
             self._may_await_restore = True
+            expect_in_checkpoints(self)
 
     @property
     def accumulator_ref(self) -> Any:

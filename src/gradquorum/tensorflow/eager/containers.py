@@ -15,12 +15,11 @@ from types import ModuleType
 from typing import TypeGuard, TypeVar, cast
 
 from tensorflow.python.checkpoint.graph_view import ObjectGraphView
+from tensorflow.python.saved_model.save import _AugmentedGraphView
 from tensorflow.python.saved_model.save_context import in_save_context
 from tensorflow.python.trackable import data_structures
 from tensorflow.python.trackable.autotrackable import AutoTrackable
 from tensorflow.python.trackable.base import Trackable
-
-from gradquorum.tensorflow.eager.checkpoint import STATE_NAME
 
 _T = TypeVar("_T")
 _Members = Iterable[tuple[object, object]]
@@ -36,7 +35,10 @@ _MAX_LENGTH = 20_000
 _logger = logging.getLogger("gradquorum")
 _visited_layers: weakref.WeakValueDictionary[int, Trackable] = weakref.WeakValueDictionary()
 """The Keras 3 layers that a checkpoint has visited, by id. They may hold the state of accumulators yet to come."""
-_reported: weakref.WeakSet[Trackable] = weakref.WeakSet()
+_unreported: weakref.WeakValueDictionary[int, Trackable] = weakref.WeakValueDictionary()
+"""The trackable accumulators that were never reported as left out, by id. A save that has them all needs no search."""
+_not_found: weakref.WeakSet[Trackable] = weakref.WeakSet()
+"""The accumulators for which a search has given up, and has said so."""
 
 
 def track_in_containers(kind: type) -> None:
@@ -46,6 +48,11 @@ def track_in_containers(kind: type) -> None:
     _track_in_keras(kind)
     _hide_from_saved_models(kind)
     _report_omissions(kind)
+
+
+def expect_in_checkpoints(accumulator: Trackable) -> None:
+    """Make a checkpoint warn if its objects hold this accumulator, but it cannot be stored."""
+    _unreported[id(accumulator)] = accumulator
 
 
 def restore_late_arrivals() -> None:
@@ -69,9 +76,10 @@ def _track_in_keras(kind: type) -> None:
         _visited_layers[id(owner)] = owner
         seen = {id(owner), *map(id, _tracked_in(found.values()))}
         for attribute, value in _stable_members(owner):
-            for name, accumulator in _search(str(attribute), value, kind, _stable_members, seen):
-                found[name] = accumulator
-                owner._handle_deferred_dependencies(name, accumulator)  # noqa: SLF001
+            for name, one in _search(str(attribute), value, kind, _stable_members, seen):
+                if issubclass(type(one), kind):
+                    found[name] = one
+                    owner._handle_deferred_dependencies(name, one)  # noqa: SLF001
         return found
 
     AutoTrackable._trackable_children = children  # noqa: SLF001
@@ -103,42 +111,64 @@ def _report_omissions(kind: type) -> None:
     @functools.wraps(original)
     def traverse(view: ObjectGraphView) -> object:
         nodes, _ = result = original(view)
-        if in_save_context():
+        if in_save_context() or isinstance(view, _AugmentedGraphView):  # These belong to a SavedModel.
             return result
-        seen = {id(node) for node in nodes if not isinstance(node, _CONTAINERS)}
-        omitted = {
-            accumulator: f"{type(node).__name__}.{attribute}"
-            for node in nodes
-            if isinstance(node, AutoTrackable)
-            for attribute, value in _stable_members(node)
-            for _, accumulator in _search("", value, kind, _all_members, seen)
-            if accumulator not in _reported and STATE_NAME in accumulator._trackable_children()  # noqa: SLF001
-        }
-        if omitted:
-            _reported.update(omitted)
-            _logger.warning(
-                "Checkpoints leave out the accumulators in %s, which TensorFlow cannot track. After a restore within a "
-                "round, their gradients are missing, and take_grad may wait forever. Keep them in a tuple on the model "
-                "to store them, or create all accumulators with trackable=False",
-                ", ".join(sorted(set(omitted.values()))),
-            )
+        stored = set(map(id, nodes))
+        alive = [ref() for ref in _unreported.valuerefs()]
+        if missing := [one for one in alive if one is not None and id(one) not in stored]:
+            _warn_if_held(missing, nodes, kind)
         return result
 
     ObjectGraphView.breadth_first_traversal = traverse
 
 
+def _warn_if_held(missing: list[Trackable], nodes: list[Trackable], kind: type) -> None:
+    seen = {id(node) for node in nodes if not isinstance(node, _CONTAINERS)}
+    found = [
+        (f"{type(node).__name__}.{attribute}", one)
+        for node in nodes
+        if isinstance(node, AutoTrackable)
+        for attribute, value in _stable_members(node)
+        for _, one in _search("", value, kind, _all_members, seen)
+    ]
+    omitted, unsearched = set(), set()
+    for place, one in found:
+        if _unreported.pop(id(one), None) is not None:
+            omitted.add(place)
+        elif not issubclass(type(one), kind) and any(type(member) not in _SCALARS for _, member in _all_members(one)):
+            unsearched.add(place)
+    if omitted:
+        _logger.warning(
+            "Checkpoints leave out the accumulators in %s, which TensorFlow cannot track. After a restore within a "
+            "round, their gradients are missing, and take_grad may wait forever. Keep them in a tuple on the model "
+            "to store them, or create all accumulators with trackable=False",
+            ", ".join(sorted(omitted)),
+        )
+    if unsearched and any(id(one) in _unreported and one not in _not_found for one in missing):
+        _not_found.update(missing)
+        _logger.warning(
+            "%s: too large or too deeply nested to search for the accumulators that this checkpoint leaves out. Keep "
+            "them in a tuple on the model to store them, or create them with trackable=False",
+            ", ".join(sorted(unsearched)),
+        )
+
+
 def _search(
     path: str, value: object, kind: type, members: Callable[[object], _Members], seen: set[int]
-) -> Iterator[tuple[str, Trackable]]:
-    """Yield the accumulators in a value with their paths. Skip the objects whose ids are in `seen`, and add to it."""
-    if id(value) in seen or path.count("[") > _MAX_DEPTH:
+) -> Iterator[tuple[str, object]]:
+    """Yield the accumulators in a value, and the objects at which the search gives up, with their paths.
+
+    Skip the objects whose ids are in `seen`, and add to it.
+    """
+    if id(value) in seen:
         return
     if issubclass(type(value), kind):
         yield path, value
         return
-    seen.add(id(value))
-    if _is_container(value) and len(value) > _MAX_LENGTH:
+    if path.count("[") > _MAX_DEPTH or (_is_container(value) and len(value) > _MAX_LENGTH):
+        yield path, value
         return
+    seen.add(id(value))
     for key, member in members(value):
         if type(member) not in _SCALARS:
             yield from _search(f"{path}[{key}]", member, kind, members, seen)
