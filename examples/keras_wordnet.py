@@ -11,6 +11,7 @@ import argparse
 import itertools
 import re
 import time
+import weakref
 import zlib
 from pathlib import Path
 
@@ -36,6 +37,7 @@ class SparseEmbedding(keras.Layer):
         self.table = self.add_weight(shape=(rows, dim), initializer="uniform")
         self.squares = self.add_weight(shape=(rows, dim), initializer="zeros", trainable=False)
         self.accumulator = gqtf.SparseConditionalAccumulator(self.dtype, (rows, dim), reduction_type="MEAN_BY_COUNT")
+        self.optimizers = []  # Weak references to those that have trained the table. The state is the last one's.
 
     def call(self, ids):
         return tf.gather(self.table.value, tf.cast(ids, "int64"))  # Keras's own lookup would copy the table.
@@ -82,6 +84,16 @@ class SparseModel(keras.Model):
         for option in "clipnorm", "clipvalue", "global_clipnorm", "weight_decay", "use_ema", "loss_scale_factor":
             if getattr(self.optimizer, option):
                 raise ValueError(f"SparseModel needs Adagrad without {option}")
+        optimizer = weakref.ref(self.optimizer)
+        for layer in self.sparse_embeddings():
+            if optimizer in layer.optimizers[:-1]:
+                raise ValueError(f"another optimizer has reset the state of {layer.name}; use one optimizer per table")
+            if optimizer not in layer.optimizers:
+                layer.optimizers.append(optimizer)
+
+    def make_train_function(self, force=False):
+        self.check_optimizer()  # Each `fit` and `train_on_batch` gets here, whereas `train_step` is traced only once.
+        return super().make_train_function(force)
 
     def train_step(self, data):
         self.check_optimizer()

@@ -192,6 +192,17 @@ def test_second_compile_starts_afresh_only_with_a_new_optimizer(keras, check, ne
     check(train)
 
 
+@pytest.mark.parametrize("method", ["fit", "train_on_batch"])
+def test_going_back_to_an_earlier_optimizer_is_rejected(keras, example, method):
+    tables = [example.SparseEmbedding(ROWS, 4)] * 2
+    first, second = (compiled(keras, two_towers(keras, example.SparseModel, tables)) for _ in range(2))
+    for model in first, second:
+        getattr(model, method)(IDS, CATEGORIES)
+    with pytest.raises(ValueError, match="another optimizer has reset"):
+        getattr(first, method)(IDS, CATEGORIES)
+    getattr(second, method)(IDS, CATEGORIES)
+
+
 @pytest.mark.parametrize("dtype", ["float32", "uint8"])
 def test_ids_may_have_any_numeric_dtype(keras, check, dtype):
     check(lambda *parts: fit(compiled(keras, two_towers(keras, *parts, dtype=dtype)), 0, 7))
