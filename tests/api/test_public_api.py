@@ -173,6 +173,9 @@ def test_specs_take_dtype_shape_and_reduction(spec):
 
 TORCH_SIGNATURES = {
     "Embedding": "params, name, *, padding_idx=None",
+    "StackedEmbedding": "num_embeddings, embedding_dim, *, padding_idx=None, sparse=False, device=None, dtype=None",
+    "StackedEmbeddingBag": "num_embeddings, embedding_dim, *, padding_idx=None, mode='mean', sparse=False, "
+    "include_last_offset=False, device=None, dtype=None",
     "KeyedEmbedding": "embedding_dim, *, init=Uniform(low=-0.05, high=0.05), seed=None, padding_idx=None, "
     "admit_after=1, evict_after=None, dtype=None, device=None",
     "KeyedEmbeddingBag": "embedding_dim, *, mode='mean', include_last_offset=False, "

@@ -132,31 +132,31 @@ def test_documented_update_clips_gradients_and_steps_the_scheduler():
 
 @pytest.mark.timeout(300)
 @pytest.mark.linux
-def test_torch_dlrm_learns():
+def test_torch_replicas_learns():
     pytest.importorskip("torch")
-    output = output_of(ROOT / "examples" / "torch_dlrm.py", OMP_NUM_THREADS="1")
+    output = output_of(ROOT / "examples" / "torch_replicas.py", OMP_NUM_THREADS="1")
     assert float(output.removeprefix("accuracy ")) > 0.85  # The dense features alone give 0.62.
 
 
 @pytest.mark.linux
 @pytest.mark.soak_only
-def test_torch_dlrm_resumes_after_a_kill_with_the_documented_checkpoint(tmp_path):
+def test_torch_replicas_resumes_after_a_kill_with_the_documented_checkpoint(tmp_path):
     pytest.importorskip("torch")
     page = (ROOT / "docs" / "pytorch-and-jax.md").read_text(encoding="utf-8")
     advice = re.search(r"`(checkpoint=[^`]+)`", page)[1]
-    code = (ROOT / "examples" / "torch_dlrm.py").read_text(encoding="utf-8")
+    code = (ROOT / "examples" / "torch_replicas.py").read_text(encoding="utf-8")
     (tmp_path / "program.py").write_text(code.replace("target=server,", f"target=server, {advice},"))
     assert steps_after_kill("program.py", tmp_path, 70, preload=TORCH) == list(range(50, 150))
 
 
 @pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled")
-def test_torch_dlrm_trains_in_one_process_with_the_documented_diff_reverted(capsys, request):
+def test_torch_replicas_trains_in_one_process_with_the_documented_diff_reverted(capsys, request):
     torch = pytest.importorskip("torch")
     request.addfinalizer(functools.partial(torch.set_num_threads, torch.get_num_threads()))
     torch.set_num_threads(1)  # With other tests running, more threads would only wait for each other.
-    ported = (ROOT / "examples" / "torch_dlrm.py").read_text(encoding="utf-8")
+    ported = (ROOT / "examples" / "torch_replicas.py").read_text(encoding="utf-8")
     original = ported
-    for hunk in block("dlrm").split(" ...\n"):
+    for hunk in block("torch-replicas").split(" ...\n"):
         old, new = (re.findall(rf"^\{sign}(.*\n)", hunk, re.MULTILINE) for sign in "-+")
         assert original.count("".join(new)) == 1
         original = original.replace("".join(new), "".join(old))

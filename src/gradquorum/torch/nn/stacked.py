@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import itertools
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Generic, Self, TypeVar
 
@@ -28,6 +28,9 @@ class AbstractStack(nn.Module, Generic[E]):
         self._layout = layout
         self.embedding = embedding
         vars(embedding)["padding_rows"] = layout.padding_rows  # Sharding zeros these rows of a table on ``meta``.
+        # The sizes are in a key of the `state_dict`, because programs cast and average its values.
+        self._sizes_key = "_".join(["sizes", *map(str, layout.sizes)])
+        vars(self)[self._sizes_key] = None  # `torch.distributed.checkpoint` expects an attribute for each key.
         self._zero_padding_rows()
 
     @property
@@ -60,11 +63,11 @@ class AbstractStack(nn.Module, Generic[E]):
             with torch.no_grad():
                 self.weight[torch.tensor(self._layout.padding_rows, device="cpu")] = 0
 
-    def _copy_from(self, tables: Sequence[E]) -> Self:
+    def _copy_from(self, tables: Sequence[E]) -> None:
         with torch.no_grad():
             rows = torch.cat([table.weight for table in tables])
         self.embedding.weight = nn.Parameter(rows, tables[0].weight.requires_grad)
-        return self.train(tables[0].training)
+        self.train(tables[0].training)
 
     def to_tables(self) -> nn.ModuleList:
         """Return a plain PyTorch module for each table, with a copy of its rows.
@@ -79,31 +82,35 @@ class AbstractStack(nn.Module, Generic[E]):
     def _make_table(self, rows: Tensor, padding_idx: int | None) -> E:
         raise NotImplementedError
 
-    def get_extra_state(self) -> Tensor:
-        """Return the `state_dict` entry with the table sizes: their decimal digits, as float32 `[tables, digits]`."""
-        # Programs cast and average all entries of a `state_dict`. Digits survive that, and whole sizes would not.
-        width = len(str(max(self.num_embeddings)))
-        digits = [[int(digit) for digit in str(size).zfill(width)] for size in self.num_embeddings]
-        return torch.tensor(digits, dtype=torch.float32, device="cpu")
+    def _save_to_state_dict(self, destination: dict[str, object], prefix: str, keep_vars: bool) -> None:
+        super()._save_to_state_dict(destination, prefix, keep_vars)
+        destination[prefix + self._sizes_key] = torch.zeros(1, dtype=self.weight.dtype, device="cpu")
 
-    def set_extra_state(self, state: object) -> None:
-        """Check the table sizes of a `state_dict`. PyTorch calls this before it loads the weight.
-
-        Raises:
-            InvalidArgumentError: the sizes differ. The stack has not changed.
-        """
-        where = f"state_dict: {type(self).__name__}"
-        if not isinstance(state, Tensor) or state.ndim != 2 or state.is_meta or not state.float().isfinite().all():
-            raise InvalidArgumentError(
-                f"{where}: expected the table sizes in _extra_state, got {state!r}; keep that entry as it was saved"
-            )
-        sizes = [sum(round(digit) * 10**place for place, digit in enumerate(row[::-1])) for row in state.tolist()]
-        for index, (expected, got) in enumerate(itertools.zip_longest(self.num_embeddings, sizes, fillvalue=0)):
-            if expected != got:
+    def _load_from_state_dict(
+        self,
+        state_dict: dict[str, object],
+        prefix: str,
+        local_metadata: dict[str, object],
+        strict: bool,
+        missing_keys: list[str],
+        unexpected_keys: list[str],
+        error_msgs: list[str],
+    ) -> None:
+        super()._load_from_state_dict(
+            state_dict, prefix, local_metadata, strict, missing_keys, unexpected_keys, error_msgs
+        )
+        own_key = prefix + self._sizes_key
+        for key in state_dict:
+            if key != own_key and (saved := re.fullmatch(re.escape(prefix) + r"sizes_([0-9_]+)", key)):
+                # If we only added to `error_msgs`, PyTorch would go on and load the weight.
                 raise InvalidArgumentError(
-                    f"{where}: table {index}: expected {expected} rows, got {got}; create the stack with the saved "
-                    f"sizes, {sizes}"
+                    f"state_dict: {prefix}embedding.weight: expected tables with {list(self.num_embeddings)} rows, got "
+                    f"[{saved[1].replace('_', ', ')}]; create the stack with the saved sizes, in the saved order"
                 )
+        if own_key in unexpected_keys:
+            unexpected_keys.remove(own_key)
+        elif strict and own_key not in state_dict:
+            missing_keys.append(own_key)
 
     def extra_repr(self) -> str:
         """Return the table sizes and the padding ids, for `repr`."""
@@ -119,6 +126,8 @@ class StackedEmbedding(AbstractStack[nn.Embedding]):
     A stack trains as separate tables would, up to rounding. But an optimizer sees one parameter. So the tables share
     their hyperparameters and any statistic of a whole parameter, such as Adafactor's. A table that the loss does not
     use gets a gradient of zeros instead of None.
+
+    `load_state_dict` raises `InvalidArgumentError` for other table sizes, and leaves the stack unchanged.
 
     Args:
         num_embeddings: the number of rows of each table.
@@ -171,13 +180,15 @@ class StackedEmbedding(AbstractStack[nn.Embedding]):
             InvalidArgumentError: a stack would not behave like these modules. The message names the table.
         """
         modules = _check_tables(tables, nn.Embedding)
-        return cls(
+        stack = cls(
             [len(one.weight) for one in modules],
             modules[0].weight.shape[1],
             padding_idx=[one.padding_idx for one in modules],
             sparse=modules[0].sparse,
             device="meta",
-        )._copy_from(modules)
+        )
+        stack._copy_from(modules)
+        return stack
 
     def _make_table(self, rows: Tensor, padding_idx: int | None) -> nn.Embedding:
         return nn.Embedding(len(rows), self.embedding_dim, padding_idx, sparse=self.embedding.sparse, _weight=rows)
@@ -262,7 +273,7 @@ class StackedEmbeddingBag(AbstractStack[nn.EmbeddingBag]):
     def from_tables(cls, tables: Iterable[nn.Module] | Mapping[str, nn.Module] | nn.ModuleDict) -> Self:
         """Return a stack of `nn.EmbeddingBag` modules. See `StackedEmbedding.from_tables`."""
         modules = _check_tables(tables, nn.EmbeddingBag)
-        return cls(
+        stack = cls(
             [len(one.weight) for one in modules],
             modules[0].weight.shape[1],
             padding_idx=[one.padding_idx for one in modules],
@@ -270,7 +281,9 @@ class StackedEmbeddingBag(AbstractStack[nn.EmbeddingBag]):
             sparse=modules[0].sparse,
             include_last_offset=modules[0].include_last_offset,
             device="meta",
-        )._copy_from(modules)
+        )
+        stack._copy_from(modules)
+        return stack
 
     def _make_table(self, rows: Tensor, padding_idx: int | None) -> nn.EmbeddingBag:
         return nn.EmbeddingBag(
@@ -343,17 +356,27 @@ def _check_tables(tables: object, kind: type[E]) -> list[E]:
 
 
 def _check_table(name: str, table: object, kind: type[E]) -> E:
-    if not isinstance(table, kind) or type(table).forward is not kind.forward:
-        problem = f"{type(table).__module__}.{type(table).__name__}"
+    if not isinstance(table, kind) or getattr(table.forward, "__func__", None) is not kind.forward:
+        problem = f"{type(table).__module__}.{type(table).__name__}, which has another forward pass"
     elif type(table.weight) not in (nn.Parameter, SparsifiedWeight):
         problem = "one whose weight is sharded, keyed, remote or computed"
     elif table.max_norm is not None:
         problem = "one with max_norm"
     elif table.scale_grad_by_freq:
         problem = "one with scale_grad_by_freq"
+    elif _has_hooks(table):
+        problem = "one with hooks"
     else:
         return table
     raise InvalidArgumentError(f"{name}: expected a plain nn.{kind.__name__}, got {problem}; leave it out of the stack")
+
+
+def _has_hooks(table: nn.Embedding | nn.EmbeddingBag) -> bool:
+    """Return whether the module or its weight has a hook that is not ours."""
+    groups = [*_compat.call_hooks(table), *_compat.gradient_hooks(table.weight)]
+    return any(
+        not str(getattr(one, "__module__", "")).startswith("gradquorum.") for hooks in groups for one in hooks.values()
+    )
 
 
 def _shared_options(table: nn.Embedding | nn.EmbeddingBag) -> dict[str, object]:

@@ -24,7 +24,7 @@ _ID_DTYPES = torch.int64, torch.int32
 
 
 class Columns(NamedTuple):
-    """For each position along the last axis of some ids: its table, and that table's first row, last id and padding."""
+    """For each column of some ids: its table, and that table's first row, last id and padding row (or -1)."""
 
     tables: Tensor
     starts: Tensor
@@ -35,7 +35,7 @@ class Columns(NamedTuple):
 class Layout:
     """Where each table is in the stacked weight. It is immutable. Pickled models store its constructor's arguments.
 
-    Its tensors are not buffers, because DDP would broadcast those in each forward pass, and `to_empty` would erase them.
+    Its tensors are not buffers, which DDP would broadcast in each forward pass, and `to_empty` would erase.
     """
 
     def __init__(self, num_embeddings: object, padding_idx: object) -> None:
@@ -45,12 +45,11 @@ class Layout:
         self.sizes = tuple(check_count(f"num_embeddings[{index}]", size) for index, size in enumerate(given))
         self.padding_idx = _check_padding(_to_python(padding_idx), self.sizes)
         *starts, self.num_rows = itertools.accumulate(self.sizes, initial=0)
-        pairs = zip(starts, self.padding_idx, strict=True)
-        self.padding_rows = tuple(start + one for start, one in pairs if one is not None)
         self._tables = torch.arange(len(starts), device="cpu")
         self._starts = torch.tensor(starts, device="cpu")
         self._last_ids = torch.tensor(self.sizes, device="cpu") - 1
         rows = [-1 if one is None else start + one for start, one in zip(starts, self.padding_idx, strict=True)]
+        self.padding_rows = tuple(row for row in rows if row >= 0)
         self._padding = torch.tensor(rows, device="cpu")
 
     def __reduce__(self) -> tuple[object, ...]:
@@ -83,11 +82,10 @@ class Layout:
     def locate(self, ids: Tensor, columns: Columns, is_traced: bool) -> tuple[Tensor, Tensor | None]:
         """Return the weight's row for each id, and whether it is a padding row, or None if no table has one."""
         rows = ids + columns.starts
-        margins = (columns.last_ids - ids) | ids  # The sign bit is set if the id is too large or negative.
         if is_traced:
-            rows = rows.masked_fill(margins < 0, self.num_rows)
-        elif ids.numel() and margins.min().item() < 0:
-            place = tuple((margins < 0).nonzero()[0].tolist())
+            rows = rows.masked_fill(_is_outside(ids, columns), self.num_rows)
+        elif _is_any_outside(ids, columns):
+            place = tuple(_is_outside(ids, columns).nonzero()[0].tolist())
             table = int(columns.tables[place[-1]])
             raise IndexError(
                 f"table {table} of the stack: expected ids from 0 to {self.sizes[table] - 1}, got {int(ids[place])}; "
@@ -223,6 +221,17 @@ def _check_weights(weights: Sequence[Tensor | None], inputs: Sequence[Tensor], l
     if like is None:
         return None
     return [like.new_ones(ids.shape) if one is None else one for one, ids in zip(weights, inputs, strict=True)]
+
+
+def _is_outside(ids: Tensor, columns: Columns) -> Tensor:
+    return (ids < 0) | (ids > columns.last_ids)
+
+
+def _is_any_outside(ids: Tensor, columns: Columns) -> bool:
+    if not ids.is_cpu:
+        return bool(_is_outside(ids, columns).any())
+    # As uint64, a negative id is too large as well, so one comparison is enough.
+    return bool((ids.long().numpy().view(np.uint64) > columns.last_ids.numpy().view(np.uint64)).any())
 
 
 def _is_traced(ids: Tensor) -> bool:

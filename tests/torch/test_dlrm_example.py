@@ -1,0 +1,73 @@
+"""The DLRM example reads Criteo's format, and learns in one process and sharded."""
+
+import gzip
+import re
+import runpy
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.interpreters import TORCH, run_python
+
+pytestmark = pytest.mark.frameworks
+EXAMPLE = Path(__file__).parents[2] / "examples" / "torch_dlrm.py"
+LINE = "\t".join(["1", "5", "", "-1", *["0"] * 10, "000000ff", "", "ffffffff", *[""] * 23]) + "\n"
+
+
+def run_alone(folder, *arguments):
+    program = shutil.copy(EXAMPLE, folder)
+    variables = {"OMP_NUM_THREADS": "1"}
+    return run_python("-W", "error", program, "--rows=1000", *arguments, preload=TORCH, variables=variables).stdout
+
+
+@pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.linux)])
+def test_learns_from_generated_data_and_says_so(tmp_path, ranks):
+    # The last batch has one example, so the second rank gets none of it.
+    output = run_alone(tmp_path, "--examples=8535", f"--ranks={ranks}")
+    assert output.startswith("generated 8,535 examples")
+    loss, baseline = map(float, re.findall(r"\d\.\d+", output))
+    assert loss < baseline - 0.05
+
+
+def test_trains_on_the_start_of_a_file(tmp_path):
+    (tmp_path / "train.txt").write_text(LINE * 30)
+    output = run_alone(tmp_path, "--data", tmp_path / "train.txt", "--examples=20")
+    assert output.startswith("read 20 examples; to read more, raise --examples\nheld-out log loss 0.")
+
+
+FILES = {
+    "plain.txt": LINE.encode(),
+    "no_newline.txt": LINE[:-1].encode(),
+    "windows.txt": LINE.upper().replace("\n", "\r\n\r\n").encode("utf-8-sig"),
+    "pandas.tsv": ("label\tI1\n" + LINE.replace("5", "5.0")).encode(),
+    "quoted.tsv": "\t".join(f'"{field}"' for field in LINE[:-1].split("\t")).encode(),
+    "day_0.gz": gzip.compress(LINE.encode()),
+}
+
+
+@pytest.mark.parametrize("name", FILES)
+def test_reads_empty_fields_and_hexadecimal_ids(tmp_path, name):
+    (tmp_path / name).write_bytes(FILES[name])
+    examples = runpy.run_path(str(EXAMPLE))["read"](tmp_path / name, [101] * 26)
+    assert list(examples) == [(1, [5, 0, -1] + [0] * 10, [56, 0, 96] + [0] * 23)]
+
+
+@pytest.mark.parametrize(
+    ("line", "words"),
+    [
+        (LINE[2:], "line 2: expected 40 tab-separated fields, got 39"),
+        ("-" + LINE, "line 2: expected the label 0 or 1, got '-1'"),
+        (LINE.replace("5", "nan"), "line 2: expected an integer or nothing in field 2, got 'nan'"),
+        (LINE.replace("000000ff", "1E+07"), "line 2: expected a hexadecimal id or nothing in field 15, got '1E+07'"),
+        ("", "expected 2 or more examples, got 1"),
+    ],
+    ids=["fields", "label", "count", "id", "short"],
+)
+def test_says_what_is_wrong_with_a_file(tmp_path, monkeypatch, capsys, line, words):
+    (tmp_path / "train.txt").write_text(LINE + line)
+    monkeypatch.setattr(sys, "argv", ["", "--data", str(tmp_path / "train.txt")])
+    with pytest.raises(SystemExit):
+        runpy.run_path(str(EXAMPLE), run_name="__main__")
+    assert words in capsys.readouterr().err
