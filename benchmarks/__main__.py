@@ -22,6 +22,7 @@ BENCHMARKS = (
     "overhead",
     "ddp",
     "sharding",
+    "dlrm",
     "ddp_overhead",
     "dense_adam",
     "step",

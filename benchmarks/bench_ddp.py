@@ -82,7 +82,7 @@ def compare(names: Collection[str], variants: Collection[str], num_turns: int) -
         report.text.append("skipped: torch is not installed\n")
         return report
     timed = [case for name, case in CASES.items() if name in names and set(case.variants) & set(variants)]
-    counted = [CASES["bpr"], CASES["clicks"]] if BYTES in names else []
+    counted = [CASES["bpr"]] if BYTES in names else []
     with Launcher() as launcher:
         turns = {case.title: measure_turns(launcher, case, variants, num_turns) for case in timed}
         exchanges = {case.title: [measure_exchange(launcher, case, count) for count in (2, 4, 8)] for case in counted}

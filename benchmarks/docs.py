@@ -22,6 +22,7 @@ STANDALONE = {
     "overhead": "benchmarks/results/overhead.json",
     "ddp": "benchmarks/results/ddp.json",
     "sharding": SHARDING,
+    "dlrm": "benchmarks/results/dlrm.json",
     "ddp_overhead": "benchmarks/results/ddp_overhead.json",
     "dense_adam": DENSE_ADAM,
     "step": STEPS,
@@ -39,6 +40,7 @@ SECTIONS = {
     "Overhead": "overhead",
     "DistributedDataParallel": "ddp",
     "Sharded tables": "sharding",
+    "DLRM": "dlrm",
     "Overhead under DistributedDataParallel": "ddp_overhead",
     "Dense tables with Adam": "dense_adam",
     "Training steps": "step",
@@ -67,9 +69,9 @@ def missing(benchmarks: Collection[str]) -> list[str]:
     lines = rivals.missing() + bench_dense_adam.missing()
     if importlib.util.find_spec("matplotlib") is None:
         lines.append("matplotlib is not installed")
-    if "step" in benchmarks and importlib.util.find_spec("fbgemm_gpu") is None:
+    if {"step", "dlrm"} & set(benchmarks) and importlib.util.find_spec("fbgemm_gpu") is None:
         lines.append("fbgemm-gpu-cpu is not installed")
-    if {"keyed", "sharding"} & set(benchmarks) and importlib.util.find_spec("torchrec") is None:
+    if {"keyed", "sharding", "dlrm"} & set(benchmarks) and importlib.util.find_spec("torchrec") is None:
         lines.append("torchrec is not installed")
     if {"process", "ray", "tf_cluster"} & set(benchmarks) and not is_confined():
         lines.append(NOT_CONFINED)

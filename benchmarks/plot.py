@@ -47,8 +47,11 @@ def draw_rows(rows: list[int], lines: dict[str, list[float]], path: str) -> str:
 
 def draw_ranks(panels: Panels, ranks: Sequence[int], path: str) -> str:
     """Plot three measurements vs. the number of ranks, with a row of panels for each model."""
-    figure, grid = _pyplot().subplots(len(panels), 3, figsize=(11, 6), layout="constrained")
+    figure, grid = _pyplot().subplots(
+        len(panels), 3, figsize=(11, 3.6 * len(panels)), layout="constrained", squeeze=False
+    )
     colors = dict(zip(("replicated", "TorchRec", "sharded"), _PHASE_COLORS.values(), strict=True))
+    colors["ColwiseParallel"] = "tab:purple"
     handles = {}
     for row, (title, measurements) in zip(grid, panels.items(), strict=True):
         for axes, (measurement, lines) in zip(row, measurements.items(), strict=False):
@@ -58,7 +61,7 @@ def draw_ranks(panels: Panels, ranks: Sequence[int], path: str) -> str:
                 (handles[label],) = axes.plot(list(points), list(points.values()), style, color=colors[variant])
             axes.set(title=title, xlabel="ranks", xticks=ranks, ylabel=measurement, ylim=(0, 1.1 * axes.dataLim.y1))
             axes.spines[["top", "right"]].set_visible(False)
-    figure.legend(handles.values(), handles.keys(), loc="outside lower center", ncols=4, frameon=False)
+    figure.legend(handles.values(), handles.keys(), loc="outside lower center", ncols=5, frameon=False)
     return _save(figure, path)
 
 

@@ -10,26 +10,25 @@ from benchmarks.variants import OURS, TUNED, UNMODIFIED
 SPARSE, ONE_PROCESS = "sparse", "one_process"
 VARIANTS = (UNMODIFIED, TUNED, SPARSE, ONE_PROCESS, OURS)
 UNDER_ENABLE = (ONE_PROCESS, OURS)
-BPR, CLICKS = "BPR", "click model"
+BPR = "BPR"
 
 
 @dataclass(frozen=True)
 class Case:
-    """A model, and the size of each of its tables.
+    """BPR, with the size of each of its tables.
 
     Attributes:
         num_dense_steps: the number of steps in a turn, for variants that update all rows in every step.
         has_penalty: whether the loss has a penalty on all rows, which makes the tables' gradients dense.
     """
 
-    model: str
     num_rows: int
     num_dense_steps: int
     has_penalty: bool = False
 
     @property
     def title(self) -> str:
-        return f"{self.model}, {self.num_rows:,} rows" + (", dense gradients" if self.has_penalty else "")
+        return f"{BPR}, {self.num_rows:,} rows" + (", dense gradients" if self.has_penalty else "")
 
     @property
     def variants(self) -> tuple[str, ...]:
@@ -50,11 +49,9 @@ class Case:
 
 
 CASES = {
-    "bpr": Case(BPR, 82_000, 4),
-    "clicks": Case(CLICKS, 100_000, 4),
-    "bpr_large": Case(BPR, 820_000, 1),
-    "clicks_large": Case(CLICKS, 1_000_000, 1),
-    "dense": Case(BPR, 82_000, 12, has_penalty=True),
+    "bpr": Case(82_000, 4),
+    "bpr_large": Case(820_000, 1),
+    "dense": Case(82_000, 12, has_penalty=True),
 }
 
 

@@ -8,7 +8,6 @@ import gc
 import importlib
 import multiprocessing
 import os
-import resource
 import time
 from multiprocessing.connection import Connection
 from typing import Any
@@ -21,13 +20,21 @@ from torch.nn.parallel import DistributedDataParallel
 
 import gradquorum.torch
 from benchmarks.ddp.cases import ONE_PROCESS, SPARSE, UNDER_ENABLE, Case, HardCase
-from benchmarks.ddp.models import MODELS, Model
+from benchmarks.ddp.models import Model
 from benchmarks.ddp.teams import AnyCase
-from benchmarks.sharding.cases import TORCHREC
-from benchmarks.sharding.training import AbstractTrainer, OurTrainer
+from benchmarks.dlrm.cases import FBGEMM, DlrmCase
+from benchmarks.dlrm.training import DlrmTrainer
+from benchmarks.sharding.cases import COLWISE, TORCHREC
+from benchmarks.sharding.training import AbstractTrainer, OurTrainer, peak_bytes
 from benchmarks.variants import TUNED
 
 _TIMEOUT = datetime.timedelta(minutes=2)
+_RIVAL_MODULES = {
+    TORCHREC: "benchmarks.sharding.with_torchrec",
+    COLWISE: "benchmarks.sharding.with_colwise",
+    FBGEMM: "benchmarks.dlrm.with_fbgemm",
+}
+"""What the parent imports before it forks the ranks of a variant."""
 
 
 def _wrapped(model: Model, variant: str) -> torch.nn.Module:
@@ -47,16 +54,12 @@ def _optimizers(model: Model, variant: str) -> list[torch.optim.Optimizer]:
     return [torch.optim.Adam(model.parameters())]
 
 
-def _peak_bytes() -> int:
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
-
-
 class Trainer:
     """A model and its optimizers. It trains on the concatenated batches of the given ranks."""
 
     def __init__(self, case: Case, variant: str, ranks: list[int]) -> None:
         torch.manual_seed(0)
-        self._model = MODELS[case.model](case, sparse=variant == SPARSE)
+        self._model = Model(case, sparse=variant == SPARSE)
         self._wrapper = _wrapped(self._model, variant)
         self._optimizers = _optimizers(self._model, variant)
         self._generators = [np.random.default_rng(rank) for rank in ranks]
@@ -77,7 +80,7 @@ class Trainer:
         explanation = gradquorum.torch.explain()
         return {
             "seconds": seconds,
-            "peak_bytes": _peak_bytes(),
+            "peak_bytes": peak_bytes(),
             "num_sparse_updates": min((table.num_quick_steps for table in explanation.tables), default=0),
             "exchange": explanation.exchange and dataclasses.asdict(explanation.exchange),
         }
@@ -91,7 +94,7 @@ class HardCaseTrainer:
         self._case = case
         table = getattr(torch.nn, case.layer)(*case.shape, sparse=case.sparse)
         model = torch.nn.Sequential(table, torch.nn.Linear(case.shape[1], 1))
-        self._bytes_before = _peak_bytes()
+        self._bytes_before = peak_bytes()
         self._wrapper = DistributedDataParallel(model)
         self._optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 
@@ -105,7 +108,7 @@ class HardCaseTrainer:
             self._wrapper(ids).square().mean().backward()
             self._optimizer.step()
         seconds = (time.perf_counter() - start) / num_steps
-        return {"seconds": seconds, "growth_bytes": _peak_bytes() - self._bytes_before}
+        return {"seconds": seconds, "growth_bytes": peak_bytes() - self._bytes_before}
 
 
 def _trainer(case: AnyCase, variant: str, rank: int) -> Trainer | HardCaseTrainer | AbstractTrainer:
@@ -113,6 +116,12 @@ def _trainer(case: AnyCase, variant: str, rank: int) -> Trainer | HardCaseTraine
         return Trainer(case, variant, [rank])
     if isinstance(case, HardCase):
         return HardCaseTrainer(case, rank)
+    if isinstance(case, DlrmCase):
+        return DlrmTrainer(case, variant)
+    if variant == COLWISE:
+        from benchmarks.sharding.with_colwise import ColwiseTrainer
+
+        return ColwiseTrainer(case)
     if variant == TORCHREC:
         from benchmarks.sharding.with_torchrec import TorchRecTrainer
 
@@ -144,8 +153,8 @@ def _serve(
 
 def fork(case: AnyCase, variant: str, num_ranks: int, store: str) -> list[Connection]:
     """Start the processes of a variant, and return a connection to each."""
-    if variant == TORCHREC:
-        importlib.import_module("benchmarks.sharding.with_torchrec")
+    if variant in _RIVAL_MODULES:
+        importlib.import_module(_RIVAL_MODULES[variant])
     gc.freeze()  # Otherwise a garbage collection in a rank would copy the pages of all imported modules.
     context = multiprocessing.get_context("fork")
     connections = []

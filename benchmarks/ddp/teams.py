@@ -10,10 +10,11 @@ from typing import Any
 
 from benchmarks import huge_pages
 from benchmarks.ddp.cases import Case, HardCase
+from benchmarks.dlrm.cases import DlrmCase
 from benchmarks.sharding.cases import ShardingCase
 from benchmarks.variants import UNMODIFIED
 
-AnyCase = Case | HardCase | ShardingCase
+AnyCase = Case | HardCase | ShardingCase | DlrmCase
 
 _NUM_WARM_UP_STEPS = 2
 """The first step allocates the optimizer's state, and DDP rebuilds its buckets in the second."""

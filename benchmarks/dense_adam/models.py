@@ -124,9 +124,6 @@ def perceptron(sizes: list[int], width: int, batch_size: int) -> Program:
     return Program(nn.ModuleList([tables, head]), loss_of, batch_size, batches=batches)
 
 
-_CLICKS = [3, 4, 10, 15, 18, 24, 27, 100, 300, 600, 600, 1500, 2200, 3200, 5700, 5700, 12_500, 15_000]
-_CLICKS += [93_000, 140_000, 290_000, *[1_000_000] * 5]
-
 PROGRAMS: dict[str, Callable[[], Program]] = {
     "BPR, 82,000 rows": lambda: bpr(1),
     "the same with `Adam(weight_decay=1e-6)`": lambda: bpr(1)._replace(weight_decay=1e-6),
@@ -141,7 +138,5 @@ PROGRAMS: dict[str, Callable[[], Program]] = {
     "MovieLens 1M's sizes: 6,040 and 3,706 x 32": lambda: perceptron([6040, 3706], 32, 256),
     "26 tables of 3,000 x 16": lambda: perceptron([3000] * 26, 16, 256),
     "2 tables of 82,000 x 64": lambda: perceptron([82_000] * 2, 64, 256),
-    "26 click tables of 3 to 1 M x 16": lambda: perceptron(_CLICKS, 16, 256),
-    "the click tables, batches of 4,096": lambda: perceptron(_CLICKS, 16, 4096),
     **{name: functools.partial(perceptron, [num_rows], 16, 256) for name, num_rows in CURVE.items()},
 }

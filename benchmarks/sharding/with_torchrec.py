@@ -1,4 +1,4 @@
-"""The same models in TorchRec, with its default plan and FBGEMM's fused Adagrad."""
+"""The same model in TorchRec, with its default plan and FBGEMM's fused Adagrad."""
 
 from __future__ import annotations
 
@@ -13,46 +13,48 @@ from torch import Tensor, nn
 from torch.distributed.optim import _apply_optimizer_in_backward
 from torchrec.distributed import DistributedModelParallel
 
-from benchmarks.ddp.cases import BPR, CLICKS
 from benchmarks.sharding.cases import ShardingCase
-from benchmarks.sharding.training import LEARNING_RATE, WIDTHS, AbstractTrainer, BprLoss, ClickLoss
+from benchmarks.sharding.training import LEARNING_RATE, WIDTH, AbstractTrainer, BprLoss, bpr_ids
 
-_FIELDS = {BPR: [["users"], ["positives", "negatives"]], CLICKS: [[f"field{index}"] for index in range(8)]}
+_FIELDS = ["users"], ["positives", "negatives"]
 """The fields that look up each table."""
 
 
 class Model(nn.Module):
     def __init__(self, case: ShardingCase) -> None:
         super().__init__()
-        self.loss = BprLoss() if case.model == BPR else ClickLoss()
+        self.loss = BprLoss()
         configs = [
-            torchrec.EmbeddingBagConfig(case.num_rows, width, fields[0], feature_names=fields)
-            for width, fields in zip(WIDTHS[case.model], _FIELDS[case.model], strict=True)
+            torchrec.EmbeddingBagConfig(case.num_rows, WIDTH, fields[0], feature_names=fields) for fields in _FIELDS
         ]
         self.tables = torchrec.EmbeddingBagCollection(configs, device=torch.device("meta"))
 
     def forward(self, batch: torchrec.KeyedJaggedTensor) -> Tensor:
-        rows = self.tables(batch)
-        if isinstance(self.loss, BprLoss):
-            return self.loss(**rows.to_dict())
-        return self.loss(rows.values())
+        return self.loss(**self.tables(batch).to_dict())
+
+
+def distribute(model: nn.Module) -> DistributedModelParallel:
+    """Shard `model.tables`, and fuse Adagrad into their backward pass."""
+    logging.disable(logging.WARNING)  # Every rank would repeat the same deprecation notices.
+    warnings.simplefilter("ignore", FutureWarning)
+    warnings.filterwarnings("ignore", "fbgemm::.* an autograd kernel was not registered")
+    os.environ.update(LOCAL_RANK=str(dist.get_rank()), LOCAL_WORLD_SIZE=str(dist.get_world_size()))
+    _apply_optimizer_in_backward(torch.optim.Adagrad, model.tables.parameters(), {"lr": LEARNING_RATE, "eps": 1e-10})
+    return DistributedModelParallel(model, device=torch.device("cpu"))
 
 
 class TorchRecTrainer(AbstractTrainer):
     def __init__(self, case: ShardingCase) -> None:
-        super().__init__(case)
-        logging.disable(logging.WARNING)  # Every rank would repeat the same deprecation notices.
-        warnings.simplefilter("ignore", FutureWarning)
-        os.environ.update(LOCAL_RANK=str(dist.get_rank()), LOCAL_WORLD_SIZE=str(dist.get_world_size()))
+        super().__init__()
+        self._case = case
         model = Model(case)
-        _apply_optimizer_in_backward(torch.optim.Adagrad, model.tables.parameters(), {"lr": LEARNING_RATE})
-        self._wrapper = DistributedModelParallel(model, device=torch.device("cpu"))
+        self._wrapper = distribute(model)
         self.optimizer = torch.optim.Adagrad(model.loss.parameters(), LEARNING_RATE, fused=True)
 
-    def collate(self, ids: Tensor) -> torchrec.KeyedJaggedTensor:
-        names = [name for fields in _FIELDS[self.case.model] for name in fields]
-        lengths = torch.full(ids.shape[:2], self.case.bag_size, dtype=torch.int32)
-        return torchrec.KeyedJaggedTensor.from_lengths_sync(names, ids.flatten(), lengths.flatten())
+    def batch(self) -> torchrec.KeyedJaggedTensor:
+        names = [name for fields in _FIELDS for name in fields]
+        ids = torch.cat(bpr_ids(self.rng, self._case.num_rows))
+        return torchrec.KeyedJaggedTensor.from_lengths_sync(names, ids, torch.ones_like(ids, dtype=torch.int32))
 
     def loss(self, batch: torchrec.KeyedJaggedTensor) -> Tensor:
         return self._wrapper(batch)

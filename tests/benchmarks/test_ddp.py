@@ -5,7 +5,7 @@ from unittest import mock
 import pytest
 
 from benchmarks import bench_ddp, bench_ddp_overhead
-from benchmarks.ddp.cases import BPR, CLICKS, SMALL_TABLES, UNDER_ENABLE, VARIANTS, Case
+from benchmarks.ddp.cases import SMALL_TABLES, UNDER_ENABLE, VARIANTS, Case
 from benchmarks.ddp.teams import Launcher
 from benchmarks.variants import OURS, TUNED, UNMODIFIED
 
@@ -24,9 +24,9 @@ def test_ratios_are_computed_within_each_turn():
 def test_each_variant_updates_and_exchanges_as_its_name_says(monkeypatch):
     monkeypatch.setattr(Case, "num_steps", lambda *_: 3)
     with Launcher() as launcher:
-        turns = bench_ddp.measure_turns(launcher, Case(BPR, 30_000, 1), VARIANTS, 1)
-        dense = bench_ddp.measure_turns(launcher, Case(BPR, 30_000, 1, has_penalty=True), [OURS], 1)[OURS][0]
-        exchange = bench_ddp.measure_exchange(launcher, Case(CLICKS, 30_000, 1), 3)
+        turns = bench_ddp.measure_turns(launcher, Case(30_000, 1), VARIANTS, 1)
+        dense = bench_ddp.measure_turns(launcher, Case(30_000, 1, has_penalty=True), [OURS], 1)[OURS][0]
+        exchange = bench_ddp.measure_exchange(launcher, Case(60_000, 1), 3)
     assert {variant for variant, (turn,) in turns.items() if turn["num_sparse_updates"] >= 3} == set(UNDER_ENABLE)
     assert {variant for variant, (turn,) in turns.items() if turn["exchange"]} == {OURS}
     assert dense["exchange"]["sent_bytes"] == dense["exchange"]["dense_bytes"] == 2 * 30_000 * 64 * 4

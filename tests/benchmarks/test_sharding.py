@@ -6,7 +6,7 @@ from benchmarks import bench_sharding
 from benchmarks.bench_sharding import CPU, MEMORY, SENT, WALL
 from benchmarks.ddp.cases import BPR
 from benchmarks.ddp.teams import Launcher
-from benchmarks.sharding.cases import NO_FETCH, REPLICATED, SHARDED, ShardingCase
+from benchmarks.sharding.cases import COLWISE, NO_FETCH, REPLICATED, SHARDED, ShardingCase
 
 
 def comparison(num_ranks, keys, **samples):
@@ -28,10 +28,11 @@ def test_ratios_are_computed_within_each_turn_on_the_most_ranks():
 @pytest.mark.linux
 def test_variants_train_the_same_model_even_after_a_failure(monkeypatch):
     monkeypatch.setattr(bench_sharding, "num_cores", lambda: 1)
-    variants = REPLICATED, SHARDED, NO_FETCH
+    monkeypatch.setattr(ShardingCase, "schedule", lambda *_: (2, 4))
+    variants = REPLICATED, SHARDED, NO_FETCH, COLWISE
     with Launcher() as launcher:
-        broken = bench_sharding.measure(launcher, ShardingCase(BPR, "Unknown", num_rows=1000), [SHARDED], 2, 1)
-        working = bench_sharding.measure(launcher, ShardingCase(BPR, "Adagrad", num_rows=20_000), variants, 2, 1)
+        broken = bench_sharding.measure(launcher, ShardingCase("Unknown", num_rows=1000), [SHARDED], 2, 1)
+        working = bench_sharding.measure(launcher, ShardingCase("Adam", num_rows=20_000), variants, 2, 1)
     assert (broken["turns"], list(broken["failures"])) == ({}, [SHARDED])
     assert not working["failures"]
     for (turn,) in working["turns"].values():

@@ -1,0 +1,1 @@
+"""DLRM with Criteo's 26 tables, on the ranks that `benchmarks.ddp` starts."""
