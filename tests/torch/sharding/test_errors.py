@@ -269,3 +269,13 @@ def test_sharding_nothing_warns():
         with mock.patch.object(channel._logger, "warning") as warning:
             wrap(model)
         assert reason in warning.call_args.args[1]
+
+
+@on_ranks
+def test_detached_tensors_that_training_has_made_inconsistent_warn():
+    wrapper = wrap()
+    with wrapper.gathered():
+        _kept = [parameter.detach() for parameter in wrapper.parameters()]
+    with mock.patch.object(channel._logger, "warning") as warning:
+        train(wrapper, gqt.optim.SGD(wrapper.parameters()))
+    assert [call.args[1] for call in warning.call_args_list] == ["table.weight", "bag.weight"]

@@ -101,6 +101,8 @@ def test_save_is_rejected_if_only_some_ranks_have_stepped(tmp_path):
     backward(wrapper, 1)
     if dist.get_rank() == 1:
         optimizer.step()
+    with wrapper.gathered():
+        pass
     with pytest.raises(gq.InvalidArgumentError, match="rank 1 has taken an optimizer step that rank 0 has not"):
         gqt.save_checkpoint(tmp_path, wrapper, optimizer, extra="mixed")
     assert gqt.load_checkpoint(tmp_path, wrapper, optimizer) == "good"
@@ -215,4 +217,14 @@ def test_model_stays_usable_if_something_holds_a_gathered_table(holder, tmp_path
         train(model, gqt.optim.SGD(model.parameters(), 0.05))
     gqt.save_checkpoint(tmp_path, wrapper)
     del context
+    assert_same_model(wrapper, twin)
+
+
+@on_ranks
+def test_model_can_be_saved_after_a_pass_that_left_a_layer_unused(tmp_path):
+    model = Model()
+    model.unused = nn.Linear(1, 1)
+    wrapper, twin = wrap_with_twin(model)
+    backward(wrapper, 1)
+    gqt.save_checkpoint(tmp_path, wrapper)
     assert_same_model(wrapper, twin)

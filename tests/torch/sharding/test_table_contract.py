@@ -62,7 +62,7 @@ class Training:
         weight = self.table.weight
         names = {"weight": weight, "grad": weight.grad, "state": self.optimizer.state.get(weight, {}), "ids": IDS}
         names |= {"rows": VALUES[:4], "init": nn.init, "utils": nn.utils, "deepcopy": copy.deepcopy, **vars(self)}
-        if " = " in code:
+        if "= " in code:
             return exec(code, names)
         result = eval(code, names)
         if isinstance(result, dict):
@@ -162,3 +162,23 @@ def test_one_bad_row_makes_a_gradient_not_finite(shards, value):
     (wrapper(IDS).sum(1) @ torch.tensor([1, value, 1, 1])).backward()
     grad = table.weight.grad
     assert not torch.isfinite(grad).all() and (~grad.isfinite()).sum() == 3 and not grad.abs().max().isfinite()
+
+
+@pytest.mark.parametrize("is_keyed", [False, True])
+@pytest.mark.parametrize("shards", [False, True])
+@support.on_ranks
+def test_loops_over_an_optimizers_state_work(is_keyed, shards):
+    table = gqt.KeyedEmbedding.from_pretrained(ALL_IDS, VALUES, freeze=False) if is_keyed else embedding()
+    ours, plain = Training(table), Training(embedding(), torch.optim)
+    ours.wrapper = support.wrap(ours.model, shard_tables=[table] if shards else False)
+    for training in ours, plain:
+        training.backward()
+        training.step()
+        training.optimizer.share_memory()
+        for state in training.optimizer.state.values():
+            for name, value in state.items():
+                assert not value.isnan().any()
+                state[name] = value.to("cpu:0")
+        training.step()
+        torch._foreach_mul_([state["sum"] for state in training.optimizer.state.values()], 3)
+    torch.testing.assert_close(ours.step(), plain.step())

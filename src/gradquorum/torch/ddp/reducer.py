@@ -86,6 +86,11 @@ class SparseReducer:
         if self.shards is not None:
             self.shards.start_averaging(requires_gradients=not self._ddp.find_unused_parameters)
 
+    def suspend_averaging(self) -> None:
+        """Let the program use the sharded tables, although their gradients are announced."""
+        if self.shards is not None:
+            self.shards.suspend_averaging()
+
     def finish_averaging(self) -> None:
         """Average the gradients of all tables."""
         if self.shards is not None:

@@ -41,6 +41,9 @@ class Listener(Protocol):
     def start_averaging(self) -> None:
         """Begin without blocking, because all tables have their gradients. This call may be repeated."""
 
+    def suspend_averaging(self) -> None:
+        """Note that the backward pass has ended, but the reducer still lacks gradients."""
+
     def finish_averaging(self) -> None:
         """Average, because the reducer has finished. So these collectives follow the reducer's on every rank."""
 
@@ -111,8 +114,8 @@ class StandIns:
     def prepare_for_backward(self, outputs: list[Tensor]) -> None:
         """Make the reducer expect a backward pass from `outputs`."""
         self.reset()
-        for table in self._tables.values():
-            self.hooks.renew(table.weight)  # It may have been converted, or swapped while it was frozen.
+        # A table may have been converted, or swapped while it was frozen.
+        self.hooks.renew([table.weight for table in self._tables.values()])
         self._awaited = set(self._tables)
         if self._finds_unused:
             self._is_blind = not outputs
@@ -187,7 +190,9 @@ class StandIns:
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _after_reducer(self) -> None:
-        if not _compat.is_reducing(self._reducer):
+        if _compat.is_reducing(self._reducer):
+            self._listener.suspend_averaging()
+        else:
             self.reset()
             self._used_without_sync.clear()
             self._listener.finish_averaging()

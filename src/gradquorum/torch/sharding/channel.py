@@ -60,6 +60,8 @@ class Announcement:
     """The beginning of an exchange. `received` has the ranks' headers once `work` is done."""
 
     work: dist.Work
+    is_suspended = False
+    """Whether no rank can go on with this exchange for now."""
 
     def __init__(self, operation: str, received: NDArray[np.void]) -> None:
         self.operation, self.received = operation, received
@@ -137,7 +139,7 @@ class Channel:
             for earlier in self._unfinished[-1:]:
                 if earlier.thread != threading.get_ident() and not self.why_closed:
                     raise _other_thread_error(operation)
-                if earlier is not during:
+                if earlier is not during and not earlier.is_suspended:
                     self._close(earlier)
             if self.why_closed:
                 raise UnavailableError(f"{operation}: {self.why_closed}")

@@ -9,8 +9,8 @@ from collections.abc import Callable, Sequence
 import numpy as np
 import torch
 
+from gradquorum.core.engine import get_engine
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.torch.bags import merged
 from gradquorum.torch.report import ledger
 from gradquorum.torch.sharding.channel import Channel, Headers, Ints
 from gradquorum.torch.sharding.gradient import Parts, ShardedTableGradient, norm_of
@@ -70,7 +70,8 @@ class ShardGroup:
         """
         if self.is_gathered:
             raise InvalidArgumentError("backward: the tables are gathered; train outside of `with ddp.gathered():`")
-        if self._finish_averaging is not None:
+        if self.reader.averaging is not None:
+            self.reader.averaging.is_suspended = False
             return
         unsent, has_gradient = [], []
         for shard in self.shards:
@@ -83,11 +84,16 @@ class ShardGroup:
         average = functools.partial(self._average, unsent, route)
         self._finish_averaging = functools.partial(self.channel.finish, self.reader.averaging, average)
 
+    def suspend_averaging(self) -> None:
+        """Allow other exchanges, such as a save, while DDP's reducer lacks gradients and so holds up all ranks."""
+        if self.reader.averaging is not None:
+            self.reader.averaging.is_suspended = True
+
     def finish_averaging(self) -> None:
         """Send the announced gradients to their owners, which add the mean to what they already have."""
         finish, self._finish_averaging = self._finish_averaging, None
         assert finish is not None
-        self.reader.averaging = None
+        self.reader.end_backward()
         finish()
 
     def _average(self, unsent: Sequence[Rows | None], route: Route, headers: Headers) -> None:
@@ -111,8 +117,11 @@ class ShardGroup:
                     f"{shard.name}: the gradient changed between two backward passes of one forward pass; add up the "
                     "losses, and call backward once"
                 )
-            mean = Rows(*merged(its_ids, torch.from_numpy(its_values)))  # This sums each row in the order of the ranks.
-            mean.values.div_(self.channel.size)
+            # This sums each row in the order of the ranks.
+            distinct, sums = get_engine().merge_rows(its_ids, its_values, torch.get_num_threads())
+            with np.errstate(all="ignore"):
+                sums /= self.channel.size
+            mean = Rows(distinct, torch.from_numpy(sums))
             parts.set(None, mean if parts.mean is None else add_rows(parts.mean, mean))
         self._count_bytes([self.shards[index] for index in tables], ids)
 

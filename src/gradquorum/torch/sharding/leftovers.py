@@ -6,11 +6,13 @@ In PyTorch, all tensors of a kept `state_dict` follow the training. A gathered t
 from __future__ import annotations
 
 import contextlib
+import logging
 import weakref
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from torch import Tensor, nn
+import torch
+from torch import Tensor, UntypedStorage, nn
 
 from gradquorum.torch import _compat
 from gradquorum.torch.patches import Function, Patches
@@ -25,10 +27,15 @@ class Leftovers(NamedTuple):
 
     copies: References
     followers: References
+    storage: weakref.ref[UntypedStorage] | None = None
+    """The memory of the gathered table."""
+    others: Sequence[Tensor] = ()
+    """The model's other trained parameters."""
 
     def expire(self, name: str) -> None:
         """Make the copies raise when they are used, because their table has been updated."""
         if all(reference() is None for reference in self.followers):
+            self._warn_of_aliases(name)
             return
         what = (
             f"a copy of {name!r} from gathered() that training has made outdated; to keep a state_dict, pass it to "
@@ -38,6 +45,18 @@ class Leftovers(NamedTuple):
             if type(tensor := reference()) is Tensor:
                 _compat.revive(tensor)
                 become(tensor, PartialTensor(tensor, None, what), None)
+
+    def _warn_of_aliases(self, name: str) -> None:
+        """Warn of tensors that we cannot reach, such as the results of `detach`."""
+        if self.storage is None or self.storage() is None:
+            return
+        plain = [one for one in self.others if type(one) is nn.Parameter and one.layout is torch.strided]
+        if plain and all(_compat.num_users(one) > 1 for one in plain):
+            logging.getLogger("gradquorum").warning(
+                "%s: a tensor that was kept from gathered() is now outdated, but those of the other layers follow the "
+                "training; clone all tensors that you keep",
+                name,
+            )
 
 
 @contextlib.contextmanager

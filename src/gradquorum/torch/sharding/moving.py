@@ -64,7 +64,9 @@ def distribute(tables: Sequence[Usage], process_group: dist.ProcessGroup) -> Sha
             make_plain(usage.weight)  # Even if the swap fails, the rows and the moments are then up to date.
         if usage.weight.is_meta and isinstance(shard, FixedShard):
             shard.draw(Normal(0, 1))
-            padding = np.array([one.padding_idx for one in usage.embeddings if one.padding_idx is not None], np.int64)
+            # A stack of tables has a padding row for each table.
+            rows = [row for one in usage.embeddings for row in getattr(one, "padding_rows", [one.padding_idx])]
+            padding = np.array([row for row in rows if row is not None], np.int64)
             shard.assign(padding, torch.zeros(len(padding), 1, device="cpu"))
         else:
             shard.scatter()
@@ -105,7 +107,6 @@ def gathered(group: ShardGroup, model: nn.Module, optimizers: Sequence[Optimizer
                 group.channel.announce("the end of gathered()")
                 for shard in group.shards:
                     shard.scatter()
-                    group.note_step(shard)
                 undo.close()
 
 
@@ -114,13 +115,15 @@ def _gather_tables(group: ShardGroup, model: nn.Module, undo: contextlib.ExitSta
     if reason := group.why_inconsistent("gathered()"):  # The block may be about to load a good state.
         _logger.warning("%s; do not save this model over a good checkpoint", reason)
     followers: References = []
-    entries = {id(one): followers for one in model.parameters() if one.requires_grad and type(one) is not ShardedTable}
+    others = [one for one in model.parameters() if one.requires_grad and type(one) is not ShardedTable]
+    entries = {id(one): followers for one in others}
     for shard in group.shards:
         group.reader.forget_fetched(shard)
         _replace(shard, shard.gather())
         undo.callback(_restore_placeholder, group, shard)
         if isinstance(shard, FixedShard):  # The `state_dict` of a keyed table is a copy in any case.
-            shard.leftovers.append(Leftovers(entries.setdefault(id(shard.weight), []), followers))
+            copies = entries.setdefault(id(shard.weight), [])
+            shard.leftovers.append(Leftovers(copies, followers, weakref.ref(shard.weight.untyped_storage()), others))
     undo.enter_context(recording_entries(entries))
     group.is_gathered = True
     undo.callback(setattr, group, "is_gathered", False)

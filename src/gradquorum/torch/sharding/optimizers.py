@@ -37,10 +37,12 @@ class ShardState(UserDict[str, Any]):
         value = self.data[name]
         if not isinstance(value, Tensor) or not value.ndim:
             return value
-        return PartialTensor(value, value.read if type(value) is PartialTensor else lambda: value, _SHARDED_STATE)
+        if type(value) is PartialTensor:
+            return value.alias(_SHARDED_STATE, has_all_rows=False)
+        return PartialTensor(value, lambda: value, _SHARDED_STATE)
 
     def __setitem__(self, name: str, value: Any) -> None:
-        if type(value) is PartialTensor:
+        if type(value) is PartialTensor and value.numel():  # A keyed table stores the rows of an empty guard itself.
             value = value.rows("an assignment")
         self.data[name] = value
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import enum
 import weakref
-from collections import deque
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
@@ -26,7 +25,7 @@ from gradquorum.torch.weights.table import Fetched, pick_rows
 Found = dict[AbstractShard, Floats]
 
 _UNEVEN = "a lookup inside uneven_lookups()"
-_MAX_REPEATABLE = 16
+_MAX_REPEATABLE = 64
 """How many lookups of each table a backward pass can repeat without an exchange."""
 
 _readers: weakref.WeakValueDictionary[int, Reader] = weakref.WeakValueDictionary()
@@ -65,8 +64,12 @@ class Reader:
         """For each open `fetch` block, its rows and their `initialize_missing`."""
         self._is_training = False
         """Whether gradients were enabled when the innermost `fetch` began."""
-        self._repeatable: dict[AbstractShard, deque[tuple[Request, IdGroups, Floats]]] = {}
-        """The lookups that `fetch` has served. Activation checkpointing repeats them after the block has ended."""
+        self._repeatable: dict[AbstractShard, list[tuple[Request, IdGroups, Floats]] | None] = {}
+        """The lookups that `fetch` has served. Activation checkpointing repeats them after the block has ended.
+
+        All ranks must agree on whether a repetition is a collective. So if one lookup of a table is missing, its entry
+        is None.
+        """
         _readers[self.channel.token] = self
 
     @property
@@ -78,17 +81,19 @@ class Reader:
         """Group the ids, and return a row for each group. This is a collective, except inside `fetch`."""
         if self._fetches:
             found = self._find_fetched(shard, request)
-            if self._is_training:
-                self._repeatable.setdefault(shard, deque(maxlen=_MAX_REPEATABLE)).append((request, *found))
+            if self._is_training and (served := self._repeatable.setdefault(shard, [])) is not None:
+                served.append((request, *found))
+                if len(served) > _MAX_REPEATABLE:
+                    self._repeatable[shard] = None
             return found
         if _compat.is_in_backward():
-            for earlier, groups, rows in self._repeatable.get(shard, ()):
+            for earlier, groups, rows in self._repeatable.get(shard) or ():
                 if earlier.initialize_missing == request.initialize_missing and np.array_equal(
                     earlier.ids, request.ids
                 ):
                     return groups, rows
-        elif self._host() is None:  # All ranks must repeat this lookup together, even if one has fetched the same ids.
-            self._repeatable.pop(shard, None)
+        elif self._host() is None and (torch.is_grad_enabled() or shard in self._repeatable):
+            self._repeatable[shard] = None
         return self._look_up(f"a lookup in {shard.name}", {shard: request})[shard][1:]
 
     def _find_fetched(self, shard: AbstractShard, request: Request) -> tuple[IdGroups, Floats]:
@@ -127,6 +132,11 @@ class Reader:
         finally:
             self._fetches.pop()
             self._is_training = was_training
+
+    def end_backward(self) -> None:
+        """Drop what only the backward pass needed. This is not a collective."""
+        self.averaging = None
+        self._repeatable.clear()
 
     def forget_fetched(self, shard: AbstractShard) -> None:
         """Drop the fetched rows of a table that is about to change. This is not a collective."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -33,33 +34,31 @@ class Router:
     def __init__(self, channel: Channel, shards: Sequence[AbstractShard]) -> None:
         self.channel = channel
         self.shards = shards
-        self._sorted: dict[int, tuple[Ints, tuple[Ints, Ints, Ints]]] = {}
-        """The latest call of `_sort_by_owner` for each table. A gradient usually has the ids of the last lookup."""
+        self._max_rows = np.array([shard.max_rows for shard in shards], np.uint64)
+        self._latest: tuple[list[int], Ints, Route] | None = None
+        """The latest call of `route`. A gradient usually has the ids of the last lookup."""
 
     def route(self, ids_by_table: Sequence[Ints]) -> Route:
-        """Sort the distinct ids of each table by owner."""
-        counts = np.zeros((self.channel.size, len(self.shards)), np.int64)
-        route = Route([*ids_by_table], [*ids_by_table], counts)
-        for index, ids in enumerate(ids_by_table):
-            if len(ids):
-                route.orders[index], route.local_ids[index], counts[:, index] = self._sort_by_owner(index, ids)
-        return route
-
-    def _sort_by_owner(self, index: int, ids: Ints) -> tuple[Ints, Ints, Ints]:
-        """Return one table's entries of a `Route`."""
-        earlier = self._sorted.get(index)
-        if earlier is not None and np.array_equal(earlier[0], ids):
-            return earlier[1]
+        """Sort the distinct ids of each table by owner. All tables share one sort."""
+        lengths, ids = list(map(len, ids_by_table)), np.concatenate(ids_by_table)
+        if self._latest and self._latest[0] == lengths and np.array_equal(self._latest[1], ids):
+            return self._latest[2]
         size = self.channel.size
-        owners = parts_of(ids, size)
-        order = owners.astype(np.min_scalar_type(size)).argsort(kind="stable")  # Narrow integers get a radix sort.
-        result = order, self.shards[index].local_ids(ids.take(order)), np.bincount(owners, minlength=size)
-        self._sorted[index] = ids, result
-        return result
+        num_keys = size * len(lengths)
+        keys = parts_of(ids, size) + np.arange(0, num_keys, size).repeat(lengths)
+        order = keys.astype(np.min_scalar_type(num_keys)).argsort(kind="stable")  # Narrow integers get a radix sort.
+        route = Route([], [], np.bincount(keys, minlength=num_keys).reshape(-1, size).T)
+        by_owner = ids.take(order)
+        for shard, length, end in zip(self.shards, lengths, itertools.accumulate(lengths), strict=True):
+            start = end - length
+            route.orders.append(order[start:end] - start if length else NO_IDS)
+            route.local_ids.append(shard.local_ids(by_owner[start:end]) if length else NO_IDS)
+        self._latest = lengths, ids, route
+        return route
 
     def check_counts(self, counts: Ints) -> None:
         """Validate the row counts in the ranks' headers."""
-        is_invalid = (counts < 0) | (counts > [shard.max_rows for shard in self.shards])
+        is_invalid = counts.astype(np.uint64) > self._max_rows  # A negative count is huge as unsigned.
         if is_invalid.any():
             rank, index = np.argwhere(is_invalid)[0]
             raise InvalidArgumentError(

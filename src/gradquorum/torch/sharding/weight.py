@@ -87,6 +87,11 @@ class ShardedTable(AbstractRemoteTable):
                     signals.hold()
                     write()
                 return self
+            if name == "__getitem__":
+                raise InvalidArgumentError(
+                    f"{self.member!r} is sharded over the ranks, so it has no views; read rows with weight[[0, 1]], "
+                    "and write them with weight[0] = values, on all ranks"
+                )
         if name != "detach" and name not in CONVERSIONS and self.requires_grad and torch.is_grad_enabled():
             raise InvalidArgumentError(
                 f"{name}: expected a tensor with values, got {self.member!r}, which is sharded over the ranks. If the "
@@ -157,7 +162,13 @@ def groups_in(model: nn.Module) -> list[ShardGroup]:
     """Return the groups of a model's sharded tables. A table does not count while it is gathered."""
     if not torch.compiler.is_compiling() and not GROUPS:  # The compiler of PyTorch 2.6 cannot trace a `WeakSet`.
         return []
-    return list(dict.fromkeys(one.group for one in model.parameters() if type(one) is ShardedTable))
+    groups = []
+    for parameter in model.parameters():
+        if type(parameter) is ShardedTable and parameter.group not in groups:
+            groups.append(parameter.group)
+            if not torch.compiler.is_compiling() and len(groups) == len(GROUPS):
+                break
+    return groups
 
 
 @contextlib.contextmanager

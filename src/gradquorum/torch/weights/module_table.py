@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import weakref
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -122,6 +121,7 @@ class ModuleTable:
     def attach_optimizer_state(self, state: dict[str, Any], rule: RowOptimizer) -> None:
         """Move an optimizer's state into the table, if it is not attached yet. Drop the state of ids with no row."""
         if state is self._state_owner or not (rule.state_names or self._state_names):
+            self._store_assignments()
             return
         self.detach_optimizer_state()
         self.table.reset_state(rule)
@@ -130,6 +130,7 @@ class ModuleTable:
             state.update({name: state[name][:0].clone() for name in rule.state_names})
             del state["ids"]
         self.set_state_owner(state)
+        self._store_assignments()
 
     def set_state_owner(self, state: dict[str, Any]) -> None:
         """Record which optimizer state dict is attached to the table."""
@@ -139,15 +140,39 @@ class ModuleTable:
         """Replace the empty tensors of the attached state, so that a program that uses one gets the real values."""
         state = self._state_owner
         for name in self._state_names:
-            if type(empty := state.get(name)) is Tensor:
-                read = functools.partial(_detached_entry, weakref.ref(self), state, name, empty)
-                state[name] = PartialTensor(empty, read, _STATE_BY_ID, has_all_rows=True)
+            if type(state.get(name)) is Tensor:
+                self._guard(state, name)
+
+    def _guard(self, state: dict[str, Any], name: str) -> None:
+        column = _StateColumn(weakref.ref(self), state, name)
+        state[name] = PartialTensor(state[name], column.read, _STATE_BY_ID, has_all_rows=True)
+        state[name].write = column.write
+
+    def _store_assignments(self) -> None:
+        """Store what the program has computed from a guard and assigned to the attached state."""
+        state = self._state_owner
+        for name in self._state_names:
+            if type(entry := state.get(name)) is PartialTensor and entry.write is None:
+                self.write_state(state, name, entry.rows(name))
+                self._guard(state, name)
+
+    def write_state(self, state: dict[str, Any], name: str, rows: Tensor) -> None:
+        """Overwrite one column of a state, if it is attached. The rows are sorted by id."""
+        if state is not self._state_owner:
+            return
+        if len(rows) != len(self.table):
+            raise InvalidArgumentError(
+                f"optimizer: {name}: expected a state for {len(self.table)} ids, got {len(rows)}; to restore an "
+                "earlier state of a keyed table, use the optimizer's state_dict and load_state_dict"
+            )
+        self.table.restore_state(self.table.export_state() | {name: rows.numpy(force=True)})
 
     def whole_state(self, state: dict[str, Any]) -> dict[str, Any]:
         """Return an optimizer's state. If the state is attached, fill in its tensors with copies from the table."""
         rule = self.table.layout.optimizer
         if state is not self._state_owner or not state or rule is None:
             return state
+        self._store_assignments()
         with self._memory_for_copy(rule.state_names):
             columns = {name: torch.from_numpy(array) for name, array in self.table.export_state().items()}
         return state | columns | {name: columns[name][:, 0] for name in rule.state_names if rule.is_rowwise}
@@ -218,10 +243,23 @@ class ModuleTable:
             self.removed = []
 
 
-def _detached_entry(table: weakref.ref[ModuleTable], state: dict[str, Tensor], name: str, empty: Tensor) -> Tensor:
-    if (owner := table()) is not None:
-        owner.detach_optimizer_state()
-    return state[name] if type(state.get(name)) is Tensor else empty
+class _StateColumn(NamedTuple):
+    """An entry of an optimizer's state. It does not keep the table alive."""
+
+    table: weakref.ref[ModuleTable]
+    state: dict[str, Tensor]
+    name: str
+
+    def read(self) -> Tensor:
+        table = self.table()
+        rows: Tensor = (table.whole_state(self.state) if table else self.state)[self.name]
+        if type(rows) is PartialTensor:  # The table is gone.
+            rows.reject(self.name)
+        return rows
+
+    def write(self, rows: Tensor) -> None:
+        if table := self.table():
+            table.write_state(self.state, self.name, rows)
 
 
 def remove_from_state(state: dict[str, Any], ids: NDArray[np.int64]) -> None:

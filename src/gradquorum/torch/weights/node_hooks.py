@@ -37,17 +37,19 @@ class NodeHooks:
         """For each parameter, a graph that keeps its node alive. Holding the node itself would prevent swaps."""
         self.remove = weakref.finalize(self, _remove, self._hooks)
         _instances[self._key] = self
-        for parameter in parameters:
-            self.renew(parameter)
+        self.renew(parameters)
 
-    def renew(self, parameter: Tensor) -> None:
-        """Hook a parameter's node if it is new. An earlier node keeps its hook, for the graphs that lead to it."""
-        index = self._indices.get(id(parameter))
-        if index is None or not self.remove.alive:
+    def renew(self, parameters: Sequence[Tensor]) -> None:
+        """Hook each parameter's node if it is new. An earlier node keeps its hook, for the graphs that lead to it."""
+        if not self.remove.alive:
             return
         # Leaving inference mode also enables gradients.
         with torch.inference_mode(False), _compat.unguarded(), _compat.undispatched():
-            graph = parameter.view_as(parameter).grad_fn
+            for parameter in parameters:
+                if id(parameter) in self._indices:
+                    self._hook(self._indices[id(parameter)], parameter.view_as(parameter).grad_fn)
+
+    def _hook(self, index: int, graph: Node | None) -> None:
         if graph is None:  # The parameter is frozen.
             return
         node = graph.next_functions[0][0]
@@ -77,7 +79,7 @@ def renew_node_hooks(parameter: Tensor) -> None:
     """Hook the node that a swap has given a parameter."""
     for reference in _instances.valuerefs():
         if (hooks := reference()) is not None:
-            hooks.renew(parameter)
+            hooks.renew([parameter])
 
 
 def _metadata_of(node: Node) -> dict[str, int]:
