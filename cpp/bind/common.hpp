@@ -112,6 +112,20 @@ bool is_plain_array(nb::handle object);
 /// Returns whether an object is a TensorMemory, our zero-copy view of a framework's tensor (see tensors.cpp).
 bool is_tensor_memory(nb::handle object);
 
+/// A contiguous CPU tensor, seen as a matrix whose rows are along its first dim. It keeps the tensor alive.
+struct TensorMatrix {
+  nb::object tensor;     ///< Owns the memory.
+  void* data;            ///< First element.
+  gq::DType type;        ///< i64, f32 or f64.
+  std::size_t num_rows;  ///< The size of the first dim.
+  std::size_t width;     ///< The product of the other sizes.
+
+  std::size_t num_bytes() const { return num_rows * width * gq::item_bytes(type); }  ///< Total size.
+};
+
+/// Returns a view of a framework's tensor, or nothing if it is unsupported, empty or misaligned (see tensors.cpp).
+std::optional<TensorMatrix> matrix_of(nb::handle tensor);
+
 /// Returns a view of a contiguous, aligned NumPy array of this type (bfloat16 as uint16). For any other object, throws
 /// a TypeError. `what` is the argument's name, for the error message.
 ArrayIn array_arg(const char* what, nb::handle array, gq::DType type, bool complex = false);

@@ -5,9 +5,11 @@
 #include <nanobind/ndarray.h>
 #include <nanobind/stl/string_view.h>
 
+#include <algorithm>
 #include <atomic>
 #include <deque>
 #include <optional>
+#include <utility>
 
 #include "common.hpp"
 #include "gradquorum/adam.hpp"
@@ -82,6 +84,82 @@ void update_rows(std::string_view rule, double lr, double eps, double keep, doub
   const UnlockedFor unlocked(values.num_bytes() + ids.num_bytes());
   gq::update_table(update, table, static_cast<const std::int64_t*>(ids.data()), values.data(), num_rows, num_threads);
 }
+
+/// The updates of one optimizer step. It reads a framework's tensors directly, because converting and validating them
+/// in Python takes longer than updating a few hundred rows.
+class UpdateBatch {
+ public:
+  /// Adds a parameter. Returns false, and adds nothing, if a tensor is unsupported or an id is outside the table.
+  bool add(nb::handle parameter, nb::list state, nb::handle indices, nb::handle gradient) {
+    const std::optional<TensorMatrix> rows = matrix_of(parameter), values = matrix_of(gradient);
+    if (!rows || !values || rows->type == gq::DType::i64 || values->type != rows->type) return false;
+    if (values->width != rows->width || overlap(*rows, *values)) return false;
+    Task task{*rows, *values, {}, {}};
+    for (const nb::handle tensor : state) {
+      const std::optional<TensorMatrix> column = matrix_of(tensor);
+      if (!column || column->type != rows->type || column->num_rows != rows->num_rows) return false;
+      task.state.push_back(*column);
+    }
+    if (indices.is_none()) {
+      if (values->num_rows != rows->num_rows) return false;
+    } else {
+      task.ids = matrix_of(indices);
+      if (!task.ids || task.ids->type != gq::DType::i64 || task.ids->num_rows * task.ids->width != values->num_rows)
+        return false;
+      const auto* const ids = static_cast<const std::uint64_t*>(task.ids->data);  // A negative id is huge as unsigned.
+      if (*std::max_element(ids, ids + values->num_rows) >= rows->num_rows) return false;
+    }
+    tasks_.push_back(std::move(task));
+    return true;
+  }
+
+  /// Applies one `RowUpdate` to each parameter, in order, and empties the batch.
+  void run(nb::list given, std::size_t num_threads) {
+    const std::vector<Task> tasks = std::exchange(tasks_, {});
+    if (given.size() != tasks.size()) throw nb::value_error("updates: expected one for each parameter");
+    std::vector<std::pair<gq::Update, gq::Table>> jobs;
+    std::size_t num_bytes = 0;
+    for (const Task& task : tasks) {
+      const nb::object fields = given[jobs.size()];
+      const auto number = [&](int place) { return nb::cast<double>(fields[place]); };
+      const nb::object rule = fields[0];
+      const gq::Update update{rule_of(nb::cast<std::string_view>(rule)), number(1), number(2), number(3), number(4), number(5)};
+      jobs.emplace_back(update, table_of(task, update.rule));
+      num_bytes += task.values.num_bytes();
+    }
+    const UnlockedFor unlocked(num_bytes);
+    for (std::size_t i = 0; i < tasks.size(); ++i) {
+      const Task& task = tasks[i];
+      const auto* const ids = task.ids ? static_cast<const std::int64_t*>(task.ids->data) : nullptr;
+      gq::update_table(jobs[i].first, jobs[i].second, ids, task.values.data, task.values.num_rows, num_threads);
+    }
+  }
+
+ private:
+  struct Task {
+    TensorMatrix rows, values;        ///< The parameter, and its gradient's rows.
+    std::optional<TensorMatrix> ids;  ///< Nothing for a dense gradient.
+    std::vector<TensorMatrix> state;  ///< The optimizer's state.
+  };
+
+  static bool overlap(const TensorMatrix& one, const TensorMatrix& other) {
+    const auto first = reinterpret_cast<std::uintptr_t>(one.data), second = reinterpret_cast<std::uintptr_t>(other.data);
+    return first < second + other.num_bytes() && second < first + one.num_bytes();
+  }
+
+  static gq::Table table_of(const Task& task, gq::Rule rule) {
+    gq::Table table{task.rows.type, task.rows.num_rows, task.rows.width, task.rows.data, {nullptr, nullptr}};
+    if (task.state.size() != gq::num_states(rule)) throw nb::value_error("state: not as many arrays as the rule has");
+    for (std::size_t i = 0; i < task.state.size(); ++i) {
+      if (task.state[i].width != gq::state_width(rule, i, table.width))
+        throw nb::value_error("state: the shape does not match the table");
+      table.state[i] = task.state[i].data;
+    }
+    return table;
+  }
+
+  std::vector<Task> tasks_;  ///< Guarded by: the GIL
+};
 
 nb::object gather_rows(nb::handle rows, nb::handle indices, std::size_t num_threads) {
   const TableIn table(rows);
@@ -369,6 +447,12 @@ void bind_table(nb::module_& m) {
         nb::arg("num_threads"),
         "Apply an optimizer step in place to the rows at `indices` and to their state. If `indices` is None, update "
         "all rows.");
+  nb::class_<UpdateBatch>(m, "UpdateBatch", nb::is_final(), "Runs `update_rows` on many of a framework's tensors at once.")
+      .def(nb::init<>())
+      .def("add", &UpdateBatch::add, nb::arg("table"), nb::arg("state"), nb::arg("indices").none(), nb::arg("values"),
+           "Validate and add a table. Return False if a tensor is unsupported, or an id is outside the table.")
+      .def("run", &UpdateBatch::run, nb::arg("updates"), nb::arg("num_threads"),
+           "Apply one `RowUpdate` to each table, and empty the batch.");
   m.def("gather_rows", &gather_rows, nb::arg("table"), nb::arg("indices"), nb::arg("num_threads"),
         "Return a copy of the table's rows at `indices`.");
   m.def("group_ids", &group_ids, nb::arg("indices"),

@@ -222,6 +222,16 @@ std::optional<std::pair<nb::object, nb::object>> coo_tensors(nb::handle type, nb
 
 bool is_tensor_memory(nb::handle object) { return Py_TYPE(object.ptr()) == tensor_memory_type; }
 
+std::optional<TensorMatrix> matrix_of(nb::handle tensor) {
+  std::optional<TensorMemory> memory = memory_of(tensor, 0);
+  if (!memory || memory->num_bytes == 0 || *memory->format == 'e') return {};
+  const auto item_bytes = static_cast<std::size_t>(memory->item_bytes);
+  if (reinterpret_cast<std::uintptr_t>(memory->data) % item_bytes != 0) return {};
+  const gq::DType real = item_bytes == sizeof(float) ? gq::DType::f32 : gq::DType::f64;
+  return TensorMatrix{std::move(memory->tensor), memory->data, *memory->format == 'q' ? gq::DType::i64 : real,
+                      static_cast<std::size_t>(memory->shape[0]), static_cast<std::size_t>(memory->strides[0]) / item_bytes};
+}
+
 void bind_tensors(nb::module_& m) {
   const nb::class_<TensorMemory> type(m, "TensorMemory", nb::is_final(), nb::type_slots(tensor_slots),
                                       "A zero-copy view of a framework's tensor, exposed through the buffer protocol.");

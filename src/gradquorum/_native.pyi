@@ -154,6 +154,19 @@ def update_rows(rule: str, lr: float, eps: float, keep: float, rate1: float, rat
     Apply an optimizer step in place to the rows at `indices` and to their state. If `indices` is None, update all rows.
     """
 
+class UpdateBatch:
+    """Runs `update_rows` on many of a framework's tensors at once."""
+
+    def __init__(self) -> None: ...
+
+    def add(self, table: object, state: list, indices: object | None, values: object) -> bool:
+        """
+        Validate and add a table. Return False if a tensor is unsupported, or an id is outside the table.
+        """
+
+    def run(self, updates: list, num_threads: int) -> None:
+        """Apply one `RowUpdate` to each table, and empty the batch."""
+
 def gather_rows(table: object, indices: object, num_threads: int) -> object:
     """Return a copy of the table's rows at `indices`."""
 

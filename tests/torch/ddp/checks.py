@@ -135,13 +135,13 @@ def bad_id_raises_before_anything_is_sent(run):
 @check
 def sizes_and_ids_from_other_ranks_are_checked(run):
     run.start(Model(head=False))
-    fill = exchange._Message.fill
+    fill = exchange.Message.fill
 
     def corrupt(message, gradients):
         fill(message, gradients)
         message.parts["table.weight"][0][:] = ROWS
 
-    for owner, name, fault in (exchange, "_count", lambda _: ROWS + 1), (exchange._Message, "fill", corrupt):
+    for owner, name, fault in (exchange, "_count", lambda _: ROWS + 1), (exchange.Message, "fill", corrupt):
         with pytest.MonkeyPatch.context() as patches, pytest.raises(gq.InvalidArgumentError, match=r"table\.weight"):
             if run.rank == 1:
                 patches.setattr(owner, name, fault)

@@ -17,6 +17,7 @@ from gradquorum._native import (
     DenseReducer,
     SparseReducer,
     TensorMemory,
+    UpdateBatch,
     add_keys,
     adopt_openmp,
     coo_memory,
@@ -229,6 +230,9 @@ class NativeEngine(AbstractEngine):
     tensor_memory = (TensorMemory,)
     coo_memory = staticmethod(coo_memory)  # A Python wrapper would slow down the fast path.
     coo_tensors = staticmethod(coo_tensors)
+
+    def update_batch(self) -> UpdateBatch:
+        return UpdateBatch()
 
     def sparse_reducer(self, spec: ReducerSpec) -> AbstractSparseReducer:
         return _SparseReducer(spec)

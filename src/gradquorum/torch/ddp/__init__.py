@@ -4,6 +4,7 @@ The modules are listed from the lowest layer up.
 
 tables.py      finds the embedding tables, and converts their gradients to ids and rows
 costs.py       chooses between sending rows and an all-reduce
+messages.py    packs the rows of all tables, and stacks those of the same width
 exchange.py    runs the collectives of one backward pass, and computes the mean
 keyed.py       broadcasts keyed tables, which DDP cannot broadcast
 agreement.py   finds out whether all ranks run gradquorum and have the same tables

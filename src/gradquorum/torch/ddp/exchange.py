@@ -10,7 +10,7 @@ changes the rounding, and the ranks' tables must stay bitwise identical. So eith
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -23,8 +23,8 @@ from gradquorum.api.groups import AccumulatorGroup
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.values.gradients import SparseGradient
 from gradquorum.torch.ddp.costs import ID_BYTES, Count, needs_all_reduce
+from gradquorum.torch.ddp.messages import Message, stacks_of
 from gradquorum.torch.ddp.tables import Layout, Table
-from gradquorum.torch.modules import sparse_spec
 from gradquorum.torch.report import ledger
 from gradquorum.torch.weights.gradients import has_rows
 from gradquorum.torch.weights.lockstep import Deferral
@@ -33,9 +33,6 @@ from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
 PROTOCOL = 3
 """The version of the messages, and of the rules that keep the ranks bitwise identical."""
-
-_ALIGNMENT = 64
-"""Each array in a message begins at a multiple of this."""
 
 Gradient = Rows | Tensor | None
 
@@ -55,7 +52,8 @@ class Exchange:
     def __init__(self, tables: Sequence[Table], num_ranks: int) -> None:
         self._tables = tables
         self._log = ledger.add_exchange(num_ranks, {table.name: table.weight for table in tables})
-        specs = {table.name: sparse_spec(table.weight, table.dtype, "MEAN_BY_COUNT") for table in tables}
+        self._stacks = stacks_of(tables)
+        specs = {stack.name: stack.spec for stack in self._stacks}
         self._accumulator = AccumulatorGroup(specs, compact=False, num_threads=torch.get_num_threads())
         self._works: list[dist.Work] = []
         """The handles of the latest collectives.
@@ -82,8 +80,14 @@ class Exchange:
         counts, deferrals, is_active = self._gather_headers(group, header)
         is_counted = is_active | include_joined
         messages, means = self._communicate(group, counts, gradients, int(is_counted.sum()))
-        self._count_bytes(messages[group.rank()], [one for one in self._tables if one.name in means])
-        means |= self._mean_of_rows([message for message, counted in zip(messages, is_counted, strict=True) if counted])
+        self._count_bytes(messages[group.rank()], counts, means)
+        has_gradient = (counts >= 0).any(0).tolist()
+        of_rows = self._mean_of_rows(
+            [message for message, counted in zip(messages, is_counted, strict=True) if counted]
+        )
+        for index, rows in of_rows.items():
+            if has_gradient[index]:
+                means.setdefault(self._tables[index].name, rows)
         for table, states in zip(self._tables, deferrals[is_active].T.tolist(), strict=True):
             mean = means.get(table.name)
             if mean is not None:
@@ -117,18 +121,14 @@ class Exchange:
 
     def _communicate(
         self, group: dist.ProcessGroup, counts: NDArray[np.int64], gradients: Sequence[Gradient], divisor: int
-    ) -> tuple[list[_Message], dict[str, Rows | Tensor]]:
+    ) -> tuple[list[Message], dict[str, Rows | Tensor]]:
         """Run the broadcasts and all-reduces. Return each rank's message, and the means of the all-reduced tables."""
-        as_rows, as_dense = [], []
-        for index, (table, column) in enumerate(zip(self._tables, counts.T.tolist(), strict=True)):
-            if needs_all_reduce(table, column):
-                as_dense.append(index)
-            elif max(column) >= 0:
-                as_rows.append(index)
-        tables = [self._tables[index] for index in as_rows]
-        messages = [_Message(tables, row) for row in counts[:, as_rows].clip(0).tolist()]
-        own = messages[group.rank()]
-        own.fill([gradients[index] for index in as_rows])
+        columns = counts.T.tolist()
+        as_dense = [index for index, table in enumerate(self._tables) if needs_all_reduce(table, columns[index])]
+        num_rows = counts.clip(0)
+        num_rows[:, as_dense] = 0
+        messages = [Message(self._stacks, row) for row in num_rows]
+        messages[group.rank()].fill(gradients)
         aliases = []
         for rank, message in enumerate(messages):
             if message.buffer.numel():
@@ -148,70 +148,36 @@ class Exchange:
             alias.set_(torch.UntypedStorage(device="cpu"))
         return messages, means
 
-    def _count_bytes(self, message: _Message, all_reduced: Sequence[Table]) -> None:
+    def _count_bytes(self, message: Message, counts: NDArray[np.int64], all_reduced: Collection[str]) -> None:
         """Record how many bytes this rank sent, and how many plain DDP would have sent, for the report."""
         log = self._log
-        plain = reduced = log.all_reduce_bytes(sum(table.dense_bytes for table in all_reduced))
-        for table in message.tables:
-            if table.layout is Layout.DENSE:
-                plain += log.all_reduce_bytes(table.dense_bytes)
+        reduced = dense = sparse = 0
+        for table, ours, most in zip(self._tables, message.counts.tolist(), counts.max(0).tolist(), strict=True):
+            if table.name in all_reduced:
+                reduced += table.dense_bytes
+            elif table.layout is Layout.DENSE and most >= 0:
+                dense += table.dense_bytes
             elif table.layout is Layout.SPARSE:
-                plain += log.all_gather_bytes(sum(array.nbytes for array in message.parts[table.name]))
-        log.count(log.all_gather_bytes(message.buffer.numel()) + reduced, plain)
+                sparse += ours * (ID_BYTES + table.row_bytes)
+        plain = log.all_reduce_bytes(reduced + dense) + log.all_gather_bytes(sparse)
+        log.count(log.all_gather_bytes(message.buffer.numel()) + log.all_reduce_bytes(reduced), plain)
 
-    def _mean_of_rows(self, messages: Sequence[_Message]) -> dict[str, Rows]:
+    def _mean_of_rows(self, messages: Sequence[Message]) -> dict[int, Rows]:
+        """Return the mean of the messages for each table, by its index."""
         accumulator = self._accumulator
-        if not messages[0].parts:
-            return {}
         try:
             for message in messages:
-                accumulator.apply(message.parts, accumulator.global_step, copy=False)
+                accumulator.apply(message.stacked(), accumulator.global_step, copy=False)
             merged = accumulator.take(len(messages))
         except BaseException:
             accumulator.discard()
             raise
-        means = {}
-        for name in messages[0].parts:
-            mean = merged[name]
+        means: dict[int, Rows] = {}
+        for stack in self._stacks:
+            mean = merged[stack.name]
             assert isinstance(mean, SparseGradient)
-            means[name] = Rows(mean.indices, torch.from_numpy(mean.values))
+            means.update(zip(stack.indices, stack.split(mean), strict=True))
         return means
-
-
-class _Message:
-    """The ids and rows that one rank has for some tables, in one buffer.
-
-    Attributes:
-        tables: the tables.
-        buffer: the bytes.
-        parts: the ids and the rows of each table, as views of the buffer.
-    """
-
-    def __init__(self, tables: Sequence[Table], counts: Sequence[int]) -> None:
-        self.tables = tables
-        sizes = [
-            count * size for table, count in zip(tables, counts, strict=True) for size in (ID_BYTES, table.row_bytes)
-        ]
-        starts = np.cumsum([0, *(size + -size % _ALIGNMENT for size in sizes)], dtype=np.int64).tolist()
-        self.buffer = torch.empty(starts[-1], dtype=torch.uint8, device="cpu")
-        memory = self.buffer.numpy()
-        arrays = [memory[start : start + size] for start, size in zip(starts, sizes, strict=False)]
-        self._padding = [
-            memory[start + size : end] for start, size, end in zip(starts, sizes, starts[1:], strict=False)
-        ]
-        self.parts = {
-            table.name: (ids.view(np.int64), rows.view(f"f{table.dtype.itemsize}").reshape(-1, table.shape[1]))
-            for table, ids, rows in zip(tables, arrays[::2], arrays[1::2], strict=True)
-        }
-
-    def fill(self, gradients: Sequence[Gradient]) -> None:
-        """Copy this rank's gradients into the buffer."""
-        for (ids, rows), gradient in zip(self.parts.values(), gradients, strict=True):
-            if isinstance(gradient, Rows):
-                ids[:] = gradient.ids
-                rows[:] = gradient.values.numpy(force=True)
-        for padding in self._padding:  # Uninitialized memory must not be sent to other processes.
-            padding.fill(0)
 
 
 def _count(gradient: Gradient) -> int:
@@ -230,7 +196,7 @@ def _deferral(table: Table) -> Deferral:
 def _check_counts(table: Table, counts: Sequence[int]) -> None:
     is_keyed = table.layout is Layout.KEYED
     for rank, count in enumerate(counts):
-        if count < min(Count) or (count == Count.DENSE if is_keyed else count > table.shape[0]):
+        if count < Count.JOINED or (count == Count.DENSE if is_keyed else count > table.shape[0]):
             raise InvalidArgumentError(
                 f"{table.name}: rank {rank} sent an invalid row count for this table, {count}; every rank must run the "
                 "same collectives in the same order"

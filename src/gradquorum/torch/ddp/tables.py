@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
-from gradquorum.torch.bags import coalesced
+from gradquorum.torch.bags import merged
 from gradquorum.torch.modules import Usage, survey
 from gradquorum.torch.nn.sparsify import is_small
 from gradquorum.torch.tensors import SUPPORTED_DTYPES, as_sparse, for_numpy, gradient_dtype
@@ -19,6 +19,9 @@ from gradquorum.torch.weights.gradients import KeyedGradient, RowGradient, Table
 from gradquorum.torch.weights.keyed import KeyedWeight
 from gradquorum.torch.weights.row_operations import Rows
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
+
+_WORTH_CHECKING = 512
+"""Fewer ids are merged without first checking whether they are merged already."""
 
 
 class Layout(enum.Enum):
@@ -83,18 +86,19 @@ class Table:
         if type(grad) is TableGradient:
             return grad.dense()
         if grad.is_sparse and grad.sparse_dim() == 1:
-            return self._checked_rows(for_numpy(grad.detach()))
+            return self._checked_rows(for_numpy(grad))
         return grad.detach().to_dense().contiguous()
 
     def _checked_rows(self, grad: Tensor) -> Rows:
-        ids = grad._indices().numpy()[0]
-        if len(ids) and not 0 <= ids.min() <= ids.max() < self.shape[0]:  # PyTorch does not check the ids by default.
+        ids, values = np.ascontiguousarray(grad._indices().numpy()[0]), grad._values()
+        if len(ids) < _WORTH_CHECKING or (ids[1:] <= ids[:-1]).any():
+            ids, values = merged(ids, values)
+        if len(ids) and not 0 <= ids[0] <= ids[-1] < self.shape[0]:  # PyTorch does not check the ids by default.
             raise InvalidArgumentError(
                 f"{self.name}: expected gradient ids from 0 to {self.shape[0] - 1}, got {ids.min()} to {ids.max()}; "
                 "check the ids of this rank's batch. No table has been sent"
             )
-        grad = coalesced(grad)
-        return Rows(grad._indices().numpy()[0], grad._values())
+        return Rows(ids, values)
 
     def as_dense(self, gradient: Rows | Tensor | None) -> Tensor:
         """Return a local gradient as a dense tensor."""

@@ -5,18 +5,24 @@ from __future__ import annotations
 import math
 from abc import abstractmethod
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.optim.adam import adam as adam_step
 
+from gradquorum.core.engine import get_engine
+from gradquorum.core.engine.interface import UpdateBatch
 from gradquorum.core.engine.row_updates import RowUpdate
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.tables import optimizers
+from gradquorum.torch import _compat
 from gradquorum.torch.steps.arrays import FusedStep, KeyedStep, is_supported
 from gradquorum.torch.steps.stepper import AbstractStepper, Action, Group
+from gradquorum.torch.weights.gradients import has_rows
 from gradquorum.torch.weights.keyed import OPTIMIZERS, KeyedWeight
+from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
 
 class AbstractRowStepper(AbstractStepper):
@@ -29,6 +35,56 @@ class AbstractRowStepper(AbstractStepper):
     def _skips_zero_rows(self, group: Group) -> bool:
         """Return whether the zero rows of a dense gradient have no effect, so that a step may skip them."""
         return not group["weight_decay"] and group.get("eps", 1) > 0
+
+    def _prepare_group(self, group: Group) -> tuple[list[Action], list[Tensor]]:
+        batch = get_engine().update_batch()
+        if batch is None or group.get("maximize") or self.why_unsupported(group):
+            return super()._prepare_group(group)
+        skips_zero_rows = self._skips_zero_rows(group)
+        batched, others = [], []
+        with _compat.unguarded():  # Disabling `__torch_function__` makes attribute reads faster.
+            for parameter in group["params"]:
+                if self._try_add(batch, parameter, skips_zero_rows):
+                    batched.append(parameter)
+                else:
+                    others.append(parameter)
+        actions, rest = super()._prepare_group({**group, "params": others}) if others else ([], [])
+        if batched:
+            actions.append(partial(self._step_batch, group, batched, batch))
+        return actions, rest
+
+    def _try_add(self, batch: UpdateBatch, parameter: Tensor, skips_zero_rows: bool) -> bool:
+        """Add an ordinary parameter whose state exists. `_prepare_parameter` handles all others, and all errors."""
+        if type(parameter) not in (nn.Parameter, SparsifiedWeight) or (grad := parameter.grad) is None:
+            return False
+        columns = []
+        for name in self.rule.state_names:
+            column = self.state.get(parameter, {}).get(name)
+            if type(column) is not Tensor or column.is_sparse or column.shape != self.state_shape(parameter):
+                return False
+            columns.append(column)
+        if type(grad) is Tensor and grad.layout is torch.strided:
+            ids, values = None, grad
+        elif type(grad) is Tensor and grad.is_sparse:
+            ids, values = grad._indices(), grad._values()
+        elif skips_zero_rows and has_rows(grad):
+            ids, values = torch.from_numpy(grad.ids), grad.rows
+        else:
+            return False
+        if grad.shape != parameter.shape or any(map(Tensor.is_neg, (parameter, values, *columns))):
+            return False
+        if not batch.add(parameter, columns, ids, values.contiguous()):
+            return False
+        if type(parameter) is SparsifiedWeight:
+            parameter.deferred.flush()
+            parameter.policy.count_row_update(parameter, None if ids is None else ids.numpy().ravel(), skips_zero_rows)
+        return True
+
+    def _step_batch(self, group: Group, parameters: list[Tensor], batch: UpdateBatch) -> None:
+        with _compat.unguarded():
+            updates = [self._begin_step(group, parameter) for parameter in parameters]
+            torch.autograd.graph.increment_version(parameters)
+        batch.run(updates, torch.get_num_threads())
 
     def _prepare_parameter(self, group: Group, parameter: Tensor, supports_options: bool) -> Action | None:
         self._check_state(parameter)
@@ -88,8 +144,13 @@ class AdagradStepper(AbstractRowStepper):
                 step=torch.tensor(0.0),
                 sum=torch.full_like(parameter, self.optimizer.defaults["initial_accumulator_value"]),
             )
-        state["step"] += 1
-        lr = float(group["lr"]) / (1 + (float(state["step"]) - 1) * float(group["lr_decay"]))
+        if type(count := state["step"]) is Tensor:
+            count.fill_(count.item() + 1)  # This is three times as fast as an addition.
+        else:
+            state["step"] += 1
+        lr = float(group["lr"])
+        if group["lr_decay"]:
+            lr /= 1 + (float(state["step"]) - 1) * float(group["lr_decay"])
         return RowUpdate("adagrad", lr, group["eps"])
 
 

@@ -58,6 +58,8 @@ def embed_bags(
     if _is_jagged(input):
         input, offsets, factors = flatten_jagged(weight.member, input, offsets, factors)
         include_last_offset = True
+    if factors is None and padding_idx is None and has_one_id_per_bag(input, offsets, include_last_offset):
+        return embed(weight, input.reshape(-1), None, is_training)
     given = weight.check_ids(input)
     bounds = check_bounds(weight.member, given, offsets, include_last_offset)
     if factors is not None:
@@ -69,6 +71,18 @@ def embed_bags(
         factors = factors.reshape(-1).cpu()
     groups, rows = weight.look_up(given, padding_idx, initialize_missing=is_training)
     return pool_rows(rows, groups, bounds, factors, mode, padding_idx).to(weight.device, weight.dtype)
+
+
+def has_one_id_per_bag(ids: object, offsets: object, include_last_offset: bool) -> bool:
+    """Return whether a bag's lookup is that of an `Embedding`, which is cheaper."""
+    if type(ids) is not torch.Tensor or ids.is_nested or _compat.is_transformed():
+        return False
+    if offsets is None:
+        return ids.shape[1:] == (1,)
+    if type(offsets) is not torch.Tensor or offsets.dtype is not ids.dtype or ids.ndim != 1:
+        return False
+    count = len(ids) + include_last_offset
+    return offsets.shape == (count,) and np.array_equal(offsets.numpy(force=True), np.arange(count))
 
 
 def _is_jagged(thing: object) -> bool:

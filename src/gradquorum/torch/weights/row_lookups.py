@@ -22,7 +22,10 @@ from gradquorum.torch import _compat
 from gradquorum.torch.bags import merged
 from gradquorum.torch.tensors import SUPPORTED_DTYPES, as_sparse, not_compiled, take_saved
 from gradquorum.torch.weights.gradients import TableGradient
-from gradquorum.torch.weights.lookups import check_bounds, pool_rows
+from gradquorum.torch.weights.lookups import check_bounds, has_one_id_per_bag, pool_rows
+
+_FEW_IDS = 4096
+"""Up to this many ids, merging the rows of a sparse gradient saves less time than our lookup costs."""
 
 
 def _ids_for(weight: Tensor, ids: object, *, wraps: bool = False) -> NDArray[np.int64] | None:
@@ -80,6 +83,15 @@ def _for_evaluation(weight: Any) -> Tensor | None:
     return plain
 
 
+def _suits_pytorch(weight: Any, ids: object) -> bool:
+    """Return whether PyTorch's own lookup with ``sparse=True`` is correct and faster, as with a row optimizer."""
+    deferred = weight.deferred
+    if deferred.table is not None or not deferred.is_private:  # Some rows may be out of date.
+        return False
+    is_small = type(ids) is Tensor and not ids.is_nested and ids.numel() <= _FEW_IDS
+    return is_small and _needs_gradient(weight) and not _compat.is_transformed()
+
+
 def _embedding(
     input: Tensor,
     weight: Tensor,
@@ -89,6 +101,9 @@ def _embedding(
     scale_grad_by_freq: bool,
     sparse: bool,
 ) -> Tensor | None:
+    if sparse and max_norm is None and not scale_grad_by_freq and _suits_pytorch(weight, input):
+        with _compat.undispatched():
+            return functional.embedding(input, weight, padding_idx, sparse=True)
     if max_norm is None and type(input) is Tensor and (plain := _for_evaluation(weight)) is not None:
         return functional.embedding(input, plain, padding_idx)
     ids = _ids_for(weight, input)
@@ -111,6 +126,21 @@ def _embedding_bag(
     include_last_offset: bool,
     padding_idx: int | None,
 ) -> Tensor | None:
+    is_usual = max_norm is None and per_sample_weights is None and not scale_grad_by_freq
+    sums_all_ids = padding_idx is None and mode in ("sum", "mean")
+    if is_usual and sums_all_ids and has_one_id_per_bag(input, offsets, include_last_offset):
+        return _embedding(input.reshape(-1), weight, None, None, norm_type, False, sparse)
+    if is_usual and sparse and _suits_pytorch(weight, input):
+        with _compat.undispatched():
+            return functional.embedding_bag(
+                input,
+                weight,
+                offsets,
+                mode=mode,
+                sparse=True,
+                include_last_offset=include_last_offset,
+                padding_idx=padding_idx,
+            )
     ids, factors = _ids_for(weight, input), per_sample_weights
     if ids is None or not _are_supported(weight, padding_idx, scale_grad_by_freq):
         return None

@@ -96,6 +96,11 @@ class AbstractTableWeight(MemberWeight):
         """Validate ids of any shape against the table, and return a copy."""
         if getattr(ids, "is_nested", False):
             raise InvalidArgumentError(f"{self.member}: expected ids, got a nested tensor; pass its values and offsets")
+        is_plain = type(ids) is torch.Tensor and ids.is_cpu and ids.layout is torch.strided
+        if is_plain and ids.dtype is torch.int64 and not _compat.are_transforms_active():  # This is a fast path.
+            found: NDArray[np.int64] = ids.numpy().copy()
+            if self.table.is_keyed or np.maximum.reduce(found.view(np.uint64), None, initial=0) < self.table.shape[0]:
+                return found
         return check_ids(self.member, self.table, ids)
 
     def look_up(
@@ -110,7 +115,9 @@ class AbstractTableWeight(MemberWeight):
         if self.table.is_keyed and padding is not None:
             rows = rows if self.fetched is None else rows.copy()
             rows[padding] = 0
-        return groups, _Rows.apply(self, rows, groups, padding, ids.shape if per_id else None)
+        # Only `torch.func` needs the slow setup in `_Rows.apply`.
+        record = _Rows.apply if _compat.are_transforms_active() else super(torch.autograd.Function, _Rows).apply
+        return groups, record(self, rows, groups, padding, ids.shape if per_id else None)
 
     def gradient_maker(self) -> Callable[[NDArray[np.int64], torch.Tensor], torch.Tensor]:
         """Return a function that turns ids and rows into a gradient. It stays valid if this weight is swapped."""
@@ -251,7 +258,8 @@ class _Rows(torch.autograd.Function):
         ctx.set_materialize_grads(False)
         if shape is not None:
             # A reshaped tensor would be a view, which autograd forbids the caller to modify in place.
-            rows = Bags(groups.places, None).sum(torch.from_numpy(rows)).reshape(*shape, rows.shape[1])
+            rows = get_engine().gather_rows(np.ascontiguousarray(rows), groups.places, torch.get_num_threads())
+            rows = rows.reshape(*shape, rows.shape[1])
         return torch.from_numpy(rows)
 
     @staticmethod

@@ -1,0 +1,118 @@
+"""A rank's gradient rows in one buffer. Tables of the same width are averaged as one, so that each costs little."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Sequence
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from gradquorum.core.engine.dense_adam import Floats
+from gradquorum.core.engine.partition import aligned
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.values.gradients import SparseGradient
+from gradquorum.torch.ddp.costs import ID_BYTES
+from gradquorum.torch.ddp.tables import Layout, Table
+from gradquorum.torch.modules import sparse_spec
+from gradquorum.torch.weights.row_operations import Rows
+
+Ints = NDArray[np.int64]
+
+
+class Stack:
+    """Tables whose rows are numbered consecutively. A keyed table uses all ids, so it is alone in its stack.
+
+    Attributes:
+        indices: the places of the tables among all tables.
+        spec: describes the stack to an accumulator.
+    """
+
+    def __init__(self, all_tables: Sequence[Table], indices: list[int]) -> None:
+        self.indices = indices
+        self.tables = [all_tables[index] for index in indices]
+        first = self.tables[0]
+        self.name = first.name
+        self._starts = np.cumsum([0, *(table.shape[0] for table in self.tables)], dtype=np.int64)
+        self._sizes = np.diff(self._starts).view(np.uint64)
+        whole = first.weight if len(indices) == 1 else torch.empty(self._starts[-1], first.shape[1], device="meta")
+        self.spec = sparse_spec(whole, first.dtype, "MEAN_BY_COUNT")
+
+    def shifted(self, ids: Ints, counts: Ints) -> Ints:
+        """Return the ids within the stack, given so many ids of each table."""
+        if len(self.tables) == 1:  # The accumulator validates them.
+            return ids
+        is_outside = ids.view(np.uint64) >= self._sizes.repeat(counts)
+        if is_outside.any():
+            place = is_outside.argmax()
+            table = self.tables[counts.cumsum().searchsorted(place, "right")]
+            raise InvalidArgumentError(
+                f"{table.name}: expected ids below {table.shape[0]}, but a rank sent {ids[place]}"
+            )
+        return ids + self._starts[:-1].repeat(counts)
+
+    def split(self, mean: SparseGradient) -> list[Rows]:
+        """Return the rows of each table, with its own ids."""
+        if len(self.tables) == 1:
+            return [Rows(mean.indices, torch.from_numpy(mean.values))]
+        bounds = mean.indices.searchsorted(self._starts)
+        ids = mean.indices - self._starts[:-1].repeat(bounds[1:] - bounds[:-1])
+        pairs = itertools.pairwise(bounds.tolist())
+        return [Rows(ids[start:end], torch.from_numpy(mean.values[start:end])) for start, end in pairs]
+
+
+def stacks_of(tables: Sequence[Table]) -> list[Stack]:
+    """Group tables by their width and dtype."""
+    groups: dict[object, list[int]] = {}
+    for index, table in enumerate(tables):
+        key = index if table.layout is Layout.KEYED else (table.shape[1], table.dtype)
+        groups.setdefault(key, []).append(index)
+    return [Stack(tables, indices) for indices in groups.values()]
+
+
+class Message:
+    """The ids and rows that one rank has.
+
+    Attributes:
+        counts: the number of rows of each table.
+        buffer: the bytes.
+        parts: the ids and the rows of each stack, as views of the buffer.
+    """
+
+    def __init__(self, stacks: Sequence[Stack], counts: Ints) -> None:
+        self._stacks, self.counts = stacks, counts
+        sizes = []
+        for stack in stacks:
+            count = sum(counts[stack.indices].tolist())
+            sizes += count * ID_BYTES, count * stack.tables[0].row_bytes
+        starts = [0, *itertools.accumulate(map(aligned, sizes))]
+        self.buffer = torch.empty(starts[-1], dtype=torch.uint8, device="cpu")
+        memory = self.buffer.numpy()
+        arrays = []
+        for size, (start, end) in zip(sizes, itertools.pairwise(starts), strict=True):
+            arrays.append(memory[start : start + size])
+            memory[start + size : end] = 0  # Uninitialized memory must not be sent to other processes.
+        self.parts: dict[str, tuple[Ints, Floats]] = {}
+        for stack, ids, rows in zip(stacks, arrays[::2], arrays[1::2], strict=True):
+            table = stack.tables[0]
+            self.parts[stack.name] = (
+                ids.view(np.int64),
+                rows.view(f"f{table.dtype.itemsize}").reshape(-1, table.shape[1]),
+            )
+
+    def fill(self, gradients: Sequence[Rows | Tensor | None]) -> None:
+        """Copy this rank's gradients into the buffer."""
+        for stack, (ids, rows) in zip(self._stacks, self.parts.values(), strict=True):
+            sent = [one for index in stack.indices if self.counts[index] and isinstance(one := gradients[index], Rows)]
+            if sent:
+                np.concatenate([one.ids for one in sent], out=ids)
+                np.concatenate([one.values.numpy(force=True) for one in sent], out=rows)
+
+    def stacked(self) -> dict[str, tuple[Ints, Floats]]:
+        """Return the gradient of each stack."""
+        return {
+            stack.name: (stack.shifted(ids, self.counts[stack.indices]), rows)
+            for stack, (ids, rows) in zip(self._stacks, self.parts.values(), strict=True)
+        }
