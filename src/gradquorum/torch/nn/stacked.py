@@ -127,6 +127,10 @@ class StackedEmbedding(AbstractStack[nn.Embedding]):
     their hyperparameters and any statistic of a whole parameter, such as Adafactor's. A table that the loss does not
     use gets a gradient of zeros instead of None.
 
+    A sparse gradient includes the padding rows that were looked up, as zeros. So the `weight_decay` of `SparseAdam` and
+    `RowWiseAdagrad` shrinks a nonzero padding row, and ``eps=0`` turns a padding row into NaN. This does not apply to
+    `StackedEmbeddingBag`.
+
     `load_state_dict` raises `InvalidArgumentError` for other table sizes, and leaves the stack unchanged.
 
     Args:
