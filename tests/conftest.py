@@ -21,7 +21,7 @@ from hypothesis import HealthCheck, Phase, settings
 import gradquorum as gq
 from gradquorum.api import autosave
 from gradquorum.targets.ray.local_cluster import local_cluster
-from tests.interpreters import RAY, TORCH, preloaded, share_fork_servers
+from tests.interpreters import RAY, TORCH, disable_fork_servers, preloaded, share_fork_servers
 from tests.support import TARGETS, TIMEOUT, available_engines, servers
 from tests.targets.ray.support import silence_sessions
 
@@ -71,6 +71,7 @@ class Maker:
 
 def pytest_addoption(parser):
     parser.addoption("--require-all", action="store_true", help="count a skipped test as failed")
+    parser.addoption("--no-fork-server", action="store_true", help="start each program in a new interpreter")
 
 
 def pytest_configure(config):
@@ -81,6 +82,8 @@ def pytest_configure(config):
     # The threads of OpenBLAS would spin in each new process that imports NumPy.
     os.environ["OPENBLAS_THREAD_TIMEOUT"] = "4"
     share_fork_servers()
+    if config.getoption("--no-fork-server"):
+        disable_fork_servers()
     # On Python 3.14, our `gc.freeze` hides the references to Hypothesis's own random generator from it.
     config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed an object")
     # A shell starts background jobs with SIGINT ignored. Neither this process nor its children would see Ctrl-C.

@@ -36,6 +36,15 @@ def share_fork_servers():
         atexit.register(lambda: os.getpid() == owner and shutil.rmtree(folder, ignore_errors=True))
 
 
+def disable_fork_servers():
+    """Make this process and its descendants start each program in a new interpreter."""
+    os.environ.update(FORK_SERVER_DISABLED="1", FORK_SERVER_MODULES="")
+
+
+def uses_fork_servers():
+    return CAN_FORK and "FORK_SERVER_DISABLED" not in os.environ
+
+
 def preloading(modules, environment=os.environ):
     """Return the variables under which each new Python forks from a server that has imported these modules.
 
@@ -45,9 +54,10 @@ def preloading(modules, environment=os.environ):
     * It shares a hash seed with other programs.
     * Our kernels do not use PyTorch's threads in it.
 
-    So do not preload to test start-up, imports, threads, memory or the process tree.
+    So do not preload to test start-up, imports, threads, memory or the process tree. To rule out that these differences
+    cause a failure, run pytest with ``--no-fork-server``.
     """
-    if not modules or not CAN_FORK:
+    if not modules or not uses_fork_servers():
         return {"FORK_SERVER_MODULES": ""}
     folders = [str(ROOT / "tests" / "forking"), *environment.get("PYTHONPATH", "").split(os.pathsep)]
     return dict(FORK_SERVER_MODULES=" ".join(modules), PYTHONPATH=os.pathsep.join(filter(None, dict.fromkeys(folders))))

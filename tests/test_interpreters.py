@@ -51,7 +51,7 @@ if __name__ == "__main__":
     print(is_preloaded, child.exitcode)
 """
 both_ways = pytest.mark.parametrize("preload", [[], MODULES], ids=["new", "forked"])
-needs_fork = pytest.mark.skipif(not interpreters.CAN_FORK, reason="programs are not forked on this system")
+needs_fork = pytest.mark.skipif(not interpreters.uses_fork_servers(), reason="programs are not forked in this run")
 
 
 @pytest.mark.parametrize(
@@ -119,6 +119,14 @@ def test_failed_preload_shows_its_error():
 def test_spawned_child_is_forked_too_and_gets_its_files_and_signals(tmp_path):
     (tmp_path / "spawning.py").write_text(SPAWNING)
     assert run_python("spawning.py", preload=MODULES, cwd=tmp_path).stdout == "True 7\n"
+
+
+@pytest.mark.slow
+def test_option_turns_off_the_fork_servers_in_descendants_too(tmp_path):
+    check = "import sys; assert not {'colorsys', 'fork_client'} & set(sys.modules)"
+    start = "from tests.interpreters import run_python; run_python('-c', {!r}, preload=['colorsys'])"
+    (tmp_path / "test_it.py").write_text(f"def test_it(): {start.format(start.format(check))}")
+    run_python("-m", "pytest", "-p", "tests.conftest", "--no-fork-server", cwd=tmp_path)
 
 
 def test_system_without_fork_starts_a_new_interpreter(monkeypatch):
