@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import json
+import re
 from collections.abc import Collection
 from pathlib import Path
 from typing import Any
@@ -61,6 +62,19 @@ _PICTURES = {
     "step": ["![Step time by phase](steps.svg)\n", "![Loss vs. time](losses.svg)\n"],
     "shapes": ["![Speedup by shape](shapes.svg)\n"],
 }
+OMITTED = {
+    "overhead": ["unmodified, us", "ours, us", ".*`SGD.step`"],
+    "ddp": ["step, ms", "4 ranks, .*"],
+    "dlrm": [".* ranks: .* vs. limit.*", "Adam: .* vs. limit", ".*memory, stacked / separate"],
+    "dense_adam": ["one table of width 16", "evaluation", ".* frozen tables", "26 small tables", "2 tables of .*"],
+    "step": [".* without huge pages", "pool vs. one process with FBGEMM", "pool vs. Dist.* with `torch.optim`"],
+    "keyed": ["step of `Parameters`.*", "the same among .*", "`evict_after.*", "peak memory while growing.*"],
+    "ray_step": [".*two shards", "stragglers.*", "while saving"],
+    "shapes": ["TF op / zero-copy"],
+    "process": [".*TF, gRPC, us"],
+    "ray": [".*pipelined vs. one NumPy actor"],
+}
+"""Patterns for the tables, rows and columns that help no user decide. Only the summary and the results show them."""
 COMMAND = "make bench RIVALS=1 BENCH_ARGS=--write-docs"
 
 
@@ -95,13 +109,26 @@ def replace_between_marks(text: str, name: str, figures: str, where: str) -> str
 def summary(result: dict[str, Any]) -> str:
     """Return all tables of a run. `result` has the format of the JSON output."""
     asked = {heading: benchmark for heading, benchmark in SECTIONS.items() if _figures(result, benchmark)}
-    return "\n".join(f"### {heading}\n\n{_tables(result, benchmark)}" for heading, benchmark in asked.items())
+    return "\n".join(
+        f"### {heading}\n\n{_tables(result, benchmark, is_brief=False)}" for heading, benchmark in asked.items()
+    )
 
 
-def _tables(result: dict[str, Any], benchmark: str) -> str:
+def has_label(figure: Figure, patterns: Collection[str]) -> bool:
+    """Return whether a pattern matches the label of the figure's table, row or column."""
+    return any(re.fullmatch(one, label) for one in patterns for label in (figure.corner, figure.case, figure.what))
+
+
+def _tables(result: dict[str, Any], benchmark: str, *, is_brief: bool) -> str:
     figures = _figures(result, benchmark)
+    if is_brief:
+        figures = [figure for figure in figures if not has_label(figure, OMITTED.get(benchmark, []))]
     if benchmark == "trainers":
-        return f"{figures_tables(figures)}\n{bench_trainers.details(_data(result, benchmark)['trainings'])}"
+        trainings = _data(result, benchmark)["trainings"]
+        if is_brief:
+            most = max(one["num_rows"] for one in trainings)
+            trainings = [one for one in trainings if one["num_rows"] == most or readme.disagreements([one])]
+        return f"{figures_tables(figures)}\n{bench_trainers.details(trainings)}"
     if benchmark == "shapes":
         return f"{figures_tables(figures, 'shape')}\n{_best_others(result)}"
     return figures_tables(figures, "speedup")
@@ -112,6 +139,10 @@ def stored() -> dict[str, Any]:
     return {path: json.loads((ROOT / path).read_text()) for path in _RESULTS if (ROOT / path).exists()}
 
 
+def figures_by_benchmark(runs: dict[str, Any]) -> dict[str, list[Figure]]:
+    return {benchmark: _figures(run, benchmark) for run in runs.values() for benchmark in run["figures"]}
+
+
 def pages(runs: dict[str, Any]) -> dict[str, str]:
     """Return the text of each page, by path, with its generated blocks filled from `runs`."""
     by_mark = {}
@@ -120,11 +151,13 @@ def pages(runs: dict[str, Any]) -> dict[str, str]:
         run = runs.get(STANDALONE.get(benchmark, ROUNDS))
         if run is None:  # A benchmark without results must not block the other sections.
             continue
-        by_mark[benchmark] = "\n".join([_tables(run, benchmark), *_PICTURES.get(benchmark, [])])
+        by_mark[benchmark] = "\n".join([_tables(run, benchmark, is_brief=True), *_PICTURES.get(benchmark, [])])
         runs_by_heading[heading] = run
     by_mark["machine"] = _sources(runs_by_heading)
     trainings = _data(runs[STANDALONE["trainers"]], "trainers")["trainings"]
-    headline = readme.describe(trainings, _figures(runs[STANDALONE["ddp"]], "ddp"), _figures(runs[ROUNDS], "shapes"))
+    figures = figures_by_benchmark(runs)
+    by_mark["overview"] = readme.overview(trainings, figures)
+    headline = readme.describe(trainings, figures)
     marks_by_page = {"README.md": {"headline": headline}, "docs/benchmarks.md": by_mark}
     return {path: _filled(path, figures) for path, figures in marks_by_page.items()}
 

@@ -1,63 +1,148 @@
-"""The README's headline figures."""
+"""The README's headline figures, and the table of wins and losses that opens docs/benchmarks.md."""
 
 from __future__ import annotations
 
 import itertools
+import re
 import statistics
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
 
-from benchmarks.bench_trainers import TOLERANCE, difference, speedups, values
+from benchmarks.bench_trainers import FLOAT64_TOLERANCE, TOLERANCE, difference, speedups, values
+from benchmarks.dlrm.cases import SEPARATE, STACKED
 from benchmarks.report import Figure, table
 from benchmarks.variants import OURS, TUNED, UNMODIFIED
 
 REPEATED = ("ddp", "shapes")
-"""`--write-docs` runs these several times. The third source of headline figures, `trainers`, repeats its own runs."""
+"""`--write-docs` runs these several times. `trainers` repeats its own runs."""
+MARGIN = 1.1
+"""Two systems are level unless one is faster by more than this factor."""
+_METRICS = {"torch-rechub": "held-out AUC"}
+_VERDICTS = "win", "win or level", "level", "mixed", "level or lose", "lose"
+
+Figures = Mapping[str, Sequence[Figure]]
+"""The figures of each benchmark that has results."""
 
 
-def describe(trainings: list[dict[str, Any]], ddp: list[Figure], shapes: list[Figure]) -> str:
-    """Return the range of speedups in each headline benchmark, and name the libraries whose results differed."""
+class Speedups(NamedTuple):
+    """Our median speedup over one baseline, for each of some programs. `ratios` is empty if none was measured."""
+
+    programs: str
+    baseline: str
+    ratios: list[float]
+
+    def span(self) -> str:
+        ends = _rounded(min(self.ratios)), _rounded(max(self.ratios))
+        return " to ".join(dict.fromkeys(ends))
+
+    def verdict(self) -> str:
+        worst, best = _verdict(min(self.ratios)), _verdict(max(self.ratios))
+        if (best, worst) == ("win", "lose"):
+            return "mixed"
+        return " or ".join(dict.fromkeys([best, worst]))
+
+
+def describe(trainings: list[dict[str, Any]], figures: Figures) -> str:
+    """Return the README's table, and name the libraries whose results differed."""
+    measured = [one for one in headline_speedups(trainings, figures) if one.ratios]
     rows = [
-        _row("the accumulator alone", shapes, "TF op / ours", "best other / ours"),
-        *training_rows(trainings),
-        _row("a DistributedDataParallel step, two ranks", ddp, f"vs. {UNMODIFIED}", f"vs. {TUNED}"),
+        [programs, "; ".join(f"**{one.span()}** vs. {one.baseline}" for one in group)]
+        for programs, group in itertools.groupby(measured, lambda one: one.programs)
     ]
-    return table(["speedup", "vs. unmodified", "vs. tuned", "runs"], rows) + "\n" + disagreements(trainings)
+    return table(["programs", "speedup"], rows, num_labels=2) + "\n" + disagreements(trainings)
 
 
-def training_rows(trainings: list[dict[str, Any]]) -> list[list[str]]:
-    rows = []
+def overview(trainings: list[dict[str, Any]], figures: Figures) -> str:
+    """Return the table of wins and losses, wins first. A tuned baseline replaces the unmodified one."""
+    measured = [one for one in (*headline_speedups(trainings, figures), *other_speedups(figures)) if one.ratios]
+    tuned = {one.programs for one in measured if one.baseline == TUNED}
+    rows = [
+        [one.verdict(), one.programs, one.baseline, one.span()]
+        for one in measured
+        if one.baseline != UNMODIFIED or one.programs not in tuned
+    ]
+    rows.sort(key=lambda row: _VERDICTS.index(row[0]))
+    return table(["result", "programs", "baseline", "speedup"], rows, num_labels=3)
+
+
+def headline_speedups(trainings: list[dict[str, Any]], figures: Figures) -> Iterator[Speedups]:
+    for baseline, column in ("TensorFlow", "TF op / ours"), ("the best of four others", "best other / ours"):
+        yield Speedups("the accumulator alone", baseline, _medians(figures, "shapes", column=column))
+    yield from training_speedups(trainings)
+    for baseline in UNMODIFIED, TUNED:
+        ratios = _medians(figures, "ddp", ".* rows", f"vs. {baseline}")
+        yield Speedups("DDP, matrix factorization with Adam", baseline, ratios)
+    yield Speedups("DDP, dense gradients", TUNED, _medians(figures, "ddp", ".*dense gradients", f"vs. {TUNED}"))
+    yield Speedups("DDP, small tables or huge batches", UNMODIFIED, _medians(figures, "ddp_overhead", column="speedup"))
+    for ours in STACKED, SEPARATE:
+        programs = f"DLRM, 26 {ours} tables"
+        yield Speedups(programs, "FBGEMM", _medians(figures, "dlrm", f"{ours} vs. FBGEMM"))
+        yield Speedups(programs, "TorchRec, two ranks", _medians(figures, "dlrm", f"2 ranks: {ours} vs. TorchRec"))
+
+
+def training_speedups(trainings: list[dict[str, Any]]) -> Iterator[Speedups]:
     for num_rows, (*group,) in itertools.groupby(trainings, lambda one: one["num_rows"]):
-        ranges = [_range([statistics.median(speedups(one, base)) for one in group]) for base in (UNMODIFIED, TUNED)]
-        rows.append(
-            [f"training in {len(group)} PyTorch libraries, {num_rows:,} rows", *ranges, str(len(group[0][OURS]))]
-        )
-    return rows
+        for baseline in UNMODIFIED, TUNED:
+            ratios = [statistics.median(speedups(one, baseline)) for one in group]
+            yield Speedups(f"training in {len(group)} PyTorch libraries, {num_rows:,} rows", baseline, ratios)
+
+
+def other_speedups(figures: Figures) -> Iterator[Speedups]:
+    """Yield the comparisons that the README has no room for."""
+    for programs, baseline, *source in [
+        ("DLRM, 26 stacked tables", "TorchRec, eight ranks, CPU time", "dlrm", "8 ranks: stacked vs. TorchRec.*"),
+        ("DDP, matrix factorization with Adam", "ours in one process", "ddp", ".*", "vs. one process"),
+        ("2 to 8 tables, large batches", "FBGEMM", "step", "our optimizer and `fuse` vs. FBGEMM"),
+        ("a pool, 2 to 8 tables", "ours in one process", "step", "pool vs. one process with our .*"),
+        ("small tables with Adam", TUNED, "dense_adam", "MovieLens.*|26 .*", "`sparsify` vs. .*fused.*"),
+        ("lookups in evaluation", "PyTorch", "overhead", "evaluation: .*", "speedup .*"),
+        ("keyed tables", "a dict, TensorFlow, TorchRec", "keyed", "(Python|TensorFlow|torchrec).*", "time / ours"),
+        ("`SyncReplicasOptimizer`", "TensorFlow", "tf_cluster", ".*", "speedup"),
+    ]:
+        yield Speedups(programs, baseline, _medians(figures, *source))
 
 
 def disagreements(trainings: list[dict[str, Any]]) -> str:
     worst: dict[str, float] = {}
     for one in trainings:
-        library = one["name"].split()[0]
         found = difference(values(one, OURS, "results"), one[UNMODIFIED][0]["results"])
-        if not found <= worst.get(library, TOLERANCE):  # This also reports a NaN.
-            worst[library] = found
-    return "\n".join(f"In {name}, our result differed by up to {100 * share:.1f} %." for name, share in worst.items())
+        if not found <= worst.get(_library(one), TOLERANCE):  # This also reports a NaN.
+            worst[_library(one)] = found
+    lines = []
+    for library, share in worst.items():
+        metric = _METRICS.get(library, "metrics")
+        lines.append(f"In {library}, our model's {metric} differed from PyTorch's by up to {100 * share:.1f} %.")
+        if all(_agrees_in_float64(one) for one in trainings if _library(one) == library):
+            lines.append("That is amplified rounding: in float64, they agree.")
+    return "\n".join(lines)
 
 
-def _row(title: str, figures: list[Figure], unmodified: str, tuned: str) -> list[str]:
-    cases = {one.case for one in figures if one.what == unmodified}
-    columns = [
-        [one.median for one in figures if one.what == what and one.case in cases] for what in (unmodified, tuned)
-    ]
-    return [title, *map(_range, columns), str(figures[0].num_runs)]
+def _library(training: dict[str, Any]) -> str:
+    return training["name"].split()[0]
 
 
-def _range(ratios: Sequence[float]) -> str:
-    return f"{_rounded(min(ratios))} to {_rounded(max(ratios))}"
+def _agrees_in_float64(training: dict[str, Any]) -> bool:
+    results = training.get("float64")
+    return results is not None and difference(results[OURS], results[UNMODIFIED]) <= FLOAT64_TOLERANCE
+
+
+def _medians(figures: Figures, benchmark: str, row: str = ".*", column: str = ".*") -> list[float]:
+    """Return the medians whose row and column labels match these regular expressions."""
+    candidates = figures.get(benchmark, [])
+    return [one.median for one in candidates if re.fullmatch(row, one.case) and re.fullmatch(column, one.what)]
+
+
+def _verdict(ratio: float) -> str:
+    if ratio > MARGIN:
+        return "win"
+    if ratio < 1 / MARGIN:
+        return "lose"
+    return "level"
 
 
 def _rounded(ratio: float) -> str:
+    if ratio < 1:
+        return f"{ratio:.2f}"
     if ratio < 10:
         return f"{ratio:.1f}"
     return f"{ratio:.0f}"

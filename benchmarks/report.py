@@ -85,15 +85,15 @@ def median_of_runs(reports: Sequence[Report]) -> Report:
     return replace(reports[-1], figures=figures)
 
 
-def table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """Return a Markdown table whose columns are also aligned in plain text."""
+def table(headers: Sequence[str], rows: Sequence[Sequence[str]], num_labels: int = 1) -> str:
+    """Return a Markdown table that is also aligned in plain text. The first `num_labels` columns are flush left."""
     widths = [max(len(line[i]) for line in [headers, *rows]) for i in range(len(headers))]
 
     def line(cells: Sequence[str]) -> str:
-        first = cells[0].ljust(widths[0])
-        return "| " + " | ".join([first, *(c.rjust(w) for c, w in zip(cells[1:], widths[1:], strict=True))]) + " |"
+        padded = [cell.ljust(widths[i]) if i < num_labels else cell.rjust(widths[i]) for i, cell in enumerate(cells)]
+        return "| " + " | ".join(padded) + " |"
 
-    rule = "|" + "|".join(["-" * (widths[0] + 2), *("-" * (w + 1) + ":" for w in widths[1:])]) + "|"
+    rule = "|" + "|".join("-" * (width + 1) + ("-" if i < num_labels else ":") for i, width in enumerate(widths)) + "|"
     return "\n".join([line(headers), rule, *map(line, rows)]) + "\n"
 
 

@@ -8,7 +8,7 @@ import sys
 import numpy as np
 import pytest
 
-from benchmarks import bench_ddp, bench_process, bench_ray, docs, huge_pages
+from benchmarks import bench_ddp, bench_process, bench_ray, docs, huge_pages, readme
 from benchmarks.__main__ import BENCHMARKS, main, parse
 from benchmarks.bench_shapes import Measured
 from benchmarks.cases import CASES, Case
@@ -111,6 +111,31 @@ def test_pages_show_the_figures_of_the_latest_run():
     )
     pages = docs.pages(runs)
     assert pages == {path: (docs.ROOT / path).read_text() for path in ("README.md", "docs/benchmarks.md")}
+
+
+def test_every_summary_row_and_every_omission_finds_its_figures():
+    figures = docs.figures_by_benchmark(docs.stored())
+    rows = *readme.headline_speedups([], figures), *readme.other_speedups(figures)
+    assert [row for row in rows if not row.ratios] == []
+    for benchmark, patterns in docs.OMITTED.items():
+        for pattern in patterns:
+            assert any(docs.has_label(figure, [pattern]) for figure in figures[benchmark]), pattern
+
+
+@pytest.mark.parametrize(
+    ("ratios", "span", "verdict"),
+    [
+        ([20.4, 1.2], "1.2 to 20", "win"),
+        ([0.95, 2], "0.95 to 2.0", "win or level"),
+        ([1.04], "1.0", "level"),
+        ([0.5, 2], "0.50 to 2.0", "mixed"),
+        ([0.5, 1], "0.50 to 1.0", "level or lose"),
+        ([0.9], "0.90", "lose"),
+    ],
+)
+def test_verdict_covers_the_best_and_the_worst_program(ratios, span, verdict):
+    speedups = readme.Speedups("", "", ratios)
+    assert (speedups.span(), speedups.verdict()) == (span, verdict)
 
 
 def test_page_names_the_run_once_if_all_figures_share_it():
