@@ -1,4 +1,4 @@
-# `make help` lists the main targets, and CONTRIBUTING.md lists the others. Each target creates the virtual environment that it
+# `make help` lists the main targets, and docs/maintaining.md lists the others. Each target creates the virtual environment that it
 # needs. The package is installed in editable mode, and is rebuilt when a C++ source, CMakeLists.txt or pyproject.toml changes.
 
 PYTHON ?= python3
@@ -76,7 +76,7 @@ Check and build:
   make clean     remove environments, builds and caches
 
 Variables: PYTHON (3.11 or newer), DEMO_ARGS, TUTORIAL_ARGS, BENCH_ARGS and PYTEST_ARGS.
-CONTRIBUTING.md lists the other targets.
+docs/maintaining.md lists the other targets.
 endef
 
 help: export HELP_TEXT = $(HELP)

@@ -90,6 +90,8 @@ def arguments(fuzz, rng):
         fuzz.inside(made.native.plain_block, memory, memory, (2,), 3, 1.0, False, False)
     fuzz.inside(_native.coo_memory, anything(rng), anything(rng), "f" if one_in(rng, 2) else anything(rng))
     fuzz.inside(_native.coo_tensors, np.ndarray if one_in(rng, 2) else anything(rng), anything(rng), anything(rng))
+    fuzz.inside(_native.UpdateBatch().add, anything(rng), [anything(rng)], anything(rng), anything(rng))
+    fuzz.inside(_native.UpdateBatch().run, [anything(rng)], 1)
     fuzz.inside(pick(rng, [_native.set_memory_cap, _native.trim_memory]), anything(rng))
     fuzz.inside(_native.trim_memory)
     _native.set_memory_cap(pick(rng, [0, 100, 10_000, 512 << 20]))

@@ -14,7 +14,7 @@ import inspect
 import operator
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from types import FunctionType
 from typing import IO, Any, NamedTuple, NoReturn, Protocol, TypeVar
 
@@ -74,6 +74,9 @@ _SUBCLASSES = "keyed tables, sparsify, replicas and pools"
 
 unguarded: Callable[[], AbstractContextManager[None]] = _function("_C.DisableTorchFunctionSubclass", _SUBCLASSES)
 """Returns a context manager that disables the `__torch_function__` of subclasses."""
+unguarded_if_possible: Callable[[], AbstractContextManager[None]]
+unguarded_if_possible = _first("_C.DisableTorchFunctionSubclass") or nullcontext
+"""Like `unguarded`, for code that only gains speed from it."""
 no_torch_function = _function("_C._disabled_torch_function_impl", _SUBCLASSES)
 """A subclass assigns this to `__torch_function__` so that only its `__torch_dispatch__` intercepts operations."""
 make_subclass: _MakeSubclass = _function("Tensor._make_subclass", _SUBCLASSES)

@@ -370,6 +370,18 @@ def bare_parameter_that_the_user_has_sparsified(run):
 
 
 @scenario
+def tables_of_several_sizes_and_widths(run):
+    def compute(model, ids):
+        rows = [table(torch.tensor([0, run.rank, table.num_embeddings - 1])) for table in model.others]
+        return model.table(ids[:, 0]) * model.bag(ids) + torch.cat(rows, 1).sin().mean()
+
+    model = Model()
+    shapes = [(3, DIM), (ROWS, 2), (2 * ROWS, DIM), (5, 2)]
+    model.others = nn.ModuleList(nn.Embedding(*shape, sparse=shape[0] < ROWS).double() for shape in shapes)
+    run.start(model, "SGD").train(backward=lambda: run.backward(compute))
+
+
+@scenario
 def frozen_and_ignored_tables(run):
     model = Model()
     model.frozen, model.own = nn.Embedding(ROWS, DIM).requires_grad_(False), nn.Embedding(ROWS, DIM)

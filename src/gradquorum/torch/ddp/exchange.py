@@ -10,7 +10,7 @@ changes the rounding, and the ranks' tables must stay bitwise identical. So eith
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -62,12 +62,13 @@ class Exchange:
         exiting, which aborts the process.
         """
 
-    def average(self, group: dist.ProcessGroup, *, include_joined: bool) -> None:
+    def average(self, group: dist.ProcessGroup, *, include_joined: bool, meanwhile: Callable[[], None]) -> None:
         """Replace each table's `.grad` by the mean over the ranks, unless it is None or unused on every rank.
 
         Args:
             group: the process group.
             include_joined: whether the divisor includes the ranks that have run out of inputs.
+            meanwhile: runs while the headers travel.
 
         Raises:
             InvalidArgumentError: this rank's gradient or another rank's message is invalid.
@@ -77,7 +78,9 @@ class Exchange:
         for table, gradient in zip(self._tables, gradients, strict=True):
             header.append((_count(gradient), _deferral(table), table.is_used))
             table.is_used = False
-        counts, deferrals, is_active = self._gather_headers(group, header)
+        received = self._send_header(group, header)
+        meanwhile()
+        counts, deferrals, is_active = self._read_headers(received)
         is_counted = is_active | include_joined
         messages, means = self._communicate(group, counts, gradients, int(is_counted.sum()))
         self._count_bytes(messages[group.rank()], counts, means)
@@ -99,14 +102,18 @@ class Exchange:
 
     def shadow(self, group: dist.ProcessGroup) -> None:
         """Run the same collectives as `average`, without gradients. A rank that has run out of inputs calls this."""
-        headers = self._gather_headers(group, [(Count.JOINED, Deferral.IMPOSSIBLE, False)] * len(self._tables))
-        self._communicate(group, headers.counts, [None] * len(self._tables), 1)
+        received = self._send_header(group, [(Count.JOINED, Deferral.IMPOSSIBLE, False)] * len(self._tables))
+        self._communicate(group, self._read_headers(received).counts, [None] * len(self._tables), 1)
 
-    def _gather_headers(self, group: dist.ProcessGroup, header: Sequence[tuple[int, int, bool]]) -> _Headers:
+    def _send_header(self, group: dist.ProcessGroup, header: Sequence[tuple[int, int, bool]]) -> NDArray[np.int64]:
+        """Return an array that is about to receive the headers of all ranks."""
         mine = np.array([header] * group.size(), np.int64)
         headers = np.empty_like(mine)
         # Gloo's all-to-all takes one round, whereas its all-gather goes around a ring.
         self._works = [group.alltoall_base(torch.from_numpy(headers), torch.from_numpy(mine), [], [])]
+        return headers
+
+    def _read_headers(self, headers: NDArray[np.int64]) -> _Headers:
         self._works[0].wait()
         counts, deferrals, is_used = headers.transpose(2, 0, 1)
         for table, column in zip(self._tables, counts.T.tolist(), strict=True):

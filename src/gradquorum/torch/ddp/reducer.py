@@ -93,16 +93,21 @@ class SparseReducer:
 
     def finish_averaging(self) -> None:
         """Average the gradients of all tables."""
-        if self.shards is not None:
-            self.shards.finish_averaging()
         ddp = self._ddp
         for table in self._stand_ins.used_tables():
             table.require_gradient()
         for table in self._trained:
             if ddp.gradient_as_bucket_view and table.weight.grad is not None:
                 table.is_used = True  # The gradient would be part of a bucket, and so be averaged in any case.
-        if self._exchange is not None:
-            self._exchange.average(ddp.process_group, include_joined=_compat.divides_by_initial_world_size(ddp))
+        if self._exchange is None:
+            self._average_shards()
+        else:
+            include_joined = _compat.divides_by_initial_world_size(ddp)
+            self._exchange.average(ddp.process_group, include_joined=include_joined, meanwhile=self._average_shards)
+
+    def _average_shards(self) -> None:
+        if self.shards is not None:
+            self.shards.finish_averaging()
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _rebuild_buckets(self) -> bool:

@@ -42,7 +42,7 @@ class AbstractRowStepper(AbstractStepper):
             return super()._prepare_group(group)
         skips_zero_rows = self._skips_zero_rows(group)
         batched, others = [], []
-        with _compat.unguarded():  # Disabling `__torch_function__` makes attribute reads faster.
+        with _compat.unguarded_if_possible():  # Disabling `__torch_function__` makes attribute reads faster.
             for parameter in group["params"]:
                 if self._try_add(batch, parameter, skips_zero_rows):
                     batched.append(parameter)
@@ -81,7 +81,7 @@ class AbstractRowStepper(AbstractStepper):
         return True
 
     def _step_batch(self, group: Group, parameters: list[Tensor], batch: UpdateBatch) -> None:
-        with _compat.unguarded():
+        with _compat.unguarded_if_possible():
             updates = [self._begin_step(group, parameter) for parameter in parameters]
             torch.autograd.graph.increment_version(parameters)
         batch.run(updates, torch.get_num_threads())

@@ -3,6 +3,9 @@
 Each lookup has the signature of the PyTorch function that it replaces. It returns None for an unsupported or invalid
 call, and raises `IndexError` for an id outside the table. In both cases the caller falls back to PyTorch, which
 computes on the whole table or raises its own error.
+
+With ``sparse=True``, PyTorch's lookup is a little faster for few ids. But its gradient shares memory with the ids and
+with other tables' gradients, and programs rely on ours not doing that.
 """
 
 from __future__ import annotations
@@ -23,9 +26,6 @@ from gradquorum.torch.bags import merged
 from gradquorum.torch.tensors import SUPPORTED_DTYPES, as_sparse, not_compiled, take_saved
 from gradquorum.torch.weights.gradients import TableGradient
 from gradquorum.torch.weights.lookups import check_bounds, has_one_id_per_bag, pool_rows
-
-_FEW_IDS = 4096
-"""Up to this many ids, merging the rows of a sparse gradient saves less time than our lookup costs."""
 
 
 def _ids_for(weight: Tensor, ids: object, *, wraps: bool = False) -> NDArray[np.int64] | None:
@@ -83,15 +83,6 @@ def _for_evaluation(weight: Any) -> Tensor | None:
     return plain
 
 
-def _suits_pytorch(weight: Any, ids: object) -> bool:
-    """Return whether PyTorch's own lookup with ``sparse=True`` is correct and faster, as with a row optimizer."""
-    deferred = weight.deferred
-    if deferred.table is not None or not deferred.is_private:  # Some rows may be out of date.
-        return False
-    is_small = type(ids) is Tensor and not ids.is_nested and ids.numel() <= _FEW_IDS
-    return is_small and _needs_gradient(weight) and not _compat.is_transformed()
-
-
 def _embedding(
     input: Tensor,
     weight: Tensor,
@@ -101,9 +92,6 @@ def _embedding(
     scale_grad_by_freq: bool,
     sparse: bool,
 ) -> Tensor | None:
-    if sparse and max_norm is None and not scale_grad_by_freq and _suits_pytorch(weight, input):
-        with _compat.undispatched():
-            return functional.embedding(input, weight, padding_idx, sparse=True)
     if max_norm is None and type(input) is Tensor and (plain := _for_evaluation(weight)) is not None:
         return functional.embedding(input, plain, padding_idx)
     ids = _ids_for(weight, input)
@@ -129,18 +117,9 @@ def _embedding_bag(
     is_usual = max_norm is None and per_sample_weights is None and not scale_grad_by_freq
     sums_all_ids = padding_idx is None and mode in ("sum", "mean")
     if is_usual and sums_all_ids and has_one_id_per_bag(input, offsets, include_last_offset):
+        if _needs_gradient(weight) and (ids := _ids_for(weight, input)) is not None:
+            return _record_rows(weight, _Lookup(ids.ravel(), None, sparse))
         return _embedding(input.reshape(-1), weight, None, None, norm_type, False, sparse)
-    if is_usual and sparse and _suits_pytorch(weight, input):
-        with _compat.undispatched():
-            return functional.embedding_bag(
-                input,
-                weight,
-                offsets,
-                mode=mode,
-                sparse=True,
-                include_last_offset=include_last_offset,
-                padding_idx=padding_idx,
-            )
     ids, factors = _ids_for(weight, input), per_sample_weights
     if ids is None or not _are_supported(weight, padding_idx, scale_grad_by_freq):
         return None
@@ -290,7 +269,9 @@ class _Rows(torch.autograd.Function):
             kept = np.flatnonzero(ids != lookup.padding_idx % shape[0])
             ids, rows = ids[kept], rows.index_select(0, torch.from_numpy(kept))
         if lookup.is_sparse:
-            return as_sparse(ids.copy(), rows, shape, is_coalesced=is_plain), None
+            if lookup.is_merged or not is_plain:  # The ids belong to the graph, and the user may modify the gradient.
+                ids = ids.copy()
+            return as_sparse(ids, rows, shape, is_coalesced=is_plain), None
         if is_plain:
             return TableGradient.of(ids, rows, shape), None
         return rows.new_zeros(shape).index_add(0, torch.from_numpy(ids), rows), None
