@@ -84,7 +84,7 @@ class Exchange:
         is_counted = is_active | include_joined
         messages, means = self._communicate(group, counts, gradients, int(is_counted.sum()))
         self._count_bytes(messages[group.rank()], counts, means)
-        has_gradient = (counts >= 0).any(0).tolist()
+        has_gradient = counts.max(0) >= 0
         of_rows = self._mean_of_rows(
             [message for message, counted in zip(messages, is_counted, strict=True) if counted]
         )

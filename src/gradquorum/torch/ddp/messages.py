@@ -83,7 +83,7 @@ class Message:
 
     def __init__(self, stacks: Sequence[Stack], counts: Ints) -> None:
         self._stacks, self.counts = stacks, counts
-        sizes = []
+        sizes: list[int] = []
         for stack in stacks:
             count = sum(counts[stack.indices].tolist())
             sizes += count * ID_BYTES, count * stack.tables[0].row_bytes

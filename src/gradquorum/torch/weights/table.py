@@ -116,7 +116,9 @@ class AbstractTableWeight(MemberWeight):
             rows = rows if self.fetched is None else rows.copy()
             rows[padding] = 0
         # Only `torch.func` needs the slow setup in `_Rows.apply`.
-        record = _Rows.apply if _compat.are_transforms_active() else super(torch.autograd.Function, _Rows).apply
+        record: Callable[..., torch.Tensor] = _Rows.apply
+        if not _compat.are_transforms_active():
+            record = super(torch.autograd.Function, _Rows).apply
         return groups, record(self, rows, groups, padding, ids.shape if per_id else None)
 
     def gradient_maker(self) -> Callable[[NDArray[np.int64], torch.Tensor], torch.Tensor]:
