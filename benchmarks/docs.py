@@ -65,7 +65,7 @@ _PICTURES = {
 OMITTED = {
     "overhead": ["unmodified, us", "ours, us", ".*`SGD.step`"],
     "ddp": ["step, ms", "4 ranks, .*"],
-    "dlrm": [".* ranks: .* vs. limit.*", "Adam: .* vs. limit", ".*memory, stacked / separate"],
+    "dlrm": [".* ranks: .* vs. limit.*", ".*memory, stacked / separate"],
     "dense_adam": ["one table of width 16", "evaluation", ".* frozen tables", "26 small tables", "2 tables of .*"],
     "step": [".* without huge pages", "pool vs. one process with FBGEMM", "pool vs. Dist.* with `torch.optim`"],
     "keyed": ["step of `Parameters`.*", "the same among .*", "`evict_after.*", "peak memory while growing.*"],

@@ -145,7 +145,8 @@ class TableLog:
         if not may_repeat:
             self._num_distinct = len(ids)
         elif not (counts.num_sparse + counts.num_fused) % _SAMPLED_STEPS:
-            self._num_distinct = len(np.unique(np.asarray(ids)))
+            ascending = np.sort(np.asarray(ids), axis=None)  # This is many times faster than `np.unique`.
+            self._num_distinct = len(ascending) - int(np.count_nonzero(ascending[1:] == ascending[:-1]))
         if 2 * self._num_distinct > shape[0]:
             self.count_full_update(shape, TOUCHES_MOST)
         else:

@@ -206,6 +206,10 @@ class Channel:
             return []
         row_bytes = np.array([array.itemsize * math.prod(array.shape[1:]) for array in arrays])
         sent_bytes, received_bytes = sent * row_bytes, received * row_bytes
+        if len(arrays) == 1:  # Its rows are in the order of the message already, so no copy is needed.
+            result = np.empty((received.sum(), *arrays[0].shape[1:]), arrays[0].dtype)
+            self._exchange_bytes(result, arrays[0], received_bytes, sent_bytes)
+            return [result]
         by_array = [_split(array, sizes) for array, sizes in zip(arrays, sent_bytes.T.tolist(), strict=True)]
         by_rank = list(zip(*by_array, strict=True))
         # This rank's own rows need not be copied through Gloo.
@@ -213,15 +217,18 @@ class Channel:
         sent_bytes[self.rank] = received_bytes[self.rank] = 0
         outgoing = np.concatenate([piece for pieces in by_rank for piece in pieces])
         incoming = np.empty(received_bytes.sum(), np.uint8)
-        splits = received_bytes.sum(1).tolist(), sent_bytes.sum(1).tolist()
-        self._wait(self._group.alltoall_base(_bytes_of(incoming), _bytes_of(outgoing), *splits))
-        self.sent_bytes += len(outgoing)
+        self._exchange_bytes(incoming, outgoing, received_bytes, sent_bytes)
         pieces = _split(incoming, received_bytes.ravel().tolist())
         pieces[self.rank * len(arrays) : (self.rank + 1) * len(arrays)] = own
         return [
             np.concatenate(pieces[index :: len(arrays)]).view(array.dtype).reshape(-1, *array.shape[1:])
             for index, array in enumerate(arrays)
         ]
+
+    def _exchange_bytes(self, incoming: NDArray[Any], outgoing: NDArray[Any], received: Ints, sent: Ints) -> None:
+        sizes = sent.sum(1).tolist()
+        self._wait(self._group.alltoall_base(_bytes_of(incoming), _bytes_of(outgoing), received.sum(1).tolist(), sizes))
+        self.sent_bytes += sum(sizes) - sizes[self.rank]
 
     def broadcast(self, operation: str, array: NDArray[Any], source: int) -> NDArray[Any]:
         """Return a copy of the source's array. The first dimension may differ between ranks."""
