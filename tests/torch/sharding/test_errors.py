@@ -60,6 +60,9 @@ def test_whole_table_uses_raise_at_once_and_change_nothing(kind):
     for use in uses if dist.get_rank() == 1 else []:
         with rejects("sharded over the ranks"):
             use()
+    if kind == "keyed":
+        with pytest.raises((gq.InvalidArgumentError, RuntimeError), match="gathered"):
+            table.load_state_dict(twin.table.state_dict())
     with wrapper.gathered():
         with rejects(r"gathered\(optimizer\)"):
             optimizer.state_dict()
