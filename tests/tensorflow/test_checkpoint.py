@@ -3,10 +3,10 @@
 import collections
 import copy
 import functools
-import gc
 import pickle
 import threading
 import time
+import weakref
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -193,15 +193,16 @@ def test_saving_warns_once_if_the_search_gives_up(tf, kind, save, caplog, length
     assert "Module.held: too large or too deeply nested" in warning
 
 
-def test_saving_does_not_search_the_data_if_all_accumulators_are_stored(tf, gqtf, kind, save):
+def test_saving_does_not_search_the_data_if_all_accumulators_are_stored(tf, kind, save, monkeypatch):
     class Data(collections.deque):
         def __iter__(self):
             pytest.fail("the data was searched")
 
+    # The accumulators of earlier tests may still be alive.
+    monkeypatch.setattr("gradquorum.tensorflow.eager.containers._unreported", weakref.WeakValueDictionary())
     model = tf.Module()
     model.acc, model.loader = kind.make(), SimpleNamespace(data=Data())
-    of_all_tests = [one for one in gc.get_objects() if issubclass(type(one), gqtf.ConditionalAccumulatorBase)]
-    save(model=model, others=of_all_tests)
+    save(model=model)
 
 
 @pytest.mark.parametrize("other", [{"dtype": "float64"}, {"shape": (None, 1)}, {"reduction_type": "SUM"}], ids=str)
