@@ -172,7 +172,8 @@ def test_torch_replicas_trains_in_one_process_with_the_documented_diff_reverted(
 def test_jax_word_vectors_learns_and_compiles_once_in_each_worker(tmp_path):
     pytest.importorskip("jax")
     code = (ROOT / "examples" / "jax_word_vectors.py").read_text(encoding="utf-8")
-    (tmp_path / "program.py").write_text(code.replace("    scores =", '    print("traced")\n    scores ='))
+    trace = r'print(end="traced\n")'  # A single write keeps the lines of two workers apart.
+    (tmp_path / "program.py").write_text(code.replace("    scores =", f"    {trace}\n    scores ="))
     *traces, output = output_of(tmp_path / "program.py", preload=()).splitlines(keepends=True)
     assert traces in (["traced\n"], ["traced\n"] * 2)
     found = re.fullmatch(r"100 steps; the nearest word is of the same topic for (\d+)% of the words\n", output)

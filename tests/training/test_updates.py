@@ -2,12 +2,14 @@
 
 import sys
 from typing import NamedTuple
+from unittest import mock
 
 import ml_dtypes
 import numpy as np
 import pytest
 
 import gradquorum as gq
+from gradquorum.core.engine import get_engine
 
 TIMEOUT = 60.0
 
@@ -351,22 +353,23 @@ def test_state_dict_is_rejected_as_params_of_a_torch_optimizer(torch):
 @pytest.mark.frameworks
 def test_list_of_optimizers_uses_the_merged_rows_without_a_copy(monkeypatch):
     torch = pytest.importorskip("torch")
-    from gradquorum.torch import fused, optim
+    from gradquorum.torch import optim
 
     table, bias = torch.nn.Parameter(torch.zeros(6, 2)), torch.nn.Parameter(torch.zeros(2))
     optimizers = [optim.SGD([("emb", table)], lr=1.0), torch.optim.SGD([("bias", bias)], lr=2.0)]
-    group, taken, stepped = two_members(), [], []
-    build, run = group._build, fused.FusedStep.run
+    group, taken = two_members(), []
+    build, batch = group._build, mock.Mock(wraps=get_engine().update_batch())
     monkeypatch.setattr(group, "_build", lambda merged: taken.append(build(merged)) or taken[-1])
-    monkeypatch.setattr(fused.FusedStep, "run", lambda step, *rest: stepped.append(step) or run(step, *rest))
+    monkeypatch.setattr(type(get_engine()), "update_batch", lambda _: batch)
     with gq.SyncReplicas(group, 2, num_workers=2, update=optimizers) as sync:
         make_round(
             sync, [{"emb": ([4, 1], [[2, 2], [4, 4]]), "bias": [1, 1]}, {"emb": ([4], [[4, 6]]), "bias": [3, 5]}]
         )
     assert (table[[1, 4]].tolist(), bias.tolist()) == ([[-2, -2], [-3, -4]], [-4, -6])
     assert (table.grad, bias.grad) == (None, None)
-    assert np.shares_memory(stepped[0].values, taken[0]["emb"].values)
-    assert stepped[0].indices.tolist() == [1, 4]  # The ids are sorted, so the kernel does not sort or copy the rows.
+    _, _, ids, values = batch.add.call_args.args
+    assert np.shares_memory(values.numpy(), taken[0]["emb"].values)
+    assert ids.tolist() == [[1, 4]]  # The ids are sorted, so the kernel does not sort or copy the rows.
 
 
 @pytest.mark.frameworks

@@ -1,5 +1,6 @@
 """A pool's memory and threads. With sparse gradients, neither grows with the table or the number of steps."""
 
+import ctypes
 import os
 import platform
 import re
@@ -87,7 +88,17 @@ def test_worker_memory_does_not_grow_with_the_table(train):
     assert large - small < 8 * MIB
 
 
-def test_memory_does_not_grow_with_the_number_of_steps(train):
+@pytest.fixture
+def without_huge_pages():
+    """Keep Linux from filling the holes in earlier tests' memory with huge pages, which it may do at any time."""
+    prctl, set_thp_disable = ctypes.CDLL(None).prctl, 41
+    prctl.argtypes = [ctypes.c_int] + [ctypes.c_ulong] * 4
+    prctl(set_thp_disable, 1, 0, 0, 0)
+    yield
+    prctl(set_thp_disable, 0, 0, 0, 0)
+
+
+def test_memory_does_not_grow_with_the_number_of_steps(train, without_huge_pages):
     sizes = train(10_000, 200)  # Leaking only the batches would add 9 MiB in the last 150 steps.
     for whose in sizes[0]:
         early, late = ([one[whose] for one in part] for part in (sizes[30:50], sizes[-20:]))
