@@ -61,18 +61,13 @@ def tolerance_of(program):
     return 1e-3 if program.autocast else 1e-5  # A difference in the last bit can change the rounding to bfloat16.
 
 
-def check_matches(results, expected, program):
-    tolerance = tolerance_of(program)
+def check_matches(results, expected, tolerance):
     for rank, (ours, plain) in enumerate(zip(results, expected, strict=True)):
         for name, weight in plain.weights.items():
             error = np.abs(ours.weights[name] - weight).max()
             assert error <= tolerance, f"rank {rank}: {name} is {error:.2g} away from plain DDP's"
         np.testing.assert_allclose(ours.seen, plain.seen, atol=10 * tolerance, err_msg=f"rank {rank} read other values")
     differing = differing_weights(results) - differing_weights(expected)
-    if program.with_unaveraged_passes():
-        # Such a pass can give only one rank a table's gradient, so that only this rank's heads get the fused update.
-        diverged = {(rank, other) for _, rank, other in differing_weights(expected)}
-        differing = {one for one in differing if "head" not in one[0] or one[1:] not in diverged}
     assert not differing, f"only plain DDP keeps these identical: {sorted(differing)}"
     assert any(one.has_exchanged or one.reason for one in results), "there was no exchange, and no reason for that"
 
@@ -110,7 +105,7 @@ def compare(ranks, program, ways, totals):
                 results = ranks.call(run_rank, program, way)
                 totals[f"{way} exchanged"] += any(one.has_exchanged and not one.reason for one in results)
                 totals[f"{way} sent rows"] += any(one.has_sent_rows for one in results)
-                check_matches(results, expected, program)
+                check_matches(results, expected, tolerance_of(program))
         except (AssertionError, RaisedError, CrashedError) as error:
             yield f"{way}: {error}"
 

@@ -20,7 +20,7 @@ def test_random_programs_behave_as_under_plain_ddp(seeds):
     assert totals["plain finished"] >= 0.7 * len(seeds), totals
     for way in compare_random.WAYS:
         assert totals[f"{way} exchanged"] == totals["plain finished"] - totals["must fall back"], totals
-        assert totals[f"{way} sent rows"] >= 0.7 * totals["may send rows"] > 0, totals
+        assert totals[f"{way} sent rows"] >= 0.9 * totals["may send rows"] > 0, totals
 
 
 @pytest.mark.parametrize("seeds", [range(20), *SOAK_SEEDS], ids=str)
