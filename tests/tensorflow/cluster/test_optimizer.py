@@ -1,5 +1,6 @@
 """`SyncReplicasOptimizer` with a graph and a session for each worker."""
 
+import secrets
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
@@ -265,6 +266,49 @@ def test_chief_waits_for_a_worker_that_is_only_slow(worker, monitored, threads, 
         wait_until(lambda: caplog.text.count("has 1 gradients and needs 2") > 2)
         with other.session if was_early else monitored(other):
             assert other.run([0]) == waiting.result(TIMEOUT) == 1
+
+
+@pytest.fixture
+def new_process(gqtf, worker, monkeypatch):
+    """Return a builder of workers that each seem to be in a process of their own."""
+
+    def build(index):
+        monkeypatch.setattr(gqtf.cluster.protocol, "_SALT", secrets.randbits(63))
+        return worker(index, 2)
+
+    return build
+
+
+@pytest.mark.usefixtures("no_grace")
+@pytest.mark.parametrize("restarted", ["chief", "worker"])
+def test_extra_session_before_a_restart_does_not_excuse_a_worker(new_process, monitored, threads, caplog, restarted):
+    chief, other = new_process(0), new_process(1)
+    with monitored(chief):
+        monitored(other).close()
+        if restarted == "worker":
+            other = new_process(1)
+        monitored(other).close()
+    if restarted == "chief":
+        chief = new_process(0)
+    with monitored(chief):
+        waiting = threads.submit(chief.run, [0])
+        wait_until(lambda: caplog.text.count("has 1 gradients and needs 2") > 2)
+        assert "goes on without" not in caplog.text
+        with monitored(other):
+            assert other.run([0]) == waiting.result(TIMEOUT) == 1
+
+
+@pytest.mark.usefixtures("no_grace")
+def test_early_worker_is_recognized_on_servers_that_ran_other_jobs(new_process, monitored, caplog):
+    earlier, chief, other = new_process(0), new_process(0), new_process(1)
+    for _ in range(2):
+        monitored(earlier).close()
+    with monitored(chief):
+        monitored(other).close()
+    monitored(other).close()
+    with monitored(chief):
+        assert [chief.run([0]) for _ in range(2)] == [0, 1]
+    assert caplog.text.count("goes on without 1 of the workers") == 1
 
 
 def test_worker_that_missed_two_restarts_of_the_chief_rejoins_in_lockstep(worker, monitored, threads):

@@ -20,7 +20,8 @@ Failures are handled as follows:
 * A worker exits normally. It enqueues a token, to replace the last one that it dequeued and did not use.
 * A worker opens its next session before the chief has begun the next job. That session ends with the current job, so
   the worker will be missing from a later one. When a round stalls, the chief enqueues a token for each absent worker
-  that has already closed as many sessions as there have been jobs.
+  that has already closed a session for each job. Sessions are counted by process, and only a chief that has itself
+  ended the previous job does this. So a program that is run again waits for its workers, whatever its last run did.
 * A new chief starts. It skips to a new round, and empties the gate. It must release the steps of earlier rounds, but
   cannot know how many there are, and a spare token would let a worker run ahead and lose its gradients. So there are
   two token queues, which swap roles. The *current* queue starts empty. Steps of earlier rounds use the *retired* queue,
@@ -37,6 +38,7 @@ from __future__ import annotations
 
 import enum
 import hashlib
+import os
 import secrets
 from collections import defaultdict
 from typing import NamedTuple
@@ -59,6 +61,7 @@ _PRESENT = 2**63 - 1
 """Stands for the round in which a worker left, while its session is open."""
 _END_QUEUE = "the_chief_has_ended_the_training"
 """A queue name that doubles as a message. TensorFlow quotes the name in the error that ends the training."""
+_SALT = secrets.randbits(63)
 _COLLECTION = ("gradquorum/cluster rounds",)  # Graph exports skip a collection whose key is not a string.
 
 
@@ -82,6 +85,8 @@ class _Field(enum.IntEnum):
     JOB_ROUND = 8
     """The round with which the current job began. A job lasts through restarts, until a chief ends the training."""
     NUM_EARLIER_JOBS = 9
+    ENDED_BY = 10
+    """The key of the process that last ended a job."""
 
 
 class Status(NamedTuple):
@@ -120,7 +125,7 @@ class ClusterRound:
         self.num_tokens = num_tokens
         self._global_step = global_step
         self._worker = host_of(worker)
-        self._worker_key = _rank(worker)
+        self._worker_key = _process_key() ^ _rank(worker)
         if tf.DeviceSpec.from_string(worker).task is None:  # Other workers may have the same device.
             self._worker_key = secrets.randbits(63)
         self._server = host_of(global_step.device)
@@ -132,7 +137,7 @@ class ClusterRound:
         with on_device(self._server):
             self._state = _table(tf.int64, f"{name}/state")
             self._failures = _table(tf.string, f"{name}/failure")
-            # These tables have an entry for each worker.
+            # These tables have an entry for each process of each worker.
             self._num_closed_sessions = _table(tf.int64, f"{name}/closed_sessions")
             self._left_in_round = _table(tf.int64, f"{name}/left_in_round")
             self._gate = self._open_gate()
@@ -194,12 +199,15 @@ class ClusterRound:
         with on_device(self._worker):
             round_ = self._local_round.read_value()[0]
         with on_device(self._server):
-            (job_round,) = self._read(_Field.JOB_ROUND)
+            job_round, num_earlier_jobs = self._read(_Field.JOB_ROUND, _Field.NUM_EARLIER_JOBS)
+            is_current = round_ >= job_round
             key, counts = self._worker_key, self._num_closed_sessions
+            # A process owes no session to the jobs before its first one.
+            count = _find(counts, key, default=tf.where(is_current, num_earlier_jobs, num_earlier_jobs - 1))
             return tf.group(
-                _insert(counts, key, _find(counts, key) + 1),
+                _insert(counts, key, count + 1),
                 _insert(self._left_in_round, key, round_),
-                self._depart(tf.cast(round_ >= job_round, tf.int32)),
+                self._depart(tf.cast(is_current, tf.int32)),
             )
 
     def status(self) -> Status:
@@ -269,12 +277,13 @@ class ClusterRound:
     def excuse_early_workers(self) -> tf.Tensor:
         """Build the exit of the absent workers that have used up their session for this job. Return their number."""
         with on_device(self._server):
-            job_round, num_earlier_jobs = self._read(_Field.JOB_ROUND, _Field.NUM_EARLIER_JOBS)
+            fields = self._read(_Field.JOB_ROUND, _Field.NUM_EARLIER_JOBS, _Field.ENDED_BY)
+            job_round, num_earlier_jobs, ended_by = fields
             keys, counts = tf.raw_ops.LookupTableExportV2(
                 table_handle=self._num_closed_sessions, Tkeys=tf.int64, Tvalues=tf.int64
             )
             is_early = (counts > num_earlier_jobs) & (_find(self._left_in_round, keys) < job_round)
-            early = tf.gather_nd(keys, tf.where(is_early))
+            early = tf.gather_nd(keys, tf.where(is_early & tf.equal(ended_by, _process_key())))
             recorded = _insert(self._left_in_round, early, tf.fill(tf.shape(early), job_round))
             with tf.control_dependencies([recorded, self._depart(tf.size(early))]):
                 return tf.size(early)
@@ -294,8 +303,8 @@ class ClusterRound:
     def end(self) -> tf.Operation:
         """Build an operation that ends the training. Steps that wait for a token then raise `OutOfRangeError`."""
         with on_device(self._server):
-            ended = [self._end.close(cancel_pending_enqueues=True), self._write({_Field.HAS_ENDED: 1})]
-            with tf.control_dependencies(ended):
+            recorded = self._write({_Field.HAS_ENDED: 1, _Field.ENDED_BY: _process_key()})
+            with tf.control_dependencies([self._end.close(cancel_pending_enqueues=True), recorded]):
                 return _enqueue(self._current_queue(), _end_token(), self.num_tokens)
 
     # Helpers, whose operations are placed on the caller's device
@@ -447,14 +456,19 @@ def _table(value_dtype: tf.DType, shared_name: str) -> tf.Tensor:
     return tf.raw_ops.MutableHashTableV2(key_dtype=tf.int64, value_dtype=value_dtype, shared_name=shared_name)
 
 
-def _find(table: tf.Tensor, keys: object) -> tf.Tensor:
-    keys = tf.convert_to_tensor(keys, tf.int64)
-    return tf.raw_ops.LookupTableFindV2(table_handle=table, keys=keys, default_value=tf.zeros([], tf.int64))
+def _find(table: tf.Tensor, keys: object, default: tf.Tensor | int = 0) -> tf.Tensor:
+    keys, default = tf.convert_to_tensor(keys, tf.int64), tf.convert_to_tensor(default, tf.int64)
+    return tf.raw_ops.LookupTableFindV2(table_handle=table, keys=keys, default_value=default)
 
 
 def _insert(table: tf.Tensor, keys: object, values: object) -> tf.Operation:
     keys, values = tf.convert_to_tensor(keys, tf.int64), tf.convert_to_tensor(values, tf.int64)
     return tf.raw_ops.LookupTableInsertV2(table_handle=table, keys=keys, values=values)
+
+
+def _process_key() -> int:
+    """Return a number that tells this process from all others in the cluster, including its forks."""
+    return _SALT ^ (os.getpid() << 24)  # The low bits are left for a rank.
 
 
 def _rank(worker: str) -> int:
