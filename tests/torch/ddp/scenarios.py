@@ -107,6 +107,17 @@ def only_tables(run):
     run.start(Model(head=False)).train()
 
 
+@scenario(is_sparse=False)
+def one_rank_steps_without_any_table_gradient(run):
+    def drop_gradients():
+        if run.rank == 1 and run.step % 3 != 1:
+            model.table.weight.grad = model.bag.weight.grad = None
+
+    model = Model()
+    model.head = nn.Linear(DIM, 50).double()
+    run.start(model).train(9, before_step=drop_gradients)
+
+
 def with_optimizer(name, sparse, run):
     run.start(Model(head=name != "SparseAdam", sparse=sparse), name).train()
     assert run.model.table.weight.grad.is_sparse == sparse

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from torch import Tensor, nn
@@ -132,6 +132,16 @@ class Tables:
         return entries + [
             Entry(group, weight, table) for group, weight in unknown if (table := verdicts.get(id(weight)))
         ]
+
+    def unused(self, optimizer: Optimizer) -> Iterator[tuple[Group, Tensor]]:
+        """Yield the trainable tables that have no gradient in this step. Call this after `Tables.of`."""
+        known = self._classifications[optimizer]
+        for number, index in known.candidates:
+            group = optimizer.param_groups[number]
+            weight = group["params"][index]
+            is_table = type(weight) is SparsifiedWeight or known.verdicts.get(id(weight))
+            if is_table and weight.requires_grad and weight.grad is None:
+                yield group, weight
 
     def num_candidates(self, optimizer: Optimizer) -> int:
         """Return how many matrices were tables, or were still unclassified, when `Tables.of` last ran."""

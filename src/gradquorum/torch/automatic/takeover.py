@@ -10,6 +10,7 @@ import inspect
 from collections.abc import Callable, Sequence
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
 
@@ -77,9 +78,23 @@ class Takeover:
             return False
         stepper = STEPPERS[kind](optimizer, lambda groups: original(with_groups(kind, optimizer, groups)))
         entries = self._choose(optimizer, matrices, functools.partial(_why_no_speedup, stepper))
-        if not entries or not _has_right_layouts(stepper):
+        if not (entries or self._steps_without_tables(stepper)) or not _has_right_layouts(stepper):
             return False
-        return self._run_exclusively(optimizer, entries, lambda: self._update(stepper, entries))
+        if not entries:
+            return self._update(stepper, entries)
+        return self._run_exclusively(
+            optimizer, entries, lambda: self._prepare_all(stepper, entries) and self._update(stepper, entries)
+        )
+
+    def _steps_without_tables(self, stepper: AbstractStepper) -> bool:
+        """Return whether to take a step in which none of our tables has a gradient.
+
+        Our Adam also updates the dense layers, and rounds differently than PyTorch's. Another rank may have a gradient
+        for the table, and the ranks' dense layers must stay bitwise identical.
+        """
+        if type(stepper) is not AdamStepper or not (dist.is_available() and dist.is_initialized()):
+            return False
+        return any(not _why_no_speedup(stepper, *table) for table in self._tables.unused(stepper.optimizer))
 
     def prepare_tables(self, stepper: AbstractStepper, matrices: Matrices) -> None:
         """Sparsify or pause the tables of a `gradquorum.torch.optim` optimizer, which then runs its own step."""
@@ -124,8 +139,6 @@ class Takeover:
 
     def _update(self, stepper: AbstractStepper, entries: list[Entry]) -> bool:
         """Run the step with our kernels. Return False if PyTorch must run the whole step instead."""
-        if not self._prepare_all(stepper, entries):
-            return False
         groups, others = stepper.optimizer.param_groups, list[Group]()
         # Split off the parameters that are not tables, for PyTorch to update. `AdamStepper` accepts all parameters.
         if not isinstance(stepper, AdamStepper):
