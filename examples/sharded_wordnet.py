@@ -65,6 +65,7 @@ def train(rank: int, args: argparse.Namespace, store: Path) -> None:
     share = evaluate(ddp, held_out)
     if rank == 0:
         print(f"after {step} steps, {share:.2%} of the held-out pairs beat a random noun")
+    del ddp  # Gloo can hang if the wrapper outlives its process group.
     dist.destroy_process_group()
 
 
