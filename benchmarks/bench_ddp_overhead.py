@@ -1,4 +1,7 @@
-"""What does `gradquorum run` cost under `DistributedDataParallel` with small tables or huge batches?"""
+"""What does `gradquorum run` cost under `DistributedDataParallel` with small tables or huge batches?
+
+Memory is the growth of the peak resident size since the model was built.
+"""
 
 from __future__ import annotations
 

@@ -66,15 +66,21 @@ OMITTED = {
     "overhead": ["unmodified, us", "ours, us", ".*`SGD.step`"],
     "ddp": ["step, ms", "4 ranks, .*"],
     "dlrm": [".* ranks: .* vs. limit.*", ".*memory, stacked / separate"],
+    "ddp_overhead": ["growth of a rank's peak"],
     "dense_adam": ["one table of width 16", "evaluation", ".* frozen tables", "26 small tables", "2 tables of .*"],
-    "step": [".* without huge pages", "pool vs. one process with FBGEMM", "pool vs. Dist.* with `torch.optim`"],
+    "step": [
+        ".* without huge pages",
+        "pool vs. one process with FBGEMM",
+        "pool vs. Dist.* with `torch.optim`",
+        "pool vs. `SyncReplicas`",
+    ],
     "keyed": ["step of `Parameters`.*", "the same among .*", "`evict_after.*", "peak memory while growing.*"],
-    "ray_step": [".*two shards", "stragglers.*", "while saving"],
     "shapes": ["TF op / zero-copy"],
     "process": [".*TF, gRPC, us"],
     "ray": [".*pipelined vs. one NumPy actor"],
 }
 """Patterns for the tables, rows and columns that help no user decide. Only the summary and the results show them."""
+_OMITTED_BENCHMARKS = {"ray_step"}
 COMMAND = "make bench RIVALS=1 BENCH_ARGS=--write-docs"
 
 
@@ -149,7 +155,7 @@ def pages(runs: dict[str, Any]) -> dict[str, str]:
     runs_by_heading = {}
     for heading, benchmark in SECTIONS.items():
         run = runs.get(STANDALONE.get(benchmark, ROUNDS))
-        if run is None:  # A benchmark without results must not block the other sections.
+        if run is None or benchmark in _OMITTED_BENCHMARKS:  # Missing results must not block the other sections.
             continue
         by_mark[benchmark] = "\n".join([_tables(run, benchmark, is_brief=True), *_PICTURES.get(benchmark, [])])
         runs_by_heading[heading] = run

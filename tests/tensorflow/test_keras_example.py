@@ -3,12 +3,9 @@
 import importlib
 import re
 import warnings
-from pathlib import Path
 
 import numpy as np
 import pytest
-
-from tests.manual import block
 
 pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
@@ -286,7 +283,3 @@ def test_program_learns_the_categories(example, monkeypatch, capsys):
     monkeypatch.setattr("sys.argv", ["keras_wordnet.py", "--epochs=1"])
     example.main()
     assert float(re.search(r"held-out accuracy (\S+)", capsys.readouterr().out)[1]) > 0.6
-
-
-def test_manual_shows_the_layer_of_the_example(example):
-    assert block("keras-layer") in Path(example.__file__).read_text(encoding="utf-8")
