@@ -256,9 +256,10 @@ def test_chief_finishes_the_epochs_that_a_worker_began_too_early(worker, monitor
 @pytest.mark.parametrize("was_early", [False, True])
 def test_chief_waits_for_a_worker_that_is_only_slow(worker, monitored, threads, caplog, was_early):
     chief, other = worker(0, 2), worker(1, 2)
-    with monitored(chief):
-        for _ in range(1 + was_early):
-            monitored(other).close()
+    monitored(chief).close()
+    for _ in range(1 + was_early):
+        with monitored(other):
+            other.run([0])
     with monitored(chief):
         if was_early:
             monitored(other)
@@ -280,16 +281,19 @@ def new_process(gqtf, worker, monkeypatch):
 
 
 @pytest.mark.usefixtures("no_grace")
-@pytest.mark.parametrize("restarted", ["chief", "worker"])
-def test_extra_session_before_a_restart_does_not_excuse_a_worker(new_process, monitored, threads, caplog, restarted):
+@pytest.mark.parametrize("case", ["new chief", "new worker", "no step"])
+def test_chief_waits_for_a_worker_whose_extra_session_was_no_epoch(new_process, monitored, threads, caplog, case):
     chief, other = new_process(0), new_process(1)
-    with monitored(chief):
-        monitored(other).close()
-        if restarted == "worker":
-            other = new_process(1)
-        monitored(other).close()
-    if restarted == "chief":
+    monitored(chief).close()
+    for takes_step in True, case != "no step":
+        with monitored(other):
+            if takes_step:
+                other.run([0])
+    if case == "new chief":
         chief = new_process(0)
+    elif case == "new worker":
+        with monitored(other := new_process(1)):
+            other.run([0])
     with monitored(chief):
         waiting = threads.submit(chief.run, [0])
         wait_until(lambda: caplog.text.count("has 1 gradients and needs 2") > 2)
@@ -303,9 +307,10 @@ def test_early_worker_is_recognized_on_servers_that_ran_other_jobs(new_process, 
     earlier, chief, other = new_process(0), new_process(0), new_process(1)
     for _ in range(2):
         monitored(earlier).close()
-    with monitored(chief):
-        monitored(other).close()
-    monitored(other).close()
+    monitored(chief).close()
+    for _ in range(2):
+        with monitored(other):
+            other.run([0])
     with monitored(chief):
         assert [chief.run([0]) for _ in range(2)] == [0, 1]
     assert caplog.text.count("goes on without 1 of the workers") == 1

@@ -24,7 +24,7 @@ from gradquorum.tensorflow.cluster.protocol import ClusterRound, Status
 WATCH_SECONDS = 1.0
 FIRST_REPORT_SECONDS = 60.0
 NEXT_REPORT_SECONDS = 600.0
-RETURN_SECONDS = 5.0
+RETURN_SECONDS = 15.0
 """How long a round waits for a worker that has used up its session, because that worker may yet open another."""
 
 _NO_TIMEOUT = tf.compat.v1.RunOptions(timeout_in_ms=10 * 365 * 86_400_000)

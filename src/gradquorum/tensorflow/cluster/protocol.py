@@ -20,8 +20,8 @@ Failures are handled as follows:
 * A worker exits normally. It enqueues a token, to replace the last one that it dequeued and did not use.
 * A worker opens its next session before the chief has begun the next job. That session ends with the current job, so
   the worker will be missing from a later one. When a round stalls, the chief enqueues a token for each absent worker
-  that has already closed a session for each job. Sessions are counted by process, and only a chief that has itself
-  ended the previous job does this. So a program that is run again waits for its workers, whatever its last run did.
+  whose latest process has already trained in a session for each job. Only a chief that has itself ended the previous
+  job does this. So a program that is run again waits for its workers, whatever its last run did.
 * A new chief starts. It skips to a new round, and empties the gate. It must release the steps of earlier rounds, but
   cannot know how many there are, and a spare token would let a worker run ahead and lose its gradients. So there are
   two token queues, which swap roles. The *current* queue starts empty. Steps of earlier rounds use the *retired* queue,
@@ -59,6 +59,8 @@ _END = -1
 """The round number in the tokens that end the training."""
 _PRESENT = 2**63 - 1
 """Stands for the round in which a worker left, while its session is open."""
+_TRAINING = _PRESENT - 1
+"""Replaces `_PRESENT` once the session has submitted a step."""
 _END_QUEUE = "the_chief_has_ended_the_training"
 """A queue name that doubles as a message. TensorFlow quotes the name in the error that ends the training."""
 _SALT = secrets.randbits(63)
@@ -125,9 +127,10 @@ class ClusterRound:
         self.num_tokens = num_tokens
         self._global_step = global_step
         self._worker = host_of(worker)
-        self._worker_key = _process_key() ^ _rank(worker)
+        self._worker_key = _rank(worker)
         if tf.DeviceSpec.from_string(worker).task is None:  # Other workers may have the same device.
             self._worker_key = secrets.randbits(63)
+        self._incarnation = _process_key() ^ self._worker_key
         self._server = host_of(global_step.device)
         self._name = name = _shared_name(pairs, worker)
         by_server = defaultdict(list)
@@ -137,7 +140,8 @@ class ClusterRound:
         with on_device(self._server):
             self._state = _table(tf.int64, f"{name}/state")
             self._failures = _table(tf.string, f"{name}/failure")
-            # These tables have an entry for each process of each worker.
+            self._latest_incarnation = _table(tf.int64, f"{name}/incarnations")
+            # These tables have an entry for each incarnation: one worker in one process.
             self._num_closed_sessions = _table(tf.int64, f"{name}/closed_sessions")
             self._left_in_round = _table(tf.int64, f"{name}/left_in_round")
             self._gate = self._open_gate()
@@ -164,11 +168,13 @@ class ClusterRound:
 
     def join(self) -> tf.Tensor:
         """Build a worker's initializer, which reads the current round and global step. It may run before `begin`."""
-        with (
-            on_device(self._server),
-            tf.control_dependencies([_insert(self._left_in_round, self._worker_key, _PRESENT)]),
-        ):
-            token = tf.stack([*self._read(_Field.ROUND), self._step()])
+        with on_device(self._server):
+            recorded = [
+                _insert(self._latest_incarnation, self._worker_key, self._incarnation),
+                _insert(self._left_in_round, self._incarnation, _PRESENT),
+            ]
+            with tf.control_dependencies(recorded):
+                token = tf.stack([*self._read(_Field.ROUND), self._step()])
         with on_device(self._worker):
             return self._set_local_step(token, self._local_round.assign(token[:1]).op)
 
@@ -188,7 +194,8 @@ class ClusterRound:
                 ticket, round_ = tf.unstack(header)
                 with tf.control_dependencies(staged):
                     submitted = self._submit(ticket, round_)
-                with tf.control_dependencies([submitted]):
+                    recorded = _insert(self._left_in_round, self._incarnation, _TRAINING)
+                with tf.control_dependencies([submitted, recorded]):
                     token = self._wait_for_token(round_)
             with on_device(self._worker):
                 advanced = self._local_round.scatter_max(tf.IndexedSlices(token[:1], tf.constant([0])))
@@ -201,14 +208,12 @@ class ClusterRound:
         with on_device(self._server):
             job_round, num_earlier_jobs = self._read(_Field.JOB_ROUND, _Field.NUM_EARLIER_JOBS)
             is_current = round_ >= job_round
-            key, counts = self._worker_key, self._num_closed_sessions
+            key, counts = self._incarnation, self._num_closed_sessions
             # A process owes no session to the jobs before its first one.
             count = _find(counts, key, default=tf.where(is_current, num_earlier_jobs, num_earlier_jobs - 1))
-            return tf.group(
-                _insert(counts, key, count + 1),
-                _insert(self._left_in_round, key, round_),
-                self._depart(tf.cast(is_current, tf.int32)),
-            )
+            has_trained = tf.equal(_find(self._left_in_round, key), _TRAINING)
+            with tf.control_dependencies([_insert(counts, key, count + tf.cast(has_trained, tf.int64))]):
+                return tf.group(_insert(self._left_in_round, key, round_), self._depart(tf.cast(is_current, tf.int32)))
 
     def status(self) -> Status:
         """Build the reads of the training's state."""
@@ -279,9 +284,10 @@ class ClusterRound:
         with on_device(self._server):
             fields = self._read(_Field.JOB_ROUND, _Field.NUM_EARLIER_JOBS, _Field.ENDED_BY)
             job_round, num_earlier_jobs, ended_by = fields
-            keys, counts = tf.raw_ops.LookupTableExportV2(
-                table_handle=self._num_closed_sessions, Tkeys=tf.int64, Tvalues=tf.int64
+            _, keys = tf.raw_ops.LookupTableExportV2(
+                table_handle=self._latest_incarnation, Tkeys=tf.int64, Tvalues=tf.int64
             )
+            counts = _find(self._num_closed_sessions, keys)
             is_early = (counts > num_earlier_jobs) & (_find(self._left_in_round, keys) < job_round)
             early = tf.gather_nd(keys, tf.where(is_early & tf.equal(ended_by, _process_key())))
             recorded = _insert(self._left_in_round, early, tf.fill(tf.shape(early), job_round))
