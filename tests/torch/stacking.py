@@ -16,7 +16,14 @@ class Separate(nn.ModuleList):
             return torch.cat([table(inputs[..., [index]]) for index, table in enumerate(self)], -2)
         nothing = [None] * len(self)
         calls = zip(self, inputs, offsets or nothing, weights or nothing, strict=True)
-        return torch.stack([table(*arguments) for table, *arguments in calls], 1)
+        return torch.stack([pool_bags(*call) for call in calls], 1)
+
+
+def pool_bags(table, ids, offsets, weights):
+    if offsets is None and table.include_last_offset:  # PyTorch 2.6 would drop the last bag of a matrix.
+        offsets = torch.arange(len(ids) + 1, dtype=ids.dtype) * ids.shape[1]
+        return table(ids.flatten(), offsets, None if weights is None else weights.flatten())
+    return table(ids, offsets, weights)
 
 
 class Program:

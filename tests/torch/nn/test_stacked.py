@@ -26,6 +26,8 @@ from tests.torch.stacking import Program, Separate
 pytestmark = pytest.mark.frameworks
 both_kinds = pytest.mark.parametrize("kind", [StackedEmbedding, StackedEmbeddingBag])
 all_forms = pytest.mark.parametrize("form", ["ids", "matrices", "ragged"])
+# PyTorch 2.6 warns about every constant tensor in an exported module.
+exports = pytest.mark.filterwarnings("ignore:Attempted to insert a get_attr Node", "ignore:Node .* does not reference")
 GOLDEN = Path(__file__).parent / "golden_stack"
 """The stored forms of `numbered()`. Never change these files."""
 
@@ -301,6 +303,7 @@ TRACERS = {
 @pytest.mark.slow
 @all_forms
 @pytest.mark.parametrize("tracer", TRACERS)
+@exports
 def test_traced_stack_never_reads_another_table(form, tracer):
     stack = stack_for(form, padding_idx=[2, None, 0])
     traced = TRACERS[tracer](stack, arguments(form, [[1, 1, 1], [1, 1, 1]]))
@@ -316,6 +319,7 @@ def test_traced_stack_never_reads_another_table(form, tracer):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["sum", "max"])
+@exports
 def test_exported_bags_take_other_numbers_of_ids_and_bags(mode):
     stack, auto = StackedEmbeddingBag([3, 5], 2, mode=mode), torch.export.Dim.AUTO
 

@@ -73,6 +73,7 @@ def test_bags_with_about_one_id_each_match_pytorch(offsets, has_last, sparse):
     keyed = gqt.KeyedEmbeddingBag.from_pretrained(range(10), plain.weight.detach(), include_last_offset=has_last)
     ids = torch.tensor([7, 2, 7])
     arguments = [ids[:, None]] if offsets is None else [ids, torch.tensor(offsets + [3] * has_last)]
+    plain.include_last_offset &= offsets is not None  # PyTorch 2.6 would drop the last bag of a matrix.
     for table in plain, ours:
         table(*arguments).sin().sum().backward()
     torch.testing.assert_close([ours(*arguments), keyed(*arguments)], [plain(*arguments)] * 2)
