@@ -91,6 +91,7 @@ def other_speedups(figures: Figures) -> Iterator[Speedups]:
     """Yield the comparisons that the README has no room for."""
     for programs, baseline, *source in [
         ("DLRM, 26 stacked tables", "TorchRec, eight ranks, CPU time", "dlrm", "8 ranks: stacked vs. TorchRec.*"),
+        ("DLRM, 26 separate tables", "TorchRec, eight ranks, CPU time", "dlrm", "8 ranks: separate vs. TorchRec.*"),
         ("DDP, matrix factorization with Adam", "ours in one process", "ddp", ".*", "vs. one process"),
         ("2 to 8 tables, large batches", "FBGEMM", "step", "our optimizer and `fuse` vs. FBGEMM"),
         ("a pool, 2 to 8 tables", "ours in one process", "step", "pool vs. one process with our .*"),
@@ -111,7 +112,9 @@ def disagreements(trainings: list[dict[str, Any]]) -> str:
     lines = []
     for library, share in worst.items():
         metric = _METRICS.get(library, "metrics")
-        lines.append(f"In {library}, our model's {metric} differed from PyTorch's by up to {100 * share:.1f} %.")
+        lines.append(
+            f"In the library {library}, our model's {metric} differed from PyTorch's by up to {100 * share:.1f} %."
+        )
         if all(_agrees_in_float64(one) for one in trainings if _library(one) == library):
             lines.append("That is amplified rounding: in float64, they agree.")
     return "\n".join(lines)

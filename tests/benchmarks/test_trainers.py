@@ -42,7 +42,7 @@ def test_readme_names_the_worst_difference_of_each_library_that_disagrees():
         {"name": name, UNMODIFIED: [{"results": [1.0]}], OURS: [{"results": [result]}]}
         for name, result in [("calm 1.0", 1.0001), ("wild 1.0", 1.03), ("wild 1.0", 1.01)]
     ]
-    expected = "In wild, our model's metrics differed from PyTorch's by up to 3.0 %."
+    expected = "In the library wild, our model's metrics differed from PyTorch's by up to 3.0 %."
     assert readme.disagreements(trainings) == expected
 
 
