@@ -6,6 +6,7 @@ It also supplies the setup that needs private names. This is today's code, so it
 import contextlib
 import gc
 import json
+import logging
 import os
 import sys
 import traceback
@@ -28,6 +29,20 @@ FILES = {ROOT / name.partition("::")[0] for name in TESTS}
 
 def available_engines():
     return sorted(engine.available_engines(), key="native".__eq__)
+
+
+def configure_process():
+    """Prepare a process for DDP ranks: one thread, no warnings, and the tests' small tables count as large ones."""
+    import torch
+
+    from gradquorum.torch.automatic import switch
+    from gradquorum.torch.nn import sparsify
+
+    torch.set_num_threads(1)
+    warnings.simplefilter("ignore")
+    logging.disable(logging.WARNING)
+    switch.LARGE = sparsify.SMALL_TABLE = 256
+    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 
 @pytest.fixture(scope="session")

@@ -25,4 +25,5 @@ if PLAN["examples"]:
             request.getfixturevalue("ray_cluster")
         monkeypatch.chdir(tmp_path)
         monkeypatch.setattr(sys, "argv", [example])
+        monkeypatch.syspath_prepend((ROOT / example).parent)  # Python does this for a script, but `runpy` does not.
         runpy.run_path(str(ROOT / example), run_name="__main__")

@@ -45,6 +45,8 @@ class Release:
         """Return the private names in the statement itself. Whatever an example uses is public."""
         if statement.file.is_relative_to("examples"):
             return set()
+        if statement.file.is_relative_to("tests/forking"):  # It imports nothing of ours, but has names like `os._exit`.
+            return set()
         paths = set(filter(self._is_private_path, self.sources.paths(statement)))
         paths = {path for path in paths if path.rpartition(".")[2] not in SUPPLIED}
         return paths | (statement.attributes & self._underscored) | (statement.strings & {"src"})

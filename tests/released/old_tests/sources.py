@@ -6,7 +6,15 @@ import hashlib
 import re
 from pathlib import PurePosixPath
 
-SUPPLIED = {"available_engines", "is_linux", "is_windows", "ray_cluster", "ray_pool", "smaller_tables_wait"}
+SUPPLIED = {
+    "available_engines",
+    "configure_process",
+    "is_linux",
+    "is_windows",
+    "ray_cluster",
+    "ray_pool",
+    "smaller_tables_wait",
+}
 """These names set up where a test runs. `harness.py` supplies them, so their old definitions do not count."""
 
 _SCOPES = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
