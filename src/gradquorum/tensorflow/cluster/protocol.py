@@ -64,6 +64,7 @@ _TRAINING = _PRESENT - 1
 _END_QUEUE = "the_chief_has_ended_the_training"
 """A queue name that doubles as a message. TensorFlow quotes the name in the error that ends the training."""
 _SALT = secrets.randbits(63)
+"""Tells apart processes that have the same process id, as in containers."""
 _COLLECTION = ("gradquorum/cluster rounds",)  # Graph exports skip a collection whose key is not a string.
 
 
