@@ -298,7 +298,7 @@ SAME_ON_LOWER_BOUNDS := $(addprefix tests/,benchmarks race soak stress systems t
 # `grep` prints each package that installing gradquorum has changed.
 .PHONY: test-estimator soak-estimator build-estimator
 ESTIMATOR_TESTS := $(addprefix tests/tensorflow/,estimator cluster/test_both_forms.py cluster/test_blocked_steps.py \
-                     test_checkpoint.py test_eager.py test_graph.py test_tracing.py)
+                     test_checkpoint.py test_eager.py test_graph.py test_model_attributes.py test_tracing.py)
 test-estimator: $(ESTIMATOR)/.group-test
 	@! $(ESTIMATOR)/bin/python -m pip freeze | grep --invert-match --line-regexp --fixed-strings --file=- $(ESTIMATOR)/.before
 	$(ESTIMATOR)/bin/python -m pip check

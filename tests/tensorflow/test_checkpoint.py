@@ -1,14 +1,10 @@
 """`tf.train.Checkpoint` stores an accumulator's gradients and step."""
 
-import collections
 import copy
-import functools
 import pickle
 import threading
 import time
-import weakref
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
@@ -59,6 +55,7 @@ def test_restore_replaces_the_gradients_and_the_step(kind, save, restore, dtype,
     [warning] = logged(caplog)
     assert "acc: the restore brought in 2 pending gradients, and dropped 1." in warning
     assert "trackable=False" in warning
+    assert "another table's gradient" in warning
     assert "Strategy" not in warning
 
 
@@ -95,7 +92,8 @@ def test_untrackable_accumulator_resumes_at_the_start_of_the_round(tf, kind, sav
     assert not logged(caplog)
 
 
-def test_untrackable_accumulator_adds_no_tensor_and_keeps_its_gradients(tf, kind, save, restore, caplog):
+def test_untrackable_accumulator_adds_no_tensor_and_keeps_its_gradients(tf, gqtf, kind, save, restore, caplog):
+    gqtf.eager.wrappers._warn_once.cache_clear()
     model = summing_model(tf, kind, trackable=False)
     model.by_number = {0: kind.make(trackable=False)}
     path = save(model=model)
@@ -154,55 +152,21 @@ def test_one_rejected_accumulator_leaves_all_as_they_were(tf, kind, save, restor
     assert "trackable=False" in raised.value.message
 
 
-@pytest.mark.parametrize("is_layer", [False, True])
-@pytest.mark.parametrize(
-    "hold", [set, collections.deque, lambda all_: dict(enumerate(all_)), lambda all_: SimpleNamespace(all=all_)]
-)
-def test_saving_warns_once_of_an_accumulator_that_it_leaves_out(tf, kind, save, caplog, hold, is_layer):
-    model, acc = tf.keras.layers.Layer() if is_layer else tf.Module(), kind.make()
-    model.held = hold([acc])
-    save(model=model, acc=acc)
-    assert not logged(caplog)
-    save(model=model)
-    save(model=model)
-    [warning] = logged(caplog)
-    assert f"leave out the accumulators in {type(model).__name__}.held" in warning
-
-
-def test_export_neither_warns_nor_uses_up_the_warning(tf, kind, save, caplog, tmp_path):
-    model = tf.Module()
-    model.acc, model.held = kind.make(), {kind.make()}
-    tf.saved_model.save(model, str(tmp_path / "exported"))
-    assert not logged(caplog)
-    save(model=model)
-    [warning] = logged(caplog)
-    assert "accumulators in Module.held," in warning
-
-
-@pytest.mark.parametrize(("length", "depth"), [(20_001, 0), (1, 40)])
-def test_saving_warns_once_if_the_search_gives_up(tf, kind, save, caplog, length, depth):
-    model, acc = tf.Module(), kind.make()
-    model.vocabulary = set(range(20_001))
-    save(model=model)
-    assert not logged(caplog)
-    held = collections.deque([acc] * length)
-    model.held = functools.reduce(lambda inner, _: SimpleNamespace(inner=inner), range(depth), held)
-    save(model=model)
-    save(model=model)
-    [warning] = logged(caplog)
-    assert "Module.held: too large or too deeply nested" in warning
-
-
-def test_saving_does_not_search_the_data_if_all_accumulators_are_stored(tf, kind, save, monkeypatch):
-    class Data(collections.deque):
-        def __iter__(self):
-            pytest.fail("the data was searched")
-
-    # The accumulators of earlier tests may still be alive.
-    monkeypatch.setattr("gradquorum.tensorflow.eager.containers._unreported", weakref.WeakValueDictionary())
-    model = tf.Module()
-    model.acc, model.loader = kind.make(), SimpleNamespace(data=Data())
-    save(model=model)
+def test_own_file_replaces_only_restored_gradients(kind, save, restore):
+    acc, empty = filled(kind), kind.make().accumulator_ref.state_dict()
+    path, full = save(acc=acc), acc.accumulator_ref.state_dict()
+    restore(path, acc=acc)
+    assert "load_state_dict" not in vars(acc.accumulator_ref)
+    acc.accumulator_ref.load_state_dict(full)
+    with pytest.raises(gq.InvalidArgumentError, match="without gradients"):
+        acc.accumulator_ref.load_state_dict(empty)
+    restore(path, acc=acc)
+    kind.drain(acc)
+    for _ in range(2):  # These are as many as were restored.
+        kind.apply(acc, 5)
+    with pytest.raises(gq.InvalidArgumentError, match="without gradients"):
+        acc.accumulator_ref.load_state_dict(empty)
+    assert kind.drain(acc) == (8, 2, 5)
 
 
 @pytest.mark.parametrize("other", [{"dtype": "float64"}, {"shape": (None, 1)}, {"reduction_type": "SUM"}], ids=str)
@@ -388,8 +352,9 @@ def test_handles_with_one_shared_name_restore_their_gradients_once(kind, save, r
 
 
 def test_model_with_accumulators_in_untrackable_containers_is_saved_without_them(
-    tf, kind, save, restore, caplog, tmp_path
+    tf, gqtf, kind, save, restore, caplog, tmp_path
 ):
+    gqtf.eager.wrappers._warn_once.cache_clear()
     model = tf.Module()
     model.weight = tf.Variable(2.0)
     model.by_variable = {model.weight.ref(): kind.make()}

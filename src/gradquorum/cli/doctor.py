@@ -122,4 +122,9 @@ def _check_extra(package: str, module: str) -> str:
     adapter = importlib.import_module(module)
     for name in getattr(adapter, "__all__", ()):
         getattr(adapter, name)  # Some names are loaded lazily.
+    if package == "tensorflow":
+        from gradquorum.tensorflow._compat import FEATURES
+
+        if reasons := [feature.why_unavailable() for feature in FEATURES if not feature.is_available]:
+            raise ImportError(". ".join(reasons))
     return f"{package} {getattr(importlib.import_module(package), '__version__', '')}".rstrip()

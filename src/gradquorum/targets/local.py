@@ -18,7 +18,7 @@ from gradquorum.core.host.control import Operation
 from gradquorum.core.host.host import AccumulatorHost
 from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.inputs.validation import CheckedGradient
-from gradquorum.core.rounds.records import ApplyOptions, Merged
+from gradquorum.core.rounds.records import ApplyOptions, Merged, Snapshot
 from gradquorum.core.rounds.state import AccumulatorState
 from gradquorum.core.rounds.waiters import Handle, Ticket
 from gradquorum.core.system.background import background
@@ -273,6 +273,15 @@ class LocalTarget(AbstractTarget):
         host = self._checked_host()
         _roll_back_orphaned_takes(host)
         host.load_state(self._handle, state)
+
+    def decode_state(self, state: Mapping[str, Any]) -> Snapshot:
+        """Validate a state for `overwrite_state`. Nothing changes."""
+        return self._checked_host().decode_state(state)
+
+    def overwrite_state(self, snapshot: Snapshot) -> None:
+        """Load a state in place of any gradients. `load_state` may replace it until another gradient arrives."""
+        _roll_back_orphaned_takes(self._checked_host())
+        self._state.restore(self._handle, snapshot, None, overwrite=True)
 
     def close(self, for_all: bool) -> int:
         if self._is_foreign and not for_all:

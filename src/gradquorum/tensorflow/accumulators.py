@@ -13,12 +13,15 @@ from gradquorum.api import accumulators
 from gradquorum.api.argument_types import DTypeLike, ShapeLike, TargetLike, TensorLike
 from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
 from gradquorum.targets.factory import is_local
+from gradquorum.tensorflow import _compat
 from gradquorum.tensorflow.backend import CURRENT_STEP, AbstractBackend, tensorflow_errors
 from gradquorum.tensorflow.callbacks.operations import OperationsBackend
 from gradquorum.tensorflow.cluster.backends import ClusterDenseBackend, ClusterSparseBackend
 from gradquorum.tensorflow.eager.backend import EagerBackend
-from gradquorum.tensorflow.eager.checkpoint import STATE_NAME
-from gradquorum.tensorflow.eager.containers import expect_in_checkpoints, restore_late_arrivals, track_in_containers
+from gradquorum.tensorflow.eager.checkpoint import STATE_NAME, register_trackable
+from gradquorum.tensorflow.eager.keras_layers import restore_late_arrivals, track_in_keras_layers
+from gradquorum.tensorflow.eager.saved_models import hide_from_saved_models
+from gradquorum.tensorflow.eager.wrappers import skip_untrackable_containers
 from gradquorum.tensorflow.placement import GRAPH_TARGET, current_device, is_in_cluster, is_served_here
 from gradquorum.tensorflow.session.dense import SessionDenseBackend
 from gradquorum.tensorflow.session.server_wait import ServerWait
@@ -50,7 +53,7 @@ _SPARSE = _Forms(accumulators.SparseConditionalAccumulator, SessionSparseBackend
 _DENSE = _Forms(accumulators.ConditionalAccumulator, SessionDenseBackend, ClusterDenseBackend)
 
 
-class ConditionalAccumulatorBase(tf.__internal__.tracking.Trackable):  # type: ignore[misc]
+class ConditionalAccumulatorBase(_compat.Trackable):  # type: ignore[misc]
     """Base class of the sparse and the dense accumulator.
 
     Args:
@@ -68,48 +71,12 @@ class ConditionalAccumulatorBase(tf.__internal__.tracking.Trackable):  # type: i
         self._accumulator_ref = accumulator_ref
         self._name = ""
 
+    # A subclass may use any private name that TensorFlow's class leaves free. So our helpers are no methods.
     _backend: AbstractBackend
-    _may_await_restore = False
-    """Whether the accumulator is trackable and has had no gradient, so that an earlier restore may still reach it."""
 
-    @property
-    def _operations(self) -> AbstractBackend:
-        """The backend. Raises if the accumulator was created in a graph and is used outside of one."""
-        if not isinstance(self._backend, EagerBackend) and not _in_graph():
-            with tensorflow_errors():
-                raise InvalidArgumentError(
-                    f"{self._name}: this accumulator was created in a TensorFlow 1 graph and cannot be used outside "
-                    "it; build the operation in that graph and run it in a session, or create the accumulator in "
-                    "eager mode"
-                )
-        if self._may_await_restore:
-            restore_late_arrivals()
-        return self._backend
-
-    def _apply(self, gradient: tuple[object, ...], step: TensorLike | None, name: str | None) -> tf.Operation | None:
-        backend = self._operations
-        self._may_await_restore = False
-        return backend.apply(gradient, _as_local_step(step), name)
-
-    def _open(self, forms: _Forms, arguments: tuple[Any, ...], target: TargetLike | None, trackable: bool) -> None:
-        """Initialize either subclass. `arguments` holds the five arguments of TensorFlow's constructors."""
-        if not isinstance(trackable, bool):
-            raise TypeError(f"trackable: expected True or False, got {trackable!r}")
-        dtype, given, shared_name, name, reduction_type = arguments
-        shape = _as_shape(given)
-        arguments = dtype, shape, shared_name or None, name, reduction_type
-        self._backend = _open_backend(forms, arguments, target)
-        ConditionalAccumulatorBase.__init__(self, dtype, shape, self._backend.reference)
-        op = getattr(self._backend.reference, "op", None)
-        if op is not None:
-            name = op.name
-        elif isinstance(self._backend, OperationsBackend):  # in a graph, with a `gradquorum.Server`
-            name = tf.compat.v1.get_default_graph().unique_name(name)
-        self._name = name.rsplit("/", 1)[-1]
-        if trackable and self._backend.checkpoint_state is not None:
-            self._track_trackable(self._backend.checkpoint_state, STATE_NAME)
-            self._may_await_restore = True
-            expect_in_checkpoints(self)
+    def __setstate__(self, state: dict[str, object]) -> None:
+        self.__dict__.update(state)
+        _register_if_stored(self)
 
     @property
     def accumulator_ref(self) -> Any:
@@ -118,7 +85,7 @@ class ConditionalAccumulatorBase(tf.__internal__.tracking.Trackable):  # type: i
         In eager mode or with a `gradquorum.Server`, this is a gradquorum accumulator. In all other cases, it is the
         handle tensor of a built-in TensorFlow accumulator.
         """
-        if self._may_await_restore:
+        if hasattr(self, "_backend") and self._backend.may_await_restore:
             restore_late_arrivals()
         return self._accumulator_ref
 
@@ -134,7 +101,7 @@ class ConditionalAccumulatorBase(tf.__internal__.tracking.Trackable):  # type: i
 
     def num_accumulated(self, name: str | None = None) -> tf.Tensor:
         """Return the number of accumulated gradients, as an int32 tensor."""
-        return self._operations.num_accumulated(f"{self._name}_NumAccumulated" if name is None else name)
+        return _backend_of(self).num_accumulated(f"{self._name}_NumAccumulated" if name is None else name)
 
     def set_global_step(self, new_global_step: TensorLike, name: str | None = None) -> tf.Operation | None:
         """Set the accumulator's global step. The new step may be lower than the current one.
@@ -142,7 +109,7 @@ class ConditionalAccumulatorBase(tf.__internal__.tracking.Trackable):  # type: i
         Returns:
             The operation in a graph, otherwise None.
         """
-        return self._operations.set_global_step(new_global_step, name)
+        return _backend_of(self).set_global_step(new_global_step, name)
 
 
 class SparseConditionalAccumulator(ConditionalAccumulatorBase):
@@ -155,6 +122,12 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase):
     `tf.train.Checkpoint` stores the gradients and the global step of an accumulator that was created in eager mode,
     unless it is on a server. SavedModels, ``.keras`` files and ``.h5`` files do not store them. A function that uses an
     accumulator cannot have ``jit_compile=True``.
+
+    A SavedModel also leaves out the variables that a subclass owns, so exporting a function that reads one fails with
+    "untracked resource". Make such a variable an attribute of the model, too.
+
+    Under `MirroredStrategy`, replicas that each take inside `strategy.run` get the gradients of later replicas before
+    those of another thread that shares the round. To keep program order, take after `strategy.run`.
 
     Args:
         dtype: as for `gradquorum.SparseConditionalAccumulator`.
@@ -205,7 +178,7 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase):
         trackable: bool = True,
     ) -> None:
         arguments = dtype, shape, shared_name, name, reduction_type
-        self._open(_SPARSE, arguments, target, trackable)
+        _open(self, _SPARSE, arguments, target, trackable)
 
     def apply_grad(
         self,
@@ -232,7 +205,7 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase):
                 accumulator is unchanged.
             TypeError: a dtype is wrong, and this is detected while a graph or function is built.
         """
-        return self._apply((grad_indices, grad_values, grad_shape), local_step, name)
+        return _backend_of(self).apply((grad_indices, grad_values, grad_shape), _as_local_step(local_step), name)
 
     def apply_indexed_slices_grad(
         self, grad: tf.IndexedSlices, local_step: TensorLike | None = 0, name: str | None = None
@@ -266,7 +239,7 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase):
         Threads:
             Blocks. Calls are served in the order in which they started to wait.
         """
-        return SparseAccumulatorTakeGradient(*self._operations.take(num_required, name))
+        return SparseAccumulatorTakeGradient(*_backend_of(self).take(num_required, name))
 
     def take_indexed_slices_grad(self, num_required: TensorLike, name: str | None = None) -> tf.IndexedSlices:
         """Return the result of `take_grad` as `tf.IndexedSlices`."""
@@ -296,7 +269,7 @@ class ConditionalAccumulator(ConditionalAccumulatorBase):
         trackable: bool = True,
     ) -> None:
         arguments = dtype, shape, shared_name, name, reduction_type
-        self._open(_DENSE, arguments, target, trackable)
+        _open(self, _DENSE, arguments, target, trackable)
 
     def apply_grad(
         self, grad: TensorLike, local_step: TensorLike | None = 0, name: str | None = None
@@ -315,17 +288,65 @@ class ConditionalAccumulator(ConditionalAccumulatorBase):
         if self._shape.rank or tf.is_tensor(grad):
             # Check the shape and the dtype. A tensor of another dtype is rejected, because a cast could overflow.
             tf.convert_to_tensor(grad, self._dtype).shape.assert_is_compatible_with(self._shape)
-        return self._apply((grad,), local_step, name)
+        return _backend_of(self).apply((grad,), _as_local_step(local_step), name)
 
     def take_grad(self, num_required: TensorLike, name: str | None = None) -> tf.Tensor:
         """Wait for `num_required` gradients and return their mean (or sum), as a tensor.
 
         This method raises the same errors as the sparse `take_grad`.
         """
-        (mean,) = self._operations.take(num_required, name)
+        (mean,) = _backend_of(self).take(num_required, name)
         if self._shape.rank:
             mean.set_shape(self._shape)
         return mean
+
+
+def _open(
+    acc: ConditionalAccumulatorBase,
+    forms: _Forms,
+    arguments: tuple[Any, ...],
+    target: TargetLike | None,
+    trackable: bool,
+) -> None:
+    """Initialize either subclass. `arguments` holds the five arguments of TensorFlow's constructors."""
+    if not isinstance(trackable, bool):
+        raise TypeError(f"trackable: expected True or False, got {trackable!r}")
+    dtype, given, shared_name, name, reduction_type = arguments
+    shape = _as_shape(given)
+    backend = _open_backend(forms, (dtype, shape, shared_name or None, name, reduction_type), target)
+    ConditionalAccumulatorBase.__init__(acc, dtype, shape, backend.reference)
+    op = getattr(backend.reference, "op", None)
+    if op is not None:
+        name = op.name
+    elif isinstance(backend, OperationsBackend):  # in a graph, with a `gradquorum.Server`
+        name = tf.compat.v1.get_default_graph().unique_name(name)
+    acc._backend, acc._name = backend, name.rsplit("/", 1)[-1]  # noqa: SLF001
+    if trackable and backend.checkpoint_state is not None and _compat.CHECKPOINTS.check():
+        _compat.KERAS_CONTAINERS.check()
+        _compat.WRAPPERS.check()
+        _compat.track(acc, backend.checkpoint_state, STATE_NAME)
+        backend.may_await_restore = True
+    _register_if_stored(acc)
+
+
+def _register_if_stored(acc: ConditionalAccumulatorBase) -> None:
+    """Register an accumulator that has something to store. A subclass of `tf.Module` may own variables."""
+    if isinstance(acc, tf.Module) or (_compat.assigned_children and _compat.assigned_children(acc)):
+        register_trackable(acc)
+
+
+def _backend_of(acc: ConditionalAccumulatorBase) -> AbstractBackend:
+    """Return the backend. Raise if the accumulator was created in a graph and is used outside of one."""
+    backend = acc._backend  # noqa: SLF001
+    if not isinstance(backend, EagerBackend) and not _in_graph():
+        with tensorflow_errors():
+            raise InvalidArgumentError(
+                f"{acc.name}: this accumulator was created in a TensorFlow 1 graph and cannot be used outside it; "
+                "build the operation in that graph and run it in a session, or create the accumulator in eager mode"
+            )
+    if backend.may_await_restore:
+        restore_late_arrivals()
+    return backend
 
 
 def _as_local_step(local_step: TensorLike | None) -> TensorLike | None:
@@ -388,4 +409,9 @@ def _open_backend(forms: _Forms, arguments: tuple[Any, ...], target: TargetLike 
     return EagerBackend(accumulator, **options)
 
 
-track_in_containers(ConditionalAccumulatorBase)
+if _compat.CHECKPOINTS.is_available:
+    hide_from_saved_models(ConditionalAccumulatorBase)
+if _compat.KERAS_CONTAINERS.is_available:
+    track_in_keras_layers()
+if _compat.WRAPPERS.is_available:
+    skip_untrackable_containers(ConditionalAccumulatorBase)

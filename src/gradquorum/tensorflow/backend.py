@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from gradquorum.api.argument_types import TensorLike
 from gradquorum.core import errors
 from gradquorum.core.dtypes import is_bfloat16
+from gradquorum.tensorflow import _compat
 
 CURRENT_STEP = 2**63 - 1
 """Stands for ``local_step=None`` in a graph. TensorFlow's own accumulators accept it at any global step."""
@@ -36,8 +37,10 @@ class AbstractBackend(ABC):
 
     reference: Any
     """The underlying accumulator or its TensorFlow handle. The public classes expose it as `accumulator_ref`."""
-    checkpoint_state: tf.__internal__.tracking.Trackable | None = None
+    checkpoint_state: _compat.Trackable | None = None
     """What a `tf.train.Checkpoint` stores of the accumulator, if anything."""
+    may_await_restore = False
+    """Whether the accumulator is trackable and has had no gradient, so that an earlier restore may still reach it."""
 
     @abstractmethod
     def apply(self, gradient: Sequence[object], local_step: TensorLike | None, name: str | None) -> tf.Operation | None:

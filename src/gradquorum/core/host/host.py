@@ -314,17 +314,21 @@ class AccumulatorHost:
             ClosedError: the handle is closed.
             ResourceExhaustedError: there is no memory for the copies. Nothing has changed.
         """
-        from gradquorum.core.checkpoint.state import decode
-
-        try:
-            snapshot = decode(state, self.spec, self._reducers)
-        except MemoryError as error:
-            raise ResourceExhaustedError(f"no memory for the state: {describe_memory_error(error)}") from error
+        snapshot = self.decode_state(state)
         workers = None
         if rejoin:
             left = {worker: False for worker, live in snapshot.workers.items() if not live}
             workers = left if len(left) < len(snapshot.workers) else {}
         self.state.restore(handle, snapshot, workers)
+
+    def decode_state(self, state: Mapping[str, Any]) -> Snapshot:
+        """Validate and copy a result of `state_dict`. This raises as `load_state` does, and changes nothing."""
+        from gradquorum.core.checkpoint.state import decode
+
+        try:
+            return decode(state, self.spec, self._reducers)
+        except MemoryError as error:
+            raise ResourceExhaustedError(f"no memory for the state: {describe_memory_error(error)}") from error
 
     # Taking the result
 

@@ -94,8 +94,8 @@ class AccumulatorState:
         "__weakref__", "_closed", "_compact_from_bytes", "_compaction", "_declared_row_shapes", "_deferred", "_handles",
         "_has_parameters", "_in_flight", "_is_bounded", "_lock", "_marks", "_max_per_worker", "_membership",
         "_num_orphaned", "_num_stale", "_num_stale_before", "_num_taken", "_open", "_queue", "_raises_nonfinite",
-        "_serial", "_staleness", "_undelivered", "_unknown_shapes", "_version", "_weighs", "abandoned", "activity",
-        "budget", "compact_above_bytes", "publication", "step",
+        "_replaceable", "_serial", "_staleness", "_undelivered", "_unknown_shapes", "_version", "_weighs", "abandoned",
+        "activity", "budget", "compact_above_bytes", "publication", "step",
     )  # fmt: skip
 
     def __init__(
@@ -161,6 +161,8 @@ class AccumulatorState:
         """The waiting takes, oldest first. The oldest is served as soon as its quorum is complete."""
         self._undelivered: list[Batch] = []
         """The detached rounds whose take was interrupted, oldest first. A `Batch` is one detached round."""
+        self._replaceable: tuple[int, int] | None = None
+        """`_serial` and the number of held gradients after a restore with `overwrite`. A new gradient changes one."""
         self._in_flight: dict[Ticket, Batch] = {}
         """The rounds that a take is about to deliver."""
         self.abandoned: deque[Ticket] = deque()
@@ -882,10 +884,15 @@ class AccumulatorState:
                     continue
                 return snapshot
 
-    def restore(self, handle: Handle, snapshot: Snapshot, workers: dict[Worker, bool] | None) -> None:
+    def restore(
+        self, handle: Handle, snapshot: Snapshot, workers: dict[Worker, bool] | None, *, overwrite: bool = False
+    ) -> None:
         """Replace the state with a snapshot, and serve waiting takes. The accumulator must hold no gradients.
 
         `workers` maps every worker that ever joined to whether it is live. None keeps the current workers.
+
+        With `overwrite`, the accumulator may hold gradients, which are dropped. The next restore may then drop the
+        snapshot's gradients in turn, unless others have arrived.
 
         Raises:
             InvalidArgumentError: the accumulator holds gradients. Nothing has changed.
@@ -905,7 +912,8 @@ class AccumulatorState:
                 version, serial = self._version, self._serial
                 self._check_open(handle)
                 held = self._open.num_gradients + self._deferred.num_gradients
-                if held or self._undelivered or self._in_flight:
+                may_drop = overwrite or self._replaceable == (serial, held)
+                if self._in_flight or ((held or self._undelivered) and not may_drop):
                     raise InvalidArgumentError(
                         f"load_state_dict: expected an accumulator without gradients, but it has {held} accumulated "
                         f"or deferred gradients and {len(self._undelivered) + len(self._in_flight)} "
@@ -913,6 +921,8 @@ class AccumulatorState:
                     )
                 undelivered = [batch.with_serial(serial + i) for i, batch in enumerate(snapshot.undelivered)]
                 after = serial + len(undelivered) + 1
+                replaceable = (after, log.num_gradients + deferred.num_gradients) if overwrite else None
+                dropped = self._open, self._deferred, self._undelivered
                 if version != self._version:
                     continue
                 break
@@ -922,13 +932,15 @@ class AccumulatorState:
             self._num_stale_before += self._num_stale - snapshot.num_stale  # Keep the overall total unchanged.
             self._num_stale = snapshot.num_stale
             self._open, self._deferred, self._undelivered = log, deferred, undelivered
-            self._marks, self._serial = marks, after
+            self._marks, self._serial, self._replaceable = marks, after, replaceable
             self.compact_above_bytes = self._compact_from_bytes
             if workers is not None:
                 self._membership.replace(workers, log, deferred)
             self.publication.publish(snapshot.published_step)
             self.activity.restarted(self.step, self._open.num_gradients)
+            self.budget.notify_waiters()
             self._serve()
+        del dropped  # Free them outside the lock, because a user's array may have a finalizer.
 
     def discard(self, handle: Handle) -> int:
         """Drop the open round and the deferred gradients, and return the number of dropped gradients."""

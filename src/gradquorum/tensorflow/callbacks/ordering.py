@@ -9,13 +9,11 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Iterator, MutableSet
-from types import SimpleNamespace
 
 import tensorflow as tf
-from tensorflow.python.framework.auto_control_deps import register_acd_resource_resolver
 
-_IMAGINARY_RESOURCE = SimpleNamespace(_id=None, op=SimpleNamespace(type="NoOp"))
-"""What TensorFlow reads of a resource tensor, with the id under which it orders the operations that have none."""
+from gradquorum.tensorflow import _compat
+
 _FUNCTIONAL_OPERATIONS = "If", "Case", "While", "StatefulPartitionedCall", "ReduceDataset"
 
 _ordered_graphs: weakref.WeakSet[tf.Graph] = weakref.WeakSet()
@@ -29,19 +27,20 @@ def keep_in_order(graph: tf.Graph) -> None:
 def _called_graphs(op: tf.Operation) -> Iterator[tf.Graph]:
     for attribute in op.node_def.attr.values():
         for reference in attribute.func, *attribute.list.func:
-            if function := op.graph._get_function(reference.name):  # noqa: SLF001
+            if function := _compat.function_named(op.graph, reference.name):
                 yield function.graph
 
 
 def _order_accumulator_calls(op: tf.Operation, reads: MutableSet[object], writes: MutableSet[object]) -> bool:
     """Add to the resources that an operation writes, and return whether they have changed."""
-    if op.type not in _FUNCTIONAL_OPERATIONS or op.graph not in _ordered_graphs or _IMAGINARY_RESOURCE in writes:
+    if op.type not in _FUNCTIONAL_OPERATIONS or op.graph not in _ordered_graphs or _compat.IMAGINARY_RESOURCE in writes:
         return False
     # AutoGraph may put the body of a loop over a dataset into an earlier stage, which `ReduceDataset` does not name.
     if op.type != "ReduceDataset" and not any(graph in _ordered_graphs for graph in _called_graphs(op)):
         return False
-    writes.add(_IMAGINARY_RESOURCE)
+    writes.add(_compat.IMAGINARY_RESOURCE)
     return True
 
 
-register_acd_resource_resolver(_order_accumulator_calls)
+if _compat.FUNCTIONS.is_available:
+    _compat.register_resource_resolver(_order_accumulator_calls)

@@ -22,6 +22,7 @@ import tensorflow as tf
 
 from gradquorum.api.base import AbstractAccumulator
 from gradquorum.core.system.locks import new_lock
+from gradquorum.tensorflow import _compat
 
 REPORT_SECONDS = 10.0
 
@@ -33,13 +34,15 @@ _runs: weakref.WeakKeyDictionary[tf.train.Coordinator, dict[int, _Offers]] = wea
 @contextlib.contextmanager
 def taking_offers(accumulator: AbstractAccumulator[object], num_required: tf.Tensor) -> Iterator[None]:
     """Let the take that is built in this block use the gradients of later replicas, if there are any."""
-    replica = vars(threading.current_thread())
-    run = _current_run()
-    if run is None or replica["replica_id"] == len(replica["devices"]) - 1:
+    replica = _traced_replica()
+    if replica is None and tf.inside_function() and tf.distribute.has_strategy():
+        _compat.REPLICAS.check()
+    if replica is None or replica.replica_id == replica.num_replicas - 1:
         yield
         return
+    run = _runs.setdefault(replica.coordinator, {})
     if id(accumulator) not in run:
-        run[id(accumulator)] = _Offers(accumulator, replica["graph"], replica["replica_id"])
+        run[id(accumulator)] = _Offers(accumulator, replica.graph, replica.replica_id)
     offers = run[id(accumulator)]
     tf.numpy_function(offers.begin_take, [num_required], [])
     yield
@@ -50,18 +53,15 @@ def build_apply(
     accumulator: object, apply: Callable[..., None], inputs: Sequence[tf.Tensor], name: str
 ) -> tf.Operation:
     """Build a call of `apply`, which a take of an earlier replica may bring forward."""
-    offers = (_current_run() or {}).get(id(accumulator))
-    if offers is None or not offers.can_offer():
+    replica = _traced_replica()
+    offers = None if replica is None else _runs.get(replica.coordinator, {}).get(id(accumulator))
+    if replica is None or offers is None or not offers.can_offer(replica.replica_id):
         return tf.numpy_function(apply, inputs, [], name=name)
     return offers.build(apply, inputs, name)
 
 
-def _current_run() -> dict[int, _Offers] | None:
-    """Return the entry of `_runs` for the replica that is being traced. Only its thread knows which run it is in."""
-    thread = threading.current_thread()
-    if type(thread).__name__ != "_MirroredReplicaThread" or not tf.inside_function():
-        return None
-    return _runs.setdefault(vars(thread)["coord"], {})
+def _traced_replica() -> _compat.MirroredReplica | None:
+    return _compat.mirrored_replica() if tf.inside_function() else None
 
 
 class _Offers:
@@ -82,20 +82,20 @@ class _Offers:
         self._timer: threading.Timer | None = None
         self._previous: tf.Operation | None = None
         """The operation that the next offer follows. It keeps the offers in order, and behind earlier runs."""
-        if getattr(graph, "experimental_acd_manager", None) is not None:  # It orders a function's operations.
+        if _compat.keeps_program_order(graph):
             with graph.as_default():
                 self._previous = tf.numpy_function(self._reset, [], [])
 
-    def can_offer(self) -> bool:
+    def can_offer(self, replica_id: int) -> bool:
         """Return whether a later replica is being traced, outside any conditional, loop or inner function."""
         if self._previous is None or self._previous.graph is not tf.compat.v1.get_default_graph():
             return False
-        return bool(vars(threading.current_thread())["replica_id"] > self._first_taker)
+        return replica_id > self._first_taker
 
     def build(self, apply: Callable[..., None], inputs: Sequence[tf.Tensor], name: str) -> tf.Operation:
         with tf.control_dependencies([self._previous]):
             number = tf.numpy_function(functools.partial(self._offer, apply), inputs, tf.int64)
-        number.graph.experimental_acd_manager.run_independently(number.op)
+        _compat.exempt_from_program_order(number.op)
         self._previous = number.op
         return tf.numpy_function(functools.partial(self._commit, apply), [number, *inputs], [], name=name)
 

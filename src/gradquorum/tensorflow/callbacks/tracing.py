@@ -5,8 +5,8 @@ from __future__ import annotations
 import warnings
 
 import tensorflow as tf
-from tensorflow.python.saved_model.save_context import in_save_context
 
+from gradquorum.tensorflow import _compat
 from gradquorum.tensorflow.callbacks.ordering import keep_in_order
 
 
@@ -17,8 +17,9 @@ def note_callback(name: str) -> None:
 
     Raises:
         tf.errors.InvalidArgumentError: one of the functions has ``jit_compile=True``. XLA raises the same class.
+        ImportError: this TensorFlow cannot keep the calls in order.
     """
-    if tf.__internal__.get_enclosing_xla_context() is not None:
+    if _compat.is_compiled_by_xla():
         raise tf.errors.InvalidArgumentError(
             None,
             None,
@@ -26,11 +27,14 @@ def note_callback(name: str) -> None:
             "Python. Compile only the gradient: compute it in an inner tf.function(jit_compile=True), and use the "
             "accumulator outside that function. In Keras, pass jit_compile=False to model.compile",
         )
+    if not tf.inside_function():
+        return
+    _compat.FUNCTIONS.require()
     graph = tf.compat.v1.get_default_graph()
-    while isinstance(graph, tf.__internal__.FuncGraph):
+    while isinstance(graph, _compat.FuncGraph):
         keep_in_order(graph)
-        if getattr(graph, "_saveable", None) is True:
-            graph._saveable = _SaveableWithWarning(name)  # noqa: SLF001
+        if _compat.EXPORT_WARNING.check() and getattr(graph, _compat.SAVEABLE) is True:
+            setattr(graph, _compat.SAVEABLE, _SaveableWithWarning(name))
         graph = graph.outer_graph
 
 
@@ -38,8 +42,7 @@ class _SaveableWithWarning:
     """A true value for `FuncGraph.saveable`.
 
     TensorFlow tests that flag when it exports the function, and when it traces a caller of the function. In both cases
-    it may reuse an earlier trace, so that none of our other code runs. There is no public hook. If TensorFlow renames
-    the private attribute behind the flag, the warning is lost, but nothing fails.
+    it may reuse an earlier trace, so that none of our other code runs. There is no public hook.
     """
 
     def __init__(self, name: str) -> None:
@@ -48,7 +51,7 @@ class _SaveableWithWarning:
     def __bool__(self) -> bool:
         if tf.inside_function():
             note_callback(self._name)
-        elif in_save_context():
+        elif _compat.is_exporting():
             warnings.warn(
                 f"{self._name}: the SavedModel has a function that uses this accumulator. That function calls Python, "
                 "so it will fail in any other process. Export only functions that use no accumulator, and save the "

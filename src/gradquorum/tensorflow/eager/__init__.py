@@ -2,6 +2,9 @@
 
 * `function_wait`: lets `take_grad` in a `tf.function` wait without blocking a thread.
 * `checkpoint`: stores the wrapped accumulator in a `tf.train.Checkpoint`.
-* `containers`: finds the accumulators that a model holds in lists, dicts and other objects.
+* `containers`: reads a model's lists, tuples and dicts safely.
+* `keras_layers`: finds the accumulators in a Keras 3 layer's containers.
+* `wrappers`: skips the accumulators in containers that TensorFlow cannot save.
+* `saved_models`: keeps accumulators out of a SavedModel.
 * `backend`: calls the wrapped accumulator directly, or builds operations while a `tf.function` is traced.
 """

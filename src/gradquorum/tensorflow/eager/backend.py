@@ -38,6 +38,7 @@ class EagerBackend(AbstractBackend):
             self.checkpoint_state = CheckpointState(accumulator, self._operations.steps.restored)
 
     def apply(self, gradient: Sequence[object], local_step: TensorLike | None, name: str | None) -> tf.Operation | None:
+        self.may_await_restore = False
         if not tf.executing_eagerly():
             return self._traced().apply(gradient, local_step, name)
         with tensorflow_errors():

@@ -18,6 +18,7 @@ from collections.abc import Callable, Container, Iterable, Iterator
 
 import tensorflow as tf
 
+from gradquorum.tensorflow import _compat
 from gradquorum.tensorflow.optimizer.replica import Means
 from gradquorum.tensorflow.placement import on_device
 
@@ -124,9 +125,8 @@ def without_deduplication(optimizer: tf.compat.v1.train.Optimizer) -> Iterator[N
     base = tf.compat.v1.train.Optimizer
     with contextlib.ExitStack() as undo:
         # Keep the summing if a subclass overrides `apply_gradients`, because the override could add duplicate ids.
-        if getattr(optimizer.apply_gradients, "__func__", None) is base.apply_gradients:
-            for name in "_apply_sparse", "_resource_apply_sparse":
-                summing = f"{name}_duplicate_indices"
+        if getattr(optimizer.apply_gradients, "__func__", None) is base.apply_gradients and _compat.UNIQUE_IDS.check():
+            for summing, name in _compat.SUMMING_METHODS.items():
                 if getattr(getattr(optimizer, summing), "__func__", None) is getattr(base, summing):
                     vars(optimizer)[summing] = getattr(optimizer, name)
                     undo.callback(vars(optimizer).pop, summing)

@@ -25,6 +25,7 @@ from typing import Any, NamedTuple
 import tensorflow as tf
 
 from gradquorum.core.system.threads import Daemon, SignalSafeEvent
+from gradquorum.tensorflow import _compat
 from gradquorum.tensorflow.optimizer.replica import AbstractReplica
 from gradquorum.tensorflow.optimizer.update import ancestors
 
@@ -43,19 +44,9 @@ _STEPS = ("gradquorum/steps",)  # Holds a (training step, replica) pair for each
 _FETCHES = ("gradquorum/fetches",)  # Holds one dict, the cache of `_replicas_of`.
 _logger = logging.getLogger("gradquorum")
 
-_NATIVE_CALLS = {
-    name: getattr(tf.compat.v1.Session, name).__code__
-    for name in ("_call_tf_sessionrun", "_call_tf_sessionprun")
-    if hasattr(tf.compat.v1.Session, name)
-}
-"""The private methods through which `run`, `partial_run` and the results of `make_callable` enter the runtime.
-
-If TensorFlow removes them, training still works, but blocked steps go unnoticed.
-"""
-
 
 class _Call(NamedTuple):
-    """A running call of one of the `_NATIVE_CALLS`. Its fetches and targets are handles of TensorFlow's C API."""
+    """A running call of one of `_compat.SESSION_CALLS`. Its fetches and targets are handles of TensorFlow's C API."""
 
     session: tf.compat.v1.Session
     fetches: list[Any]
@@ -68,7 +59,7 @@ class _Call(NamedTuple):
     def operations(self) -> list[tf.Operation]:
         """Return the operations that the call asks for."""
         handles = [*(fetch.oper for fetch in self.fetches), *self.targets]
-        return list(map(self.session.graph._get_operation_by_tf_operation, handles))  # noqa: SLF001
+        return [_compat.operation_of_handle(self.session.graph, handle) for handle in handles]
 
 
 class _BlockedRun:
@@ -161,7 +152,7 @@ class _Watchdog:
 
     def _is_hook_in_use(self) -> bool:
         sessions = [reference() for reference in self.sessions_with_hook.copy()]
-        return any(session is not None and not getattr(session, "_closed", False) for session in sessions)
+        return any(session is not None and not _compat.is_closed(session) for session in sessions)
 
 
 _watchdog = _Watchdog()
@@ -170,6 +161,8 @@ atexit.register(_watchdog.stop)
 
 def watch(step: tf.Tensor, replica: AbstractReplica) -> None:
     """Log the replica's diagnosis whenever a run of this step stays blocked."""
+    if not _compat.WATCHDOG.check():
+        return
     step.graph.add_to_collection(_STEPS, (step.op, replica))
     if not step.graph.get_collection(_FETCHES):
         step.graph.add_to_collection(_FETCHES, {})
@@ -188,18 +181,20 @@ def record_calls(session: tf.compat.v1.Session) -> None:
     A hook's `before_run` and `after_run` would not do. They miss the end of a run that raises, and all runs of the raw
     session, which `run_step_fn` and other hooks use.
     """
+    if not _compat.WATCHDOG.is_available:
+        return
     if not isinstance(session, tf.compat.v1.Session | tf.compat.v1.InteractiveSession):  # It may be a debugger's proxy.
         _watchdog.graphs_without_hook.add(session.graph)
         return
     reference = weakref.ref(session, _watchdog.sessions_with_hook.discard)
     _watchdog.sessions_with_hook.add(reference)
-    for name in _NATIVE_CALLS:
+    for name in _compat.SESSION_CALLS:
         setattr(session, name, _recording(reference, name))
 
 
 def _recording(reference: weakref.ref[tf.compat.v1.Session], name: str) -> Callable[..., object]:
     """Wrap a method of one session. A strong reference would be a cycle, and delay the session's deletion."""
-    parameters = _NATIVE_CALLS[name].co_varnames
+    parameters = _compat.SESSION_CALLS[name].co_varnames
 
     def record(*args: object, **kwargs: object) -> object:
         session = reference()
@@ -236,7 +231,7 @@ def _session_runs() -> dict[Hashable, _Call]:
     with _paused_garbage_collection():
         for innermost in sys._current_frames().values():  # noqa: SLF001  # Python documents this function.
             frame: FrameType | None = innermost
-            while frame is not None and frame.f_code not in _NATIVE_CALLS.values():
+            while frame is not None and frame.f_code not in _compat.SESSION_CALLS.values():
                 frame = frame.f_back
             if frame is not None:
                 calls[frame] = _Call.of(frame.f_locals)

@@ -11,6 +11,7 @@ import tensorflow as tf
 
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.system.threads import Daemon
+from gradquorum.tensorflow import _compat
 from gradquorum.tensorflow.optimizer.ops import local_variable, only_if, read_step
 from gradquorum.tensorflow.optimizer.replica import AbstractReplica, Diagnosis, Pairs, ReplicaSpec
 from gradquorum.tensorflow.optimizer.watchdog import QUERY_OPTIONS
@@ -117,11 +118,12 @@ class SessionReplica(AbstractReplica):
                 "is_chief=False: these variables have several chiefs; give this optimizer the replicas_to_aggregate "
                 "and sparse_reduction_type of one of them"
             )
+        _compat.FOLLOWING.require()
         (self._round,) = with_chief
         for step in self._steps:
             with self._spec.own_scope(), tf.control_dependencies([step.start]):
                 moved = self._round.replica_step(step.pairs, self._local_round)
-            step.result._update_input(0, moved)  # noqa: SLF001  # No public call can replace an input.
+            _compat.replace_input(step.result, 0, moved)  # No public call can replace an input.
 
 
 class _ProcessProbe:
