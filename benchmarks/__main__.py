@@ -30,6 +30,7 @@ BENCHMARKS = (
     "keyed",
     "ray_step",
     "keras",
+    "tf_checkpoint",
     "tf_cluster",
     "process",
     "ray",

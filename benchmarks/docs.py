@@ -31,6 +31,7 @@ STANDALONE = {
     "keyed": KEYED,
     "ray_step": "benchmarks/results/ray_steps.json",
     "keras": "benchmarks/results/keras.json",
+    "tf_checkpoint": "benchmarks/results/tf_checkpoint.json",
     "tf_cluster": "benchmarks/results/tf_cluster.json",
 }
 """The results file of each benchmark that can be rerun alone. The other benchmarks share the file `ROUNDS`."""
@@ -49,6 +50,7 @@ SECTIONS = {
     "Keyed tables": "keyed",
     "Training steps on Ray": "ray_step",
     "Keras": "keras",
+    "TensorFlow checkpoints": "tf_checkpoint",
     "TensorFlow parameter servers": "tf_cluster",
     "Accumulator rounds": "shapes",
     "Worker processes": "process",
@@ -80,7 +82,7 @@ OMITTED = {
     "ray": [".*pipelined vs. one NumPy actor"],
 }
 """Patterns for the tables, rows and columns that help no user decide. Only the summary and the results show them."""
-_OMITTED_BENCHMARKS = {"ray_step"}
+_OMITTED_BENCHMARKS = {"ray_step", "tf_checkpoint"}
 COMMAND = "make bench RIVALS=1 BENCH_ARGS=--write-docs"
 
 
