@@ -2,6 +2,7 @@
 
 import collections
 import copy
+import functools
 import gc
 import weakref
 from types import SimpleNamespace
@@ -51,10 +52,11 @@ def test_nothing_is_searched_if_tensorflow_finds_all_accumulators(visited, kind,
     assert not visited
 
 
-def test_search_ends_when_it_has_found_all_accumulators(visited, kind, layer, save):
+def test_search_skips_data_once_it_has_found_all_accumulators(visited, kind, layer, save):
     layer.accumulators = [kind.make(), kind.make()]
+    layer.records = [{"tags": [[]]} for _ in range(NUM_USERS)]
     save(model=layer)
-    assert not any(one is layer.histories for one in visited)
+    assert len(visited) < 30
 
 
 def test_search_for_an_accumulator_outside_the_model_visits_no_data(visited, kind, layer, save):
@@ -151,6 +153,43 @@ def test_no_dependency_keeps_an_accumulator_out(tf, kind, save, restore, hold, i
     kind.apply(acc, 1)
     restore(path, model=model)
     assert kind.drain(acc) == (0, 1, 1)
+
+
+@pytest.mark.parametrize("has_alias", ["saved", "resumed"])
+def test_accumulator_is_restored_if_only_one_side_has_a_second_name_for_it(visited, tf, gqtf, kind, save, has_alias):
+    def make(side):
+        layer = tf.keras.layers.Layer()
+        layer.by_table = {"users": kind.make()}
+        if side == has_alias:
+            layer.active = list(layer.by_table.values())
+        return layer
+
+    saved = make("saved")
+    kind.apply(saved.by_table["users"], 1)
+    path = save(model=saved)
+    gqtf.eager.checkpoint.trackable_ids.clear()  # The resumed program has only its own accumulators.
+    resumed = make("resumed")
+    tf.train.Checkpoint(model=resumed).read(path).expect_partial()
+    assert resumed.by_table["users"].num_accumulated() == 1
+
+
+def test_accumulators_of_optimizers_and_cached_properties_are_stored(tf, kind, save, restore):
+    class Caching(tf.keras.layers.Layer):
+        @functools.cached_property
+        def queues(self):
+            return [kind.make()]
+
+    layer, optimizer = Caching(), tf.keras.optimizers.SGD()
+    optimizer.queues = (kind.make(),)
+    layer.optimizers = [optimizer]
+    held = [*optimizer.queues]
+    if not tf.__version__.startswith("2.15."):  # Keras 2 does not see a cached property.
+        held += layer.queues
+    path = save(model=layer)
+    for acc in held:
+        kind.apply(acc, 1)
+    restore(path, model=layer)
+    assert not any(acc.num_accumulated() for acc in held)
 
 
 def test_copy_of_an_accumulator_is_stored(tf, kind, save, restore):

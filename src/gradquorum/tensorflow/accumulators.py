@@ -18,7 +18,7 @@ from gradquorum.tensorflow.backend import CURRENT_STEP, AbstractBackend, tensorf
 from gradquorum.tensorflow.callbacks.operations import OperationsBackend
 from gradquorum.tensorflow.cluster.backends import ClusterDenseBackend, ClusterSparseBackend
 from gradquorum.tensorflow.eager.backend import EagerBackend
-from gradquorum.tensorflow.eager.checkpoint import STATE_NAME, register_trackable
+from gradquorum.tensorflow.eager.checkpoint import STATE_NAME, Registered, trackable_ids
 from gradquorum.tensorflow.eager.keras_layers import restore_late_arrivals, track_in_keras_layers
 from gradquorum.tensorflow.eager.saved_models import hide_from_saved_models
 from gradquorum.tensorflow.eager.wrappers import skip_untrackable_containers
@@ -53,7 +53,7 @@ _SPARSE = _Forms(accumulators.SparseConditionalAccumulator, SessionSparseBackend
 _DENSE = _Forms(accumulators.ConditionalAccumulator, SessionDenseBackend, ClusterDenseBackend)
 
 
-class ConditionalAccumulatorBase(_compat.Trackable):  # type: ignore[misc]
+class ConditionalAccumulatorBase(Registered):
     """Base class of the sparse and the dense accumulator.
 
     Args:
@@ -73,10 +73,6 @@ class ConditionalAccumulatorBase(_compat.Trackable):  # type: ignore[misc]
 
     # A subclass may use any private name that TensorFlow's class leaves free. So our helpers are no methods.
     _backend: AbstractBackend
-
-    def __setstate__(self, state: dict[str, object]) -> None:
-        self.__dict__.update(state)
-        _register_if_stored(self)
 
     @property
     def accumulator_ref(self) -> Any:
@@ -326,13 +322,8 @@ def _open(
         _compat.WRAPPERS.check()
         _compat.track(acc, backend.checkpoint_state, STATE_NAME)
         backend.may_await_restore = True
-    _register_if_stored(acc)
-
-
-def _register_if_stored(acc: ConditionalAccumulatorBase) -> None:
-    """Register an accumulator that has something to store. A subclass of `tf.Module` may own variables."""
-    if isinstance(acc, tf.Module) or (_compat.assigned_children and _compat.assigned_children(acc)):
-        register_trackable(acc)
+    elif not isinstance(acc, _compat.AutoTrackable or ()):  # Such a subclass may own variables.
+        trackable_ids.discard(id(acc))
 
 
 def _backend_of(acc: ConditionalAccumulatorBase) -> AbstractBackend:

@@ -13,7 +13,7 @@ import logging
 import weakref
 from collections import defaultdict
 from collections.abc import Callable, Mapping, MutableMapping
-from typing import Any, cast
+from typing import Any, Self, cast
 
 import numpy as np
 import tensorflow as tf
@@ -41,10 +41,14 @@ _State = Mapping[str, NDArray[np.generic]]
 _logger = logging.getLogger("gradquorum")
 
 
-def register_trackable(accumulator: object) -> None:
-    """List an accumulator in `trackable_ids` while it lives."""
-    trackable_ids.add(id(accumulator))
-    weakref.finalize(accumulator, trackable_ids.discard, id(accumulator)).atexit = False
+class Registered(_compat.Trackable):  # type: ignore[misc]
+    """Lists each instance in `trackable_ids` while it lives. That includes copies, which run no constructor."""
+
+    def __new__(cls, *args: object, **kwargs: object) -> Self:
+        self: Self = super().__new__(cls)
+        trackable_ids.add(id(self))
+        weakref.finalize(self, trackable_ids.discard, id(self)).atexit = False
+        return self
 
 
 class CheckpointState(_compat.Trackable):  # type: ignore[misc]

@@ -6,6 +6,7 @@ TensorFlow has no hook for this, so we wrap the method that lists an object's ch
 from __future__ import annotations
 
 import functools
+import inspect
 import sys
 import weakref
 from collections import OrderedDict
@@ -20,6 +21,11 @@ _MAX_DEPTH = 32
 """The search ends at this depth, because a long chain of the program's objects would overflow the stack."""
 _MAX_LENGTH = 20_000
 """A longer container holds data, such as a vocabulary, and is not searched."""
+_MAX_ALIAS_LENGTH = 100
+"""Once all accumulators are found, a container is searched only if it has at most this many other elements.
+
+A program may hold an accumulator under a second name, and have only that name when it restores.
+"""
 
 _visited_layers: weakref.WeakValueDictionary[int, Trackable] = weakref.WeakValueDictionary()
 """The layers that a checkpoint has visited, by id. They may hold the state of accumulators yet to come."""
@@ -66,14 +72,17 @@ class _Search:
         self._layer = layer
         self._seen = {id(layer), *map(id, _tracked_in(children))}
         """The ids of the objects that need no search. TensorFlow visits the layer's children itself."""
+        self._max_length = _MAX_LENGTH
 
     def run(self) -> Iterator[tuple[str, Trackable]]:
-        """Yield the trackable accumulators that TensorFlow does not find, with their paths, until none is missing."""
+        """Yield the trackable accumulators that TensorFlow does not find, with their paths."""
         missing = trackable_ids - self._seen
-        found = (one for attribute in _attributes(self._layer) for one in self._search(*attribute))
-        while missing and (one := next(found, None)):
-            missing.discard(id(one[1]))
-            yield one
+        for attribute in _attributes(self._layer) if missing else ():
+            for path, accumulator in self._search(*attribute):
+                missing.discard(id(accumulator))
+                if not missing:
+                    self._max_length = _MAX_ALIAS_LENGTH + len(trackable_ids)
+                yield path, accumulator
 
     def _search(self, path: str, value: object, is_hidden: bool) -> Iterator[tuple[str, Trackable]]:
         """Search a value. If `is_hidden`, it was assigned to an attribute without becoming a child."""
@@ -87,7 +96,7 @@ class _Search:
         self._seen.add(id(value))
         if is_container(content := as_builtin(value)):
             is_dict, is_tuple = issubclass(type(content), dict), issubclass(type(content), tuple)
-            for key, member in members_of(content, _MAX_LENGTH):
+            for key, member in members_of(content, self._max_length):
                 # A number as a key may be the `id` of a variable, which differs between runs.
                 if not is_dict or issubclass(type(key), str):
                     yield from self._search(f"{path}[{key}]", member, is_hidden and is_tuple)
@@ -102,7 +111,8 @@ def _attributes(owner: Trackable) -> Iterator[tuple[str, object, bool]]:
     attributes = {name: value for name, value in members_of(vars(owner)) if isinstance(name, str)}
     for name in sorted(attributes):
         if name != "_layers" and not name.startswith("_self_"):  # This bookkeeping only repeats the other attributes.
-            yield name, attributes[name], children.get(name) is not attributes[name]
+            is_cached = isinstance(inspect.getattr_static(type(owner), name, None), functools.cached_property)
+            yield name, attributes[name], name not in children and not is_cached
 
 
 def _would_be_tracked(value: object) -> bool:
