@@ -3,11 +3,13 @@
     python torch_dlrm.py                              # generated data, in one process
     python torch_dlrm.py --data train.txt --ranks 2   # Criteo's data, with the stack sharded over two ranks
 
-Each line of the data has 40 tab-separated fields: a label (0 or 1), 13 integers and 26 hexadecimal ids. Any field but
-the label may be empty. The file may be gzipped. The last tenth of the examples is held out.
+Each line of the data has 40 fields, separated by tabs or commas: a label (0 or 1), 13 integers and 26 hexadecimal ids.
+Any field but the label may be empty. A header is optional, and may name a column `Id` before the label. The file may be
+gzipped. The last tenth of the examples is held out.
 """
 
 import argparse
+import csv
 import gzip
 import itertools
 import math
@@ -56,12 +58,10 @@ class DLRM(nn.Module):
         return self.top(torch.cat([dense, products], 1)).squeeze(1)
 
 
-def parse(line: str, sizes: list[int]) -> tuple[int, list[int], list[int]]:
+def parse(fields: list[str], sizes: list[int]) -> tuple[int, list[int], list[int]]:
     """Return a line's label, counts and ids. An empty field becomes 0, and ids are hashed to a table's other rows."""
     # pandas writes 5.0 in a column of integers that has empty fields.
-    label, *fields = (field.strip(' "\n').removesuffix(".0") for field in line.split("\t"))
-    if len(fields) != NUM_COUNTS + NUM_TABLES:
-        raise ValueError(f"expected {1 + NUM_COUNTS + NUM_TABLES} tab-separated fields, got {1 + len(fields)}")
+    label, *fields = (field.removesuffix(".0") for field in fields)
     if label not in ("0", "1"):
         raise ValueError(f"expected the label 0 or 1, got {label!r}")
     counts, ids = [], []
@@ -80,14 +80,24 @@ def parse(line: str, sizes: list[int]) -> tuple[int, list[int], list[int]]:
 
 
 def read(path: Path, sizes: list[int]) -> Iterator[tuple[int, list[int], list[int]]]:
-    """Yield the examples of a file. Skip blank lines, and a header that starts with "label"."""
+    """Yield the examples of a file. Skip blank lines and headers."""
     opener = gzip.open if path.suffix == ".gz" else open
+    start, end = 0, None  # The example's fields are from `start` on, and a line has `end` fields.
     with opener(path, "rt", encoding="utf-8-sig") as lines:
         for number, line in enumerate(lines, 1):
-            if line.isspace() or line[:6].lower() == "label\t":
+            if line.isspace():
                 continue
+            fields = [field.strip() for field in next(csv.reader([line], delimiter="\t" if "\t" in line else ","))]
+            if "label" in (names := [field.lower() for field in fields[:2]]):
+                start = names.index("label")
+                continue
+            stop = start + 1 + NUM_COUNTS + NUM_TABLES
+            # The first example shows whether lines end with a separator. Later, that would hide a missing field.
+            end = end or stop + (fields[stop:] == [""])
             try:
-                yield parse(line, sizes)
+                if len(fields) != end or any(fields[stop:]):
+                    raise ValueError(f"expected {stop} fields{' and a separator' * (end > stop)}, got {len(fields)}")
+                yield parse(fields[start:stop], sizes)
             except ValueError as error:
                 raise ValueError(f"line {number}: {error}") from None
 
@@ -167,7 +177,7 @@ def main() -> None:
     else:
         try:
             examples = np.fromiter(itertools.islice(read(args.data, sizes), args.examples), EXAMPLE)
-        except (OSError, EOFError, ValueError, zlib.error) as error:
+        except (OSError, EOFError, ValueError, csv.Error, zlib.error) as error:
             parser.error(f"{args.data}: {error}; --help describes the format")
         if len(examples) < 2:
             parser.error(f"{args.data}: expected 2 or more examples, got {len(examples)}")

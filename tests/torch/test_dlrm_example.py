@@ -31,18 +31,31 @@ def test_learns_from_generated_data_and_says_so(tmp_path, ranks):
     assert loss < baseline - 0.05
 
 
+def test_separator_at_the_end_of_each_line_does_not_hide_a_missing_field(tmp_path):
+    line = LINE.replace("\n", "\t\n")
+    (tmp_path / "train.txt").write_text(line + line.replace("5\t", ""))
+    with pytest.raises(ValueError, match="line 2: expected 40 fields and a separator, got 40"):
+        list(runpy.run_path(str(EXAMPLE))["read"](tmp_path / "train.txt", [101] * 26))
+
+
 def test_trains_on_the_start_of_a_file(tmp_path):
     (tmp_path / "train.txt").write_text(LINE * 30)
     output = run_alone(tmp_path, "--data", tmp_path / "train.txt", "--examples=20")
     assert output.startswith("read 20 examples; to read more, raise --examples\nheld-out log loss 0.")
 
 
+HEADER = "\t".join(["label", *(f"I{one}" for one in range(1, 14)), *(f"C{one}" for one in range(1, 27))]) + "\n"
 FILES = {
     "plain.txt": LINE.encode(),
     "no_newline.txt": LINE[:-1].encode(),
     "windows.txt": LINE.upper().replace("\n", "\r\n\r\n").encode("utf-8-sig"),
     "pandas.tsv": ("label\tI1\n" + LINE.replace("5", "5.0")).encode(),
     "quoted.tsv": "\t".join(f'"{field}"' for field in LINE[:-1].split("\t")).encode(),
+    "commas.csv": (HEADER + LINE).replace("\t", ",").encode(),
+    "kaggle.csv": f"Id\t{HEADER.title()}10000000\t{LINE}".replace("\t", ",").encode(),
+    "index.csv": f"\t{HEADER}0\t{LINE}".replace("\t", ",").encode(),
+    "trailing.csv": (HEADER + LINE).replace("\n", "\t\n").replace("\t", ",").encode(),
+    "trailing.txt": LINE.replace("\n", "\t\n").encode(),
     "day_0.gz": gzip.compress(LINE.encode()),
 }
 
@@ -57,7 +70,7 @@ def test_reads_empty_fields_and_hexadecimal_ids(tmp_path, name):
 @pytest.mark.parametrize(
     ("line", "words"),
     [
-        (LINE[2:], "line 2: expected 40 tab-separated fields, got 39"),
+        (LINE[2:], "line 2: expected 40 fields, got 39"),
         ("-" + LINE, "line 2: expected the label 0 or 1, got '-1'"),
         (LINE.replace("5", "nan"), "line 2: expected an integer or nothing in field 2, got 'nan'"),
         (LINE.replace("000000ff", "1E+07"), "line 2: expected a hexadecimal id or nothing in field 15, got '1E+07'"),
