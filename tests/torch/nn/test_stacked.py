@@ -460,3 +460,31 @@ def test_fastais_tabular_model_trains_the_same_when_stacked():
     if "cannot import name 'script' from 'torch.jit'" in done.stderr and not hasattr(torch.jit, "script"):
         pytest.xfail("fastai itself cannot be imported without TorchScript")
     assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::UserWarning")
+@pytest.mark.parametrize("is_bag", [False, True])
+def test_quantized_stack_runs_saves_and_loads_like_quantized_tables(is_bag):
+    quantization = pytest.importorskip("torch.ao.quantization")
+    kind, stacked, options = nn.Embedding, gqt.StackedEmbedding, {}
+    if is_bag:
+        kind, stacked, options = nn.EmbeddingBag, gqt.StackedEmbeddingBag, {"mode": "sum"}
+
+    def quantized(seed):
+        torch.manual_seed(seed)
+        tables = nn.ModuleList(kind(size, 4, padding_idx=0, **options) for size in (5, 7))
+        models = tables, stacked.from_tables(tables)
+        settings = {kind: quantization.float_qparams_weight_only_qconfig}
+        return [quantization.quantize_dynamic(model, settings) for model in models]
+
+    (tables, stack), (_, resumed) = quantized(0), quantized(1)
+    file = io.BytesIO()
+    torch.save(stack.state_dict(), file)
+    file.seek(0)
+    resumed.load_state_dict(torch.load(file))
+    assert stack.state_dict()["sizes_5_7"].dtype is torch.float32
+    ids = torch.tensor([[4, 0, 1], [6, 2, 0]]).T  # A data frame gives its columns in this layout.
+    columns = [column[:, None] if is_bag else column for column in ids.T]
+    expected = torch.stack([table(column.contiguous()) for table, column in zip(tables, columns, strict=True)], 1)
+    for model in stack, resumed:
+        torch.testing.assert_close(model(columns if is_bag else ids), expected)

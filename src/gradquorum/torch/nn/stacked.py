@@ -84,7 +84,8 @@ class AbstractStack(nn.Module, Generic[E]):
 
     def _save_to_state_dict(self, destination: dict[str, object], prefix: str, keep_vars: bool) -> None:
         super()._save_to_state_dict(destination, prefix, keep_vars)
-        destination[prefix + self._sizes_key] = torch.zeros(1, dtype=self.weight.dtype, device="cpu")
+        dtype = getattr(self.weight, "dtype", torch.float32)  # The weight of a quantized table is a method.
+        destination[prefix + self._sizes_key] = torch.zeros(1, dtype=dtype, device="cpu")
 
     def _load_from_state_dict(
         self,
@@ -132,6 +133,10 @@ class StackedEmbedding(AbstractStack[nn.Embedding]):
     `StackedEmbeddingBag`.
 
     `load_state_dict` raises `InvalidArgumentError` for other table sizes, and leaves the stack unchanged.
+
+    transformers' ``from_pretrained`` and Accelerate's ``load_checkpoint_and_dispatch`` reject the key ``sizes_...`` of
+    a stack's `state_dict`, so use `load_state_dict`. `torch.jit.script` and FX raise. Use `torch.export`, tracing or
+    `to_tables` instead.
 
     Args:
         num_embeddings: the number of rows of each table.
@@ -212,7 +217,7 @@ class StackedEmbedding(AbstractStack[nn.Embedding]):
             InvalidArgumentError: the ids have another shape or dtype.
         """
         ids, is_padding = self._layout.locate_columns(input)
-        rows: Tensor = self.embedding(ids)
+        rows: Tensor = self.embedding(ids.contiguous())  # A quantized table rejects other strides.
         if is_padding is None:
             return rows
         return torch.where(is_padding.unsqueeze(-1), rows.detach(), rows)
