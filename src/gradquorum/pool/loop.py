@@ -112,8 +112,13 @@ class Steps(ChiefOnly, Iterator[S]):
         self._steps.close()
 
     def __del__(self) -> None:
-        if inspect.getgeneratorstate(self._steps) == inspect.GEN_CREATED:
-            _logger.warning("a pool computed nothing because its steps were never iterated; use `for step in pool...:`")
+        try:
+            if inspect.getgeneratorstate(self._steps) == inspect.GEN_CREATED:
+                _logger.warning(
+                    "a pool computed nothing because its steps were never iterated; use `for step in pool...:`"
+                )
+        except (AttributeError, TypeError):
+            pass  # At exit, the globals of modules may have been set to None.
 
 
 class _SizedSteps(Steps[S]):
@@ -311,7 +316,8 @@ class Chief:
                     break
                 work.after_body()
             self.clock.end(len(step_batches))
-        if not self._is_closed and not sys.is_finalizing():
+        # At exit, a generator can be closed after this module's globals have been set to None.
+        if not self._is_closed and sys and not sys.is_finalizing():
             work.after_loop()
 
     def _step(

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import numpy as np
 import torch
@@ -205,9 +205,14 @@ def is_weight_of(table: AdamTable, tensor: Tensor) -> bool:
     return (memory.data_ptr(), memory.shape) == (table.weight.ctypes.data, table.weight.shape)
 
 
-def flush_if_private(deferred: DeferredUpdates, _: object) -> None:
-    """Flush a table that no other process reads. This is a callback for weak references."""
-    if not sys.is_finalizing() and deferred.table is not None and deferred.is_private:
+def flush_if_private(
+    deferred: DeferredUpdates, _: object, is_finalizing: Callable[[], bool] = sys.is_finalizing
+) -> None:
+    """Flush a table that no other process reads. This is a callback for weak references.
+
+    At exit, it can run after this module's globals have been set to None. So it reads none of them first.
+    """
+    if not is_finalizing() and deferred.table is not None and deferred.is_private:
         deferred.flush()
 
 
