@@ -134,8 +134,8 @@ def is_allocated_by_pytorch(tensor: Tensor) -> bool:
 _may_assign_data = _function("_has_compatible_shallow_copy_type", "sparsify")
 
 
-def watch_data_assignments(hook: Callable[[Tensor], None]) -> Hook:
-    """Call ``hook(value)`` on each ``tensor.data = value`` that involves a `__torch_dispatch__` subclass.
+def watch_data_assignments(hook: Callable[[Tensor, Tensor], None]) -> Hook:
+    """Call ``hook(tensor, value)`` on each ``tensor.data = value`` that involves a `__torch_dispatch__` subclass.
 
     Return a function that removes the hook. PyTorch does not notify subclasses of this assignment, but it asks the
     dispatcher whether the two tensors are compatible. We intercept that question.
@@ -143,7 +143,7 @@ def watch_data_assignments(hook: Callable[[Tensor], None]) -> Hook:
 
     def may_assign(tensor: Tensor, value: Tensor) -> bool:
         if tensor is not value:
-            hook(value)
+            hook(tensor, value)
         with unguarded(), undispatched():
             return bool(_may_assign_data(tensor, value))
 
@@ -151,6 +151,18 @@ def watch_data_assignments(hook: Callable[[Tensor], None]) -> Hook:
     library.impl("_has_compatible_shallow_copy_type", torch.compiler.disable(may_assign), "PythonTLSSnapshot")
     end: Hook = _attribute("_destroy", "sparsify")(library)
     return end
+
+
+_COLLECTIVES = "collectives on a keyed table's optimizer state"
+as_process_group: Callable[[object], torch.distributed.ProcessGroup]
+as_process_group = _function("distributed.ProcessGroup.unbox", _COLLECTIVES)
+"""Converts the group that `__torch_dispatch__` gets with a collective."""
+_as_work = _function("distributed.Work.unbox", _COLLECTIVES)
+
+
+def wait_for(work: object) -> None:
+    """Wait for a collective that was started in `__torch_dispatch__`."""
+    _as_work(work).wait()
 
 
 _EXPORTERS = {

@@ -151,6 +151,7 @@ class Takeover:
             return False
         for action in actions:
             action()
+        stepper.sort_new_states()
         return True
 
     def _prepare_all(self, stepper: AbstractStepper, entries: list[Entry]) -> bool:

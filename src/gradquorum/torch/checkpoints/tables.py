@@ -116,7 +116,6 @@ class LocalTable:
         if isinstance(self._rows, KeyedWeight):
             if self._rule.state_names:
                 self._rows.own.attach_optimizer_state(self._state(), self._rule)
-                self._rows.own.guard_optimizer_state()
             table = self._rows.own.table
         else:
             if isinstance(self.shard, FixedShard):  # The next step must round as the first step after a load does.
@@ -132,7 +131,8 @@ class LocalTable:
         This call may move a keyed table's optimizer state into or out of the table. It changes no value that users see.
         """
         if isinstance(self._rows, KeyedWeight):
-            self._rows.own.attach_optimizer_state(self._state(), self._rule)
+            if not self._rows.own.is_attached(self._state()):
+                self._rows.own.attach_optimizer_state(self._state(), self._rule)
             if not self._rule.state_names:
                 self._rows.own.table.reset_state(None)
             return self._rows.own.table
@@ -154,7 +154,6 @@ class LocalTable:
         """Link a keyed table to its optimizer's new state dict, or tell autograd that an ordinary weight changed."""
         if isinstance(self._rows, KeyedWeight):
             self._rows.own.set_state_owner(self._state())
-            self._rows.own.guard_optimizer_state()
         else:
             torch.autograd.graph.increment_version(self._rows)
 

@@ -204,6 +204,9 @@ class DistributedDataParallel(parallel.DistributedDataParallel):
     call `gradquorum.torch.explain`. With ``init_sync=False`` and after unpickling, the ranks cannot check each other's
     setup, so all of them must use this class.
 
+    With `find_unused_parameters`, a communication hook that is registered after a forward pass without a backward pass
+    makes the next pass under `no_sync` raise. Run such a forward pass under `torch.no_grad`.
+
     Args:
         *args: PyTorch's arguments.
         shard_tables: True stores each row of a large, keyed or ``meta`` table on only one rank. A list of embeddings

@@ -84,6 +84,7 @@ class FusedOptimizer:
         with groups_with_shards(stepper.optimizer) as groups:
             for action in stepper.prepare(groups):
                 action()
+        stepper.sort_new_states()
 
     # Saving and loading. The next two methods do their work in hooks, so that the user's post-hooks see the result.
 
@@ -132,9 +133,13 @@ class FusedOptimizer:
             state = saved["state"][key]
             if type(parameter) is KeyedWeight and state:
                 where = f"load_state_dict: state[{key!r}]"
-                check_optimizer_state(where, state, stepper.rule.state_names, stepper.state_shape(parameter)[1:])
+                self._check_keyed_state(where, parameter, state)
                 if counts_steps(stepper.rule) and not state.get("step", -1) >= 0:
                     raise InvalidArgumentError(f"{where}: step: expected a number of steps, got {state.get('step')}")
+
+    def _check_keyed_state(self, where: str, parameter: Tensor, state: dict[str, Any]) -> None:
+        stepper = self._stepper_class
+        check_optimizer_state(where, state, stepper.rule.state_names, stepper.state_shape(parameter)[1:])
 
     def _states_to_cast(self, saved: dict[str, Any]) -> dict[Any, Any]:
         """Return the saved states with `_uncast_entries` set to None. PyTorch would cast those entries, and warn."""
@@ -148,7 +153,10 @@ class FusedOptimizer:
         """Return a parameter's whole state in plain tensors, after applying any deferred updates."""
         state = whole_state(cast(Optimizer, self), parameter, state)
         if type(parameter) is KeyedWeight:
-            return parameter.own.whole_state(state)
+            state = parameter.own.whole_state(state)
+            if "ids" in state:
+                self._check_keyed_state("optimizer.state", parameter, state)
+            return state
         return state_to_save(parameter, state)
 
     def _restore_state(self, parameter: Tensor, saved: dict[str, Any]) -> None:

@@ -135,9 +135,10 @@ def _gather_state(shard: AbstractShard, optimizer: Optimizer, undo: contextlib.E
     state = shard_state(optimizer, shard)
     shard.channel.announce(f"gathered() with the state {sorted(state)} of {shard.name}")
     whole = shard.gather_state(state)
-    optimizer.state.pop(shard.weight, None)
     if whole:
         optimizer.state[shard.weight] = whole
+    else:
+        optimizer.state.pop(shard.weight, None)
     undo.callback(_scatter_state, shard, optimizer)
     if isinstance(shard, FixedShard):  # The step count beside these copies follows the training.
         copies = [weakref.ref(one) for one in per_row_entries(whole).values()]

@@ -19,7 +19,7 @@ from gradquorum.torch.sharding.gradient import ShardedTableGradient
 from gradquorum.torch.sharding.group import GROUPS, parts_in
 from gradquorum.torch.sharding.shard import AbstractShard, State
 from gradquorum.torch.sharding.weight import ShardedTable
-from gradquorum.torch.weights.partial import PartialTensor
+from gradquorum.torch.weights.partial import InMemory, PartialTensor
 from gradquorum.torch.weights.row_operations import Rows
 
 _SHARDED_STATE = (
@@ -27,11 +27,17 @@ _SHARDED_STATE = (
 )
 
 
-class ShardState(UserDict[str, Any]):
+class ShardState(UserDict[str, Any], dict[str, Any]):  # type: ignore[misc]
     """An optimizer's state for this rank's rows. A plain dict is a state for the whole table.
 
-    The entries are in `data`. The program gets a guard for each one that has a value per row.
+    The entries are in `data`. The program gets a guard for each one that has a value per row. This class
+    derives from `dict` only because code that walks an optimizer's state tests for that.
     """
+
+    __ne__ = object.__ne__
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return ShardState, (), vars(self)
 
     def __getitem__(self, name: str) -> Any:
         value = self.data[name]
@@ -39,7 +45,7 @@ class ShardState(UserDict[str, Any]):
             return value
         if type(value) is PartialTensor:
             return value.alias(_SHARDED_STATE, has_all_rows=False)
-        return PartialTensor(value, lambda: value, _SHARDED_STATE)
+        return PartialTensor(value, InMemory(value), _SHARDED_STATE)
 
     def __setitem__(self, name: str, value: Any) -> None:
         if type(value) is PartialTensor and value.numel():  # A keyed table stores the rows of an empty guard itself.
@@ -47,11 +53,20 @@ class ShardState(UserDict[str, Any]):
         self.data[name] = value
 
 
+def _is_sharded(state: State) -> bool:
+    """Return whether a state is a `ShardState`, or a dict that the program has built from the guards of one."""
+    if isinstance(state, ShardState):
+        return True
+    return any(type(one) is PartialTensor and not one.has_all_rows for one in state.values())
+
+
 def shard_state(optimizer: Optimizer, shard: AbstractShard) -> State:
     """Return an optimizer's state for a shard. Of a state for the whole table, select this rank's part."""
-    state: State | ShardState = optimizer.state.get(shard.weight, {})
+    state: State = optimizer.state.get(shard.weight, {})
     if isinstance(state, ShardState):
         return state.data
+    if _is_sharded(state):
+        return ShardState(state).data
     if isinstance(optimizer, Adagrad) and ("sum" not in state or _is_unallocated(optimizer, state)):
         sums = torch.full_like(shard.local, optimizer.defaults["initial_accumulator_value"])
         return {"step": torch.tensor(0.0, device="cpu")} | state | {"sum": sums}
@@ -78,9 +93,9 @@ def _is_unallocated(optimizer: Optimizer, state: State) -> bool:
     return sums.stride() == (0, 0) and bool((sums[:1] == optimizer.defaults["initial_accumulator_value"]).all())
 
 
-def whole_state(optimizer: Optimizer, parameter: Tensor, state: State | ShardState) -> State:
+def whole_state(optimizer: Optimizer, parameter: Tensor, state: State) -> State:
     """Return a state for `state_dict`. Raise if it has only one rank's rows."""
-    if not isinstance(state, ShardState):
+    if not _is_sharded(state):
         is_placeholder = type(parameter) is ShardedTable and not parameter.passes_for_meta
         if is_placeholder and _is_unallocated(optimizer, state):  # A copy of the sums would have the table's size.
             return {name: value for name, value in state.items() if name != "sum"}

@@ -111,7 +111,9 @@ class ShardedTable(AbstractRemoteTable):
         elif name == "__getitem__" and (selection := split_index(shard, others[0])):
             ids, columns = selection
             if isinstance(ids, np.ndarray) and ids.ndim:
-                rows = embed(self, ids, None)[..., columns].contiguous()
+                rows = embed(self, ids, None)
+                if columns != slice(None):  # The result must be no view, as in PyTorch.
+                    rows = rows[..., columns].clone(memory_format=torch.contiguous_format)
         return rows
 
     def check_pytorchs_optimizer(self, name: str) -> NoReturn:

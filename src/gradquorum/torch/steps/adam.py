@@ -57,6 +57,7 @@ class AdamStepper(AbstractStepper):
     rule = optimizers.SparseAdam
     """The class that supplies the names and shapes of the state tensors. `Adam` has the same state as `SparseAdam`."""
     unsupported_options = ("amsgrad", "capturable", "differentiable")
+    supported_options = ("betas", "eps", "weight_decay", "fused", "decoupled_weight_decay")
     pytorch_needs_sparse = False
 
     def why_unsupported(self, group: Group) -> str | None:

@@ -152,8 +152,8 @@ class KeyedStep(NamedTuple):
 
     def run(self, update: RowUpdate, state: Sequence[Tensor]) -> None:
         """Update the table."""
-        self.table.update(update, self.indices, self.values, torch.get_num_threads())
         self.parameter.own.guard_optimizer_state()
+        self.table.update(update, self.indices, self.values, torch.get_num_threads())
         self.parameter.count_update()
 
 

@@ -98,12 +98,11 @@ class AbstractRowStepper(AbstractStepper):
         return lambda: step.run(self._begin_step(group, parameter), self._state_of(parameter))
 
     def _prepare_keyed(self, group: Group, parameter: KeyedWeight) -> KeyedStep:
-        for name in self.unsupported_options:
-            if group.get(name):
-                raise InvalidArgumentError(
-                    f"step: {name}={group[name]!r} is not supported for keyed tables; put the table in a parameter "
-                    "group without that option. Nothing has changed"
-                )
+        for name in self.unsupported_in(self.optimizer, group):
+            raise InvalidArgumentError(
+                f"step: {name}={group[name]!r} is not supported for keyed tables; put the table in a parameter group "
+                "without that option. Nothing has changed"
+            )
         OPTIMIZERS.add(self.optimizer)
         parameter.own.attach_optimizer_state(  # `own` wraps the parameter's keyed table.
             self.state[parameter] if self.rule.state_names else {}, self.state_rule(self.optimizer)
@@ -121,6 +120,7 @@ class SGDStepper(AbstractRowStepper):
 
     rule = optimizers.SGD
     unsupported_options = ("momentum", "weight_decay", "differentiable", "fused")
+    supported_options = ("dampening", "nesterov")  # These matter only with momentum.
 
     def _begin_step(self, group: Group, parameter: Any) -> RowUpdate:
         return RowUpdate("sgd", float(group["lr"]))
@@ -131,6 +131,7 @@ class AdagradStepper(AbstractRowStepper):
 
     rule = optimizers.Adagrad
     unsupported_options = ("weight_decay", "differentiable", "fused")
+    supported_options = ("lr_decay", "initial_accumulator_value", "eps")
 
     @classmethod
     def state_rule(cls, optimizer: torch.optim.Optimizer) -> optimizers.RowOptimizer:
@@ -158,6 +159,7 @@ class SparseAdamStepper(AbstractRowStepper):
     """The step of `SparseAdam`."""
 
     rule = optimizers.SparseAdam
+    supported_options = ("betas", "eps")
     pytorch_needs_sparse = True
 
     def _skips_zero_rows(self, group: Group) -> bool:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import inspect
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
-from functools import partial
+from collections.abc import Callable, Mapping, Sequence
+from functools import lru_cache, partial
 from typing import Any
 
 from torch import Tensor
@@ -35,6 +36,8 @@ class AbstractStepper(ABC):
     """The class in `gradquorum.optim` that gives the names and shapes of this optimizer's state tensors."""
     unsupported_options: tuple[str, ...] = ()
     """A group that sets any of these options falls back to PyTorch."""
+    supported_options: tuple[str, ...] = ()
+    """The other arguments of PyTorch's constructor. A group that changes any further one falls back too."""
     pytorch_needs_sparse: bool | None = None
     """Whether PyTorch's optimizer accepts only sparse (True) or only dense (False) gradients."""
 
@@ -42,6 +45,7 @@ class AbstractStepper(ABC):
         self.optimizer = optimizer
         self.state = optimizer.state
         self._fallback = fallback
+        self._num_states = len(self.state)
 
     def prepare(self, groups: Sequence[Group], others: Sequence[Group] = ()) -> list[Action]:
         """Validate all parameters that have a gradient, and return the actions that update them.
@@ -59,13 +63,31 @@ class AbstractStepper(ABC):
             actions.insert(0, partial(self._step_unfused, unfused))
         return actions
 
+    def sort_new_states(self) -> None:
+        """Put the states that the step has created in the order of their parameters, as PyTorch does."""
+        if len(self.state) > self._num_states + 1:
+            new = set(map(id, list(self.state)[self._num_states :]))
+            for group in self.optimizer.param_groups:
+                for parameter in group["params"]:
+                    if id(parameter) in new:
+                        self.state[parameter] = self.state.pop(parameter)
+
+    @classmethod
+    def unsupported_in(cls, optimizer: Optimizer, group: Mapping[str, Any]) -> list[str]:
+        """Return the options that a group sets and the kernels lack, including those of a later PyTorch."""
+        names = [name for name in cls.unsupported_options if group.get(name)]
+        for name, default in _unknown_options(type(optimizer), cls):  # type: ignore[arg-type]
+            value = group.get(name, default)
+            if value is not default and (isinstance(value, Tensor) or value != default):
+                names.append(name)
+        return names
+
     def why_unsupported(self, group: Group) -> str | None:
         """Return why the options of a group need PyTorch's code, or None if the kernels support them."""
         if engine_name != "native":
             return "gradquorum has no native engine"
-        for name in self.unsupported_options:
-            if group.get(name):
-                return self._needs_pytorch(name)
+        if names := self.unsupported_in(self.optimizer, group):
+            return self._needs_pytorch(names[0])
         return None
 
     def _needs_pytorch(self, what: str) -> str:
@@ -122,6 +144,20 @@ class AbstractStepper(ABC):
     def _state_of(self, parameter: Tensor) -> list[Tensor]:
         state = self.state.get(parameter, {})
         return [state[name] for name in self.rule.state_names if name in state]
+
+
+@lru_cache(64)
+def _unknown_options(kind: type[Optimizer], stepper: type[AbstractStepper]) -> tuple[tuple[str, object], ...]:
+    """Return the arguments of PyTorch's constructors that a stepper does not list, with their defaults."""
+    known = {"self", "params", "defaults", "lr", "maximize", "foreach"}
+    known.update(stepper.supported_options, stepper.unsupported_options)
+    defaults = {}
+    for base in reversed(kind.__mro__):
+        if base.__module__.startswith("torch.optim."):
+            for name, argument in inspect.signature(base.__init__).parameters.items():  # type: ignore[misc]
+                if name not in known and argument.kind not in (argument.VAR_POSITIONAL, argument.VAR_KEYWORD):
+                    defaults[name] = argument.default
+    return tuple(defaults.items())
 
 
 def with_groups(kind: type[Optimizer], optimizer: Optimizer, groups: Sequence[Group]) -> Optimizer:

@@ -10,13 +10,19 @@ import functools
 from torch import Tensor
 from torch.nn import Parameter
 
+from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
 from gradquorum.torch.patches import SWAP_TENSORS, TO_DLPACK, Function, Patches
 from gradquorum.torch.weights.base import replaced
 from gradquorum.torch.weights.deferred import use_all_tables
 from gradquorum.torch.weights.gradients import TableGradient
 from gradquorum.torch.weights.kept import unwatch_kept_tensors
+from gradquorum.torch.weights.partial import PartialTensor
+from gradquorum.torch.weights.row_operations import AbstractRowGradient
+from gradquorum.torch.weights.table import AbstractTableWeight
 from gradquorum.torch.weights.watched import Watched
+
+_WITHOUT_MEMORY = AbstractTableWeight, AbstractRowGradient, PartialTensor
 
 _patches: Patches | None = None
 
@@ -81,9 +87,14 @@ def _make_parameter(original: Function, kind: type, data: object = None, require
     return original(kind, data, requires_grad)
 
 
-def _before_assignment(value: Tensor) -> None:
+def _before_assignment(other: Tensor, value: Tensor) -> None:
     """Prepare for ``other.data = value``, after which a plain tensor shares the memory of `value`."""
     if isinstance(value, Watched):
         value.deferred.prepare_full_access(value, "an assignment to .data")
     elif type(value) is TableGradient:
         value.expose_memory()
+    elif isinstance(value, _WITHOUT_MEMORY) and not isinstance(other, _WITHOUT_MEMORY) and value.numel():
+        raise InvalidArgumentError(
+            f"an assignment to .data: expected a tensor with values, got {value!r}. Nothing has changed. A sharded "
+            "table and its optimizer state have values inside `with ddp.gathered(optimizer):`"
+        )

@@ -112,6 +112,21 @@ class KeyedGradient(RowGradient):
         """Return the `p`-norm of all elements."""
         return torch.linalg.vector_norm(self, 2.0 if p == "fro" else float(p))
 
+    @property
+    def data(self) -> Tensor:
+        """The gradient, detached from the graph."""
+        return self.detach()
+
+    @data.setter
+    def data(self, data: Tensor) -> None:
+        if type(data) is not KeyedGradient or data.fill:
+            raise InvalidArgumentError(
+                f"an assignment to .data: expected the gradient of a keyed table, got {type(data).__name__}; change "
+                "the gradient's .rows, or set .grad to None to clear it"
+            )
+        _DATA.__set__(self, data)  # `Module.to` changes the dtype in this way.
+        self.content = data.content
+
     def _nnz(self) -> int:
         return len(self.ids)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import functools
 import weakref
+from collections import UserDict
 from typing import Any
 
 import numpy as np
@@ -99,7 +100,8 @@ class KeyedWeight(AbstractTableWeight):
         if self.own.removed is not None:
             self.own.removed.append(ids.ravel())
         for optimizer in OPTIMIZERS:
-            if isinstance(state := optimizer.state.get(self), dict):
+            state = optimizer.state.get(self)
+            if isinstance(state, dict) and not isinstance(state, UserDict):  # A sharded state is updated later.
                 remove_from_state(state, ids)
 
     def check_pytorchs_optimizer(self, name: str) -> None:

@@ -59,7 +59,7 @@ def embed_bags(
         input, offsets, factors = flatten_jagged(weight.member, input, offsets, factors)
         include_last_offset = True
     if factors is None and padding_idx is None and has_one_id_per_bag(input, offsets, include_last_offset):
-        return embed(weight, input.reshape(-1), None, is_training)
+        return as_bags(embed(weight, input.reshape(-1), None, is_training), mode)
     given = weight.check_ids(input)
     bounds = check_bounds(weight.member, given, offsets, include_last_offset)
     if factors is not None:
@@ -83,6 +83,11 @@ def has_one_id_per_bag(ids: object, offsets: object, include_last_offset: bool) 
         return False
     count = len(ids) + include_last_offset
     return offsets.shape == (count,) and np.array_equal(offsets.numpy(force=True), np.arange(count))
+
+
+def as_bags(rows: torch.Tensor, mode: str) -> torch.Tensor:
+    """Return the result for bags of one row each. Like any other mean, it is in memory that PyTorch can resize."""
+    return rows if mode == "sum" else rows.clone()
 
 
 def _is_jagged(thing: object) -> bool:

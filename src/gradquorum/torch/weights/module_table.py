@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import weakref
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import torch
@@ -24,7 +25,7 @@ from gradquorum.tables.settings import Keying, TableSpec
 from gradquorum.tables.share import Share
 from gradquorum.tables.table import Part, TableLayout
 from gradquorum.torch.weights.copies import WatchedCopies
-from gradquorum.torch.weights.partial import PartialTensor
+from gradquorum.torch.weights.partial import PartialTensor, have_equal_ids
 
 _ROW_KEYS = "ids", "weight", "last"
 _PENDING_KEYS = "pending_ids", "pending_counts", "pending_last"
@@ -46,7 +47,8 @@ class ModuleTable:
     """Holds a keyed table. Loading a `state_dict` or changing the dtype replaces the whole table.
 
     The optimizer's state for the table is a dict like PyTorch's, with an additional entry ``ids``. Before an optimizer
-    step, the state must be *attached*: its tensors move into the table, and the dict keeps only empty tensors.
+    step, the state must be *attached*: its tensors move into the table, and the dict keeps only guards.
+    The program may replace those, so each step checks them, and attaches the state again if they have changed.
 
     The state moves back into the dict before the table is replaced. So loading the module keeps the optimizer's state,
     and the module and the optimizer can be loaded in either order. The state also moves back before another optimizer
@@ -59,6 +61,8 @@ class ModuleTable:
         """The copies of the weight that `state_dict` has returned. A write to a copy is lost, so we warn about it."""
         self._state_owner: dict[str, Any] = {}
         """The optimizer state dict that is attached, or an empty dict."""
+        self._columns: dict[str, weakref.ref[_StateColumn]] = {}
+        """The sources of the guards that were put into that dict, by name."""
         self.removed: list[NDArray[np.int64]] | None = None
         """If the table was gathered from shards, the ids that were removed since. The shards must drop their state."""
 
@@ -91,7 +95,7 @@ class ModuleTable:
     def replace(self, other: ModuleTable) -> None:
         """Take over the table of `other`. The optimizer keeps its state, as when a plain parameter is loaded."""
         self.detach_optimizer_state()
-        self.table, self._state_owner = other.table, other._state_owner
+        self.table = other.table
 
     def __deepcopy__(self, memo: Any) -> ModuleTable:
         return self.copy()
@@ -119,68 +123,88 @@ class ModuleTable:
     # The optimizer's state
 
     def attach_optimizer_state(self, state: dict[str, Any], rule: RowOptimizer) -> None:
-        """Move an optimizer's state into the table, if it is not attached yet. Drop the state of ids with no row."""
-        if state is self._state_owner or not (rule.state_names or self._state_names):
-            self._store_assignments()
+        """Move an optimizer's state into the table, if it is not attached yet. Drop the state of ids with no row.
+
+        Raises:
+            InvalidArgumentError: the program has assigned an entry that lacks a row for each id. Nothing has changed.
+        """
+        if not (rule.state_names or self._state_names):
             return
+        if self.is_attached(state) and "ids" not in state and not self._replaced_names():
+            return
+        entries, whole = dict(state), self.whole_state(state)
+        if whole:
+            row = () if rule.is_rowwise else self.table.layout.spec.shape[1:]
+            check_optimizer_state("optimizer.state", whole, rule.state_names, row)
         self.detach_optimizer_state()
+        state.update(whole)
         self.table.reset_state(rule)
         if "ids" in state:
-            self.table.restore_state({name: state[name].cpu().numpy() for name in ("ids", *rule.state_names)})
-            state.update({name: state[name][:0].clone() for name in rule.state_names})
+            self.table.restore_state({name: state[name].numpy(force=True) for name in ("ids", *rule.state_names)})
+            for name in rule.state_names:  # The program may still hold the guards that it has assigned.
+                state[name] = entries[name] if type(entries[name]) is PartialTensor else state[name][:0].clone()
             del state["ids"]
         self.set_state_owner(state)
-        self._store_assignments()
+
+    def is_attached(self, state: dict[str, Any]) -> bool:
+        """Return whether the table stores this optimizer state."""
+        return state is self._state_owner
 
     def set_state_owner(self, state: dict[str, Any]) -> None:
         """Record which optimizer state dict is attached to the table."""
-        self._state_owner = state
+        self._state_owner, self._columns = state, {}
+        self.guard_optimizer_state()
 
     def guard_optimizer_state(self) -> None:
-        """Replace the empty tensors of the attached state, so that a program that uses one gets the real values."""
+        """Replace new empty tensors in the attached state, so that a program that uses one gets the real values."""
         state = self._state_owner
         for name in self._state_names:
-            if type(state.get(name)) is Tensor:
-                self._guard(state, name)
+            if name in state and name not in self._columns:
+                column = _StateColumn(weakref.ref(self), state, name)
+                if type(state[name]) is PartialTensor:
+                    state[name].source = column
+                else:
+                    state[name] = PartialTensor(state[name], column, _STATE_BY_ID, has_all_rows=True)
+                self._columns[name] = weakref.ref(column)
 
-    def _guard(self, state: dict[str, Any], name: str) -> None:
-        column = _StateColumn(weakref.ref(self), state, name)
-        state[name] = PartialTensor(state[name], column.read, _STATE_BY_ID, has_all_rows=True)
-        state[name].write = column.write
-
-    def _store_assignments(self) -> None:
-        """Store what the program has computed from a guard and assigned to the attached state."""
+    def _replaced_names(self) -> list[str]:
+        """Return the names of the guards that the program has removed from the attached state."""
         state = self._state_owner
-        for name in self._state_names:
-            if type(entry := state.get(name)) is PartialTensor and entry.write is None:
-                self.write_state(state, name, entry.rows(name))
-                self._guard(state, name)
+        return [name for name, column in self._columns.items() if getattr(state.get(name), "source", 0) is not column()]
 
-    def write_state(self, state: dict[str, Any], name: str, rows: Tensor) -> None:
-        """Overwrite one column of a state, if it is attached. The rows are sorted by id."""
-        if state is not self._state_owner:
-            return
-        if len(rows) != len(self.table):
-            raise InvalidArgumentError(
-                f"optimizer: {name}: expected a state for {len(self.table)} ids, got {len(rows)}; to restore an "
-                "earlier state of a keyed table, use the optimizer's state_dict and load_state_dict"
-            )
-        self.table.restore_state(self.table.export_state() | {name: rows.numpy(force=True)})
-
-    def whole_state(self, state: dict[str, Any]) -> dict[str, Any]:
-        """Return an optimizer's state. If the state is attached, fill in its tensors with copies from the table."""
+    def export_state(self) -> dict[str, Tensor]:
+        """Return copies of the ids and of the optimizer state that the table stores."""
         rule = self.table.layout.optimizer
-        if state is not self._state_owner or not state or rule is None:
-            return state
-        self._store_assignments()
+        assert rule is not None
         with self._memory_for_copy(rule.state_names):
             columns = {name: torch.from_numpy(array) for name, array in self.table.export_state().items()}
-        return state | columns | {name: columns[name][:, 0] for name in rule.state_names if rule.is_rowwise}
+        return columns | {name: columns[name][:, 0] for name in rule.state_names if rule.is_rowwise}
+
+    def whole_state(self, state: dict[str, Any]) -> dict[str, Any]:
+        """Return an optimizer's state with its ids, and with plain tensors in place of guards.
+
+        An entry that does not fit the ids is left as it is, for `check_optimizer_state` to reject.
+        """
+        guards = {name: one for name, one in state.items() if type(one) is PartialTensor}
+        stored: dict[str, Tensor] = {}
+        if self.is_attached(state) and state and self._state_names:
+            stored, replaced = self.export_state(), self._replaced_names()
+            if not replaced and "ids" not in state:
+                return state | stored
+        if not guards:
+            return {**state, "ids": state.get("ids", stored["ids"])} if stored else state
+        ids = {name: one.read_ids(name) for name, one in guards.items()}
+        whole = {**state, "ids": state.get("ids", next(iter(ids.values())))}
+        return whole | {name: one.rows(name) for name, one in guards.items() if have_equal_ids(ids[name], whole["ids"])}
 
     def detach_optimizer_state(self) -> None:
         """Move any attached state back into its optimizer's dict."""
-        self._state_owner.update(self.whole_state(self._state_owner))
-        self._state_owner = {}
+        whole = self.whole_state(self._state_owner)
+        for name in self._replaced_names():
+            if column := self._columns[name]():  # The program holds the old guard, which keeps the values from before.
+                column.state = self.export_state()
+        self._state_owner.update(whole)
+        self._state_owner, self._columns = {}, {}
 
     @property
     def _state_names(self) -> list[str]:
@@ -243,23 +267,35 @@ class ModuleTable:
             self.removed = []
 
 
-class _StateColumn(NamedTuple):
-    """An entry of an optimizer's state. It does not keep the table alive."""
+@dataclasses.dataclass(eq=False)
+class _StateColumn:
+    """The source of a guard: an entry of an optimizer's state, attached or not. It does not keep the table alive."""
 
     table: weakref.ref[ModuleTable]
     state: dict[str, Tensor]
     name: str
 
+    def _holder(self) -> ModuleTable | None:
+        own = self.table()
+        return own if own and own.is_attached(self.state) else None
+
+    def _entry(self, name: str) -> Tensor:
+        entry = self.state.get(name)
+        if type(entry) is not Tensor:
+            raise InvalidArgumentError(f"{self.name}: this optimizer state has been replaced, or its table is gone")
+        return entry
+
     def read(self) -> Tensor:
-        table = self.table()
-        rows: Tensor = (table.whole_state(self.state) if table else self.state)[self.name]
-        if type(rows) is PartialTensor:  # The table is gone.
-            rows.reject(self.name)
-        return rows
+        own = self._holder()
+        return own.export_state()[self.name] if own else self._entry(self.name)
+
+    def read_ids(self) -> Tensor:
+        own = self._holder()
+        return torch.from_numpy(own.table.export_rows(None, with_rows=False).ids) if own else self._entry("ids")
 
     def write(self, rows: Tensor) -> None:
-        if table := self.table():
-            table.write_state(self.state, self.name, rows)
+        if own := self._holder():
+            own.table.restore_state(own.table.export_state() | {self.name: rows.numpy(force=True)})
 
 
 def remove_from_state(state: dict[str, Any], ids: NDArray[np.int64]) -> None:
@@ -280,11 +316,14 @@ def check_optimizer_state(where: str, state: Mapping[str, Any], names: Sequence[
         if not isinstance(column, Tensor) or not column.is_floating_point() or column.shape != (len(ids), *row):
             raise InvalidArgumentError(
                 f"{where}: {name}: expected floats {[len(ids), *row]} for {len(ids)} ids, got {_described(column)}; "
-                "load a state that the same kind of optimizer saved for this keyed table"
+                "load a state that the same kind of optimizer saved for this keyed table, or reset the state with "
+                "optimizer.state[weight].clear()"
             )
 
 
 def _described(thing: object) -> str:
+    if type(thing) is PartialTensor:
+        return "a state for other ids"
     if isinstance(thing, Tensor):
         return f"{thing.dtype} {list(thing.shape)}"
     return f"{thing!r:.40}"

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Any, NoReturn, Self, SupportsIndex
+import hashlib
+from collections.abc import Sequence
+from typing import Any, NamedTuple, NoReturn, Protocol, Self, SupportsIndex
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
 
 from gradquorum.core.errors import InvalidArgumentError
@@ -15,41 +17,74 @@ from gradquorum.torch.weights.row_operations import REDUCTIONS, Call
 
 _ELEMENTWISE = frozenset({"zero_", "fill_", "copy_", "_to_copy", "zeros_like", "ones_like", "full_like"})
 """The elementwise operations that lack PyTorch's tag `pointwise`."""
+_COLLECTIVES = frozenset({"broadcast_", "allreduce_"})
+
+
+class Source(Protocol):
+    """Where the rows of a `PartialTensor` are."""
+
+    def read(self) -> Tensor:
+        """Return the rows."""
+
+    def read_ids(self) -> Tensor | None:
+        """Return the id of each row, or None if the ids never change."""
+
+    def write(self, rows: Tensor) -> None:
+        """Store a changed result of `read`, if that was a copy."""
+
+
+class InMemory(NamedTuple):
+    """A `Source` that holds the rows themselves."""
+
+    rows: Tensor
+    ids: Tensor | None = None
+
+    def read(self) -> Tensor:
+        return self.rows
+
+    def read_ids(self) -> Tensor | None:
+        return self.ids
+
+    def write(self, rows: Tensor) -> None:
+        pass
 
 
 class PartialTensor(Tensor):
     """Stands for rows that are not indexed by id. Elementwise operations work, and all others raise.
 
     Attributes:
-        read: returns the rows. It is None if they are gone.
-        write: stores changed rows, if `read` returns a copy.
+        source: where the rows are. It is None if they are gone.
         what: describes the tensor and the remedy, for errors.
         has_all_rows: whether no other rank has rows, so that reductions work too.
     """
 
-    read: Callable[[], Tensor] | None
-    write: Callable[[Tensor], None] | None = None
+    source: Source | None
     what: str
     has_all_rows: bool
 
     __torch_function__ = _compat.no_torch_function
 
     @torch.inference_mode(False)
-    def __new__(cls, like: Tensor, read: Callable[[], Tensor] | None, what: str, *, has_all_rows: bool = False) -> Self:
+    def __new__(cls, like: Tensor, source: Source | None, what: str, *, has_all_rows: bool = False) -> Self:
         """Create a guard with the shape and dtype of `like`."""
         self = _compat.make_wrapper_subclass(cls, like.shape, dtype=like.dtype, device=like.device)
-        self.read, self.what, self.has_all_rows = read, what, has_all_rows
+        self.source, self.what, self.has_all_rows = source, what, has_all_rows
         return self
 
     def rows(self, use: str) -> Tensor:
         """Return the rows as a plain tensor."""
-        return self.read() if self.read else self.reject(use)
+        return self._source_for(use).read()
+
+    def read_ids(self, use: str) -> Tensor | None:
+        """Return the id of each row, or None if the ids never change."""
+        return self._source_for(use).read_ids()
+
+    def _source_for(self, use: str) -> Source:
+        return self.reject(use) if self.source is None else self.source
 
     def alias(self, what: str, *, has_all_rows: bool) -> Self:
         """Return another guard for the same rows."""
-        other = type(self)(self, self.read, what, has_all_rows=has_all_rows)
-        other.write = self.write
-        return other
+        return type(self)(self, self.source, what, has_all_rows=has_all_rows)
 
     @property
     def data(self) -> Tensor:
@@ -74,25 +109,48 @@ class PartialTensor(Tensor):
         first: PartialTensor = find(cls, tensors)[0]
         if name in ("detach", "alias"):
             return first.alias(first.what, has_all_rows=first.has_all_rows)
+        if name in _COLLECTIVES and first.has_all_rows and len(tensors) == 1:
+            return [first], cls._run_collective(first, operator, args[1:], kwargs)
         # Checks such as ``isnan().any()`` are useful even if each rank sees only its rows.
         reduces = name in ("any", "all") or (first.has_all_rows and (name in REDUCTIONS or name in ("mean", "std")))
         reduces = reduces and Call(operator, name, args[1:], kwargs).reduces_everything
         is_in_place = name.endswith("_")
         is_elementwise = name in _ELEMENTWISE or torch.Tag.pointwise in operator.tags
-        if is_in_place and name.startswith("_foreach_") and not find(Tensor, args[1:]):
+        is_one_by_one = is_in_place and name.startswith("_foreach_") and not find(Tensor, args[1:])
+        if is_one_by_one:
             is_elementwise, tensors = True, find(cls, tensors)
         if not (reduces or is_elementwise) or any(type(one) is not cls and one.ndim for one in tensors):
             first.reject(name)
+        ids = None if reduces or is_one_by_one else _common_ids(name, find(cls, tensors))
         rows = {id(one): one.rows(name) for one in find(cls, tensors)}
         plain_args, plain_kwargs = replaced(cls, lambda one: rows[id(one)], (args, kwargs))
         result = operator(*plain_args, **plain_kwargs)
         for written in find(cls, [args[0] if is_in_place else kwargs.get("out")]):
-            if written.write is not None:
-                written.write(rows[id(written)])
+            written.source.write(rows[id(written)])
         if reduces or result is None:
             return result
         like = result.new_empty(()).expand(first.shape)
-        return cls(like, lambda: result, first.what, has_all_rows=first.has_all_rows)
+        return cls(like, InMemory(result, ids), first.what, has_all_rows=first.has_all_rows)
+
+    def _run_collective(self, operator: Any, others: Sequence[Any], kwargs: dict[str, Any]) -> object:
+        """Run an in-place collective on the rows, and return its finished work."""
+        name, group = name_of(operator), _compat.as_process_group(others[0])
+        source = self._source_for(name)
+        ids = source.read_ids()
+        digest = hashlib.sha256(b"" if ids is None else ids.numpy().tobytes()).digest()
+        own = torch.tensor(list(digest), device="cpu")
+        digests = [torch.empty_like(own) for _ in range(group.size())]
+        dist.all_gather(digests, own, group)
+        if not all(map(own.equal, digests)):
+            raise InvalidArgumentError(
+                f"{name}: expected a keyed table with the same ids on all ranks; wrap the model in "
+                "gq.torch.DistributedDataParallel, and load a saved state on every rank"
+            )
+        rows = source.read().contiguous()
+        _, work = operator([rows], *others, **kwargs)
+        _compat.wait_for(work)
+        source.write(source.read().copy_(rows))
+        return work
 
     def _memory(self, use: str) -> Tensor:
         return self.rows(use) if self.numel() else torch.empty(self.shape, dtype=self.dtype, device=self.device)
@@ -119,6 +177,21 @@ class PartialTensor(Tensor):
 
     def __repr__(self) -> str:
         return f"<{self.what}>"
+
+
+def have_equal_ids(ids: Tensor | None, others: Tensor | None) -> bool:
+    """Return whether two results of `read_ids` are equal."""
+    return ids is others if ids is None or others is None else ids.equal(others)
+
+
+def _common_ids(use: str, operands: Sequence[PartialTensor]) -> Tensor | None:
+    ids, *others = [one.read_ids(use) for one in operands]
+    if not all(have_equal_ids(ids, other) for other in others):
+        raise InvalidArgumentError(
+            f"{use}: expected optimizer states for the same ids, got one for other ids; to keep or restore an earlier "
+            "state of a keyed table, use the optimizer's state_dict and load_state_dict"
+        )
+    return ids
 
 
 for _name in READ_MEMORY:  # These methods bypass `__torch_dispatch__`.

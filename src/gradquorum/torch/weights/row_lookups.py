@@ -25,7 +25,7 @@ from gradquorum.torch import _compat
 from gradquorum.torch.bags import merged
 from gradquorum.torch.tensors import SUPPORTED_DTYPES, as_sparse, not_compiled, take_saved
 from gradquorum.torch.weights.gradients import TableGradient
-from gradquorum.torch.weights.lookups import check_bounds, has_one_id_per_bag, pool_rows
+from gradquorum.torch.weights.lookups import as_bags, check_bounds, has_one_id_per_bag, pool_rows
 
 
 def _ids_for(weight: Tensor, ids: object, *, wraps: bool = False) -> NDArray[np.int64] | None:
@@ -118,7 +118,7 @@ def _embedding_bag(
     sums_all_ids = padding_idx is None and mode in ("sum", "mean")
     if is_usual and sums_all_ids and has_one_id_per_bag(input, offsets, include_last_offset):
         if _needs_gradient(weight) and (ids := _ids_for(weight, input)) is not None:
-            return _record_rows(weight, _Lookup(ids.ravel(), None, sparse))
+            return as_bags(_record_rows(weight, _Lookup(ids.ravel(), None, sparse)), mode)
         return _embedding(input.reshape(-1), weight, None, None, norm_type, False, sparse)
     ids, factors = _ids_for(weight, input), per_sample_weights
     if ids is None or not _are_supported(weight, padding_idx, scale_grad_by_freq):

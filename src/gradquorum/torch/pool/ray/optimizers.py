@@ -31,9 +31,10 @@ def row_optimizer(name: str, optimizer: Any, group: Mapping[str, Any]) -> RowOpt
             f"optimizer for the table, and pass the pool a list of both; {DENSE_HINT}"
         )
     kind = stepper.rule
-    # The steppers handle the last two options outside the kernels. `fused` does not change the result.
-    for option in *stepper.unsupported_options, "lr_decay", "maximize":
-        if group.get(option) and option != "fused":
+    # The steppers handle these two options outside the kernels.
+    outside = [option for option in ("lr_decay", "maximize") if group.get(option)]
+    for option in *stepper.unsupported_in(optimizer, group), *outside:
+        if option != "fused":  # It does not change the result.
             raise InvalidArgumentError(
                 f"optimizer: {name}: expected no {option} for a table on the shards, got {group[option]!r}; put the "
                 f"table in a parameter group without it; {DENSE_HINT}"
