@@ -9,7 +9,6 @@ gzipped. The last tenth of the examples is held out.
 """
 
 import argparse
-import csv
 import gzip
 import itertools
 import math
@@ -87,7 +86,7 @@ def read(path: Path, sizes: list[int]) -> Iterator[tuple[int, list[int], list[in
         for number, line in enumerate(lines, 1):
             if line.isspace():
                 continue
-            fields = [field.strip() for field in next(csv.reader([line], delimiter="\t" if "\t" in line else ","))]
+            fields = [field.strip(' "\n') for field in line.split("\t" if "\t" in line else ",")]
             if "label" in (names := [field.lower() for field in fields[:2]]):
                 start = names.index("label")
                 continue
@@ -177,7 +176,7 @@ def main() -> None:
     else:
         try:
             examples = np.fromiter(itertools.islice(read(args.data, sizes), args.examples), EXAMPLE)
-        except (OSError, EOFError, ValueError, csv.Error, zlib.error) as error:
+        except (OSError, EOFError, ValueError, zlib.error) as error:
             parser.error(f"{args.data}: {error}; --help describes the format")
         if len(examples) < 2:
             parser.error(f"{args.data}: expected 2 or more examples, got {len(examples)}")

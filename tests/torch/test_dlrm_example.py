@@ -50,7 +50,7 @@ FILES = {
     "no_newline.txt": LINE[:-1].encode(),
     "windows.txt": LINE.upper().replace("\n", "\r\n\r\n").encode("utf-8-sig"),
     "pandas.tsv": ("label\tI1\n" + LINE.replace("5", "5.0")).encode(),
-    "quoted.tsv": "\t".join(f'"{field}"' for field in LINE[:-1].split("\t")).encode(),
+    "quoted.tsv": "\t".join(f' "{field}"' for field in LINE[:-1].split("\t")).encode(),
     "commas.csv": (HEADER + LINE).replace("\t", ",").encode(),
     "kaggle.csv": f"Id\t{HEADER.title()}10000000\t{LINE}".replace("\t", ",").encode(),
     "index.csv": f"\t{HEADER}0\t{LINE}".replace("\t", ",").encode(),

@@ -345,23 +345,47 @@ def test_assigned_state_from_before_the_ids_changed_stays_with_its_ids():
     assert training.sums() == {3: 18, 4: 16}
 
 
-@pytest.mark.parametrize("remedy", ["clear", "load_state_dict", "load_checkpoint"])
+@pytest.mark.parametrize("remedy", ["del", "load_state_dict", "load_checkpoint"])
 def test_rejected_state_fails_each_use_until_it_is_replaced(remedy, tmp_path):
     training = Evicting()
     saved = training.optimizer.state_dict()
     gqt.save_checkpoint(tmp_path, training.table, training.optimizer)
     training.state["sum"] = torch.zeros_like(training.table.weight)
     for use in training.sums, lambda: training.train(4), lambda: training.train(4):
-        with pytest.raises(gq.InvalidArgumentError, match=r"sum: expected floats \[3, 1\].*clear\(\)"):
+        with pytest.raises(gq.InvalidArgumentError, match=r"sum: expected floats \[3, 1\].*del optimizer"):
             use()
-    if remedy == "clear":
-        training.state.clear()
+    if remedy == "del":
+        del training.optimizer.state[training.table.weight]
     elif remedy == "load_state_dict":
         training.optimizer.load_state_dict(saved)
     else:
         gqt.load_checkpoint(tmp_path, training.table, training.optimizer)
     training.train(4)
-    assert training.sums() == ({3: 0, 4: 16} if remedy == "clear" else {3: 9, 4: 32})
+    assert training.sums() == ({3: 0, 4: 16} if remedy == "del" else {3: 9, 4: 32})
+
+
+def test_removed_id_does_not_get_its_assigned_state_back():
+    training = Evicting()
+    training.state["sum"] = training.state["sum"] * 2
+    training.table.remove([3])
+    training.table.assign([3], [[0.0]])
+    training.train(4)
+    assert training.sums() == {3: 0, 4: 48}
+
+
+@pytest.mark.parametrize("num_steps", [0, 1])
+@support.on_ranks
+def test_sharded_keyed_state_is_saved_after_an_assignment(num_steps, tmp_path):
+    ours, resumed = Training(keyed(), shards=True), Training(keyed(), shards=True)
+    ours.backward()
+    ours.step()
+    ours.optimizer.state[ours.table.weight]["sum"] *= 2
+    for _ in range(num_steps):
+        ours.step()
+    gqt.save_checkpoint(tmp_path, ours.wrapper, ours.optimizer)
+    gqt.load_checkpoint(tmp_path, resumed.wrapper, resumed.optimizer)
+    resumed.backward()
+    torch.testing.assert_close(resumed.step(), ours.step())
 
 
 def test_reference_to_a_keyed_state_stays_valid_when_the_table_is_loaded():

@@ -136,8 +136,8 @@ def fetch(
 
     For a model with tables that are sharded over the ranks of `DistributedDataParallel`, all ranks must call `fetch`,
     but they may name different tables. Lookups in the block are local, and raise for an id that was not fetched.
-    With activation checkpointing, evaluate under `torch.no_grad`. A backward pass can repeat only 64 lookups of a table,
-    and those of an evaluation would count.
+    With activation checkpointing, evaluate under `torch.no_grad`. A backward pass can repeat only 64 lookups of a
+    table, and those of an evaluation would count.
 
     You can also call `fetch` in the loss function of a `WorkerPool` on Ray. It then prefetches rows from the tables
     that are split across actors. For an ordinary model, including the model of a pool on one machine, it is a no-op.

@@ -31,7 +31,8 @@ class ShardState(UserDict[str, Any], dict[str, Any]):  # type: ignore[misc]
     """An optimizer's state for this rank's rows. A plain dict is a state for the whole table.
 
     The entries are in `data`. The program gets a guard for each one that has a value per row. This class
-    derives from `dict` only because code that walks an optimizer's state tests for that.
+    derives from `dict` only because code that walks an optimizer's state tests for that. C code that reads a
+    dict directly, as `json` does, sees no entries.
     """
 
     __ne__ = object.__ne__
@@ -95,8 +96,9 @@ def _is_unallocated(optimizer: Optimizer, state: State) -> bool:
 
 def whole_state(optimizer: Optimizer, parameter: Tensor, state: State) -> State:
     """Return a state for `state_dict`. Raise if it has only one rank's rows."""
-    if not _is_sharded(state):
-        is_placeholder = type(parameter) is ShardedTable and not parameter.passes_for_meta
+    is_in_checkpoint = type(parameter) is ShardedTable and parameter.passes_for_meta  # It unwraps a `ShardState`.
+    if not (isinstance(state, ShardState) if is_in_checkpoint else _is_sharded(state)):
+        is_placeholder = type(parameter) is ShardedTable and not is_in_checkpoint
         if is_placeholder and _is_unallocated(optimizer, state):  # A copy of the sums would have the table's size.
             return {name: value for name, value in state.items() if name != "sum"}
         return state

@@ -98,7 +98,8 @@ class AbstractRowStepper(AbstractStepper):
         return lambda: step.run(self._begin_step(group, parameter), self._state_of(parameter))
 
     def _prepare_keyed(self, group: Group, parameter: KeyedWeight) -> KeyedStep:
-        for name in self.unsupported_in(self.optimizer, group):
+        if names := self.unsupported_in(self.optimizer, group):
+            name = names[0]
             raise InvalidArgumentError(
                 f"step: {name}={group[name]!r} is not supported for keyed tables; put the table in a parameter group "
                 "without that option. Nothing has changed"

@@ -90,12 +90,14 @@ class KeyedWeight(AbstractTableWeight):
 
     def assign(self, ids: Any, rows: Any) -> None:
         ids, (shape, dtype) = self.check_ids(ids), self.table
+        self.own.store_assignments()
         self.own.table.assign(ids, check_rows("assign: rows", ids.shape + shape[1:], dtype, rows, casts=True))
 
     def contains(self, ids: NDArray[np.int64]) -> NDArray[np.bool_]:
         return self.own.table.contains(ids)
 
     def remove(self, ids: NDArray[np.int64]) -> None:
+        self.own.store_assignments()
         self.own.table.remove(ids)
         if self.own.removed is not None:
             self.own.removed.append(ids.ravel())

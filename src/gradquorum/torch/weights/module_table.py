@@ -136,7 +136,7 @@ class ModuleTable:
         if whole:
             row = () if rule.is_rowwise else self.table.layout.spec.shape[1:]
             check_optimizer_state("optimizer.state", whole, rule.state_names, row)
-        self.detach_optimizer_state()
+        self.detach_optimizer_state(whole if self.is_attached(state) else None)
         state.update(whole)
         self.table.reset_state(rule)
         if "ids" in state:
@@ -145,6 +145,12 @@ class ModuleTable:
                 state[name] = entries[name] if type(entries[name]) is PartialTensor else state[name][:0].clone()
             del state["ids"]
         self.set_state_owner(state)
+
+    def store_assignments(self) -> None:
+        """Store what the program has assigned to the attached state. Call this before the ids change."""
+        if self._replaced_names() and (rule := self.table.layout.optimizer):
+            with contextlib.suppress(InvalidArgumentError):  # The next step raises this again.
+                self.attach_optimizer_state(self._state_owner, rule)
 
     def is_attached(self, state: dict[str, Any]) -> bool:
         """Return whether the table stores this optimizer state."""
@@ -168,9 +174,13 @@ class ModuleTable:
                 self._columns[name] = weakref.ref(column)
 
     def _replaced_names(self) -> list[str]:
-        """Return the names of the guards that the program has removed from the attached state."""
+        """Return the names of the guards that the program has replaced or removed in the attached state."""
         state = self._state_owner
         return [name for name, column in self._columns.items() if getattr(state.get(name), "source", 0) is not column()]
+
+    def export_ids(self) -> Tensor:
+        """Return the ids that have a row, in ascending order."""
+        return torch.from_numpy(self.table.export_rows(None, with_rows=False).ids)
 
     def export_state(self) -> dict[str, Tensor]:
         """Return copies of the ids and of the optimizer state that the table stores."""
@@ -186,20 +196,20 @@ class ModuleTable:
         An entry that does not fit the ids is left as it is, for `check_optimizer_state` to reject.
         """
         guards = {name: one for name, one in state.items() if type(one) is PartialTensor}
-        stored: dict[str, Tensor] = {}
-        if self.is_attached(state) and state and self._state_names:
-            stored, replaced = self.export_state(), self._replaced_names()
-            if not replaced and "ids" not in state:
-                return state | stored
+        if self.is_attached(state) and state and self._state_names and "ids" not in state:
+            if not self._replaced_names():
+                return state | self.export_state()
+            if not guards:
+                return state | {"ids": self.export_ids()}
         if not guards:
-            return {**state, "ids": state.get("ids", stored["ids"])} if stored else state
+            return state
         ids = {name: one.read_ids(name) for name, one in guards.items()}
         whole = {**state, "ids": state.get("ids", next(iter(ids.values())))}
         return whole | {name: one.rows(name) for name, one in guards.items() if have_equal_ids(ids[name], whole["ids"])}
 
-    def detach_optimizer_state(self) -> None:
-        """Move any attached state back into its optimizer's dict."""
-        whole = self.whole_state(self._state_owner)
+    def detach_optimizer_state(self, whole: dict[str, Any] | None = None) -> None:
+        """Move any attached state back into its optimizer's dict. Pass its `whole_state` if that is at hand."""
+        whole = whole or self.whole_state(self._state_owner)
         for name in self._replaced_names():
             if column := self._columns[name]():  # The program holds the old guard, which keeps the values from before.
                 column.state = self.export_state()
@@ -291,7 +301,7 @@ class _StateColumn:
 
     def read_ids(self) -> Tensor:
         own = self._holder()
-        return torch.from_numpy(own.table.export_rows(None, with_rows=False).ids) if own else self._entry("ids")
+        return own.export_ids() if own else self._entry("ids")
 
     def write(self, rows: Tensor) -> None:
         if own := self._holder():
@@ -317,7 +327,7 @@ def check_optimizer_state(where: str, state: Mapping[str, Any], names: Sequence[
             raise InvalidArgumentError(
                 f"{where}: {name}: expected floats {[len(ids), *row]} for {len(ids)} ids, got {_described(column)}; "
                 "load a state that the same kind of optimizer saved for this keyed table, or reset the state with "
-                "optimizer.state[weight].clear()"
+                "`del optimizer.state[weight]`"
             )
 
 
