@@ -83,6 +83,8 @@ NB_MODULE(_native, m) {
   m.def("enter_float_modes", &gq::FloatModes::enter,
         "Set this thread's floating-point modes to the defaults, which keep subnormal numbers. Return the previous "
         "modes.");
+  m.def("flushing_float_modes", &gq::FloatModes::flushing, nb::arg("modes"),
+        "Return floating-point modes like the given ones, in which subnormal numbers count as zero.");
   m.def("leave_float_modes", &gq::FloatModes::leave, nb::arg("before"),
         "Restore the floating-point modes that `enter_float_modes` returned.");
   m.def("adopt_openmp", &adopt_openmp,

@@ -14,6 +14,11 @@ def enter_float_modes() -> int:
     Set this thread's floating-point modes to the defaults, which keep subnormal numbers. Return the previous modes.
     """
 
+def flushing_float_modes(modes: int) -> int:
+    """
+    Return floating-point modes like the given ones, in which subnormal numbers count as zero.
+    """
+
 def leave_float_modes(before: int) -> None:
     """Restore the floating-point modes that `enter_float_modes` returned."""
 

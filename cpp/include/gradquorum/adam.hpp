@@ -25,16 +25,25 @@ inline void check_merged(const OwnIds& ids, const Table& table) {
   if (!ids.ascend()) throw std::invalid_argument("indices: expected strictly ascending ids");
 }
 
+inline bool flushes(const AdamStep& step) { return step.eps > flushing_eps; }
+
+/// A backlog's steps all agree on this, so a row gets the same bits whenever it is read or brought up to date.
+template <class T>
+bool flushes(const Backlog& backlog) {
+  const Plan<T>* const plans = static_cast<const Plan<T>*>(backlog.plans);
+  return backlog.num_steps != 0 && plans[0].center > Plan<T>::center_per_eps * flushing_eps;
+}
+
 /// Calls task(begin, end) on slices of the rows, possibly in parallel.
 ///
-/// Weight decay shrinks unused rows to subnormal numbers, which are slow, so a program may have enabled flush-to-zero.
-/// To respect that setting, as PyTorch's Adam does, the task runs with the caller's floating-point modes. Our other
+/// Unused rows and their moments decay to subnormal numbers, which are very slow on Intel processors. With `flush`, the
+/// task treats them as zero. Otherwise it has the caller's floating-point modes, as PyTorch's Adam does. Our other
 /// kernels always keep subnormal numbers.
 template <class Task>
-void write_pieces(std::size_t num_threads, std::size_t num_rows, std::size_t row_bytes, Task&& task) {
-  const std::uint64_t callers = FloatModes::current();
+void for_adam_pieces(bool flush, std::size_t num_threads, std::size_t num_rows, std::size_t row_bytes, Task&& task) {
+  const std::uint64_t wanted = flush ? FloatModes::flushing(FloatModes::current()) : FloatModes::current();
   for_pieces_of_rows(num_threads, num_rows, row_bytes, [&](std::size_t begin, std::size_t end) {
-    const FloatModes modes(callers);
+    const FloatModes modes(wanted);
     task(begin, end);
   });
 }
@@ -42,7 +51,7 @@ void write_pieces(std::size_t num_threads, std::size_t num_rows, std::size_t row
 /// Updates all rows with a dense gradient.
 template <class T>
 void step_adam(const AdamStep& step, const Table& table, const T* values, std::size_t num_threads) {
-  write_pieces(num_threads, table.num_rows, table.width * sizeof(T), [&](std::size_t begin, std::size_t end) {
+  for_adam_pieces(flushes(step), num_threads, table.num_rows, table.width * sizeof(T), [&](std::size_t begin, std::size_t end) {
     GRADQUORUM_DISPATCH(step_adam_rows<T>(step, table, begin, end, values + begin * table.width));
   });
 }
@@ -55,7 +64,7 @@ void step_adam(const AdamStep& step, const Table& table, const std::int64_t* ids
   const OwnIds own(ids, count);
   check_merged(own, table);
   const std::int64_t* const first = own.data();
-  write_pieces(num_threads, table.num_rows, table.width * sizeof(T), [&](std::size_t begin, std::size_t end) {
+  for_adam_pieces(flushes(step), num_threads, table.num_rows, table.width * sizeof(T), [&](std::size_t begin, std::size_t end) {
     auto i = static_cast<std::size_t>(std::lower_bound(first, first + count, static_cast<std::int64_t>(begin)) - first);
     for (; i < count && static_cast<std::size_t>(first[i]) < end; ++i) {
       const auto row = static_cast<std::size_t>(first[i]);
@@ -99,8 +108,8 @@ bool extend(Plan<T>& plan, const AdamStep& step) {
 
 /// Updates only the rows of `ids`, and records the step in the backlog for all other rows.
 ///
-/// Returns false if the step cannot be deferred, because the backlog is full, the step has an L2 penalty, or a plan
-/// would become inaccurate. In that case, and after an exception, nothing has changed.
+/// Returns false if the step cannot be deferred, because the backlog is full, the step has an L2 penalty, its eps
+/// has crossed `flushing_eps`, or a plan would become inaccurate. Then, and after an exception, nothing has changed.
 template <class T>
 bool defer_adam(const AdamStep& step, const Table& table, Backlog& backlog, const std::int64_t* ids, const T* values,
                 std::size_t count, std::size_t num_threads) {
@@ -108,14 +117,15 @@ bool defer_adam(const AdamStep& step, const Table& table, Backlog& backlog, cons
   check_merged(own, table);
   const std::size_t now = backlog.num_steps;
   if (now >= backlog.capacity || step.penalty != 0) return false;
+  if (now != 0 && flushes(step) != flushes<T>(backlog)) return false;
   Plan<T>* const plans = static_cast<Plan<T>*>(backlog.plans);
   const Buffer memory(backlog.capacity * sizeof(Plan<T>));
   Plan<T>* const extended = memory.as<Plan<T>>();
   std::copy_n(plans, now, extended);
-  extended[now] = Plan<T>{1, 1, 1, 1.1 * step.eps, 0, 0, {}};  // An empty plan, for the rows that are up to date.
+  extended[now] = Plan<T>{1, 1, 1, Plan<T>::center_per_eps * step.eps, 0, 0, {}};  // For the rows that are up to date.
   for (std::size_t i = 0; i <= now; ++i)
     if (!extend(extended[i], step)) return false;
-  write_pieces(num_threads, count, 3 * table.width * sizeof(T), [&](std::size_t begin, std::size_t end) {
+  for_adam_pieces(flushes(step), num_threads, count, 3 * table.width * sizeof(T), [&](std::size_t begin, std::size_t end) {
     GRADQUORUM_DISPATCH(flush_deferred_range<T>(UpdateTask{table, own.data(), values, begin, end}, backlog, &step));
   });
   std::copy_n(extended, now + 1, plans);
@@ -154,7 +164,7 @@ inline void defer_adam(DeferTask* tasks, std::size_t num_tasks, std::size_t num_
 template <class T>
 void flush_deferred(const Table& table, Backlog& backlog, std::size_t num_threads) {
   if (backlog.num_steps == 0) return;
-  write_pieces(num_threads, table.num_rows, table.width * sizeof(T), [&](std::size_t begin, std::size_t end) {
+  for_adam_pieces(flushes<T>(backlog), num_threads, table.num_rows, table.width * sizeof(T), [&](std::size_t begin, std::size_t end) {
     GRADQUORUM_DISPATCH(flush_deferred_range<T>(UpdateTask{table, nullptr, nullptr, begin, end}, backlog, nullptr));
   });
   backlog.num_steps = 0;
@@ -166,7 +176,7 @@ void flush_deferred_rows(const Table& table, const Backlog& backlog, const std::
   const OwnIds own(ids, count);
   own.check_in_table(table.num_rows);
   // This uses a single thread, because ids may repeat.
-  write_pieces(1, count, 3 * table.width * sizeof(T), [&](std::size_t begin, std::size_t end) {
+  for_adam_pieces(flushes<T>(backlog), 1, count, 3 * table.width * sizeof(T), [&](std::size_t begin, std::size_t end) {
     GRADQUORUM_DISPATCH(flush_deferred_range<T>(UpdateTask{table, own.data(), nullptr, begin, end}, backlog, nullptr));
   });
 }
@@ -178,7 +188,7 @@ Buffer current_rows(const Table& table, const Backlog& backlog, const std::int64
   const OwnIds own(ids, count);
   own.check_in_table(table.num_rows);
   Buffer out(checked_mul(count, table.width * sizeof(T)));
-  for_pieces_of_rows(num_threads, count, 3 * table.width * sizeof(T), [&](std::size_t begin, std::size_t end) {
+  for_adam_pieces(flushes<T>(backlog), num_threads, count, 3 * table.width * sizeof(T), [&](std::size_t begin, std::size_t end) {
     GRADQUORUM_DISPATCH(read_waiting_rows<T>(table, backlog, own.data() + begin, end - begin, out.as<T>() + begin * table.width));
   });
   return out;

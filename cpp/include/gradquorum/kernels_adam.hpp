@@ -15,7 +15,7 @@ namespace GRADQUORUM_ISA {
 /// to a typical eps. They can matter if eps is tiny, so nothing is flushed in that case.
 template <class T>
 GRADQUORUM_FN T smallest_moment(double eps) {
-  return eps > 1e-13 ? std::numeric_limits<T>::min() : T{0};
+  return eps > flushing_eps ? std::numeric_limits<T>::min() : T{0};
 }
 
 template <class T>
@@ -30,6 +30,8 @@ GRADQUORUM_FN void step_elements(const AdamStep& step, const T* __restrict g, st
   const T lr = static_cast<T>(step.lr), eps = static_cast<T>(step.eps), keep = static_cast<T>(step.keep);
   const T beta2 = static_cast<T>(step.beta2), rate2 = static_cast<T>(1 - step.beta2);
   const T penalty = static_cast<T>(step.penalty), smallest = smallest_moment<T>(step.eps);
+  // A mean stops decaying once its change is subnormal. For a beta1 up to 0.999, this flushes it before that.
+  const T smallest_mean = 1024 * smallest;
   // The new mean interpolates between the old mean and the gradient. Start from the nearer endpoint, as `torch.lerp`
   // does, so that a beta1 of 0 gives exactly the gradient.
   const bool from_mean = step.beta1 > 0.5;
@@ -41,7 +43,7 @@ GRADQUORUM_FN void step_elements(const AdamStep& step, const T* __restrict g, st
     const T mean = (from_mean ? old : gradient) + (gradient - old) * rate1;
     const T square = v[j] * beta2 + rate2 * gradient * gradient;
     w[j] = w[j] * keep - lr * mean / (std::sqrt(square) + eps);
-    m[j] = flushed(mean, smallest);
+    m[j] = flushed(mean, smallest_mean);
     v[j] = flushed(square, smallest);
   }
 }

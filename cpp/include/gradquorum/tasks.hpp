@@ -106,6 +106,9 @@ struct AdamStep {
   double penalty = 0.0;  ///< The L2 penalty: the multiple of a row that is added to its gradient.
 };
 
+/// Dense Adam flushes subnormal numbers to zero if eps is above this. They are slow, and negligible next to such an eps.
+inline constexpr double flushing_eps = 1e-13;
+
 /// The coefficients that apply several deferred Adam steps to a row at once. A row's steps are deferred while the row
 /// has no gradient. T is the row's element type. m and v are Adam's moments, exp_avg and exp_avg_sq.
 ///
@@ -120,6 +123,7 @@ template <class T>
 struct Plan {
   static constexpr int num_terms = sizeof(T) == 4 ? 8 : 16;               ///< Length of the series.
   static constexpr double tolerance = sizeof(T) == 4 ? 0x1p-24 : 1e-14;  ///< The largest allowed `error / size`.
+  static constexpr double center_per_eps = 1.1;                          ///< `center` over the first step's eps.
 
   double keep;              ///< The factor by which weight decay scales the row.
   double decay1;            ///< The factor that scales m.

@@ -50,6 +50,17 @@ class [[maybe_unused]] FloatModes {
     return modes;
   }
 
+  /// Returns `modes`, changed so that subnormal operands and results count as zero.
+  static std::uint64_t flushing(std::uint64_t modes) {
+#if defined(__x86_64__)
+    return modes | 0x8040u;  // FTZ and DAZ
+#elif defined(__aarch64__)
+    return modes | 1u << 24;  // FZ
+#else
+    return modes;
+#endif
+  }
+
   /// Sets our default modes, as the constructor does. Returns the previous modes, to pass to leave().
   static std::uint64_t enter() {
     const std::uint64_t before = current();

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import importlib.util
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, ParamSpec, TypeVar
 
 import numpy as np
@@ -75,6 +76,22 @@ def with_ieee_floats(function: Callable[P, R]) -> Callable[P, R]:
             leave_float_modes(before)
 
     return call
+
+
+@contextlib.contextmanager
+def flushing_subnormals(is_enabled: bool) -> Iterator[None]:
+    """Let subnormal numbers count as zero in this thread. Without our C++ extension, this does nothing."""
+    if not (is_enabled and _HAS_NATIVE):
+        yield
+        return
+    from gradquorum._native import enter_float_modes, flushing_float_modes, leave_float_modes
+
+    before = enter_float_modes()
+    try:
+        leave_float_modes(flushing_float_modes(before))
+        yield
+    finally:
+        leave_float_modes(before)
 
 
 def as_dtype(dtype: Any, what: str = "dtype") -> np.dtype[Any]:

@@ -194,3 +194,26 @@ def test_no_weight_becomes_subnormal_with_flush_denormal(name):
     finally:
         torch.set_flush_denormal(False)
     assert (weight == 0).any() and ((weight == 0) | (weight >= tiny)).all()
+
+
+@pytest.mark.slow
+def test_long_training_with_weight_decay_matches_pytorch_and_leaves_no_subnormal_weight(name):
+    def train(module):
+        torch.manual_seed(0)
+        table = torch.nn.Embedding(200, 4)
+        torch.nn.init.normal_(table.weight, std=0.01)
+        if module is optim:
+            gq.torch.sparsify(table, min_numel=1)
+        optimizer = getattr(module, name)(table.parameters(), weight_decay=1e-5)
+        for step in range(3000):
+            optimizer.zero_grad()
+            ids = torch.randint(20 if step < 2900 else 40, (8,))  # Some rows rest until the end, and most for good.
+            (table(ids) - ids[:, None] / 50 - torch.randn(8, 4)).square().sum().backward()
+            optimizer.step()
+        return table.weight.detach().clone()
+
+    ours, theirs = train(optim), train(torch.optim)
+    torch.testing.assert_close(ours, theirs)
+    assert name == "AdamW" or theirs[40:].abs().max() < 1e-30
+    assert not ((ours != 0) & (ours.abs() < torch.finfo().tiny)).any()
+    assert torch.tensor(torch.finfo().tiny) / 2 != 0

@@ -18,6 +18,8 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from gradquorum.core.dtypes import flushing_subnormals
+
 Floats = NDArray[np.floating]
 
 _KEEP, _DECAY1, _DECAY2, _CENTER, _SIZE, _ERROR, _TERMS = range(7)
@@ -33,6 +35,10 @@ _TOLERANCE = {4: 2.0**-24, 8: 1e-14}
 """The bound on the relative error of a plan's series, by the item size of the table's dtype."""
 _TINY = 1e-30
 """The lower bound on a plan's factors, which keeps them representable in float32."""
+_FLUSHING_EPS = 1e-13
+"""If eps is above this, subnormal numbers count as zero. They are slow, and negligible next to such an eps."""
+_CENTER_PER_EPS = 1.1
+"""The effective eps grows with each missed step, so the series is centered above the first step's eps."""
 
 
 class AdamStep(NamedTuple):
@@ -80,6 +86,11 @@ class Backlog(NamedTuple):
         """The number of steps since all rows were up to date."""
         return int(self.last[-1])
 
+    @property
+    def flushes(self) -> bool:
+        """Whether subnormal numbers count as zero in these steps, which all agree on that."""
+        return bool(self.num_steps and self.plans[0, _CENTER] > _CENTER_PER_EPS * _FLUSHING_EPS)
+
 
 DeferTask = tuple[AdamStep, AdamTable, Backlog, NDArray[np.int64], Floats]
 """The arguments of `defer`."""
@@ -87,6 +98,11 @@ DeferTask = tuple[AdamStep, AdamTable, Backlog, NDArray[np.int64], Floats]
 
 def step_rows(step: AdamStep, table: AdamTable, rows: NDArray[np.int64] | slice, gradient: Floats) -> None:
     """Apply one Adam step to `rows`, which must be distinct and up to date."""
+    with flushing_subnormals(step.eps > _FLUSHING_EPS):
+        _step_rows(step, table, rows, gradient)
+
+
+def _step_rows(step: AdamStep, table: AdamTable, rows: NDArray[np.int64] | slice, gradient: Floats) -> None:
     weight, mean, square = (array[rows] for array in table)
     number = weight.dtype.type
     if step.penalty:
@@ -97,17 +113,23 @@ def step_rows(step: AdamStep, table: AdamTable, rows: NDArray[np.int64] | slice,
         mean = gradient + (gradient - mean) * number(-step.beta1)
     square = square * number(step.beta2) + number(1 - step.beta2) * gradient * gradient
     table.weight[rows] = weight * number(step.keep) - number(step.lr) * mean / (np.sqrt(square) + number(step.eps))
-    table.mean[rows] = _flushed(mean, step.eps)
+    # A mean stops decaying once its change is subnormal. For a beta1 up to 0.999, this flushes it before that.
+    table.mean[rows] = _flushed(mean, step.eps, 1024)
     table.square[rows] = _flushed(square, step.eps)
 
 
-def _flushed(moment: Floats, eps: float | Floats) -> Floats:
-    """Flush subnormals to zero, unless `eps` is so small that they affect the result."""
-    return np.where((np.abs(moment) < np.finfo(moment.dtype).tiny) & (eps > 1e-13), 0, moment)
+def _flushed(moment: Floats, eps: float | Floats, factor: int = 1) -> Floats:
+    """Zero what is below `factor` times the smallest normal number, unless `eps` is so small that it matters."""
+    return np.where((np.abs(moment) < factor * np.finfo(moment.dtype).tiny) & (eps > _FLUSHING_EPS), 0, moment)
 
 
 def current(table: AdamTable, backlog: Backlog, ids: NDArray[np.int64]) -> AdamTable:
     """Return copies of some rows and their moments, brought up to date."""
+    with flushing_subnormals(backlog.flushes):
+        return _current(table, backlog, ids)
+
+
+def _current(table: AdamTable, backlog: Backlog, ids: NDArray[np.int64]) -> AdamTable:
     result = AdamTable(*(array[ids] for array in table))
     behind = np.flatnonzero(backlog.last[ids] < backlog.num_steps)
     weight, mean, square = (array[behind] for array in result)
@@ -145,12 +167,11 @@ def defer(step: AdamStep, table: AdamTable, backlog: Backlog, ids: NDArray[np.in
     Return False, and change nothing, if the step cannot be deferred.
     """
     now = backlog.num_steps
-    if now >= len(backlog.plans) or step.penalty:
+    if now >= len(backlog.plans) or step.penalty or (now and backlog.flushes != (step.eps > _FLUSHING_EPS)):
         return False
     plans = backlog.plans[: now + 1].copy()
     plans[now] = 0
-    # The effective eps grows with each missed step, so center the series above the current eps.
-    plans[now, :_SIZE] = 1, 1, 1, 1.1 * step.eps
+    plans[now, :_SIZE] = 1, 1, 1, _CENTER_PER_EPS * step.eps
     if not _extend(plans.T, step, table.weight.dtype):
         return False
     flush_deferred_rows(table, backlog, ids)
