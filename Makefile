@@ -441,7 +441,7 @@ $(ALL)/.torchrec: $(ALL)/.group-frameworks $(ALL)/.group-rivals
 
 BENCH := $(if $(RIVALS),$(ALL),$(MAIN))
 # The trainers' libraries are installed first, because the benchmarks have no network.
-WITH_TRAINERS = $(if $(findstring --only,$(BENCH_ARGS)),$(findstring trainers,$(BENCH_ARGS)),yes)
+WITH_TRAINERS = $(if $(findstring --only,$(BENCH_ARGS)),$(filter trainers real_data,$(BENCH_ARGS)),yes)
 bench: $(BENCH)/.package $(if $(RIVALS),$(BENCH)/.group-frameworks $(BENCH)/.group-models $(BENCH)/.group-tutorial $(BENCH)/.torchrec $(BENCH)/.group-ray)
 	$(and $(RIVALS),$(WITH_TRAINERS),$(BENCH)/bin/python -c 'from benchmarks.trainers.environment import prepare; prepare()')
 	$(if $(RIVALS),$(CONFINED)) $(BENCH)/bin/python -m benchmarks $(BENCH_ARGS)

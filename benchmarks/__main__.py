@@ -18,6 +18,7 @@ from benchmarks.report import Options, environment, environment_line, median_of_
 from gradquorum.core.engine import available_engines
 
 BENCHMARKS = (
+    "real_data",
     "trainers",
     "overhead",
     "ddp",

@@ -1,9 +1,8 @@
-"""How much faster is end-to-end training in other libraries under `gradquorum run`?"""
+"""How much faster do other libraries train large tables on synthetic data under `gradquorum run`?"""
 
 from __future__ import annotations
 
 import importlib.util
-import re
 import statistics
 from collections.abc import Sequence
 from typing import Any
@@ -17,7 +16,7 @@ from benchmarks.trainers import environment
 from benchmarks.trainers.programs import NUM_ROWS, PROGRAMS
 from benchmarks.variants import OURS, TUNED, TUNED_SMALL_PAGES, UNMODIFIED
 
-TITLE = "End-to-end training"
+TITLE = "Larger tables"
 VARIANTS = (UNMODIFIED, TUNED, OURS)
 NUM_RUNS = 3
 TOLERANCE = 1e-3
@@ -31,10 +30,7 @@ def train(library: str, num_rows: int, num_steps: int, order: Sequence[str], *fl
     runs = {}
     with variants.started(order, words, environment.PYTHON) as processes:
         for variant, process in processes.items():
-            measured = process.turn()
-            closing = "\n".join(re.findall(r"gradquorum[: ].*(?:\n  .*)*", process.finish()))
-            closing = re.sub(r"/\S*/site-packages/", "", closing)  # Stored results must not contain local paths.
-            runs[variant] = measured | {"report": closing}
+            runs[variant] = process.turn() | {"report": process.report()}
     return runs
 
 
@@ -80,7 +76,7 @@ def speedups(training: dict[str, Any], baseline: str) -> list[float]:
 
 
 def figures_of(trainings: list[dict[str, Any]]) -> list[Figure]:
-    """Return the speedups of all libraries at one table size, and the geometric means of their medians."""
+    """Return the speedups of all libraries, and the geometric means of their medians."""
     corner = f"{trainings[0]['num_rows']:,} rows"
     figures = [
         Figure.of(f"{UNMODIFIED}, s", values(one, UNMODIFIED, "seconds"), one["name"], corner) for one in trainings
@@ -141,25 +137,20 @@ def _show_progress(training: dict[str, Any]) -> None:
     print(training[OURS][0]["report"], flush=True)
 
 
-def compare_libraries(libraries: Sequence[str], sizes: Sequence[int], num_runs: int, divisor: int = 1) -> Report:
-    """Compare the variants at each table size in `sizes`. The number of steps is divided by `divisor`."""
+def compare_libraries(libraries: Sequence[str], num_runs: int, divisor: int = 1) -> Report:
+    """Compare the variants. The numbers of rows and steps are divided by `divisor`."""
     environment.prepare()
-    report = Report(TITLE, data={"trainings": []})
-    for num_rows in sizes:
-        trainings = []
-        for library in libraries:
-            num_steps = PROGRAMS[library].num_steps[NUM_ROWS.index(num_rows)] // divisor
-            trainings.append(compare(library, num_rows, num_steps, num_runs))
-            _show_progress(trainings[-1])
-        report.figures += figures_of(trainings)
-        report.data["trainings"] += trainings
-    report.text += [figures_tables(report.figures), details(report.data["trainings"])]
-    return report
+    trainings = []
+    for library in libraries:
+        trainings.append(compare(library, NUM_ROWS // divisor, PROGRAMS[library].num_steps // divisor, num_runs))
+        _show_progress(trainings[-1])
+    figures = figures_of(trainings)
+    return Report(TITLE, [figures_tables(figures), details(trainings)], figures, {"trainings": trainings})
 
 
 def run(options: Options) -> Report:
     if importlib.util.find_spec("torch") is None:  # A run without RIVALS=1 must not download the libraries.
         return Report(TITLE, ["skipped: torch is not installed\n"])
     if options.quick:
-        return compare_libraries(list(PROGRAMS), NUM_ROWS[:1], num_runs=1, divisor=10)
-    return compare_libraries(list(PROGRAMS), NUM_ROWS, NUM_RUNS)
+        return compare_libraries(list(PROGRAMS), num_runs=1, divisor=10)
+    return compare_libraries(list(PROGRAMS), NUM_RUNS)

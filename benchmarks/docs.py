@@ -9,7 +9,7 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
-from benchmarks import bench_dense_adam, bench_sharding, bench_trainers, plot, readme, rivals
+from benchmarks import bench_dense_adam, bench_real_data, bench_sharding, bench_trainers, plot, readme, rivals
 from benchmarks.network import NOT_CONFINED, is_confined
 from benchmarks.report import Figure, figures_tables, machine_line
 
@@ -18,7 +18,9 @@ STEPS, ROUNDS = "benchmarks/results/steps.json", "benchmarks/results/rounds.json
 KEYED = "benchmarks/results/keyed.json"
 DENSE_ADAM = "benchmarks/results/dense_adam.json"
 SHARDING = "benchmarks/results/sharding.json"
+REAL_DATA = "benchmarks/results/real_data.json"
 STANDALONE = {
+    "real_data": REAL_DATA,
     "trainers": "benchmarks/results/trainers.json",
     "overhead": "benchmarks/results/overhead.json",
     "ddp": "benchmarks/results/ddp.json",
@@ -38,7 +40,8 @@ STANDALONE = {
 _RESULTS = (*STANDALONE.values(), ROUNDS)
 BEGIN, END = "<!-- figures of make bench: {} -->", "<!-- end of figures -->"
 SECTIONS = {
-    "End-to-end training": "trainers",
+    "Training on real data": "real_data",
+    "Larger tables": "trainers",
     "Overhead": "overhead",
     "DistributedDataParallel": "ddp",
     "Sharded tables": "sharding",
@@ -59,6 +62,7 @@ SECTIONS = {
 }
 """The benchmark under each heading of the summary and of docs/benchmarks.md."""
 _PICTURES = {
+    "real_data": ["![Held-out metric vs. training time](real_data.svg)\n"],
     "sharding": ["![CPU time, bytes and memory per rank](sharding.svg)\n"],
     "dense_adam": ["![Step time vs. table size](rows.svg)\n"],
     "step": ["![Step time by phase](steps.svg)\n", "![Loss vs. time](losses.svg)\n"],
@@ -132,11 +136,9 @@ def _tables(result: dict[str, Any], benchmark: str, *, is_brief: bool) -> str:
     if is_brief:
         figures = [figure for figure in figures if not has_label(figure, OMITTED.get(benchmark, []))]
     if benchmark == "trainers":
-        trainings = _data(result, benchmark)["trainings"]
-        if is_brief:
-            most = max(one["num_rows"] for one in trainings)
-            trainings = [one for one in trainings if one["num_rows"] == most or readme.disagreements([one])]
-        return f"{figures_tables(figures)}\n{bench_trainers.details(trainings)}"
+        return f"{figures_tables(figures)}\n{bench_trainers.details(_data(result, benchmark)['trainings'])}"
+    if benchmark == "real_data":
+        return f"{figures_tables(figures)}\n{bench_real_data.details(_data(result, benchmark))}"
     if benchmark == "shapes":
         return f"{figures_tables(figures, 'shape')}\n{_best_others(result)}"
     return figures_tables(figures, "speedup")
@@ -162,10 +164,9 @@ def pages(runs: dict[str, Any]) -> dict[str, str]:
         by_mark[benchmark] = "\n".join([_tables(run, benchmark, is_brief=True), *_PICTURES.get(benchmark, [])])
         runs_by_heading[heading] = run
     by_mark["machine"] = _sources(runs_by_heading)
-    trainings = _data(runs[STANDALONE["trainers"]], "trainers")["trainings"]
     figures = figures_by_benchmark(runs)
-    by_mark["overview"] = readme.overview(trainings, figures)
-    headline = readme.describe(trainings, figures)
+    by_mark["overview"] = readme.overview(figures)
+    headline = readme.describe(figures)
     marks_by_page = {"README.md": {"headline": headline}, "docs/benchmarks.md": by_mark}
     return {path: _filled(path, figures) for path, figures in marks_by_page.items()}
 
@@ -216,6 +217,8 @@ def write() -> list[str]:
         "docs/losses.svg": (plot.draw_losses, comparisons),
         "docs/shapes.svg": (plot.draw, _data(runs[ROUNDS], "shapes")),
     }
+    if REAL_DATA in runs:
+        pictures["docs/real_data.svg"] = bench_real_data.draw, _data(runs[REAL_DATA], "real_data")
     if SHARDING in runs:
         pictures["docs/sharding.svg"] = bench_sharding.draw, _data(runs[SHARDING], "sharding")
     for path, (draw, data) in pictures.items():

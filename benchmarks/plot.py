@@ -45,6 +45,20 @@ def draw_rows(rows: list[int], lines: dict[str, list[float]], path: str) -> str:
     return _save(figure, path)
 
 
+def draw_metrics(panels: dict[tuple[str, str], dict[str, list[list[float]]]], path: str) -> str:
+    """Plot a held-out metric vs. time. `panels` maps a title and a metric to each variant's points, ours last."""
+    figure, grid = _pyplot().subplots(2, len(panels) // 2, figsize=(8, 5.6), layout="constrained")
+    gray, orange, blue = _PHASE_COLORS.values()
+    styles = {"color": gray}, {"color": orange}, {"color": orange, "linestyle": "--"}, {"color": blue, "linewidth": 2.5}
+    for axes, ((title, metric), curves) in zip(grid.flat, panels.items(), strict=True):
+        for (variant, points), style in zip(curves.items(), styles, strict=True):
+            axes.plot(*zip(*points, strict=True), label=variant, marker="o", markevery=[-1], **style)
+        axes.set(title=title, xlabel="seconds", ylabel=f"held-out {metric}", xlim=(0, None))
+        axes.spines[["top", "right"]].set_visible(False)
+    figure.legend(*axes.get_legend_handles_labels(), loc="outside lower center", ncols=4, frameon=False)
+    return _save(figure, path)
+
+
 def draw_ranks(panels: Panels, ranks: Sequence[int], path: str) -> str:
     """Plot three measurements vs. the number of ranks, with a row of panels for each model."""
     figure, grid = _pyplot().subplots(

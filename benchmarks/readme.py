@@ -1,23 +1,20 @@
-"""The README's headline figures, and the table of wins and losses that opens docs/benchmarks.md."""
+"""The README's headline figures, and the table of wins and losses in docs/benchmarks.md."""
 
 from __future__ import annotations
 
 import itertools
 import re
-import statistics
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from benchmarks.bench_trainers import FLOAT64_TOLERANCE, TOLERANCE, difference, speedups, values
 from benchmarks.dlrm.cases import SEPARATE, STACKED
 from benchmarks.report import Figure, table
-from benchmarks.variants import OURS, TUNED, UNMODIFIED
+from benchmarks.variants import TUNED, TUNED_FLUSHING, UNMODIFIED
 
 REPEATED = ("ddp", "shapes")
 """`--write-docs` runs these several times. `trainers` repeats its own runs."""
 MARGIN = 1.1
 """Two systems are level unless one is faster by more than this factor."""
-_METRICS = {"torch-rechub": "held-out AUC"}
 _VERDICTS = "win", "win or level", "level", "mixed", "level or lose", "lose"
 
 Figures = Mapping[str, Sequence[Figure]]
@@ -42,19 +39,19 @@ class Speedups(NamedTuple):
         return " or ".join(dict.fromkeys([best, worst]))
 
 
-def describe(trainings: list[dict[str, Any]], figures: Figures) -> str:
-    """Return the README's table, and name the libraries whose results differed."""
-    measured = [one for one in headline_speedups(trainings, figures) if one.ratios]
+def describe(figures: Figures) -> str:
+    """Return the README's table."""
+    measured = [one for one in headline_speedups(figures) if one.ratios]
     rows = [
         [programs, "; ".join(f"**{one.span()}** vs. {one.baseline}" for one in group)]
         for programs, group in itertools.groupby(measured, lambda one: one.programs)
     ]
-    return table(["programs", "speedup"], rows, num_labels=2) + "\n" + disagreements(trainings)
+    return table(["programs", "speedup"], rows, num_labels=2)
 
 
-def overview(trainings: list[dict[str, Any]], figures: Figures) -> str:
+def overview(figures: Figures) -> str:
     """Return the table of wins and losses, wins first. A tuned baseline replaces the unmodified one."""
-    measured = [one for one in (*headline_speedups(trainings, figures), *other_speedups(figures)) if one.ratios]
+    measured = [one for one in (*headline_speedups(figures), *other_speedups(figures)) if one.ratios]
     tuned = {one.programs for one in measured if one.baseline == TUNED}
     rows = [
         [one.verdict(), one.programs, one.baseline, one.span()]
@@ -65,68 +62,46 @@ def overview(trainings: list[dict[str, Any]], figures: Figures) -> str:
     return table(["result", "programs", "baseline", "speedup"], rows, num_labels=3)
 
 
-def headline_speedups(trainings: list[dict[str, Any]], figures: Figures) -> Iterator[Speedups]:
+def headline_speedups(figures: Figures) -> Iterator[Speedups]:
     for baseline, column in ("TensorFlow", "TF op / ours"), ("the best of four others", "best other / ours"):
         yield Speedups("the accumulator alone", baseline, _medians(figures, "shapes", column=column))
-    yield from training_speedups(trainings)
+    unmodified, *tuned = (
+        _medians(figures, "real_data", column=f"vs. {one}") for one in (UNMODIFIED, TUNED, TUNED_FLUSHING)
+    )
+    yield Speedups("training on real data", UNMODIFIED, unmodified)
+    yield Speedups("training on real data", TUNED, list(map(min, *tuned)))
     for baseline in UNMODIFIED, TUNED:
         ratios = _medians(figures, "ddp", ".* rows", f"vs. {baseline}")
         yield Speedups("DDP, matrix factorization with Adam", baseline, ratios)
-    yield Speedups("DDP, dense gradients", TUNED, _medians(figures, "ddp", ".*dense gradients", f"vs. {TUNED}"))
-    yield Speedups("DDP, small tables or huge batches", UNMODIFIED, _medians(figures, "ddp_overhead", column="speedup"))
-    for ours in STACKED, SEPARATE:
-        programs = f"DLRM, 26 {ours} tables"
-        yield Speedups(programs, "FBGEMM", _medians(figures, "dlrm", f"{ours} vs. FBGEMM"))
-        yield Speedups(programs, "TorchRec, two ranks", _medians(figures, "dlrm", f"2 ranks: {ours} vs. TorchRec"))
+    yield from _dlrm_speedups(figures, STACKED)
 
 
-def training_speedups(trainings: list[dict[str, Any]]) -> Iterator[Speedups]:
-    for num_rows, (*group,) in itertools.groupby(trainings, lambda one: one["num_rows"]):
-        for baseline in UNMODIFIED, TUNED:
-            ratios = [statistics.median(speedups(one, baseline)) for one in group]
-            yield Speedups(f"training in {len(group)} PyTorch libraries, {num_rows:,} rows", baseline, ratios)
+def _dlrm_speedups(figures: Figures, ours: str) -> Iterator[Speedups]:
+    programs = f"DLRM, 26 {ours} tables"
+    yield Speedups(programs, "FBGEMM", _medians(figures, "dlrm", f"{ours} vs. FBGEMM"))
+    yield Speedups(programs, "TorchRec, two ranks", _medians(figures, "dlrm", f"2 ranks: {ours} vs. TorchRec"))
 
 
 def other_speedups(figures: Figures) -> Iterator[Speedups]:
     """Yield the comparisons that the README has no room for."""
+    yield from _dlrm_speedups(figures, SEPARATE)
     for programs, baseline, *source in [
+        ("6 PyTorch libraries, 820,000 rows", TUNED, "trainers", "(?!geometric).*", f"speedup vs. {TUNED}"),
+        ("DDP, dense gradients", TUNED, "ddp", ".*dense gradients", f"vs. {TUNED}"),
+        ("DDP, small tables or huge batches", UNMODIFIED, "ddp_overhead", ".*", "speedup"),
         ("DLRM, 26 stacked tables", "TorchRec, eight ranks, CPU time", "dlrm", "8 ranks: stacked vs. TorchRec.*"),
         ("DLRM, 26 separate tables", "TorchRec, eight ranks, CPU time", "dlrm", "8 ranks: separate vs. TorchRec.*"),
         ("DDP, matrix factorization with Adam", "ours in one process", "ddp", ".*", "vs. one process"),
         ("2 to 8 tables, large batches", "FBGEMM", "step", "our optimizer and `fuse` vs. FBGEMM"),
         ("a pool, 2 to 8 tables", "ours in one process", "step", "pool vs. one process with our .*"),
         ("small tables with Adam", TUNED, "dense_adam", "MovieLens.*|26 .*", "`sparsify` vs. .*fused.*"),
+        ("our Adam without `sparsify`", TUNED, "dense_adam", ".*", "our optimizer alone vs. .*"),
+        ("blocking applies of 32 kB on Ray", "one NumPy actor", "ray", "", "32 kB, speedup: blocking .*"),
         ("lookups in evaluation", "PyTorch", "overhead", "evaluation: .*", "speedup .*"),
         ("keyed tables", "a dict, TensorFlow, TorchRec", "keyed", "(Python|TensorFlow|torchrec).*", "time / ours"),
         ("`SyncReplicasOptimizer`", "TensorFlow", "tf_cluster", ".*", "speedup"),
     ]:
         yield Speedups(programs, baseline, _medians(figures, *source))
-
-
-def disagreements(trainings: list[dict[str, Any]]) -> str:
-    worst: dict[str, float] = {}
-    for one in trainings:
-        found = difference(values(one, OURS, "results"), one[UNMODIFIED][0]["results"])
-        if not found <= worst.get(_library(one), TOLERANCE):  # This also reports a NaN.
-            worst[_library(one)] = found
-    lines = []
-    for library, share in worst.items():
-        metric = _METRICS.get(library, "metrics")
-        lines.append(
-            f"In the library {library}, our model's {metric} differed from PyTorch's by up to {100 * share:.1f} %."
-        )
-        if all(_agrees_in_float64(one) for one in trainings if _library(one) == library):
-            lines.append("That is amplified rounding: in float64, they agree.")
-    return "\n".join(lines)
-
-
-def _library(training: dict[str, Any]) -> str:
-    return training["name"].split()[0]
-
-
-def _agrees_in_float64(training: dict[str, Any]) -> bool:
-    results = training.get("float64")
-    return results is not None and difference(results[OURS], results[UNMODIFIED]) <= FLOAT64_TOLERANCE
 
 
 def _medians(figures: Figures, benchmark: str, row: str = ".*", column: str = ".*") -> list[float]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import subprocess
 import sys
 import tempfile
@@ -18,6 +19,8 @@ from benchmarks import huge_pages
 UNMODIFIED, TUNED, OURS = "unmodified", "tuned", "ours"
 TUNED_SMALL_PAGES = "tuned, no huge pages"
 """Huge pages slow some programs down, so the tuned baseline is the faster of this variant and `TUNED`."""
+TUNED_FLUSHING = "tuned, flushing"
+"""`TUNED` after ``torch.set_flush_denormal(True)``."""
 ROOT = Path(__file__).parents[1]
 SETTLE_SECONDS = 0.03
 """The pause before a turn, in which the threads of the previous process stop spinning."""
@@ -57,6 +60,11 @@ class Process:
             raise RuntimeError(f"{self._child.args} ended with status {status}:\n{output[-4000:]}")
         return output
 
+    def report(self) -> str:
+        """Wait for the program to exit, and return gradquorum's report without local paths."""
+        closing = "\n".join(re.findall(r"gradquorum[: ].*(?:\n  .*)*", self.finish()))
+        return re.sub(r"/\S*/site-packages/", "", closing)
+
 
 def command(variant: str, words: Sequence[str]) -> list[str]:
     """Return the interpreter's arguments for a variant. The program must accept `--fused`."""
@@ -64,6 +72,8 @@ def command(variant: str, words: Sequence[str]) -> list[str]:
         return ["-m", "gradquorum", "run", *words]
     if variant == UNMODIFIED:
         return list(words)
+    if variant == TUNED_FLUSHING:
+        return [*words, "--fused", "--flush"]
     return [*words, "--fused"]
 
 
@@ -71,7 +81,7 @@ def variables(variant: str) -> dict[str, str]:
     """Return the environment of a variant. Ours gets huge pages only if `gradquorum run` enables them."""
     names = os.environ.keys() - {huge_pages.VARIABLE, "PYTHONDONTWRITEBYTECODE"}
     result = {name: os.environ[name] for name in names} | {"PYTHONPATH": str(ROOT), "PYTHONHASHSEED": "0"}
-    if variant == TUNED:
+    if variant in (TUNED, TUNED_FLUSHING):
         result[huge_pages.VARIABLE] = "1"
     return result
 

@@ -5,16 +5,15 @@ from __future__ import annotations
 import argparse
 
 from benchmarks.bench_trainers import NUM_RUNS, compare_libraries
-from benchmarks.trainers.programs import NUM_ROWS, PROGRAMS
+from benchmarks.trainers.programs import PROGRAMS
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.trainers", description=__doc__)
     parser.add_argument("libraries", nargs="+", metavar="LIBRARY", choices=PROGRAMS, help=", ".join(PROGRAMS))
-    parser.add_argument("--rows", nargs="+", type=int, choices=NUM_ROWS, default=NUM_ROWS, help="default: both")
     parser.add_argument("--runs", type=int, default=NUM_RUNS, help="runs of each variant (default: %(default)s)")
     arguments = parser.parse_args()
-    compare_libraries(arguments.libraries, arguments.rows, arguments.runs).show()
+    compare_libraries(arguments.libraries, arguments.runs).show()
 
 
 if __name__ == "__main__":

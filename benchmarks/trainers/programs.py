@@ -24,10 +24,14 @@ NUM_RANKED = 2
 """pykeen and RecBole rank all rows for each held-out example, so they get only this many."""
 
 
-def recbole_bpr(size: Size) -> Training:
-    # This release needs aliases that NumPy 2 has removed, and it pickles its settings into its checkpoints.
+def patch_for_recbole() -> None:
+    """Add the aliases that NumPy 2 has removed, and let RecBole load its settings from its checkpoints."""
     vars(np).update(float_=np.float64, complex_=np.complex128, unicode_=np.str_)
     os.environ["TORCH_FORCE_NO_WEIGHTS_ONLY_LOAD"] = "1"
+
+
+def recbole_bpr(size: Size) -> Training:
+    patch_for_recbole()
     from recbole.config import Config
     from recbole.data import create_dataset, data_preparation
     from recbole.model.general_recommender import BPR
@@ -196,19 +200,19 @@ class Program(NamedTuple):
     prepare: Callable[[Size], Training]
     width: int
     batch_size: int
-    num_steps: tuple[int, int]
-    """The number of steps for each size in `NUM_ROWS`, limited by the benchmark's total running time."""
+    num_steps: int
+    """The number of steps, limited by the benchmark's total running time."""
     amplifies_rounding: bool = False
     """Whether the results must also be compared in float64."""
 
 
-NUM_ROWS = (82_000, 820_000)
+NUM_ROWS = 820_000
 PROGRAMS = {
-    "recbole": Program("BPR", recbole_bpr, 64, 2048, (100, 30)),
-    "pykeen": Program("TransE", pykeen_transe, 50, 256, (200, 40)),
-    "skorch": Program("classifier", skorch_classifier, 32, 128, (300, 80)),
-    "sentence-transformers": Program("static", static_sentences, 64, 256, (140, 50)),
-    "torch-rechub": Program("DeepFM", rechub_deepfm, 16, 256, (200, 50), amplifies_rounding=True),
-    "deepctr-torch": Program("DeepFM", deepctr_deepfm, 4, 256, (200, 80)),
+    "recbole": Program("BPR", recbole_bpr, 64, 2048, 30),
+    "pykeen": Program("TransE", pykeen_transe, 50, 256, 40),
+    "skorch": Program("classifier", skorch_classifier, 32, 128, 80),
+    "sentence-transformers": Program("static", static_sentences, 64, 256, 50),
+    "torch-rechub": Program("DeepFM", rechub_deepfm, 16, 256, 50, amplifies_rounding=True),
+    "deepctr-torch": Program("DeepFM", deepctr_deepfm, 4, 256, 80),
 }
 """The programs, by the name of the library's package."""

@@ -43,28 +43,33 @@ def peak_bytes() -> int:
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
 
 
-def prepare() -> Callable[[], dict[str, Any]]:
-    arguments = parse()
+def set_up(seed: int, is_fused: bool) -> list[float]:
+    """Prepare this process for a library's trainer. Return a list that gets the time of each optimizer step."""
     del sys.argv[1:]  # RecBole would parse the arguments.
     os.environ.update(HF_HUB_OFFLINE="1", HF_HUB_DISABLE_TELEMETRY="1", HF_HUB_DISABLE_UPDATE_CHECK="1")
     os.environ.update(HF_HOME=os.getcwd(), PYSTOW_HOME=os.getcwd(), CUDA_VISIBLE_DEVICES="")
-    for seed in random.seed, np.random.seed, torch.manual_seed:
-        seed(0)
-    if arguments.float64:
-        torch.set_default_dtype(torch.float64)
-    num_steps = 0
+    importlib.import_module("torch._dynamo")  # Otherwise the first optimizer would import it, in the timed part.
+    for set_seed in random.seed, np.random.seed, torch.manual_seed:
+        set_seed(seed)
+    step_starts = []
 
     @register_optimizer_step_pre_hook
     def before_step(optimizer: torch.optim.Optimizer, *_: object) -> None:
-        nonlocal num_steps
-        num_steps += 1
-        if arguments.fused:  # Not every library has a setting for this.
+        step_starts.append(time.perf_counter())
+        if is_fused:  # Not every library has a setting for this.
             for group in optimizer.param_groups:
                 group["fused"] = True
 
+    return step_starts
+
+
+def prepare() -> Callable[[], dict[str, Any]]:
+    arguments = parse()
+    step_starts = set_up(0, arguments.fused)
+    if arguments.float64:
+        torch.set_default_dtype(torch.float64)
     program = PROGRAMS[arguments.library]
     train = program.prepare(Size(arguments.num_rows, program.width, program.batch_size, arguments.num_steps))
-    importlib.import_module("torch._dynamo")  # Otherwise the first optimizer would import it, in the timed part.
 
     def measure() -> dict[str, Any]:
         start, cpu_start = time.perf_counter(), time.process_time()
@@ -73,7 +78,7 @@ def prepare() -> Callable[[], dict[str, Any]]:
             "seconds": time.perf_counter() - start,
             "cpu_seconds": time.process_time() - cpu_start,
             "peak_bytes": peak_bytes(),
-            "num_steps": num_steps,
+            "num_steps": len(step_starts),
             "sparse_share": sparse_share(),
             "results": [float(one) for one in results],
             "version": importlib.metadata.version(arguments.library),

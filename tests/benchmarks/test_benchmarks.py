@@ -115,7 +115,7 @@ def test_pages_show_the_figures_of_the_latest_run():
 
 def test_every_summary_row_and_every_omission_finds_its_figures():
     figures = docs.figures_by_benchmark(docs.stored())
-    rows = *readme.headline_speedups([], figures), *readme.other_speedups(figures)
+    rows = *readme.headline_speedups(figures), *readme.other_speedups(figures)
     assert [row for row in rows if not row.ratios] == []
     for benchmark, patterns in docs.OMITTED.items():
         for pattern in patterns:

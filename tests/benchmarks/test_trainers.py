@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from benchmarks import bench_trainers, readme
+from benchmarks import bench_trainers
 from benchmarks.bench_trainers import VARIANTS, agreement, figures_of
 from benchmarks.variants import OURS, TUNED, TUNED_SMALL_PAGES, UNMODIFIED
 
@@ -30,27 +30,10 @@ def training(name, *seconds_of_each_variant):
     return {"name": name, "num_rows": 1000, "width": 4, "batch_size": 8, **runs}
 
 
-def test_speedup_is_the_median_of_the_repetitions_on_both_pages():
+def test_speedup_is_the_median_of_the_repetitions():
     trainings = [training("model", [90, 8, 12], [1, 6, 8], [1, 2, 4])]
     medians = {figure.what: figure.median for figure in figures_of(trainings) if figure.case == "model"}
     assert medians == {"unmodified, s": 12, "speedup vs. unmodified": 4, "speedup vs. tuned": 2}
-    assert [one.span() for one in readme.training_speedups(trainings)] == ["4.0", "2.0"]
-
-
-def test_readme_names_the_worst_difference_of_each_library_that_disagrees():
-    trainings = [
-        {"name": name, UNMODIFIED: [{"results": [1.0]}], OURS: [{"results": [result]}]}
-        for name, result in [("calm 1.0", 1.0001), ("wild 1.0", 1.03), ("wild 1.0", 1.01)]
-    ]
-    expected = "In the library wild, our model's metrics differed from PyTorch's by up to 3.0 %."
-    assert readme.disagreements(trainings) == expected
-
-
-@pytest.mark.parametrize(("result", "agrees"), [(1.0, True), (1.00001, False), (math.nan, False)])
-def test_readme_blames_rounding_only_if_float64_agrees(result, agrees):
-    one = {"name": "wild 1.0", UNMODIFIED: [{"results": [1.0]}], OURS: [{"results": [1.03]}]}
-    one["float64"] = {UNMODIFIED: [1.0], OURS: [result]}
-    assert ("float64" in readme.disagreements([one])) == agrees
 
 
 @pytest.mark.parametrize(("error", "verdict"), [(1e-14, "yes"), (1e-7, "NO")])

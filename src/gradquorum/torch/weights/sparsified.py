@@ -35,6 +35,7 @@ _MOST_TOUCHED = 0.25
 _TOUCHES_MANY = "a step touches over a quarter of its rows, so there is no gain from sparsity"
 _FOREIGN_MEMORY = "NumPy, a file or another process may share its memory\nTo copy it: weight.data = weight.clone()"
 _NOT_DEFERRED = "defer=False keeps all rows up to date"
+_PENALTY_ADVICE = "\nIf that is an L2 penalty, exactly c * (w ** 2).sum(), Adam's weight_decay=2 * c for w is faster."
 _ONE_RANK = "one of the ranks"
 _HELD = "something else holds its memory, such as a detached tensor, a view, an array or an autograd graph"
 
@@ -399,8 +400,7 @@ def why_dense(weight: SparsifiedWeight) -> str:
         return use
     if use is not None:
         is_penalty = use.partition(" ")[0].strip("_") in ("norm", "linalg_norm", "linalg_vector_norm", "pow", "square")
-        advice = "\nIf that is an L2 penalty, Adam's weight_decay is a faster way to write it." if is_penalty else ""
-        return f"all of it is used by {use}{advice}"
+        return f"all of it is used by {use}{_PENALTY_ADVICE if is_penalty else ''}"
     line = weight.grad.content.needed_at if type(weight.grad) is TableGradient else None
     return f"all of its gradient is used at {line}" if line else "its gradient is dense"
 
