@@ -174,12 +174,30 @@ def rank_0_profiles_some_steps(run):
             run.train(3)
 
 
+NEVER_EXCHANGE = {
+    "hook_is_registered_while_the_table_is_held",
+    "hook_is_registered_while_the_table_is_frozen",
+}
+"""The programs that fall back to plain DDP before their first backward pass."""
+SEND_ROWS = {
+    "static_graph_while_the_table_is_held",
+    "thread_saves_a_kept_state_dict_during_the_exchange",
+    "thread_reads_a_kept_state_dict_at_any_time",
+    "rank_0_profiles_some_steps",
+}
+"""The programs whose table is not tied to a dense layer, so that our exchange sends only its rows."""
+
+
 def check(name):
     expected, identical = ranks.record("plain", PROGRAMS[name])
     for way in "enabled", "class":
         seen, same = ranks.record(way, PROGRAMS[name])
         torch.testing.assert_close(seen, expected, rtol=0, atol=1e-4)
         assert same == identical, f"{way}: the ranks differ"
+        exchange = gqt.explain().exchange
+        assert bool(exchange.num_exchanges) == (name not in NEVER_EXCHANGE), (way, exchange)
+        if name in SEND_ROWS:
+            assert 0 < exchange.sent_bytes < exchange.dense_bytes / 10, (way, exchange)
 
 
 @pytest.mark.parametrize("name", PROGRAMS)

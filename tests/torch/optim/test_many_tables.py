@@ -64,6 +64,7 @@ def test_batch_declines_tensors_that_the_kernel_would_misread():
     assert batch.add(**right)
 
 
+@pytest.mark.linux
 @pytest.mark.parametrize("sparse", [False, True])
 @pytest.mark.parametrize("has_last", [False, True])
 @pytest.mark.parametrize("offsets", [None, [0, 1, 2], [0, 0, 2], [0, 1], [0, 1, 2, 3]], ids=str)
