@@ -281,11 +281,20 @@ test-slow: $(MAIN)/.group-test build-fuzzers
 	@echo "make test-slow: everything passed."
 
 # PyTorch's idle threads would spin on the cores that the other processes of the tests need. soak-frameworks keeps the default.
-test-torch test-frameworks test-oldest soak-released coverage: export OMP_WAIT_POLICY := passive
+test-torch test-adapters test-frameworks test-oldest soak-released coverage: export OMP_WAIT_POLICY := passive
 test-frameworks: $(ALL_INSTALLED)
 	$(call check_engine,$(ALL)/bin/python)
 	$(CONFINED) $(ALL)/bin/python $(PYTEST) --tier ci --require-all $(SLOW_FRAMEWORK_TESTS) $(PYTEST_ARGS)
 	@echo "make test-frameworks: everything passed."
+
+# Pull requests run this selection. It is a part of test-frameworks.
+.PHONY: test-adapters
+ADAPTER_TESTS := $(call test_files,torch/sharding,checkpoints table_contract training) \
+                 $(call test_files,tensorflow,checkpoint eager keras_model model_attributes sync_replicas)
+test-adapters: $(ALL)/.group-test $(ALL)/.group-frameworks
+	$(call check_engine,$(ALL)/bin/python)
+	$(CONFINED) $(ALL)/bin/python $(PYTEST) --tier ci --require-all $(ADAPTER_TESTS) -m "not ray" $(PYTEST_ARGS)
+	@echo "make test-adapters: everything passed."
 
 # These tests are about threads, signals, processes and our own tools, which no version of NumPy or another dependency affects.
 SAME_ON_LOWER_BOUNDS := $(addprefix tests/,benchmarks race soak stress systems typing test_interpreters.py test_latest.py test_tiers.py) \

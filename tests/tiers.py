@@ -30,6 +30,7 @@ QUICK_TORCH_FILES = {
     TORCH_FOLDER / "nn/test_fuse.py",
     TORCH_FOLDER / "nn/test_keyed.py",
     TORCH_FOLDER / "nn/test_sparsify.py",
+    TORCH_FOLDER / "nn/test_stacked.py",
     TORCH_FOLDER / "optim/test_adam.py",
     TORCH_FOLDER / "optim/test_optim.py",
     TORCH_FOLDER / "test_checkpoints.py",

@@ -35,7 +35,9 @@ jobs:
         run: |
           make .venv-all/.interpreter
           pipx run uv pip install --python .venv-all --torch-backend cpu --group torch
-      - run: make --keep-going lint test test-slow sanitize-cpp
+      - name: Allow the network namespace in which TensorFlow's tests run
+        run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
+      - run: make --keep-going lint test test-slow test-adapters sanitize-cpp
 
   others:
     strategy:

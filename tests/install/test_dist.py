@@ -81,11 +81,15 @@ def test_wheel_runs_the_demo_on_the_native_engine(shell):
 @pytest.mark.parametrize("system", ["linux", "others"])
 def test_wheel_passes_the_test_commands_of_cibuildwheel(shell, system):
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["cibuildwheel"]
-    assert settings["test-extras"] == ["cli"]
+    assert (settings["test-extras"], settings["test-groups"]) == (["cli"], ["test"])
+    python = shell("command -v python").strip()
+    output_of([sys.executable, "-m", "pip", "--python", python, "install", "--no-compile", "--group=test"], cwd=ROOT)
     commands = settings.get(system, settings)["test-command"]
     assert any("--processes" in command for command in commands) == (system == "linux")
     for command in commands:
-        assert "native" in shell(command)
+        output = shell(command.replace("{project}", str(ROOT)))
+        assert (" passed" if "pytest" in command else "native") in output
+    assert "pytest" in commands[-1]
 
 
 def test_wheel_is_manylinux_and_contains_the_whole_package():
