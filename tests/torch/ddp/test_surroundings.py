@@ -175,10 +175,11 @@ def rank_0_profiles_some_steps(run):
 
 
 NEVER_EXCHANGE = {
+    "hook_is_registered_within_a_step",
     "hook_is_registered_while_the_table_is_held",
     "hook_is_registered_while_the_table_is_frozen",
 }
-"""The programs that fall back to plain DDP before their first backward pass."""
+"""The programs that fall back to plain DDP before their first synchronized backward pass."""
 SEND_ROWS = {
     "static_graph_while_the_table_is_held",
     "thread_saves_a_kept_state_dict_during_the_exchange",
@@ -195,7 +196,8 @@ def check(name):
         torch.testing.assert_close(seen, expected, rtol=0, atol=1e-4)
         assert same == identical, f"{way}: the ranks differ"
         exchange = gqt.explain().exchange
-        assert bool(exchange.num_exchanges) == (name not in NEVER_EXCHANGE), (way, exchange)
+        # A rank that joins at once has no backward pass of its own.
+        assert any(ranks.gathered(exchange.num_exchanges)) == (name not in NEVER_EXCHANGE), (way, exchange)
         if name in SEND_ROWS:
             assert 0 < exchange.sent_bytes < exchange.dense_bytes / 10, (way, exchange)
 
