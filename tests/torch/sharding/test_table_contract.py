@@ -78,14 +78,8 @@ CONTRACT = {
         YES,
     ),
     ("grad.data = values", "weight.data = values"): (YES, ERROR, ERROR, ERROR, ERROR),
-    ("assigned(weight)", "assigned(grad.data)", "assigned(grad)"): (
-        YES,
-        NO_ROWS,
-        ERROR,
-        REFUSED,
-        NO_ROWS,
-    ),
-    ("assigned(weight.data)",): (YES, NO_ROWS, ERROR, ERROR, ERROR),
+    ("assigned(weight)", "assigned(grad)"): (YES, NO_ROWS, ERROR, REFUSED, NO_ROWS),
+    ("assigned(weight.data)", "assigned(grad.data)"): (YES, NO_ROWS, ERROR, ERROR, ERROR),
 }
 """The outcomes of operations, in the order of `KINDS`."""
 
