@@ -217,3 +217,17 @@ def test_long_training_with_weight_decay_matches_pytorch_and_leaves_no_subnormal
     assert name == "AdamW" or theirs[40:].abs().max() < 1e-30
     assert not ((ours != 0) & (ours.abs() < torch.finfo().tiny)).any()
     assert torch.tensor(torch.finfo().tiny) / 2 != 0
+
+
+@pytest.mark.skipif(gq.engine_name != "native", reason="only the extension can set the floating-point modes")
+def test_l2_penalty_leaves_no_subnormal_weight_in_a_narrow_table(name):
+    tiny = torch.finfo().tiny
+    weights = []
+    for module in optim, torch.optim:
+        weight = torch.nn.Parameter(torch.tensor([[1.0], [tiny / 2]]).repeat(1 << 15, 1))
+        weight.grad = (weight.detach() == 1).float()
+        getattr(module, name)([weight], weight_decay=1e-5).step()
+        weights.append(weight.detach())
+    torch.testing.assert_close(*weights)
+    # AdamW's decay is too slow to reach subnormal numbers, so its small parameters stay with PyTorch's kernel.
+    assert weights[0][1::2].any() == (name == "AdamW")

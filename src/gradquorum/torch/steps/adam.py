@@ -1,6 +1,6 @@
 """The step of `Adam` and `AdamW`. The result is that of dense Adam, even if the gradient is sparse.
 
-Small parameters go to PyTorch's fused kernel. Large parameters go to the engine. Anything unsupported falls back to
+Most small parameters go to PyTorch's fused kernel. The others go to the engine. Anything unsupported falls back to
 PyTorch's own step.
 """
 
@@ -38,6 +38,12 @@ from gradquorum.torch.weights.sparsified import MOMENTS, SparsifiedWeight, flush
 
 _SMALLEST_EPS = 1e-20
 """With a smaller eps, the result depends on underflow behavior, so the step falls back to PyTorch."""
+_WORTH_FLUSHING = 1 << 16
+"""Under an L2 penalty, a parameter with this many elements goes to our kernel even if it is small.
+
+The penalty decays unused elements to subnormal numbers. PyTorch's kernel keeps those, and is then three to five times
+slower than ours on Intel processors. For fewer elements, the gain is not worth a separate call.
+"""
 _TABLES_AT_ONCE = 64
 """The maximum number of tables in one engine call.
 
@@ -83,10 +89,11 @@ class AdamStepper(AbstractStepper):
         if self.why_unsupported(group) or _has_repeats(group):
             return super()._prepare_group(group)
         small, deferring, others = [], [], []
+        limit = _WORTH_FLUSHING if group["weight_decay"] and not self._decouples_decay(group) else math.inf
         with _compat.unguarded():  # Disabling `__torch_function__` makes attribute reads faster.
             for parameter in group["params"]:
                 state = self.state.get(parameter, {})
-                if _is_small_and_plain(parameter, state):
+                if _is_small_and_plain(parameter, state) and parameter.numel() < limit:
                     small.append(parameter)
                 elif _is_still_deferring(parameter, state) and not group["maximize"]:
                     deferring.append(parameter)
