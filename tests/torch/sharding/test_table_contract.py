@@ -291,6 +291,19 @@ def test_sharded_keyed_table_keeps_the_contract(optimizer):
     check_kind("sharded and keyed", keyed, optimizer, shards=True)
 
 
+@pytest.mark.parametrize("optimizer", ["Adagrad", "RowWiseAdagrad", "SparseAdam"])
+def test_keyed_table_trains_on_after_a_change_of_dtype(optimizer):
+    ours, plain = Training(keyed(), optimizer=optimizer), Training(embedding(sparse=True), optimizer=optimizer)
+    for training in ours, plain:
+        training.backward()
+        training.step()
+        training.model.float()
+        training.model[1].requires_grad_(False).zero_grad()
+    plain.optimizer.load_state_dict(plain.optimizer.state_dict())  # This casts the state.
+    for _ in range(3):
+        torch.testing.assert_close(ours.step(), plain.step())
+
+
 @pytest.mark.ray
 def test_table_on_ray_keeps_the_contract(ray_pool):
     training = Training(embedding(sparse=True))

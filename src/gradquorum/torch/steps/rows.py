@@ -208,7 +208,8 @@ class RowWiseAdagradStepper(AbstractRowStepper):
         state = self.state[parameter]
         if not state:
             state["sum"] = parameter.new_zeros(self.state_shape(parameter))
-        state["sum"] = state["sum"].to(wide_dtype(parameter))  # An unpickled state may have another dtype.
+        if type(parameter) is not KeyedWeight:  # A keyed table would take the copy for the program's assignment.
+            state["sum"] = state["sum"].to(wide_dtype(parameter))  # An unpickled state may have another dtype.
         lr = float(group["lr"])
         return RowUpdate("rowwise_adagrad", lr, group["eps"], 1 - lr * float(group["weight_decay"]))
 
