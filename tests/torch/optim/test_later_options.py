@@ -1,6 +1,8 @@
 """An option that a later PyTorch adds to an optimizer is never ignored."""
 
+import gc
 import inspect
+import weakref
 
 import pytest
 
@@ -33,7 +35,27 @@ def later(monkeypatch):
 @pytest.mark.parametrize("name", NAMES)
 def test_steppers_list_all_options_of_this_pytorch(name):
     kind = getattr(gqt.optim, name)
-    assert not stepper._unknown_options(kind, kind._stepper_class)
+    bases = tuple(base for base in kind.__mro__ if base.__module__.startswith("torch.optim."))
+    assert not stepper._unknown_options(bases, kind._stepper_class)
+
+
+def test_subclass_of_an_optimizer_does_not_keep_its_model_alive():
+    def train():
+        model = torch.nn.Linear(2, 1)
+
+        class Clipped(gqt.optim.Adam):
+            def step(self):
+                torch.nn.utils.clip_grad_norm_(model.parameters(), 1)
+                super().step()
+
+        model(torch.ones(2)).backward()
+        Clipped(model.parameters()).step()
+        return weakref.ref(model)
+
+    train()  # PyTorch's first optimizer imports modules that keep the caller's frame.
+    model = train()
+    gc.collect()
+    assert model() is None
 
 
 @pytest.mark.parametrize("name", NAMES)

@@ -76,7 +76,9 @@ class AbstractStepper(ABC):
     def unsupported_in(cls, optimizer: Optimizer, group: Mapping[str, Any]) -> list[str]:
         """Return the options that a group sets and the kernels lack, including those of a later PyTorch."""
         names = [name for name in cls.unsupported_options if group.get(name)]
-        for name, default in _unknown_options(type(optimizer), cls):  # type: ignore[arg-type]
+        # The cache must not hold the program's own classes, because their methods may refer to a model.
+        bases = tuple(base for base in type(optimizer).__mro__ if base.__module__.startswith("torch.optim."))
+        for name, default in _unknown_options(bases, cls):
             value = group.get(name, default)
             if value is not default and (isinstance(value, Tensor) or value != default):
                 names.append(name)
@@ -147,16 +149,15 @@ class AbstractStepper(ABC):
 
 
 @lru_cache(64)
-def _unknown_options(kind: type[Optimizer], stepper: type[AbstractStepper]) -> tuple[tuple[str, object], ...]:
+def _unknown_options(bases: tuple[type, ...], stepper: type[AbstractStepper]) -> tuple[tuple[str, object], ...]:
     """Return the arguments of PyTorch's constructors that a stepper does not list, with their defaults."""
     known = {"self", "params", "defaults", "lr", "maximize", "foreach"}
     known.update(stepper.supported_options, stepper.unsupported_options)
     defaults = {}
-    for base in reversed(kind.__mro__):
-        if base.__module__.startswith("torch.optim."):
-            for name, argument in inspect.signature(base.__init__).parameters.items():  # type: ignore[misc]
-                if name not in known and argument.kind not in (argument.VAR_POSITIONAL, argument.VAR_KEYWORD):
-                    defaults[name] = argument.default
+    for base in reversed(bases):
+        for name, argument in inspect.signature(base.__init__).parameters.items():  # type: ignore[misc]
+            if name not in known and argument.kind not in (argument.VAR_POSITIONAL, argument.VAR_KEYWORD):
+                defaults[name] = argument.default
     return tuple(defaults.items())
 
 
