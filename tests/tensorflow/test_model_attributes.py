@@ -229,3 +229,43 @@ def test_variable_of_a_subclass_is_exported_if_the_model_holds_it_too(tf, kind, 
     tf.saved_model.save(model, str(tmp_path))
     loaded = tf.saved_model.load(str(tmp_path))
     assert loaded.read() == 2
+
+
+def test_subclass_in_a_keras_list_stores_its_own_state_without_its_gradients(tf, gqtf, save, restore):
+    class Counting(gqtf.ConditionalAccumulator, tf.train.experimental.PythonState):
+        def serialize(self):
+            return str(self.num_rounds)
+
+        def deserialize(self, text):
+            self.num_rounds = int(text)
+
+    acc, layer = Counting(tf.float32, (1,), trackable=False), tf.keras.layers.Layer()
+    layer.accumulators, acc.num_rounds = [acc], 7
+    path = save(model=layer)
+    acc.num_rounds = 0
+    restore(path, model=layer)
+    assert acc.num_rounds == 7
+
+
+def test_subclass_without_stored_gradients_is_left_out_without_a_warning(tf, gqtf, save, caplog):
+    class Own(gqtf.ConditionalAccumulator):
+        pass
+
+    gqtf.eager.wrappers._warn_once.cache_clear()
+    model = tf.Module()
+    model.by_number = {0: Own(tf.float32, (1,), trackable=False)}
+    save(model=model)
+    assert not logged(caplog)
+
+
+def test_other_base_class_gets_the_arguments_of_new(tf, gqtf):
+    class Remembering:
+        def __new__(cls, dtype, shape):
+            self = super().__new__(cls)
+            self.given = dtype, shape
+            return self
+
+    class Own(gqtf.ConditionalAccumulator, Remembering):
+        pass
+
+    assert Own(tf.float32, shape=(1,)).given == (tf.float32, (1,))

@@ -322,7 +322,7 @@ def _open(
         _compat.WRAPPERS.check()
         _compat.track(acc, backend.checkpoint_state, STATE_NAME)
         backend.may_await_restore = True
-    elif not isinstance(acc, _compat.AutoTrackable or ()):  # Such a subclass may own variables.
+    elif type(acc) in (SparseConditionalAccumulator, ConditionalAccumulator):  # A subclass may store its own state.
         trackable_ids.discard(id(acc))
 
 

@@ -35,7 +35,7 @@ STATE_NAME = "accumulator_state"
 """The name of a `CheckpointState` under its accumulator. It is part of the format."""
 
 trackable_ids: set[int] = set()
-"""The ids of the live accumulators that a checkpoint would store."""
+"""The ids of the live accumulators of which a checkpoint may store something."""
 
 _State = Mapping[str, NDArray[np.generic]]
 _logger = logging.getLogger("gradquorum")
@@ -45,7 +45,8 @@ class Registered(_compat.Trackable):  # type: ignore[misc]
     """Lists each instance in `trackable_ids` while it lives. That includes copies, which run no constructor."""
 
     def __new__(cls, *args: object, **kwargs: object) -> Self:
-        self: Self = super().__new__(cls)
+        new = super().__new__
+        self: Self = new(cls) if new is object.__new__ else new(cls, *args, **kwargs)
         trackable_ids.add(id(self))
         weakref.finalize(self, trackable_ids.discard, id(self)).atexit = False
         return self

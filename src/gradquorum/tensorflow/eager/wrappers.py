@@ -12,7 +12,7 @@ import logging
 
 from gradquorum.tensorflow import _compat
 from gradquorum.tensorflow._compat import Trackable
-from gradquorum.tensorflow.eager.checkpoint import trackable_ids
+from gradquorum.tensorflow.eager.checkpoint import STATE_NAME
 from gradquorum.tensorflow.eager.containers import as_builtin, members_of, trackables_in
 
 
@@ -35,8 +35,9 @@ def _patch(wrapper: type, kind: type) -> None:
             is_our_fault = any(isinstance(one, kind) for one in trackables_in([container, assigned]))
             if not is_our_fault or any(assigned.get(name) is not value for name, value in others.items()):
                 raise
-        left_out = set(map(id, trackables_in(container))) - set(map(id, trackables_in(others)))
-        if save_type == "checkpoint" and left_out & trackable_ids:
+        kept = set(map(id, trackables_in(others)))
+        left_out = (one for one in trackables_in(container) if id(one) not in kept)
+        if save_type == "checkpoint" and any(STATE_NAME in _compat.assigned_children(one) for one in left_out):
             _warn_once()
         return others
 
@@ -55,7 +56,7 @@ def _other_children(container: Trackable, kind: type) -> dict[object, object]:
 @functools.cache
 def _warn_once() -> None:
     logging.getLogger("gradquorum").warning(
-        "Checkpoints leave out the accumulators in a dict with non-string keys, or in a list whose elements were "
-        "replaced or moved. After a restore within a round, their gradients are missing, and take_grad may wait "
-        "forever. Keep them in a tuple on the model to store them, or create all accumulators with trackable=False"
+        "Checkpoints leave out the accumulators that are only in a dict with non-string keys, or in a list whose "
+        "elements were replaced or moved. After a restore within a round, their gradients are missing, and take_grad "
+        "may wait forever. Keep them in a tuple on the model to store them, or create them with trackable=False"
     )
