@@ -231,3 +231,13 @@ def test_l2_penalty_leaves_no_subnormal_weight_in_a_narrow_table(name):
     torch.testing.assert_close(*weights)
     # AdamW's decay is too slow to reach subnormal numbers, so its small parameters stay with PyTorch's kernel.
     assert weights[0][1::2].any() == (name == "AdamW")
+
+
+@pytest.mark.parametrize("num_rows", [1 << 16, 1 << 18])
+def test_parameter_in_misaligned_memory_is_updated(name, num_rows):
+    memory = torch.frombuffer(bytearray(4 * num_rows + 1), dtype=torch.float32, offset=1)
+    weights = torch.nn.Parameter(memory.view(-1, 1)), torch.nn.Parameter(torch.zeros(num_rows, 1))
+    for weight in weights:
+        weight.grad = torch.linspace(-1, 1, num_rows)[:, None]
+        getattr(optim, name)([weight], weight_decay=0.1).step()
+    assert weights[0].any() and torch.equal(*weights)

@@ -38,12 +38,6 @@ from gradquorum.torch.weights.sparsified import MOMENTS, SparsifiedWeight, flush
 
 _SMALLEST_EPS = 1e-20
 """With a smaller eps, the result depends on underflow behavior, so the step falls back to PyTorch."""
-_WORTH_FLUSHING = 1 << 16
-"""Under an L2 penalty, a parameter with this many elements goes to our kernel even if it is small.
-
-The penalty decays unused elements to subnormal numbers. PyTorch's kernel keeps those, and is then three to five times
-slower than ours on Intel processors. For fewer elements, the gain is not worth a separate call.
-"""
 _TABLES_AT_ONCE = 64
 """The maximum number of tables in one engine call.
 
@@ -89,11 +83,11 @@ class AdamStepper(AbstractStepper):
         if self.why_unsupported(group) or _has_repeats(group):
             return super()._prepare_group(group)
         small, deferring, others = [], [], []
-        limit = _WORTH_FLUSHING if group["weight_decay"] and not self._decouples_decay(group) else math.inf
+        has_penalty = bool(group["weight_decay"]) and not self._decouples_decay(group)
         with _compat.unguarded():  # Disabling `__torch_function__` makes attribute reads faster.
             for parameter in group["params"]:
                 state = self.state.get(parameter, {})
-                if _is_small_and_plain(parameter, state) and parameter.numel() < limit:
+                if _is_small_and_plain(parameter, state) and not (has_penalty and _is_worth_flushing(parameter)):
                     small.append(parameter)
                 elif _is_still_deferring(parameter, state) and not group["maximize"]:
                     deferring.append(parameter)
@@ -192,8 +186,13 @@ class AdamStepper(AbstractStepper):
                 return
             flush_moments(state)
             parameter = parameter.memory()  # This is a plain tensor that shares the table's memory.
-        table = AdamTable(as_matrix(parameter), as_matrix(state["exp_avg"]), as_matrix(state["exp_avg_sq"]))
-        get_engine().step_adam(step, table, ids, values, torch.get_num_threads())
+        arrays = as_matrix(parameter), as_matrix(state["exp_avg"]), as_matrix(state["exp_avg_sq"]), values
+        # The kernel needs aligned elements, which a tensor that maps a file may lack.
+        *table, values = [one if one.flags.aligned else one.copy() for one in arrays]
+        get_engine().step_adam(step, AdamTable(*table), ids, values, torch.get_num_threads())
+        for array, updated in zip(arrays[:3], table, strict=True):
+            if updated is not array:
+                array[...] = updated
 
     def _coefficients(self, group: Group, count: float) -> AdamStep:
         """Return the coefficients of step number `count`, with the bias corrections folded into `lr` and `eps`."""
@@ -279,6 +278,15 @@ def _new_moment(parameter: Tensor) -> Tensor:
 
 def _is_contiguous(tensor: Tensor) -> bool:
     return tensor.layout is torch.strided and tensor.is_contiguous() and not tensor.is_neg()
+
+
+def _is_worth_flushing(parameter: Tensor) -> bool:
+    """Return whether a small parameter should go to our kernel under an L2 penalty. Its shape must suggest a table.
+
+    The penalty decays unused rows to subnormal numbers. PyTorch's kernel keeps those, and is then three to five times
+    slower than ours on Intel processors. With fewer elements, the gain is not worth a separate call.
+    """
+    return parameter.numel() >= 1 << 16 and parameter.ndim == 2 and parameter.shape[0] >= 16 * parameter.shape[1]
 
 
 def _is_small_and_plain(parameter: Tensor, state: dict[str, Any]) -> bool:
