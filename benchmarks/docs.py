@@ -73,7 +73,16 @@ OMITTED = {
     "ddp": ["step, ms", "4 ranks, .*"],
     "dlrm": [".* ranks: .* vs. limit.*", ".*memory, stacked / separate"],
     "ddp_overhead": ["growth of a rank's peak"],
-    "dense_adam": ["one table of width 16", "evaluation", ".* frozen tables", "26 small tables", "2 tables of .*"],
+    "dense_adam": [
+        "one table of width 16",
+        "evaluation",
+        ".* frozen tables",
+        "26 small tables",
+        "2 tables of .*",
+        "the same with .*weight_decay.*",
+        "torchfm's DeepFM.*",
+        "pykeen's TransE",
+    ],
     "step": [
         ".* without huge pages",
         "pool vs. one process with FBGEMM",
@@ -135,7 +144,7 @@ def _tables(result: dict[str, Any], benchmark: str, *, is_brief: bool) -> str:
     figures = _figures(result, benchmark)
     if is_brief:
         figures = [figure for figure in figures if not has_label(figure, OMITTED.get(benchmark, []))]
-    if benchmark == "trainers":
+    if benchmark == "trainers" and not is_brief:
         return f"{figures_tables(figures)}\n{bench_trainers.details(_data(result, benchmark)['trainings'])}"
     if benchmark == "real_data":
         return f"{figures_tables(figures)}\n{bench_real_data.details(_data(result, benchmark))}"
