@@ -79,7 +79,8 @@ CONTRACT = {
     ),
     ("grad.data = values", "weight.data = values"): (YES, ERROR, ERROR, ERROR, ERROR),
     ("assigned(weight)", "assigned(grad)"): (YES, NO_ROWS, ERROR, REFUSED, NO_ROWS),
-    ("assigned(weight.data)", "assigned(grad.data)"): (YES, NO_ROWS, ERROR, ERROR, ERROR),
+    ("assigned(grad.data)",): (YES, NO_ROWS, ERROR, ERROR, NO_ROWS),
+    ("assigned(weight.data)",): (YES, NO_ROWS, ERROR, ERROR, ERROR),
 }
 """The outcomes of operations, in the order of `KINDS`."""
 
