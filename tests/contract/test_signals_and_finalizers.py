@@ -15,7 +15,7 @@ import gradquorum as gq
 from gradquorum.core.system import background as background_module
 from gradquorum.targets import background_take, local
 from gradquorum.targets import futures as waits
-from tests.support import TIMEOUT, Call, accept, available_engines, column, only_local, wait_for_waiters
+from tests.support import TIMEOUT, Call, accept, available_engines, column, only_local, wait_for_waiters, wait_until
 
 
 def run_python(code, *arguments):
@@ -103,6 +103,14 @@ def test_finalizer_during_a_take_sees_a_consistent_state_and_loses_nothing(make)
             if looking:
                 found.append(acc.num_accumulated())
 
+    def is_collected():
+        gc.collect()
+        return bool(found)
+
+    # No collection starts while another thread is still in one, as in the finalizers of an earlier test.
+    Looker()
+    wait_until(is_collected, "that the garbage collector runs")
+    found.clear()
     before = gc.get_threshold()
     try:
         for step in range(400):
