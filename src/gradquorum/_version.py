@@ -1,4 +1,4 @@
 """The single source of the package version. The build reads it from this file."""
 
-__version__ = "0.8.1.dev0"
+__version__ = "0.8.1"
 """The version of the package."""
