@@ -20,6 +20,7 @@ def make_model(tf, gqtf):
             super().__init__(**options)
             self.table = self.add_weight(name="table", shape=(1, 1), initializer="zeros")
             self.acc = gqtf.SparseConditionalAccumulator(tf.float32, (1, 1))
+            self.passes_step = True
 
         def call(self, batch):
             return batch * self.table
@@ -28,7 +29,7 @@ def make_model(tf, gqtf):
             def update():
                 self.optimizer.apply_gradients([(self.acc.take_indexed_slices_grad(2), self.table)])
 
-            self.acc.apply_grad([0], batch, local_step=self.optimizer.iterations)
+            self.acc.apply_grad([0], batch, local_step=self.optimizer.iterations if self.passes_step else None)
             tf.cond(self.acc.num_accumulated() >= 2, update, lambda: None)
             return {"loss": tf.constant(0.0)}
 
@@ -66,6 +67,27 @@ def test_loading_earlier_weights_warns_and_the_advice_works(make_model, tmp_path
         assert fit(model, *[1] * 20) == -1
     model.acc.set_global_step(model.optimizer.iterations)
     assert fit(model, 1, 1) == -2
+
+
+def test_training_without_a_local_step_repeats_after_loading_earlier_weights(make_model, tmp_path):
+    model, path = make_model(), str(tmp_path / "early.weights.h5")
+    model.passes_step = False
+    fit(model, 1, 3)
+    model.save_weights(path)
+    assert fit(model, 10, 30, 100, 300) == -222
+    model.load_weights(path)
+    assert fit(model, 10, 30, 100, 300) == -222
+
+
+@pytest.mark.parametrize(("batches", "is_exact"), [(2, True), (3, False)])
+def test_keras_file_resumes_exactly_only_between_rounds(tf, make_model, tmp_path, batches, is_exact):
+    pytest.importorskip("keras", minversion="3")
+    gradients = 1, 3, 10, 30, 100, 300
+    model, path = make_model(), str(tmp_path / "model.keras")
+    fit(model, *gradients[:batches])
+    model.save(path)
+    resumed = tf.keras.models.load_model(path)
+    assert (fit(resumed, *gradients[batches:]) == -222) == is_exact
 
 
 def test_saved_copied_and_exported_models_have_only_the_weights(tf, make_model, tmp_path):
