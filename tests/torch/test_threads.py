@@ -66,6 +66,21 @@ ours(), theirs()
 ours()
 in_child(theirs, ours)
 """,
+    "threads that we start flush subnormal numbers if the program does": """
+import gradquorum as gq
+tiny = torch.from_numpy(np.full(1 << 20, 1e-40, np.float32))
+
+def merge():
+    accumulator = gq.SparseConditionalAccumulator("float32", (64_000, 16), num_threads=2)
+    accumulator.apply_grad(np.arange(64_000)[::-1], np.ones((64_000, 16), np.float32))
+    accumulator.take_grad(1)
+
+if torch.set_flush_denormal(True):
+    for work in ours, ours, merge:
+        work()
+        assert not (tiny * 2).numpy().view(np.int32).any()
+        in_child()
+""",
 }
 
 

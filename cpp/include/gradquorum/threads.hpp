@@ -32,10 +32,16 @@ namespace gradquorum {
 /// numbers. Another library may have set the thread to flush subnormals to zero, which would change our results.
 class [[maybe_unused]] FloatModes {
  public:
-  FloatModes() : before_(enter()) {}
+  FloatModes() : before_(enter()) { count(); }
   /// Sets the given modes instead of our defaults. `modes` must be a result of current(), from any thread.
-  explicit FloatModes(std::uint64_t modes) : before_(current()) { leave(modes); }
-  ~FloatModes() { leave(before_); }
+  explicit FloatModes(std::uint64_t modes) : before_(current()) {
+    count();
+    leave(modes);
+  }
+  ~FloatModes() {
+    --depth_;
+    leave(before_);
+  }
   FloatModes(const FloatModes&) = delete;
   FloatModes& operator=(const FloatModes&) = delete;
 
@@ -49,6 +55,9 @@ class [[maybe_unused]] FloatModes {
 #endif
     return modes;
   }
+
+  /// Returns the modes that the program has set for this thread, which are those outside all FloatModes objects.
+  static std::uint64_t programs() { return depth_ == 0 ? current() : outermost_; }
 
   /// Returns `modes`, changed so that subnormal operands and results count as zero.
   static std::uint64_t flushing(std::uint64_t modes) {
@@ -82,7 +91,14 @@ class [[maybe_unused]] FloatModes {
   }
 
  private:
-  const std::uint64_t before_;  ///< The thread's previous modes.
+  /// Counts this object, and remembers the program's modes if it is the thread's first.
+  void count() const {
+    if (depth_++ == 0) outermost_ = before_;
+  }
+
+  const std::uint64_t before_;                              ///< The thread's previous modes.
+  static inline thread_local int depth_ = 0;                ///< Number of objects that are alive in this thread.
+  static inline thread_local std::uint64_t outermost_ = 0;  ///< `before_` of the first of those objects.
 };
 
 /// How long a thread spins (busy-waits) before it sleeps. Spinning can avoid a wake-up, which takes about this long on
@@ -231,6 +247,8 @@ class ThreadPool {
   }
 
   void run_on_team(Job& job) {
+    // OpenMP may start its threads now. They inherit this thread's modes, and keep them for PyTorch's operations.
+    const FloatModes inherited(FloatModes::programs());
     OpenMpTeam::run([this, &job](std::size_t number) {
       if (number > job.helpers) return;
       const FloatModes modes;
