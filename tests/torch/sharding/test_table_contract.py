@@ -116,6 +116,9 @@ STATE_CONTRACT = {
         "walk(optimizer.state, lambda one: one.fill_(2))",
         'optimizer.state.update(rebuilt(optimizer.state, lambda one: one.to("cpu:0")))',
         "(state[name] == state[name].clone()).all()",
+        "torch.tensor([state[name].equal(state[name] * factor) for factor in (1, 2)])",
+        "state[name] = torch.frexp(state[name]).mantissa",
+        "pair = torch.frexp(state[name] * 3, out=(state[name], state[name].int()))",
         "torch.tensor([one is other for one, other in zip(optimizer.state, model.parameters(), strict=True)])",
     ): (YES, YES, YES, None, YES),
     ("optimizer.state[weight] = dict(state); optimizer.load_state_dict(optimizer.state_dict())",): (
@@ -370,6 +373,17 @@ def test_rejected_state_fails_each_use_until_it_is_replaced(remedy, tmp_path):
         gqt.load_checkpoint(tmp_path, training.table, training.optimizer)
     training.train(4)
     assert training.sums() == ({3: 0, 4: 16} if remedy == "del" else {3: 9, 4: 32})
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+def test_assigned_plain_state_needs_one_row_for_each_id(dtype):
+    training = Evicting()
+    training.state["sum"] = torch.ones(5, 1, dtype=dtype)
+    with pytest.raises(gq.InvalidArgumentError, match=r"expected floats \[3, 1\] for 3 ids"):
+        training.train(4)
+    training.state["sum"] = torch.tensor([[2], [3], [4]], dtype=dtype)
+    training.train(4)
+    assert training.sums() == {3: 3, 4: 20}
 
 
 def test_removed_id_does_not_get_its_assigned_state_back():

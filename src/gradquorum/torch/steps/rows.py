@@ -87,7 +87,8 @@ class AbstractRowStepper(AbstractStepper):
         batch.run(updates, torch.get_num_threads())
 
     def _prepare_parameter(self, group: Group, parameter: Tensor, supports_options: bool) -> Action | None:
-        self._check_state(parameter)
+        if type(parameter) is not KeyedWeight:  # A keyed table checks the state itself, against its ids.
+            self._check_state(parameter)
         step: FusedStep | KeyedStep
         if type(parameter) is KeyedWeight:
             step = self._prepare_keyed(group, parameter)
@@ -175,7 +176,7 @@ class SparseAdamStepper(AbstractRowStepper):
     def _begin_step(self, group: Group, parameter: Any) -> RowUpdate:
         state = self._get_or_create_state(parameter)
         state["step"] += 1
-        settings = float(group["lr"]), group["betas"], group["eps"], group["weight_decay"]
+        settings = float(group["lr"]), group["betas"], group["eps"], group["weight_decay"] or 0
         return optimizers.adam_update(*settings, int(state["step"]), dense=not parameter.grad.is_sparse)
 
     @torch.no_grad()

@@ -15,7 +15,6 @@ from gradquorum.core.engine import engine_name
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.tables.optimizers import RowOptimizer
 from gradquorum.torch.report import ledger
-from gradquorum.torch.weights.keyed import KeyedWeight
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
 Group = dict[str, Any]
@@ -128,8 +127,6 @@ class AbstractStepper(ABC):
     def _check_state(self, parameter: Tensor) -> None:
         """Reject a state with the wrong shape, which `load_state_dict` does not detect."""
         expected = self.state_shape(parameter)
-        if type(parameter) is KeyedWeight:  # A keyed table's state has one row for each id in `state["ids"]`.
-            expected = len(self.state.get(parameter, {}).get("ids", ())), *expected[1:]
         for tensor in self._state_of(parameter):
             if tensor.shape != expected:
                 raise InvalidArgumentError(

@@ -24,6 +24,7 @@ from gradquorum.tables.optimizers import RowOptimizer
 from gradquorum.tables.settings import Keying, TableSpec
 from gradquorum.tables.share import Share
 from gradquorum.tables.table import Part, TableLayout
+from gradquorum.torch.tensors import DTYPES
 from gradquorum.torch.weights.copies import WatchedCopies
 from gradquorum.torch.weights.partial import PartialTensor, have_equal_ids
 
@@ -140,7 +141,9 @@ class ModuleTable:
         state.update(whole)
         self.table.reset_state(rule)
         if "ids" in state:
-            self.table.restore_state({name: state[name].numpy(force=True) for name in ("ids", *rule.state_names)})
+            dtype = DTYPES[self.table.layout.spec.dtype]  # The state may be in bfloat16, which NumPy lacks.
+            columns = {name: state[name].to(dtype).numpy(force=True) for name in rule.state_names}
+            self.table.restore_state({"ids": state["ids"].numpy(force=True), **columns})
             for name in rule.state_names:  # The program may still hold the guards that it has assigned.
                 state[name] = entries[name] if type(entries[name]) is PartialTensor else state[name][:0].clone()
             del state["ids"]

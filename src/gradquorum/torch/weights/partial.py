@@ -125,12 +125,17 @@ class PartialTensor(Tensor):
         rows = {id(one): one.rows(name) for one in find(cls, tensors)}
         plain_args, plain_kwargs = replaced(cls, lambda one: rows[id(one)], (args, kwargs))
         result = operator(*plain_args, **plain_kwargs)
-        for written in find(cls, [args[0] if is_in_place else kwargs.get("out")]):
+        for written in find(cls, args[:1] if is_in_place else kwargs.values()):  # Not every output is named `out`.
             written.source.write(rows[id(written)])
-        if reduces or result is None:
+        if reduces:
             return result
-        like = result.new_empty(()).expand(first.shape)
-        return cls(like, InMemory(result, ids), first.what, has_all_rows=first.has_all_rows)
+        # The result need not be one tensor: `equal` returns a bool, and `frexp` a pair.
+        return replaced(Tensor, lambda one: first._with_rows(one, ids), result)
+
+    def _with_rows(self, rows: Tensor, ids: Tensor | None) -> Self:
+        """Return a guard like this one for other rows."""
+        like = rows.new_empty(()).expand(self.shape)
+        return type(self)(like, InMemory(rows, ids), self.what, has_all_rows=self.has_all_rows)
 
     def _run_collective(self, operator: Any, others: Sequence[Any], kwargs: dict[str, Any]) -> object:
         """Run an in-place collective on the rows, and return its finished work."""
