@@ -81,7 +81,8 @@ def test_safetensors_saves_and_loads_keyed_tables(tmp_path):
 
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.soak_only
-def test_lightning_resumes(tmp_path):
+@pytest.mark.parametrize("precision", ["32-true", "bf16-true"])
+def test_lightning_resumes(precision, tmp_path):
     lightning = library("lightning")
 
     class Module(lightning.LightningModule):
@@ -97,7 +98,8 @@ def test_lightning_resumes(tmp_path):
             return gqt.optim.SparseAdam(self.parameters(), 0.1)
 
     def fit(num_epochs, checkpoint=None):
-        trainer = lightning.Trainer(max_epochs=num_epochs, accelerator="cpu", logger=False, enable_checkpointing=False)
+        options = {"accelerator": "cpu", "precision": precision, "logger": False, "enable_checkpointing": False}
+        trainer = lightning.Trainer(max_epochs=num_epochs, **options)
         trainer.fit(model := Module(), torch.utils.data.DataLoader(range(4), batch_size=2), ckpt_path=checkpoint)
         trainer.save_checkpoint(tmp_path / "last.ckpt")
         return model

@@ -192,6 +192,41 @@ def test_sparse_adam_keeps_its_weight_decay_when_it_loads_a_state_without_one():
     assert optimizer.param_groups[0]["weight_decay"] == 0.5
 
 
+@pytest.mark.parametrize(
+    ("given", "in_group", "num_warnings"), [(0, 0.5, 1), (0.1, 0.5, 0), (0, None, 0), (0.1, None, 0), (None, 0, 0)]
+)
+def test_sparse_adam_warns_once_if_only_a_group_has_weight_decay(given, in_group, num_warnings, caplog):
+    ours, expected = table_with_gradient(), table_with_gradient()
+    optimizer = optim.SparseAdam([{"params": [ours], "weight_decay": in_group}], weight_decay=given)
+    for one in 2 * [optimizer, optim.SparseAdam([expected], weight_decay=in_group or 0)]:
+        one.step()
+    assert torch.equal(ours, expected)
+    assert ["PyTorch's SparseAdam ignores" in message for message in caplog.messages] == [True] * num_warnings
+
+
+@pytest.mark.parametrize(
+    ("module", "in_group", "expected"), [(torch.optim, 0.5, 0), (optim, 0.5, 0.5), (optim, None, 0)]
+)
+def test_sparse_adam_decays_a_table_on_ray_as_in_one_process(module, in_group, expected):
+    row_optimizer = pytest.importorskip("gradquorum.torch.pool.ray.optimizers").row_optimizer
+    optimizer = module.SparseAdam([{"params": [table_with_gradient()], "weight_decay": in_group}])
+    assert row_optimizer("table", optimizer, optimizer.param_groups[0]).weight_decay == expected
+
+
+@pytest.mark.parametrize("name", [*NAMES, "Adam"])
+@pytest.mark.parametrize("value", [3, None, torch.ones(2)], ids=["number", "None", "tensor"])
+def test_programs_own_entry_in_the_state_is_copied_and_saved(name, value, tmp_path):
+    model = torch.nn.ParameterList([table_with_gradient()])
+    optimizer = getattr(optim, name)(model.parameters())
+    optimizer.step()
+    optimizer.state["num_tokens"] = value
+    gq.torch.save_checkpoint(tmp_path, model, optimizer)
+    loaded = getattr(optim, name)(model.parameters())
+    gq.torch.load_checkpoint(tmp_path, model, loaded)
+    for other in copy.deepcopy(optimizer), pickle.loads(pickle.dumps(optimizer)), loaded:
+        torch.testing.assert_close(other.state["num_tokens"], value)
+
+
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("outside", [-1, 6])
 def test_out_of_range_id_raises_and_changes_no_table_or_state(name, outside):

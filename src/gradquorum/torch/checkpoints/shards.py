@@ -101,7 +101,7 @@ def _owners(model: nn.Module, optimizers: Sequence[Optimizer]) -> list[tuple[Opt
     plain = [innermost_of(one) for one in optimizers if not has_own_state(one)]
     for optimizer in with_hooks(optimizers):
         for parameter, state in optimizer.state.items():
-            if state and type(state) is ShardState and id(parameter) not in tables:
+            if type(state) is ShardState and state and id(parameter) not in tables:
                 raise InvalidArgumentError(
                     "optimizer: it has a sharded state for a table that is gathered, or is not in this model; pass the "
                     "whole model, outside of `gathered()` or inside `with ddp.gathered(optimizer):`"

@@ -18,6 +18,7 @@ modified in that case.
 
 from __future__ import annotations
 
+import logging
 import sys
 from abc import ABCMeta
 from types import ModuleType
@@ -32,6 +33,8 @@ from gradquorum.torch.steps.adam import AdamStepper
 from gradquorum.torch.steps.rows import AdagradStepper, RowWiseAdagradStepper, SGDStepper, SparseAdamStepper, wide_dtype
 
 __all__ = ["SGD", "Adagrad", "Adam", "AdamW", "RowWiseAdagrad", "SparseAdam"]
+
+_logger = logging.getLogger("gradquorum")
 
 
 def __getattr__(name: str) -> Any:
@@ -122,9 +125,12 @@ class GradQuorumSparseAdam(FusedOptimizer, torch.optim.SparseAdam):  # type: ign
         eps: a term added to the denominator for numerical stability.
         maximize: whether to maximize the objective instead of minimizing it.
         weight_decay: each touched row is first multiplied by ``1 - lr * weight_decay``, as in `torch.optim.AdamW`.
+            None means 0. PyTorch's class ignores a parameter group's `weight_decay`, but this class applies it. So a
+            step warns once if a group has a decay and this argument is 0.
     """
 
     _stepper_class = SparseAdamStepper
+    _has_warned = False
 
     def __init__(
         self,
@@ -134,9 +140,10 @@ class GradQuorumSparseAdam(FusedOptimizer, torch.optim.SparseAdam):  # type: ign
         eps: float = 1e-8,
         maximize: bool = False,
         *,
-        weight_decay: float = 0,
+        weight_decay: float | None = 0,
     ) -> None:
-        optimizers.SparseAdam(weight_decay=weight_decay)  # This validates `weight_decay`.
+        if weight_decay is not None:
+            optimizers.SparseAdam(weight_decay=weight_decay)  # This validates `weight_decay`.
         super().__init__(params, lr, betas, eps, maximize)
         self.defaults["weight_decay"] = weight_decay
         self._fill_groups()
@@ -148,6 +155,17 @@ class GradQuorumSparseAdam(FusedOptimizer, torch.optim.SparseAdam):  # type: ign
     def _fill_groups(self) -> None:
         for group in self.param_groups:
             group.setdefault("weight_decay", self.defaults["weight_decay"])
+
+    def _warn_of_options(self) -> None:
+        if self._has_warned or self.defaults["weight_decay"]:
+            return
+        if any(group.get("weight_decay") for group in self.param_groups):
+            self._has_warned = True
+            _logger.warning(
+                "SparseAdam: applying a parameter group's weight_decay, which PyTorch's SparseAdam ignores. For "
+                "PyTorch's results, remove it. To keep it without this warning, also pass weight_decay= to the "
+                "constructor, and set it to 0 in the groups that must not decay"
+            )
 
 
 class RowWiseAdagrad(FusedOptimizer, torch.optim.Optimizer):  # type: ignore[misc]
@@ -171,7 +189,6 @@ class RowWiseAdagrad(FusedOptimizer, torch.optim.Optimizer):  # type: ignore[mis
     """
 
     _stepper_class = RowWiseAdagradStepper
-    _uncast_entries = ("ids", "sum")  # `load_state_dict` must not cast these state entries to the parameter's dtype.
 
     def __init__(
         self, params: Any, lr: float = 1e-2, eps: float = 1e-8, weight_decay: float = 0, *, maximize: bool = False
@@ -179,10 +196,8 @@ class RowWiseAdagrad(FusedOptimizer, torch.optim.Optimizer):  # type: ignore[mis
         optimizers.RowWiseAdagrad(lr, eps, weight_decay)  # This validates the hyperparameters.
         super().__init__(params, {"lr": lr, "eps": eps, "weight_decay": weight_decay, "maximize": maximize})
 
-    def _restore_state(self, parameter: torch.Tensor, saved: dict[str, Any]) -> None:
-        super()._restore_state(parameter, saved)
-        if saved.get("sum") is not None:
-            self.state[parameter]["sum"] = saved["sum"].to(parameter.device, wide_dtype(parameter))
+    def _state_dtypes(self, parameter: torch.Tensor) -> dict[str, torch.dtype]:
+        return super()._state_dtypes(parameter) or {"sum": wide_dtype(parameter)}
 
 
 def _add_pytorchs_names() -> None:

@@ -15,6 +15,7 @@ from gradquorum.torch.automatic.switch import find_tables_if_enabled
 from gradquorum.torch.sharding.optimizers import groups_with_shards, whole_state
 from gradquorum.torch.steps.kinds import counts_steps
 from gradquorum.torch.steps.stepper import AbstractStepper, Group, with_groups
+from gradquorum.torch.tensors import DTYPES
 from gradquorum.torch.weights.keyed import OPTIMIZERS, KeyedWeight
 from gradquorum.torch.weights.module_table import check_optimizer_state
 from gradquorum.torch.weights.sparsified import state_to_save
@@ -36,8 +37,6 @@ class FusedOptimizer:
 
     _stepper_class: type[AbstractStepper]
     _was_made_fused = False
-    _uncast_entries: tuple[str, ...] = ("ids",)
-    """The state entries that `load_state_dict` must not cast to the parameter's dtype, such as a keyed table's ids."""
 
     @property
     def _step_supports_amp_scaling(self) -> bool:
@@ -79,12 +78,16 @@ class FusedOptimizer:
     @torch.compiler.disable  # type: ignore[untyped-decorator] # The compiler cannot trace our kernels.
     def _step_parameters(self) -> None:
         """Validate all parameters first, and then update them."""
+        self._warn_of_options()
         stepper = self._stepper_class(cast(Optimizer, self), self._step_unfused)
         find_tables_if_enabled(stepper)
         with groups_with_shards(stepper.optimizer) as groups:
             for action in stepper.prepare(groups):
                 action()
         stepper.sort_new_states()
+
+    def _warn_of_options(self) -> None:
+        """Warn if an option has another effect than in PyTorch. Programs can set options at any time."""
 
     # Saving and loading. The next two methods do their work in hooks, so that the user's post-hooks see the result.
 
@@ -101,8 +104,8 @@ class FusedOptimizer:
     def load_state_dict(self: Any, state_dict: dict[str, Any]) -> None:
         """Load a state as PyTorch does, but preserve the dtype of some entries.
 
-        PyTorch casts the state to the parameter's dtype. We do not cast a keyed table's ids, or the per-row sums of our
-        `RowWiseAdagrad` optimizer.
+        PyTorch casts the state to the parameter's dtype. We do not cast a keyed table's ids. The rest of its state gets
+        the dtype of the stored rows, and the per-row sums of our `RowWiseAdagrad` optimizer get at least float32.
 
         Raises:
             InvalidArgumentError: a keyed table's state is corrupt, or belongs to a different optimizer. Nothing has
@@ -141,11 +144,18 @@ class FusedOptimizer:
         stepper = self._stepper_class
         check_optimizer_state(where, state, stepper.rule.state_names, stepper.state_shape(parameter)[1:])
 
+    def _state_dtypes(self, parameter: Tensor) -> dict[str, torch.dtype]:
+        """Return the dtypes of the state entries that must not be cast to the parameter's dtype, by name."""
+        if type(parameter) is not KeyedWeight:
+            return {}
+        # The table stores float32 or float64, even if its weight is in half precision.
+        return dict.fromkeys(self._stepper_class.rule.state_names, DTYPES[parameter.table.dtype])
+
     def _states_to_cast(self, saved: dict[str, Any]) -> dict[Any, Any]:
-        """Return the saved states with `_uncast_entries` set to None. PyTorch would cast those entries, and warn."""
+        """Return the saved states, with None for the entries that `_restore_state` loads. PyTorch would cast those."""
         states = dict(saved["state"])
-        for _, key in self._keys_in(saved):
-            if names := [name for name in self._uncast_entries if name in states[key]]:
+        for parameter, key in self._keys_in(saved):
+            if names := [name for name in ("ids", *self._state_dtypes(parameter)) if name in states[key]]:
                 states[key] = {**states[key], **dict.fromkeys(names)}
         return states
 
@@ -160,9 +170,12 @@ class FusedOptimizer:
         return state_to_save(parameter, state)
 
     def _restore_state(self, parameter: Tensor, saved: dict[str, Any]) -> None:
-        """Load the `_uncast_entries` of a parameter's saved state."""
+        """Load the ids of a parameter's saved state, and the entries that have their own dtype."""
         if "ids" in saved:
             self.state[parameter]["ids"] = saved["ids"]
+        for name, dtype in self._state_dtypes(parameter).items():
+            if saved.get(name) is not None:
+                self.state[parameter][name] = saved[name].to(parameter.device, dtype)
 
     def _keys_in(self, saved: dict[str, Any]) -> Iterator[tuple[Any, Any]]:
         """Yield the parameters that have a state in a `state_dict`, each with its key."""
@@ -173,8 +186,11 @@ class FusedOptimizer:
 
     def __getstate__(self) -> dict[str, Any]:
         attributes: Any = super().__getstate__()
-        states = {parameter: self._saved_state(parameter, state) for parameter, state in list(self.state.items())}
-        return {**attributes, "state": defaultdict(dict, states)}
+        states = defaultdict(dict, self.state)
+        for parameter, state in states.items():
+            if isinstance(state, dict):  # A program may keep other values here, such as a counter.
+                states[parameter] = self._saved_state(parameter, state)
+        return {**attributes, "state": states}
 
     def __setstate__(self, attributes: dict[str, Any]) -> None:
         super().__setstate__(attributes)  # type: ignore[misc] # PyTorch's class defines it.

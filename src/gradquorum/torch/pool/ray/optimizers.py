@@ -39,7 +39,9 @@ def row_optimizer(name: str, optimizer: Any, group: Mapping[str, Any]) -> RowOpt
                 f"optimizer: {name}: expected no {option} for a table on the shards, got {group[option]!r}; put the "
                 f"table in a parameter group without it; {DENSE_HINT}"
             )
-    options = {option: group[option] for option in kind.__struct_fields__ if option in group}
+    # An optimizer ignores a key that is not among its options, such as `weight_decay` in PyTorch's SparseAdam.
+    known = [option for option in kind.__struct_fields__ if option in optimizer.defaults]
+    options = {option: group[option] for option in known if group.get(option) is not None}
     if kind is Adagrad:  # PyTorch ignores the parameter group's value for this option.
         options["initial_accumulator_value"] = optimizer.defaults["initial_accumulator_value"]
     numbers: dict[str, Any] = {
