@@ -192,8 +192,6 @@ def check_ids(what: str, table: TableSpec, ids: Any) -> NDArray[np.int64]:
     try:
         found = as_index_vector(ids, keyed=is_keyed)
     except InvalidArgumentError as error:
-        if is_keyed and isinstance(ids, str):
-            raise type(error)(f"{what}: {error}; turn strings into ids with gradquorum.string_ids") from None
         raise type(error)(f"{what}: {error}") from None
     # Viewed as unsigned, negative ids are huge, so one comparison checks both bounds.
     if found.size and not is_keyed and found.view(np.uint64).max() >= table.shape[0]:

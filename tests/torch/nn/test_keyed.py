@@ -85,6 +85,21 @@ def test_resumed_training_is_bitwise_identical(make_optimizer, how):
 
 
 @pytest.mark.linux
+@each_optimizer
+@pytest.mark.parametrize("stored", [torch.float32, torch.float64], ids=str)
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
+def test_half_precision_model_resumes_with_an_unrounded_state(make_optimizer, stored, dtype):
+    model, other = (Model(seed, dtype=stored).to(dtype) for seed in range(2))
+    optimizer, resumed = (make_optimizer([one.user.weight, one.tags.weight]) for one in (model, other))
+    train(model, optimizer, BATCHES[:2])
+    other.load_state_dict(model.state_dict())
+    resumed.load_state_dict(saved_and_loaded(optimizer.state_dict()))
+    for pair in (model, optimizer), (other, resumed):
+        train(*pair, BATCHES[2:4])
+    assert_same([other.state_dict(), resumed.state_dict()], [model.state_dict(), optimizer.state_dict()])
+
+
+@pytest.mark.linux
 def test_only_steps_add_ids_and_eval_reads_absent_ones_as_zeros():
     table = gqt.KeyedEmbedding(2, admit_after=2, evict_after=2)
     optimizer, sizes, drawn = optim.SGD(table.parameters(), 1.0), [], table(IDS).detach()
@@ -199,6 +214,10 @@ def test_bad_input_is_rejected_and_changes_nothing():
         (lambda: table.remove([1.0]), "expected integers"),
         (lambda: [1, 2] in table, "expected one id"),
         (lambda: "alice" in table, "string_ids"),
+        (lambda: table(["alice", "bob"]), "string_ids"),
+        (lambda: table(np.array([["alice"]], object)), "string_ids"),
+        (lambda: table.remove({b"alice"}), "string_ids"),
+        (lambda: gqt.freeze(table)(["alice"]), "string_ids"),
         (lambda: gqt.KeyedEmbedding.from_pretrained(torch.ones(2, 2), [1, 2]), r"\[n, dim\]"),
         (lambda: nn.init.normal_(table.weight), "init= or assign"),
         (lambda: table.weight.norm(), "export_rows"),

@@ -210,6 +210,8 @@ def as_index_vector(indices: Any, *, keyed: bool = False) -> NDArray[np.int64]:
         InvalidDTypeError: the ids are not integers.
         InvalidArgumentError: an id is out of range for int64.
     """
+    if keyed:
+        _check_no_string(indices)
     array, is_array, _ = _as_array("indices", indices)
     if not is_array and isinstance(indices, (list, tuple)) and any(isinstance(i, (bool, np.bool_)) for i in indices):
         raise InvalidDTypeError("indices: expected integers, got a bool among them")
@@ -218,6 +220,8 @@ def as_index_vector(indices: Any, *, keyed: bool = False) -> NDArray[np.int64]:
     if array.dtype.kind in "fO" and not is_array:  # NumPy picks these dtypes if no integer dtype holds all the ids.
         array = _keys(indices, array) if keyed else _integers(indices, array)
     if array.dtype.kind not in "iu" and not _is_narrow_integer(array.dtype):
+        if keyed and array.size:
+            _check_no_string(array.flat[0])
         # A caller may pass `np.array([])` for an empty gradient, unaware that its dtype is float64.
         advice = "" if array.size else "; for an empty gradient, pass []"
         raise InvalidDTypeError(f"indices: expected integers, got {array.dtype.name}{advice}")
@@ -232,6 +236,11 @@ def as_index_vector(indices: Any, *, keyed: bool = False) -> NDArray[np.int64]:
         return np.array(array, np.int64, order="C")
     except MemoryError as error:
         raise no_memory(error) from error
+
+
+def _check_no_string(key: object) -> None:
+    if isinstance(key, (str, bytes)):
+        raise InvalidDTypeError("indices: expected integers, got a string; hash strings with gradquorum.string_ids")
 
 
 def _keys(sequence: Any, fallback: NDArray[Any]) -> NDArray[Any]:
