@@ -106,6 +106,17 @@ def test_closing_line_says_that_a_killed_process_has_trained(conclude, new_table
     assert f"the processes {text} exited without a report" in conclude()
 
 
+def test_closing_line_says_that_the_programs_own_optimizer_is_not_supported(conclude):
+    class Own(torch.optim.Optimizer):
+        def step(self):
+            pass
+
+    Own(torch.nn.Embedding(33_000, 8).parameters(), {}).step()
+    closing._report()
+    for text in conclude(), str(gqt.explain()):
+        assert "the program's own optimizer or a library's is not supported" in text
+
+
 def test_closing_line_of_a_driver_points_to_ray(conclude, monkeypatch):
     monkeypatch.setitem(sys.modules, "ray", sys.modules.get("ray", types.ModuleType("ray")))
     closing._report()
@@ -117,4 +128,4 @@ def test_closing_line_gives_the_reason_on_a_host_without_the_first_rank(conclude
     monkeypatch.setattr(ledger, "is_reporting_rank", False)
     step(torch.nn.Embedding(10, 8))
     closing._report()
-    assert "no optimizer had a large embedding table" in conclude()
+    assert "no embedding table was recognized" in conclude()

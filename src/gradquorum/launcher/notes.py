@@ -35,6 +35,10 @@ NO_TABLE = "no-table"  # A process has ended without speeding up a table. The en
 TAKEN_OVER = "taken-over"  # gradquorum has begun to handle the updates of a table.
 REPORTED = "reported"  # A process has printed its report.
 
+SUPPORTED_OPTIMIZERS = (
+    "torch.optim's Adam, AdamW, Adagrad, SGD or SparseAdam; the program's own optimizer or a library's is not supported"
+)
+_NO_STEP = "gradquorum: no process has reported a step of " + SUPPORTED_OPTIMIZERS
 _NOTHING = "gradquorum: nothing was sped up: "
 _FINAL_MESSAGES = {
     REPORTED: "",
@@ -45,10 +49,9 @@ _FINAL_MESSAGES = {
     STEPPED: "gradquorum: no table was sped up, and the processes that trained exited without a report; print "
     "gradquorum.torch.explain() there",
     OTHER_PYTHON: "gradquorum: no table was sped up: PyTorch ran in another Python, {}; install gradquorum there",
-    USES_RAY: "gradquorum: no process has reported a step of a torch.optim optimizer; on a Ray cluster that is "
-    "already running, call gradquorum.torch.enable() in the training function",
-    ENABLED: "gradquorum: no process has reported a step of a torch.optim optimizer; fastai and Keras have "
-    "their own optimizers",
+    USES_RAY: _NO_STEP + "; on a Ray cluster that is already running, call gradquorum.torch.enable() in the training "
+    "function",
+    ENABLED: _NO_STEP,
     STARTED: _NOTHING + "the program never imported PyTorch",
 }
 """The final message for each kind of entry, from highest to lowest priority. The entry's detail fills the braces."""

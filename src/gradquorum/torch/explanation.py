@@ -22,7 +22,7 @@ class TableReport:
 
     Attributes:
         name: the table's name in its model.
-        shape: the table's shape, `(rows, dim)`.
+        shape: the table's shape at its last update, `(rows, dim)`.
         num_steps: the number of optimizer updates.
         num_quick_steps: the number of sparse updates, which process only the touched rows.
         touched_share: the mean fraction of the rows that a sparse update touched.

@@ -32,12 +32,12 @@ _IS_BARE = (
     "DistributedDataParallel holds it, and it is a bare nn.Parameter\n"
     "Call gradquorum.torch.sparsify(parameter) before you wrap the model"
 )
-_NO_TABLE = "no optimizer had a large embedding table of float32 or float64 on the CPU"
-_NO_STEP = "no step of an optimizer of torch.optim was seen; fastai and Keras have optimizers of their own"
-_NO_STEP_BESIDE_RAY = (
-    "no step of an optimizer of torch.optim was seen; if Ray's workers train, call gradquorum.torch.enable() and print "
-    "explain() there"
+_NO_TABLE = (
+    "no embedding table was recognized; we look for a large float32 or float64 matrix on the CPU, in an optimizer of "
+    "torch.optim, whose gradient touches only some rows"
 )
+_NO_STEP = f"no step was seen of {notes.SUPPORTED_OPTIMIZERS}"
+_NO_STEP_BESIDE_RAY = f"{_NO_STEP}; if Ray's workers train, call gradquorum.torch.enable() and print explain() there"
 
 _Identity = tuple[int, tuple[int, ...]]
 """A weight's `id` and shape. Even a weak reference to the weight would prevent sparsifying it."""
@@ -49,10 +49,14 @@ class _Counts:
 
     first: int
     last: int = 0
+    shape: tuple[int, ...] = ()
+    """The table's shape at its last update. A table may grow."""
     num_sparse: int = 0
     num_fused: int = 0
     num_touched: int = 0
     """The total number of rows that the sparse updates touched."""
+    num_rows: int = 0
+    """The total number of rows that the table had in the sparse updates."""
     reasons: Counter[str] = dataclasses.field(default_factory=Counter)
     """The number of full updates, by reason."""
     streak: tuple[Streak, str] | None = None
@@ -90,19 +94,19 @@ class Streak:
         return True
 
 
-def _report(name: str, shape: Sequence[int], parts: Sequence[_Counts]) -> TableReport:
+def _report(name: str, parts: Sequence[_Counts]) -> TableReport:
     """Add up the counts of tables that are reported as one."""
     reasons = sum((part.reasons for part in parts), Counter[str]())
     reason = next((reason for reason, _ in reasons.most_common() if reason != FIRST_STEP), None)
     num_sparse = sum(part.num_sparse for part in parts)
-    share = sum(part.num_touched for part in parts) / max(1, num_sparse * shape[0])
+    share = sum(part.num_touched for part in parts) / max(1, sum(part.num_rows for part in parts))
     num_fused = sum(part.num_fused for part in parts)
     latest = parts[-1]
-    identity = latest.weight_id, tuple(shape)
+    identity = latest.weight_id, latest.shape
     if reason == IS_HELD and identity in ledger.bare:
         reason = _IS_BARE
     rank = None if latest.weight_id is None or identity in ledger.replicated else latest.rank
-    return TableReport(name, tuple(shape), num_sparse + reasons.total(), num_sparse, share, reason, num_fused, rank)
+    return TableReport(name, latest.shape, num_sparse + reasons.total(), num_sparse, share, reason, num_fused, rank)
 
 
 def _own_rank() -> int | None:
@@ -152,6 +156,7 @@ class TableLog:
         else:
             counts.num_sparse += 1
             counts.num_touched += self._num_distinct
+            counts.num_rows += shape[0]
 
     def count_keyed_update(self, dim: int) -> None:
         """Count an update of a keyed table, which is always sparse."""
@@ -170,15 +175,16 @@ class TableLog:
         counts.reasons, counts.last, counts.streak = total.reasons, total.last, (streak, reason)
 
     def _tick(self, shape: tuple[int, ...]) -> _Counts:
-        """Record the time of an update, and return the counts. Start new counts if the name or shape has changed.
+        """Record the time of an update, and return the counts. Start new counts if the name has changed.
 
         New counts also start after `ledger.clear`.
         """
-        key = ledger.num_clears, self.name, shape
+        key = ledger.num_clears, self.name
         if key != self._key:
             self._key = key
             self._counts = ledger.open(self.name, shape)
         self._counts.weight_id = self.weight_id
+        self._counts.shape = tuple(shape)
         self._counts.last = ledger.tick()
         return self._counts
 
@@ -251,7 +257,7 @@ class _Traffic:
 
 
 class Ledger:
-    """The update counts of one process. It identifies tables by name and shape, so it keeps no table alive."""
+    """The update counts of one process. It identifies tables by name and first shape, so it keeps no table alive."""
 
     def __init__(self) -> None:
         self.is_enabled = False
@@ -316,7 +322,7 @@ class Ledger:
             notes.add(notes.TAKEN_OVER)  # This process may be killed before it can report.
         same_name = self.counts[name, shape]
         if len(same_name) < _MAX_SAME_NAME:
-            same_name.append(_Counts(next(self.clock), rank=_own_rank()))
+            same_name.append(_Counts(next(self.clock), shape=tuple(shape), rank=_own_rank()))
         return same_name[-1]
 
     def why_empty(self) -> str:
@@ -360,8 +366,8 @@ def explain(*, clear: bool = False) -> Explanation:
           weight   100,000 x 8   1 sparse update (0.5 % of the rows)
     """
     tables = [
-        _report(name, shape, parts)
-        for (name, shape), same_name in ledger.counts.copy().items()
+        _report(name, parts)
+        for (name, _), same_name in ledger.counts.copy().items()
         for parts in _group_consecutive(same_name)
     ]
     tables.sort(key=lambda table: -table.num_steps * math.prod(table.shape))

@@ -122,7 +122,7 @@ def test_layers_with_dead_units_and_small_tables_give_bitwise_identical_results(
         return dead.state_dict()
 
     assert check_same(program, rtol=0, atol=0) == ()
-    assert "no optimizer had a large embedding table" in str(gqt.explain())
+    assert "no embedding table was recognized" in str(gqt.explain())
 
 
 def test_bare_unfrozen_and_replaced_tables_are_found():
@@ -172,6 +172,35 @@ def test_report_explains_full_updates_and_nothing_is_logged(options, loss, reaso
     caplog.set_level("INFO", "gradquorum")
     (table,) = check_same(program)
     assert reason in table.reason and not table.num_quick_steps and not caplog.messages
+
+
+@pytest.mark.parametrize("name", ["Adam", "AdamW", "Adagrad", "SGD"])
+def test_report_advises_weight_decay_only_for_adam(name):
+    gqt.enable(quiet=True)
+    model = make()
+    train(model, getattr(torch.optim, name)(model.parameters()), 14, penalized)
+    report = str(gqt.explain())
+    assert "all of it is used by square" in report and ("weight_decay" in report) == (name == "Adam")
+
+
+def test_growing_table_is_reported_as_one_table():
+    gqt.enable(quiet=True)
+    table = make()[0]
+    optimizer = torch.optim.SGD(table.parameters())
+    train(table, optimizer, 3)
+    optimizer.zero_grad()
+    table.weight.data = torch.cat([table.weight.data, table.weight.data])
+    train(table, optimizer, 2)
+    (report,) = gqt.explain().tables
+    assert (report.shape, report.num_steps) == ((2 * ROWS, 8), 5)
+    assert report.touched_share == pytest.approx(4 / (1.5 * ROWS))
+
+
+def test_report_does_not_deny_a_table_that_it_cannot_recognize():
+    gqt.enable(quiet=True)
+    table = nn.Parameter(torch.ones(ROWS, 2, 2))
+    train(table.__getitem__, torch.optim.Adam([table]), 1)
+    assert "no embedding table was recognized; we look for" in str(gqt.explain())
 
 
 def test_defer_false_keeps_the_table_memory_up_to_date():

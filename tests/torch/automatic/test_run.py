@@ -90,7 +90,7 @@ def test_jupyter_kernel_reports_when_it_is_shut_down(tmp_path):
 def test_processes_without_a_large_table_share_one_report_line():
     # Preloaded modules are never collected, and Triton would report that as a leak.
     [line] = finish(*RUN, "children.py", "small").stderr.splitlines()
-    assert "no optimizer had a large embedding table" in line
+    assert "no embedding table was recognized" in line
 
 
 def test_report_says_when_no_optimizer_step_ran():

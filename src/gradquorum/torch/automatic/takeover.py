@@ -164,11 +164,11 @@ class Takeover:
 
         If the table is not sparsified, also record its update for the report. A sparsified table records its own.
         """
-        _, weight, table = entry
+        group, weight, table = entry
         grad = weight.grad
         if type(weight) is SparsifiedWeight:
             self.adopted.patch_pytorch()
-            if reason := _why_not_sparse(weight):
+            if reason := _why_not_sparse(stepper, group, weight):
                 table.note_full_update(reason)
             else:
                 table.note_sparse_gradient()
@@ -205,12 +205,15 @@ def _why_no_speedup(stepper: AbstractStepper, group: Group, weight: Tensor) -> s
     return stepper.why_unsupported(group)
 
 
-def _why_not_sparse(weight: SparsifiedWeight) -> str | None:
+def _why_not_sparse(stepper: AbstractStepper, group: Group, weight: SparsifiedWeight) -> str | None:
     """Return why sparsifying the table saved no work in this step, or None if it did save work."""
     grad = weight.grad
     if has_rows(grad):  # The gradient is still stored as ids and rows.
         return TOUCHES_MOST if 2 * len(grad.ids) > len(grad) else None
-    return None if grad is None or grad.is_sparse else why_dense(weight)
+    if grad is None or grad.is_sparse:
+        return None
+    is_plain_adam = isinstance(stepper, AdamStepper) and not (group["weight_decay"] and stepper.decouples_decay(group))
+    return why_dense(weight, is_plain_adam=is_plain_adam)
 
 
 def _split(groups: Sequence[Group], chosen: set[int]) -> tuple[list[Group], list[Group]]:

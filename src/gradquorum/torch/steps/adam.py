@@ -83,7 +83,7 @@ class AdamStepper(AbstractStepper):
         if self.why_unsupported(group) or _has_repeats(group):
             return super()._prepare_group(group)
         small, deferring, others = [], [], []
-        has_penalty = bool(group["weight_decay"]) and not self._decouples_decay(group)
+        has_penalty = bool(group["weight_decay"]) and not self.decouples_decay(group)
         with _compat.unguarded():  # Disabling `__torch_function__` makes attribute reads faster.
             for parameter in group["params"]:
                 state = self.state.get(parameter, {})
@@ -137,9 +137,9 @@ class AdamStepper(AbstractStepper):
         options: dict[str, Any] = {name: float(group[name]) for name in ("lr", "eps", "weight_decay")}
         options.update(beta1=beta1, beta2=beta2, amsgrad=False, maximize=group["maximize"])
         torch.autograd.graph.increment_version(parameters)
-        _compat.fused_adam(self._decouples_decay(group), [parameters, grads, means, squares], counts, options)
+        _compat.fused_adam(self.decouples_decay(group), [parameters, grads, means, squares], counts, options)
 
-    def _decouples_decay(self, group: Group) -> bool:
+    def decouples_decay(self, group: Group) -> bool:
         """Return whether weight decay shrinks the weights directly, as in AdamW, instead of adding to the gradient."""
         return bool(group.get("decoupled_weight_decay", isinstance(self.optimizer, AdamW)))
 
@@ -200,7 +200,7 @@ class AdamStepper(AbstractStepper):
         lr, decay = float(group["lr"]), float(group["weight_decay"])
         root = math.sqrt(1 - beta2**count)
         coefficients = lr * root / (1 - beta1**count), float(group["eps"]) * root, beta1, beta2
-        if self._decouples_decay(group):
+        if self.decouples_decay(group):
             return AdamStep(*coefficients, keep=1 - lr * decay)  # The weights are multiplied by `keep`.
         return AdamStep(*coefficients, penalty=decay)  # `penalty * weight` is added to the gradient.
 

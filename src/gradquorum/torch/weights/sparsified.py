@@ -289,7 +289,7 @@ class DeferralPolicy:
         if step.penalty:  # This is Adam's `weight_decay`, an L2 penalty.
             return "Adam's weight_decay gives every row a gradient\nAdamW's does not, but it gives different results."
         if ids is None:
-            return why_dense(weight)
+            return why_dense(weight, is_plain_adam=step.keep == 1)
         if use := weight.deferred.full_access:
             return use if use == FIRST_STEP else f"all of it is used by {use}"
         if _touches_many(weight, ids):
@@ -393,14 +393,17 @@ def _is_held(weight: SparsifiedWeight) -> bool:
         return _compat.num_users(weight) > 1 + (deferred.table is not None) + kept.num_users
 
 
-def why_dense(weight: SparsifiedWeight) -> str:
-    """Return why a table has a dense gradient in this step."""
+def why_dense(weight: SparsifiedWeight, *, is_plain_adam: bool = False) -> str:
+    """Return why a table has a dense gradient in this step.
+
+    `is_plain_adam` means Adam without a decoupled decay. Only then can `weight_decay` replace a penalty in the loss.
+    """
     use = weight.deferred.full_access
     if use == FIRST_STEP:
         return use
     if use is not None:
         is_penalty = use.partition(" ")[0].strip("_") in ("norm", "linalg_norm", "linalg_vector_norm", "pow", "square")
-        return f"all of it is used by {use}{_PENALTY_ADVICE if is_penalty else ''}"
+        return f"all of it is used by {use}{_PENALTY_ADVICE if is_penalty and is_plain_adam else ''}"
     line = weight.grad.content.needed_at if type(weight.grad) is TableGradient else None
     return f"all of its gradient is used at {line}" if line else "its gradient is dense"
 
