@@ -72,7 +72,7 @@ def apply_grad(accumulator: Any, grad: Any, **options: Any) -> Any:
 
     Threads:
         Thread-safe. JAX does not order callbacks across threads, and does not run them under `vmap` or `grad`. Under
-        `shard_map`, each device submits its own part. Outside `shard_map`, a sharded array is submitted as a whole.
+        `pmap` or `shard_map`, each device submits its own part. Elsewhere, a sharded array is submitted as a whole.
 
     Example:
         >>> import jax, jax.numpy as jnp, gradquorum as gq, gradquorum.jax as gqj

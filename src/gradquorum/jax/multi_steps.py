@@ -21,7 +21,7 @@ from gradquorum.core.inputs.arguments import check_choice, check_count
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
 from gradquorum.jax.gradients import narrow_and_pad
 from gradquorum.jax.row_steps import Leaf, RowStepper
-from gradquorum.jax.tracing import is_tracing, shape_only_counter
+from gradquorum.jax.tracing import is_tracing, num_mapped_devices, shape_only_counter
 from gradquorum.jax.windows import Form, Window, as_matrix, check_layout, is_sparse, leaf_of, zero_gradient
 
 T = TypeVar("T")
@@ -159,15 +159,15 @@ class MultiSteps:
             `gradquorum.jax.apply_updates`. Between optimizer steps, the updates are zero.
 
         Raises:
-            InvalidArgumentError: the gradients differ from earlier ones in structure, shape or dtype, or sparse
-                gradients are traced and `size` is not set. The state is then unchanged.
+            InvalidArgumentError: the gradients differ from earlier ones in structure, shape or dtype, sparse gradients
+                are traced without `size`, or several devices would share the buffer. The state is then unchanged.
             jax.errors.JaxRuntimeError: in a traced function, an id is out of range or there are more rows than `size`.
         """
         leaves, structure = jax.tree_util.tree_flatten_with_path(updates, is_leaf=is_sparse)
         layout = [leaf_of(path, leaf) for path, leaf in leaves]
         form = self._form_of(state.window, layout, structure)
         gradients = [leaf for _, leaf in leaves]
-        if is_tracing(gradients):
+        if is_tracing((gradients, state.mini_step)):
             accepted, held, due, merged = self._accumulate_traced(state, form, gradients)
             state = state._replace(mini_step=held, num_skipped=state.num_skipped + jnp.where(accepted, 0, 1))
             return self._advance(due, merged, form, state, params, extra)
@@ -232,13 +232,19 @@ class MultiSteps:
             raise InvalidArgumentError(
                 "size is required for sparse gradients in a traced function; use MultiSteps(..., size=...)"
             )
+        if self._steps > 1 and num_mapped_devices() > 1:
+            raise InvalidArgumentError(
+                "MultiSteps cannot accumulate under pmap or shard_map, because the devices would share one gradient "
+                "buffer; use jax.jit with sharded inputs, or call update outside the mapped function"
+            )
         none = [zero_gradient(leaf, size or 0) for leaf in form.layout]
 
         def on_host(mini_step: Any, gradients: list[Any]) -> tuple[Any, Any, Any, list[Any]]:
             window.check_state(mini_step)
-            accepted, due = self._accumulate(window, form, gradients)
-            merged = self._take(window, lambda merged: merged, size) if due else none
-            return np.bool_(accepted), window.report(), np.bool_(due), merged
+            with window.lock:
+                accepted, due = self._accumulate(window, form, gradients)
+                merged = self._take(window, lambda merged: merged, size) if due else none
+                return np.bool_(accepted), window.report(), np.bool_(due), merged
 
         results = (np.bool_(0), np.int32(0), np.bool_(0), none)
         accepted, held, due, merged = io_callback(on_host, results, state.mini_step, gradients, ordered=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import jax
@@ -28,6 +29,12 @@ def is_tracing(tree: Any = None) -> bool:
     if not tracing:
         _outside = state
     return tracing
+
+
+def num_mapped_devices() -> int:
+    """Return the number of this process's devices that each run the traced code, under `pmap` or `shard_map`."""
+    mesh = jax.sharding.get_abstract_mesh()
+    return int(min(math.prod(mesh.shape[axis] for axis in mesh.manual_axes), jax.local_device_count()))
 
 
 def _reject(*_: Any, why: str) -> Any:

@@ -19,6 +19,7 @@ from jax.experimental.sparse import BCOO
 
 from gradquorum.api.groups import AccumulatorGroup
 from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.system.locks import new_lock
 from gradquorum.jax.gradients import pad_rows, padding_id
 from gradquorum.jax.row_steps import Leaf, RowStepper
 
@@ -50,6 +51,8 @@ class Window:
     def __init__(self, params: Any) -> None:
         self.params = jax.tree.map(_shape_of, params)
         """The parameters' shapes and dtypes."""
+        self.lock = new_lock()
+        """With ``steps=1`` under `pmap`, devices call back at the same time, and each must take its own gradient."""
         _register_with_flax()
 
     def __reduce__(self) -> tuple[Any, ...]:
