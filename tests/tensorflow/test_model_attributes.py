@@ -269,3 +269,26 @@ def test_other_base_class_gets_the_arguments_of_new(tf, gqtf):
         pass
 
     assert Own(tf.float32, shape=(1,)).given == (tf.float32, (1,))
+
+
+@pytest.mark.parametrize("wrap", [lambda acc: acc, lambda acc: ("label", [acc])], ids=["bare", "nested"])
+@pytest.mark.parametrize("also_in", [None, "model", "checkpoint"])
+@pytest.mark.parametrize("is_layer", [False, True])
+def test_accumulator_by_id_warns_unless_it_is_stored_elsewhere(
+    tf, gqtf, kind, save, restore, caplog, is_layer, also_in, wrap
+):
+    gqtf.eager.wrappers._warn_once.cache_clear()
+    model, acc = tf.keras.layers.Layer() if is_layer else tf.Module(), kind.make()
+    held = wrap(acc)
+    model.by_id = {id(model): held}
+    objects = {"model": model}
+    if also_in == "model":
+        model.stored = (held,)
+    elif also_in == "checkpoint":
+        objects["acc"] = acc
+    path = save(**objects)
+    assert caplog.text.count("Checkpoints leave out the accumulators") == (also_in is None)
+    kind.apply(acc, 1)
+    restore(path, **objects)
+    assert acc.num_accumulated() == (also_in is None)
+    assert caplog.text.count("Checkpoints leave out the accumulators") == (also_in is None)

@@ -104,6 +104,9 @@ ObjectGraphView = CHECKPOINTS.needs("python.checkpoint.graph_view:ObjectGraphVie
 LIST_CHILDREN = "list_children"
 """The method of `ObjectGraphView` through which checkpoints and SavedModels find an object's children."""
 CHECKPOINTS.needs(f"python.checkpoint.graph_view:ObjectGraphView.{LIST_CHILDREN}")
+TRAVERSAL = "breadth_first_traversal"
+"""The method of `ObjectGraphView` that returns all objects of a checkpoint, and their paths."""
+WRAPPERS.needs(f"python.checkpoint.graph_view:ObjectGraphView.{TRAVERSAL}")
 
 CHILDREN = "_trackable_children"
 """The method that returns an object's children by name."""

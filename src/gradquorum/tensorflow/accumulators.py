@@ -12,6 +12,7 @@ import tensorflow as tf
 from gradquorum.api import accumulators
 from gradquorum.api.argument_types import DTypeLike, ShapeLike, TargetLike, TensorLike
 from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
+from gradquorum.core.values.text import printable
 from gradquorum.targets.factory import is_local
 from gradquorum.tensorflow import _compat
 from gradquorum.tensorflow.backend import CURRENT_STEP, AbstractBackend, tensorflow_errors
@@ -21,7 +22,7 @@ from gradquorum.tensorflow.eager.backend import EagerBackend
 from gradquorum.tensorflow.eager.checkpoint import STATE_NAME, Registered, trackable_ids
 from gradquorum.tensorflow.eager.keras_layers import restore_late_arrivals, track_in_keras_layers
 from gradquorum.tensorflow.eager.saved_models import hide_from_saved_models
-from gradquorum.tensorflow.eager.wrappers import skip_untrackable_containers
+from gradquorum.tensorflow.eager.wrappers import skip_untrackable_containers, warn_of_omissions
 from gradquorum.tensorflow.placement import GRAPH_TARGET, current_device, is_in_cluster, is_served_here
 from gradquorum.tensorflow.session.dense import SessionDenseBackend
 from gradquorum.tensorflow.session.server_wait import ServerWait
@@ -332,8 +333,8 @@ def _backend_of(acc: ConditionalAccumulatorBase) -> AbstractBackend:
     if not isinstance(backend, EagerBackend) and not _in_graph():
         with tensorflow_errors():
             raise InvalidArgumentError(
-                f"{acc.name}: this accumulator was created in a TensorFlow 1 graph and cannot be used outside it; "
-                "build the operation in that graph and run it in a session, or create the accumulator in eager mode"
+                f"{printable(acc.name)}: this accumulator was created in a TensorFlow 1 graph and cannot be used "
+                "outside it; run the operation in a session of that graph, or create the accumulator in eager mode"
             )
     if backend.may_await_restore:
         restore_late_arrivals()
@@ -406,3 +407,4 @@ if _compat.KERAS_CONTAINERS.is_available:
     track_in_keras_layers()
 if _compat.WRAPPERS.is_available:
     skip_untrackable_containers(ConditionalAccumulatorBase)
+    warn_of_omissions()

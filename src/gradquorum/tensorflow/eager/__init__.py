@@ -4,7 +4,7 @@
 * `checkpoint`: stores the wrapped accumulator in a `tf.train.Checkpoint`.
 * `containers`: reads a model's lists, tuples and dicts safely.
 * `keras_layers`: finds the accumulators in a Keras 3 layer's containers.
-* `wrappers`: skips the accumulators in containers that TensorFlow cannot save.
+* `wrappers`: skips the accumulators in containers that TensorFlow cannot save, and warns of those that are left out.
 * `saved_models`: keeps accumulators out of a SavedModel.
 * `backend`: calls the wrapped accumulator directly, or builds operations while a `tf.function` is traced.
 """

@@ -16,6 +16,7 @@ from gradquorum.tensorflow import _compat
 from gradquorum.tensorflow._compat import Trackable
 from gradquorum.tensorflow.eager.checkpoint import trackable_ids
 from gradquorum.tensorflow.eager.containers import as_builtin, is_container, members_of
+from gradquorum.tensorflow.eager.wrappers import skipped_objects
 
 _MAX_DEPTH = 32
 """The search ends at this depth, because a long chain of the program's objects would overflow the stack."""
@@ -73,6 +74,8 @@ class _Search:
         self._seen = {id(layer), *map(id, _tracked_in(children))}
         """The ids of the objects that need no search. TensorFlow visits the layer's children itself."""
         self._max_length = _MAX_LENGTH
+        self._unnamed: list[tuple[str, object, bool]] = []
+        """The arguments of `_search` for the values of non-string keys, which checkpoints leave out."""
 
     def run(self) -> Iterator[tuple[str, Trackable]]:
         """Yield the trackable accumulators that TensorFlow does not find, with their paths."""
@@ -83,6 +86,9 @@ class _Search:
                 if not missing:
                     self._max_length = _MAX_ALIAS_LENGTH + len(trackable_ids)
                 yield path, accumulator
+        # These come last, because a value that was seen here would get no name under a later attribute.
+        while missing and self._unnamed:
+            skipped_objects.get([]).extend(accumulator for _, accumulator in self._search(*self._unnamed.pop()))
 
     def _search(self, path: str, value: object, is_hidden: bool) -> Iterator[tuple[str, Trackable]]:
         """Search a value. If `is_hidden`, it was assigned to an attribute without becoming a child."""
@@ -100,6 +106,8 @@ class _Search:
                 # A number as a key may be the `id` of a variable, which differs between runs.
                 if not is_dict or issubclass(type(key), str):
                     yield from self._search(f"{path}[{key}]", member, is_hidden and is_tuple)
+                else:
+                    self._unnamed.append((f"{path}[]", member, False))
         elif issubclass(type(value), _compat.AutoTrackable):
             for name, member, is_hidden in _attributes(value):
                 yield from self._search(f"{path}[{name}]", member, is_hidden)

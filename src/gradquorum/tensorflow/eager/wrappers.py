@@ -9,11 +9,15 @@ from __future__ import annotations
 
 import functools
 import logging
+from contextvars import ContextVar
 
 from gradquorum.tensorflow import _compat
 from gradquorum.tensorflow._compat import Trackable
 from gradquorum.tensorflow.eager.checkpoint import STATE_NAME
 from gradquorum.tensorflow.eager.containers import as_builtin, members_of, trackables_in
+
+skipped_objects: ContextVar[list[Trackable]] = ContextVar("skipped_objects")
+"""The objects that the running traversal, if there is one, has skipped. It may still reach them by another path."""
 
 
 def skip_untrackable_containers(kind: type) -> None:
@@ -35,10 +39,8 @@ def _patch(wrapper: type, kind: type) -> None:
             is_our_fault = any(isinstance(one, kind) for one in trackables_in([container, assigned]))
             if not is_our_fault or any(assigned.get(name) is not value for name, value in others.items()):
                 raise
-        kept = set(map(id, trackables_in(others)))
-        left_out = (one for one in trackables_in(container) if id(one) not in kept)
-        if save_type == "checkpoint" and any(STATE_NAME in _compat.assigned_children(one) for one in left_out):
-            _warn_once()
+        if save_type == "checkpoint":
+            skipped_objects.get([]).extend(trackables_in(container))
         return others
 
     setattr(wrapper, _compat.CHILDREN, children)
@@ -51,6 +53,26 @@ def _other_children(container: Trackable, kind: type) -> dict[object, object]:
         for key, value in members_of(as_builtin(container))
         if not all(isinstance(one, kind) for one in trackables_in(value))
     }
+
+
+def warn_of_omissions() -> None:
+    """Make a checkpoint warn if it has skipped an accumulator, and stores it under no other name."""
+    original = getattr(_compat.ObjectGraphView, _compat.TRAVERSAL)
+
+    @functools.wraps(original)
+    def traverse(view: object) -> object:
+        skipped: list[Trackable] = []
+        token = skipped_objects.set(skipped)
+        try:
+            nodes, paths = original(view)
+        finally:
+            skipped_objects.reset(token)
+        stored = set(map(id, nodes))
+        if any(id(one) not in stored and STATE_NAME in _compat.assigned_children(one) for one in skipped):
+            _warn_once()
+        return nodes, paths
+
+    setattr(_compat.ObjectGraphView, _compat.TRAVERSAL, traverse)
 
 
 @functools.cache
