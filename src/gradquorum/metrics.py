@@ -6,7 +6,12 @@ import os
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, TypeVar
 
-from prometheus_client import Metric
+try:
+    from prometheus_client import Metric
+except ModuleNotFoundError as error:
+    raise ModuleNotFoundError(
+        "gradquorum.metrics needs the 'metrics' extra; install it with: pip install prometheus-client", name=error.name
+    ) from error
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.registry import Collector
 
@@ -14,7 +19,7 @@ from gradquorum.core.errors import ClosedError, UnavailableError
 from gradquorum.core.inputs.arguments import check_count
 from gradquorum.core.rounds.records import Overview
 from gradquorum.core.rounds.stats import Stats, WorkerStats, summarize
-from gradquorum.core.values.text import from_worker, worker_label
+from gradquorum.core.values.text import from_worker, printable, worker_label
 from gradquorum.targets.interface import PRIVATE
 from gradquorum.targets.process.client.session import connect_to, fetch_status
 from gradquorum.targets.status import AccumulatorStatus, Status
@@ -71,9 +76,9 @@ class ServerCollector(Collector):  # type: ignore[misc] # mypy skips prometheus_
     """A prometheus_client collector for the accumulators on a server.
 
     Each metric's name starts with ``gradquorum_``. Despite its name, the label ``round`` holds the accumulator's
-    `shared_name`, by which clients find it on the server. Accumulators without a shared name are omitted.
-    ``gradquorum_up`` has no label, and is 0 while the server does not respond. A registry can hold only one
-    `ServerCollector`, so use one registry per server.
+    `shared_name`, by which clients find it on the server. Unprintable characters are escaped. Accumulators without a
+    shared name are omitted. ``gradquorum_up`` has no label, and is 0 while the server does not respond. A registry can
+    hold only one `ServerCollector`, so use one registry per server.
 
     Args:
         address: the path of the server's socket (`Server.address`).
@@ -125,14 +130,15 @@ class ServerCollector(Collector):  # type: ignore[misc] # mypy skips prometheus_
 
 def _families(status: Status, max_workers: int) -> Iterator[Metric]:
     """Convert a server's status to Prometheus metric families."""
-    accumulators = {(_label(name),): seen for name, seen in status.accumulators.items() if not name.startswith(PRIVATE)}
+    named = {name: seen for name, seen in status.accumulators.items() if not name.startswith(PRIVATE)}
+    accumulators = {(printable(name),): seen for name, seen in named.items()}
     stats = {labels: summarize(seen.recording) for labels, seen in accumulators.items()}
     yield from _tabulate(
         "", _OVERVIEW_METRICS, {labels: seen.overview for labels, seen in accumulators.items()}, ["round"]
     )
     yield from _tabulate("", _SAVE_METRICS, accumulators, ["round"])
     yield from _tabulate("", _TIME_METRICS, stats, ["round"])
-    failed = dict.fromkeys(accumulators, 0) | {(_label(name),): 1 for name in status.unavailable}
+    failed = dict.fromkeys(accumulators, 0) | {(printable(name),): 1 for name in status.unavailable}
     yield _family("restore_failed", _RESTORE_FAILED, ["round"], failed)
 
     workers = {}
@@ -168,8 +174,3 @@ def _family(name: str, help_text: str, labels: list[str], samples: Mapping[Any, 
         if value is not None:
             family.add_metric(key, value)
     return family
-
-
-def _label(name: str) -> str:
-    """Escape the characters that UTF-8 cannot encode, because the Prometheus format requires valid UTF-8."""
-    return name.encode(errors="backslashreplace").decode()

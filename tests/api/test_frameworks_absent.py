@@ -1,5 +1,6 @@
 """gradquorum imports no framework unless it is used, and its errors name a missing framework."""
 
+import importlib
 import re
 import subprocess
 import sys
@@ -37,6 +38,13 @@ def test_import_error_names_the_missing_framework(name, words):
     )
     expected = rf"{name} gradquorum\.{name} {words}.*pip install {name}\n"
     assert re.fullmatch(expected, output_of(code))
+
+
+def test_import_error_names_the_metrics_extra(monkeypatch):
+    monkeypatch.setitem(sys.modules, "prometheus_client", None)
+    monkeypatch.delitem(sys.modules, "gradquorum.metrics", raising=False)
+    with pytest.raises(ModuleNotFoundError, match=r"'metrics' extra.*pip install prometheus-client"):
+        importlib.import_module("gradquorum.metrics")
 
 
 @pytest.mark.posix(reason="Windows refuses Ray before it is imported")

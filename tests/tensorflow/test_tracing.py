@@ -25,6 +25,21 @@ def test_jit_compile_is_rejected_with_advice(tf, kind):
     assert kind.drain(acc) == (0, 0, None)
 
 
+def test_name_is_escaped_in_errors_and_warnings(tf, gqtf, tmp_path):
+    acc, escaped = gqtf.ConditionalAccumulator(tf.float32, (), name="\x1b[31mred"), r"^'\\x1b\[31mred': "
+    with pytest.raises(tf.errors.InvalidArgumentError, match=escaped):
+        tf.function(lambda: acc.apply_grad(1.0), jit_compile=True, autograph=False)()
+    module = tf.Module()
+    module.count = tf.function(lambda: acc.num_accumulated(name="count"), input_signature=[], autograph=False)
+    with pytest.warns(UserWarning, match=escaped):
+        tf.saved_model.save(module, str(tmp_path))
+    acc.set_global_step(500)
+    acc.apply_grad(1.0, 500)
+    with pytest.warns(UserWarning, match=escaped):
+        for _ in range(16):
+            acc.apply_grad(1.0, 300)
+
+
 def test_gradient_alone_can_be_compiled(tf, gqtf):
     acc = gqtf.ConditionalAccumulator(tf.float32)
     gradient = tf.function(tf.square, jit_compile=True)

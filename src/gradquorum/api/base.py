@@ -46,6 +46,7 @@ from gradquorum.core.rounds.arrivals import ArrivalReport
 from gradquorum.core.rounds.records import ApplyOptions, Merged
 from gradquorum.core.system.clock import Deadline
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
+from gradquorum.core.values.text import printable
 from gradquorum.targets.factory import open_target
 from gradquorum.targets.futures import LongWait
 from gradquorum.targets.interface import AbstractTarget
@@ -178,7 +179,7 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
         step = as_integer("new_global_step", new_global_step)
         before = self._target.control(control.SetGlobalStep(step))
         if step < before:
-            _logger.warning("%s: global_step was lowered from %d to %d", self._name, before, step)
+            _logger.warning("%s: global_step was lowered from %d to %d", printable(self._name), before, step)
 
     @property
     def published_step(self) -> int:
@@ -479,7 +480,7 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
             state = "closed" if self.closed else "owned by another process"
         except UnavailableError:
             state = "its server is gone"
-        return f"<{self._name} {self._spec.summary()}: {state}>"
+        return f"<{printable(self._name)} {self._spec.summary()}: {state}>"
 
     # Applying gradients. The public methods are in the subclasses, and in the objects that `worker(name)` returns.
 

@@ -140,9 +140,9 @@ def test_up_metric_reports_whether_the_server_responds(server, registry):
 
 def test_metrics_omit_unnamed_accumulators_and_escape_names(server, registry):
     unnamed = gq.SparseConditionalAccumulator("float32", target=server.address)
-    named = gq.SparseConditionalAccumulator("float32", shared_name='\udcff"\n', target=server.address)
+    named = gq.SparseConditionalAccumulator("float32", shared_name='\udcff"\n\x1b[31m', target=server.address)
     text = prometheus_client.generate_latest(registry).decode()
-    assert re.findall("gradquorum_step{.*", text) == [r'gradquorum_step{round="\\udcff\"\n"} 0.0']
+    assert re.findall("gradquorum_step{.*", text) == [r"""gradquorum_step{round="'\\udcff\"\\n\\x1b[31m'"} 0.0"""]
     assert (unnamed.global_step, named.global_step) == (0, 0)
 
 

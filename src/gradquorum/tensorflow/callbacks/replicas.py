@@ -22,6 +22,7 @@ import tensorflow as tf
 
 from gradquorum.api.base import AbstractAccumulator
 from gradquorum.core.system.locks import new_lock
+from gradquorum.core.values.text import printable
 from gradquorum.tensorflow import _compat
 
 REPORT_SECONDS = 10.0
@@ -157,6 +158,6 @@ class _Offers:
             "%s: take_grad has waited for %.0f s inside strategy.run. Replicas run in program order, so it cannot get "
             "a later replica's gradient that is applied in a conditional, loop or inner function, or that depends on "
             "a stateful operation. Apply the gradients inside strategy.run, and call take_grad after strategy.run",
-            self._acc.name,
+            printable(self._acc.name),
             REPORT_SECONDS,
         )

@@ -17,6 +17,7 @@ from gradquorum.core.errors import StaleGradientWarning, level_of_caller
 from gradquorum.core.inputs.arrays import as_integer
 from gradquorum.core.system.locks import new_lock
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
+from gradquorum.core.values.text import printable
 
 _MAX_FAR_BEHIND = 16
 """Warn if a streak has this many gradients that are at least two steps late. A backup worker adds at most one."""
@@ -105,7 +106,7 @@ class StepMonitor:
                 return
             self._has_warned = True
         warnings.warn(
-            f"{self._acc.name}: {streak.num_stale} gradients in a row were dropped as stale: the latest has "
+            f"{printable(self._acc.name)}: {streak.num_stale} gradients in a row were dropped as stale: the latest has "
             f"local_step={streak.local_step}, but the accumulator is at step {streak.global_step}. If you went back to "
             "earlier weights, as with load_weights, call set_global_step with their step, or pass local_step=None for "
             "the current step. This warning is shown once for each accumulator.",

@@ -6,6 +6,7 @@ import warnings
 
 import tensorflow as tf
 
+from gradquorum.core.values.text import printable
 from gradquorum.tensorflow import _compat
 from gradquorum.tensorflow.callbacks.ordering import keep_in_order
 
@@ -19,6 +20,7 @@ def note_callback(name: str) -> None:
         tf.errors.InvalidArgumentError: one of the functions has ``jit_compile=True``. XLA raises the same class.
         ImportError: this TensorFlow cannot keep the calls in order.
     """
+    name = printable(name)
     if _compat.is_compiled_by_xla():
         raise tf.errors.InvalidArgumentError(
             None,
