@@ -140,6 +140,12 @@ def test_split_words_normalizes_words_and_keeps_them_whole(text, words):
     assert split_words(text) == words.split()
 
 
+@pytest.mark.parametrize("marks", ["\u0301\u0316", "\uff9e\u0316", "\u0301\u00ad\u0316"], ids=ascii)
+def test_long_run_of_combining_marks_is_cut_because_normalizing_it_is_quadratic(marks):
+    first, second = split_words(f"xx{marks * 1000} word")
+    assert (len(first), second) == (32, "word")
+
+
 @pytest.mark.parametrize("pack", [bytes, gzip.compress])
 def test_size_limit_applies_after_decompression_and_drops_a_split_character(tmp_path, pack):
     (tmp_path / "text").write_bytes(pack(("a" + "é" * (MAX_BYTES // 2 + 10)).encode()))
@@ -147,6 +153,10 @@ def test_size_limit_applies_after_decompression_and_drops_a_split_character(tmp_
 
 
 # The vectors
+
+
+def test_seed_may_exceed_an_int64(demo):
+    assert_learns_german(demo(UTF8, "--seed", 2**63))
 
 
 @pytest.mark.parametrize(("name", "unpack"), [("vectors.txt", bytes), ("vectors.txt.gz", gzip.decompress)])

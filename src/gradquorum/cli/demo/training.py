@@ -144,7 +144,7 @@ def make_group(num_words: int, dim: int, **options: Any) -> gq.AccumulatorGroup:
 def make_parameters(group: gq.AccumulatorGroup, dim: int, learning_rate: float, seed: int) -> gq.Parameters:
     """Return the tables, initialized as in word2vec: small random center vectors, and zero context vectors."""
     init = {"input": gq.init.Uniform(-0.5 / dim, 0.5 / dim)}
-    return gq.Parameters(group, gq.optim.Adagrad(learning_rate), init=init, seed=seed)
+    return gq.Parameters(group, gq.optim.Adagrad(learning_rate), init=init, seed=seed % 2**63)  # It takes an int64.
 
 
 class Training:

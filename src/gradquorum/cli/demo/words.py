@@ -29,6 +29,9 @@ def split_words(text: str) -> list[str]:
     """
     text = _TERMINAL_CODE.sub("", text)
     text = text.translate({ord(character): _plain_form(character) for character in set(text)})
+    # NFKC sorts a run of combining marks in quadratic time, and no script needs more than 30 in a row.
+    if sortable := "".join(one for one in set(text) if unicodedata.combining(unicodedata.normalize("NFKD", one)[0])):
+        text = re.sub(f"([{sortable}]{{30}})[{sortable}]+", r"\1", text)
     # Replace the Turkish İ before `lower`, which would leave its dot as a combining mark.
     text = unicodedata.normalize("NFKC", text).replace("\u0130", "i").lower()
     marks = "".join(character for character in set(text) if unicodedata.category(character).startswith("M"))
