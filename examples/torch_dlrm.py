@@ -10,6 +10,7 @@ gzipped. The last tenth of the examples is held out.
 
 import argparse
 import gzip
+import io
 import itertools
 import math
 import os
@@ -34,6 +35,7 @@ CRITEO_SIZES = [
 ]  # fmt: skip
 NUM_COUNTS, NUM_TABLES, DIM = 13, len(CRITEO_SIZES), 16
 EXAMPLE = np.dtype([("label", np.float32), ("counts", np.float32, NUM_COUNTS), ("ids", np.int32, NUM_TABLES)])
+PANDAS_HEADER = [str(column) for column in range(1 + NUM_COUNTS + NUM_TABLES)]  # pandas numbers unnamed columns.
 
 
 def mlp(*widths: int) -> nn.Sequential:
@@ -59,10 +61,9 @@ class DLRM(nn.Module):
 
 def parse(fields: list[str], sizes: list[int]) -> tuple[int, list[int], list[int]]:
     """Return a line's label, counts and ids. An empty field becomes 0, and ids are hashed to a table's other rows."""
-    # pandas writes 5.0 in a column of integers that has empty fields.
-    label, *fields = (field.removesuffix(".0") for field in fields)
+    label, *fields = fields
     if label not in ("0", "1"):
-        raise ValueError(f"expected the label 0 or 1, got {label!r}")
+        raise ValueError(f"expected the label 0 or 1, got {label[:20]!r}")
     counts, ids = [], []
     for index, field in enumerate(fields):
         try:
@@ -74,28 +75,46 @@ def parse(fields: list[str], sizes: list[int]) -> tuple[int, list[int], list[int
                 ids.append(0)
         except ValueError:
             expected = "an integer" if index < NUM_COUNTS else "a hexadecimal id"
-            raise ValueError(f"expected {expected} or nothing in field {index + 2}, got {field!r}") from None
+            raise ValueError(f"expected {expected} or nothing in field {index + 2}, got {field[:20]!r}") from None
     return int(label), counts, ids
+
+
+def check_is_text(head: bytes) -> None:
+    """Name the format of a file whose first bytes are not UTF-8 text."""
+    if head.startswith(b"PK\3\4") or head[257:262] == b"ustar":
+        raise ValueError("this is an archive; unpack it, and pass the file with the examples")
+    if head.startswith((b"\xff\xfe", b"\xfe\xff")) or head[1:8:2] == bytes(4):
+        raise ValueError("this is UTF-16; save it as UTF-8")
+    if b"\0" in head or "\ufffd" in head.decode(errors="replace")[:-1]:  # The last character may be incomplete.
+        raise ValueError("this is not UTF-8 text; if it is compressed, unpack it")
 
 
 def read(path: Path, sizes: list[int]) -> Iterator[tuple[int, list[int], list[int]]]:
     """Yield the examples of a file. Skip blank lines and headers."""
     opener = gzip.open if path.suffix == ".gz" else open
     start, end = 0, None  # The example's fields are from `start` on, and a line has `end` fields.
-    with opener(path, "rt", encoding="utf-8-sig") as lines:
+    with opener(path, "rb") as file, io.TextIOWrapper(file, "utf-8-sig") as lines:
+        check_is_text(file.peek(512)[:512])
         for number, line in enumerate(lines, 1):
             if line.isspace():
                 continue
-            fields = [field.strip(' "\n') for field in line.split("\t" if "\t" in line else ",")]
+            # pandas writes 5.0 in a column of integers that has empty fields.
+            fields = [field.strip(' "\n').removesuffix(".0") for field in line.split("\t" if "\t" in line else ",")]
             if "label" in (names := [field.lower() for field in fields[:2]]):
                 start = names.index("label")
+                continue
+            if PANDAS_HEADER in (fields[: len(PANDAS_HEADER)], fields[1 : 1 + len(PANDAS_HEADER)]):
+                start = fields.index("0")  # pandas may write its index first.
                 continue
             stop = start + 1 + NUM_COUNTS + NUM_TABLES
             # The first example shows whether lines end with a separator. Later, that would hide a missing field.
             end = end or stop + (fields[stop:] == [""])
             try:
                 if len(fields) != end or any(fields[stop:]):
-                    raise ValueError(f"expected {stop} fields{' and a separator' * (end > stop)}, got {len(fields)}")
+                    problem = f"expected {stop} fields{' and a separator' * (end > stop)}, got {len(fields)}"
+                    if 1 < len(fields) < stop:
+                        problem += "; keep the separators of empty fields, also at the end of a line"
+                    raise ValueError(problem)
                 yield parse(fields[start:stop], sizes)
             except ValueError as error:
                 raise ValueError(f"line {number}: {error}") from None

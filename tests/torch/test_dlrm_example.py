@@ -45,7 +45,11 @@ def test_trains_on_the_start_of_a_file(tmp_path):
 
 
 HEADER = "\t".join(["label", *(f"I{one}" for one in range(1, 14)), *(f"C{one}" for one in range(1, 27))]) + "\n"
+NUMBERS = "\t".join(map(str, range(40))) + "\n"
 FILES = {
+    "numbers.csv": (NUMBERS + LINE).replace("\t", ",").encode(),
+    "numbers_trailing.txt": (NUMBERS.replace("\t", ".0\t") + LINE).replace("\n", "\t\n").encode(),
+    "numbers_and_index.csv": f"\t{NUMBERS}0\t{LINE}".replace("\t", ",").encode(),
     "plain.txt": LINE.encode(),
     "no_newline.txt": LINE[:-1].encode(),
     "windows.txt": LINE.upper().replace("\n", "\r\n\r\n").encode("utf-8-sig"),
@@ -71,12 +75,14 @@ def test_reads_empty_fields_and_hexadecimal_ids(tmp_path, name):
     ("line", "words"),
     [
         (LINE[2:], "line 2: expected 40 fields, got 39"),
+        (LINE.rstrip(), "got 17; keep the separators of empty fields, also at the end of a line"),
+        ("x" * 2000 + LINE, f"got '{'x' * 20}';"),
         ("-" + LINE, "line 2: expected the label 0 or 1, got '-1'"),
         (LINE.replace("5", "nan"), "line 2: expected an integer or nothing in field 2, got 'nan'"),
         (LINE.replace("000000ff", "1E+07"), "line 2: expected a hexadecimal id or nothing in field 15, got '1E+07'"),
         ("", "expected 2 or more examples, got 1"),
     ],
-    ids=["fields", "label", "count", "id", "short"],
+    ids=["fields", "stripped", "long", "label", "count", "id", "short"],
 )
 def test_says_what_is_wrong_with_a_file(tmp_path, monkeypatch, capsys, line, words):
     (tmp_path / "train.txt").write_text(LINE + line)
@@ -84,3 +90,23 @@ def test_says_what_is_wrong_with_a_file(tmp_path, monkeypatch, capsys, line, wor
     with pytest.raises(SystemExit):
         runpy.run_path(str(EXAMPLE), run_name="__main__")
     assert words in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("form", "words"),
+    [
+        ("utf-16", "UTF-16"),
+        ("utf-16-le", "UTF-16"),
+        ("zip", "an archive"),
+        ("tar", "an archive"),
+        ("gztar", "an archive"),
+        ("xztar", "not UTF-8 text"),
+    ],
+)
+def test_names_a_format_that_it_cannot_read(tmp_path, form, words):
+    path = tmp_path / "train.txt"
+    path.write_text(LINE, encoding=form if form.startswith("utf") else "utf-8")
+    if not form.startswith("utf"):
+        path = Path(shutil.make_archive(str(tmp_path / "data"), form, tmp_path, path.name))
+    with pytest.raises(ValueError, match=words):
+        list(runpy.run_path(str(EXAMPLE))["read"](path, [101] * 26))
