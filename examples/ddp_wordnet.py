@@ -12,7 +12,7 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
-from plain_wordnet import BATCH_SIZE, HELD_OUT, WORDNET, Model, read_pairs
+from plain_wordnet import BATCH_SIZE, HELD_OUT, WORDNET, Model, check_data, read_pairs
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
@@ -56,8 +56,7 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=400, help="number of steps (default: %(default)s)")
     parser.add_argument("--ranks", type=int, default=2, help="number of processes (default: %(default)s)")
     args = parser.parse_args()
-    if not args.data.is_file():
-        parser.error(f"{args.data} is missing: run `apt-get install wordnet-base`, or give your data.noun as --data")
+    check_data(parser, args.data)
     if args.ranks < 1:
         parser.error(f"--ranks: expected 1 or more, got {args.ranks}")
 

@@ -6,6 +6,7 @@ WordNet 3.0 Copyright 2006 by Princeton University. All rights reserved.
 
 import argparse
 import functools
+import re
 import time
 from pathlib import Path
 
@@ -54,13 +55,20 @@ def margins(model: Model, pairs: Tensor) -> Tensor:
     return true - random
 
 
+def check_data(parser: argparse.ArgumentParser, path: Path) -> None:
+    """Exit with advice unless the path is WordNet's file of nouns, whose lines start like "00001740 03 n"."""
+    if not path.exists():
+        parser.error(f"{path} is missing: run `apt-get install wordnet-base`, or give your data.noun as --data")
+    if not path.is_file() or not re.search(rb"^\d+ \d+ n ", path.read_bytes(), re.MULTILINE):
+        parser.error(f"--data: expected WordNet's file data.noun, got {path}")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--data", type=Path, default=WORDNET, help="WordNet's data.noun (default: %(default)s)")
     parser.add_argument("--steps", type=int, default=800, help="number of steps (default: %(default)s)")
     args = parser.parse_args()
-    if not args.data.is_file():
-        parser.error(f"{args.data} is missing: run `apt-get install wordnet-base`, or give your data.noun as --data")
+    check_data(parser, args.data)
 
     torch.manual_seed(0)
     pairs = read_pairs(args.data)

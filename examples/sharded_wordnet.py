@@ -12,7 +12,7 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
-from plain_wordnet import BATCH_SIZE, HELD_OUT, WORDNET, Model, margins, read_pairs
+from plain_wordnet import BATCH_SIZE, HELD_OUT, WORDNET, Model, check_data, margins, read_pairs
 from torch import Tensor, nn
 
 from gradquorum.torch import DistributedDataParallel, fetch, load_checkpoint, optim, save_checkpoint
@@ -76,8 +76,7 @@ def main() -> None:
     parser.add_argument("--ranks", type=int, default=2, help="number of processes (default: %(default)s)")
     parser.add_argument("--checkpoint", type=Path, help="a folder to resume from and to save to")
     args = parser.parse_args()
-    if not args.data.is_file():
-        parser.error(f"{args.data} is missing: run `apt-get install wordnet-base`, or give your data.noun as --data")
+    check_data(parser, args.data)
     if args.ranks < 1:
         parser.error(f"--ranks: expected 1 or more, got {args.ranks}")
 

@@ -11,6 +11,7 @@ WordNet 3.0 Copyright 2006 by Princeton University. All rights reserved.
 import argparse
 import contextlib
 import functools
+import re
 from pathlib import Path
 from typing import NamedTuple
 
@@ -168,6 +169,14 @@ def ray_cluster(address: str, num_workers: int) -> contextlib.AbstractContextMan
     return local_cluster(num_cpus=num_workers) if address == "local" else ray.init(address)
 
 
+def check_data(parser: argparse.ArgumentParser, path: Path) -> None:
+    """Exit with advice unless the path is WordNet's file of nouns, whose lines start like "00001740 03 n"."""
+    if not path.exists():
+        parser.error(f"{path} is missing: run `apt-get install wordnet-base`, or give your data.noun as --data")
+    if not path.is_file() or not re.search(rb"^\d+ \d+ n ", path.read_bytes(), re.MULTILINE):
+        parser.error(f"--data: expected WordNet's file data.noun, got {path}")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("checkpoint", type=Path, nargs="?", help="file to save and resume; omit it for a plain loop")
@@ -187,8 +196,7 @@ def main() -> None:
         ask(args.checkpoint, *args.ask)
         return
 
-    if not args.data.is_file():
-        parser.error(f"{args.data} is missing: run `apt-get install wordnet-base`, or give your data.noun as --data")
+    check_data(parser, args.data)
     torch.manual_seed(0)
     data = split(read_kinds(args.data))
     if args.checkpoint is None:

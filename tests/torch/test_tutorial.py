@@ -244,3 +244,13 @@ def test_program_error_says_what_is_missing(arguments, advice, tmp_path, monkeyp
         wordnet.main()
     assert advice in capsys.readouterr().err
     assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize("name", ["", "index.noun", "data.verb"])
+@pytest.mark.parametrize("program", ["wordnet", "plain_wordnet", "ddp_wordnet", "sharded_wordnet"])
+def test_programs_say_which_of_wordnets_files_they_need(program, name, monkeypatch, capsys):
+    monkeypatch.syspath_prepend(EXAMPLE.parent)
+    monkeypatch.setattr(sys, "argv", [program, "--data", str(wordnet.WORDNET.parent / name)])
+    with pytest.raises(SystemExit):
+        runpy.run_path(str(EXAMPLE.with_stem(program)), run_name="__main__")
+    assert "--data: expected WordNet's file data.noun" in capsys.readouterr().err
