@@ -9,7 +9,16 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
-from benchmarks import bench_dense_adam, bench_real_data, bench_sharding, bench_trainers, plot, readme, rivals
+from benchmarks import (
+    bench_dense_adam,
+    bench_keras,
+    bench_real_data,
+    bench_sharding,
+    bench_trainers,
+    plot,
+    readme,
+    rivals,
+)
 from benchmarks.network import NOT_CONFINED, is_confined
 from benchmarks.report import Figure, figures_tables, machine_line
 
@@ -108,6 +117,8 @@ def missing(benchmarks: Collection[str]) -> list[str]:
         lines.append("fbgemm-gpu-cpu is not installed")
     if {"keyed", "sharding", "dlrm"} & set(benchmarks) and importlib.util.find_spec("torchrec") is None:
         lines.append("torchrec is not installed")
+    if "keras" in benchmarks:
+        lines += [line for line in bench_keras.missing() if line not in lines]
     if {"process", "ray", "tf_cluster"} & set(benchmarks) and not is_confined():
         lines.append(NOT_CONFINED)
     return lines

@@ -1,0 +1,1 @@
+"""Training in Keras's `model.fit`, with its optimizers and with ours."""
