@@ -89,7 +89,8 @@ def site():
 
 
 def test_reference_has_every_public_module(site):
-    names = ["torch", "torch.optim", "jax", "tensorflow", "ray"]  # dir() omits these if they are not installed.
+    # dir() omits these if they are not installed.
+    names = ["torch", "torch.optim", "jax", "tensorflow", "keras", "keras.optimizers", "ray"]
     names += [name for name in dir(gq) if name not in gq.__all__]
     assert [name for name in names if not (site / "reference" / f"gradquorum.{name}.html").exists()] == []
 

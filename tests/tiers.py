@@ -23,7 +23,7 @@ from tests.support import available_engines
 
 TIERS = QUICK, CI, SOAK = ("quick", "ci", "soak")
 DEFAULT_ENGINE = available_engines()[-1]
-FRAMEWORK_FOLDERS = [Path(__file__).with_name(name) for name in ("jax", "tensorflow", "torch")]
+FRAMEWORK_FOLDERS = [Path(__file__).with_name(name) for name in ("jax", "keras", "tensorflow", "torch")]
 
 TORCH_FOLDER = Path(__file__).with_name("torch")
 QUICK_TORCH_FILES = {

@@ -4,7 +4,7 @@ The accumulator collects gradients that workers send as ids and rows. It drops s
 soon as enough have arrived. Start with `SparseConditionalAccumulator`.
 
 In PyTorch, gradquorum speeds up training by updating only the embedding rows that a batch touches. Put
-``gradquorum run`` before your command, or start with `gradquorum.torch`.
+``gradquorum run`` before your command, or start with `gradquorum.torch`. For Keras, see `gradquorum.keras`.
 
 Importing this package does not import PyTorch, JAX or TensorFlow.
 """
@@ -25,7 +25,10 @@ _MODULES = {
     "torch": "torch",
     "typing": "gradquorum",
 }
-"""A mapping from each public submodule to the package that it requires."""
+"""A mapping from each public submodule to the package that it requires.
+
+`keras` is left out. With Keras 2 installed, importing it fails, and so would `help(gradquorum)`.
+"""
 _HOMES = {
     "AccumulatorGroup": ".api.groups",
     "ApplyReceipt": ".core.values.receipts",
@@ -68,6 +71,7 @@ _HOMES = {
 if TYPE_CHECKING:
     from gradquorum import init as init
     from gradquorum import jax as jax
+    from gradquorum import keras as keras
     from gradquorum import metrics as metrics
     from gradquorum import optim as optim
     from gradquorum import ray as ray

@@ -2,7 +2,7 @@
 
 .PHONY: test-arm-python test-windows test-macos
 
-SYSTEM_TESTS ?= tests --ignore=tests/jax --ignore=tests/tensorflow
+SYSTEM_TESTS ?= tests --ignore=tests/jax --ignore=tests/keras --ignore=tests/tensorflow
 test-arm-python test-windows test-macos: export OMP_WAIT_POLICY := passive
 
 # --- Arm --------------------------------------------------------------------------------------------------------------

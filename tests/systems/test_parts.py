@@ -16,7 +16,7 @@ from gradquorum.core.system import support
 from tests.support import STRICT_PYTHON, TIMEOUT
 from tests.systems import pretending
 
-ADAPTERS = "gradquorum.torch", "gradquorum.jax", "gradquorum.tensorflow"
+ADAPTERS = "gradquorum.torch", "gradquorum.jax", "gradquorum.tensorflow", "gradquorum.keras"
 FOLDER = "förlag 学习"
 
 

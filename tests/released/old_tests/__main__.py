@@ -25,7 +25,7 @@ RELEASES = sorted((file.stem for file in HERE.glob("*.toml")), key=lambda name: 
 """The newest release comes first. A test that several releases share runs with the newest of them."""
 
 MANUAL_TEST = "tests/test_docs.py::test_programs_print_what_the_page_says"
-NO_FRAMEWORKS = [f"--ignore=tests/{name}" for name in ("torch", "jax", "tensorflow", "frameworks", "facade")]
+NO_FRAMEWORKS = [f"--ignore=tests/{name}" for name in ("torch", "jax", "keras", "tensorflow", "frameworks", "facade")]
 ESTIMATOR_TESTS = "tests/tensorflow/estimator"
 ESTIMATOR_PYTHON = ROOT / ".venv-estimator/bin/python"
 GROUPS = [

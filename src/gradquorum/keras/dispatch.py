@@ -1,0 +1,83 @@
+"""The choice between our update and Keras's, for each variable and gradient."""
+
+import logging
+from collections.abc import Sequence
+
+import keras
+import tensorflow as tf
+
+from gradquorum.keras import self_check, support
+from gradquorum.keras.rules import Rule
+from gradquorum.keras.table import Gradient, Table, Variable
+
+_logger = logging.getLogger("gradquorum")
+
+MIN_TABLE_SIZE = 1 << 16
+"""Keras updates a variable with fewer elements about as fast as we would."""
+
+_OTHER_KERAS = f"Keras {keras.__version__} does not work as gradquorum expects"
+
+
+class Dispatcher:
+    """An optimizer's tables. The methods take the optimizer, because a reference cycle would delay freeing its slots.
+
+    Args:
+        optimizer: An optimizer that has just been built.
+        variables: The variables that it was built with.
+        ours: Its class, or the class of ours from which that derives.
+        rule: The update of that class.
+    """
+
+    def __init__(self, optimizer: keras.Optimizer, variables: Sequence[Variable], ours: type, rule: Rule) -> None:
+        self.rule = rule
+        self.tables: dict[int, Table] = {}
+        self._ours = ours
+        self._theirs = next(base for base in ours.__mro__ if base.__module__.startswith("keras."))
+        self._is_self_check = optimizer.name == self_check.NAME
+        self._logged: set[str] = set()
+
+        for index, weights in enumerate(map(_unwrap, variables)):
+            if self._is_large(weights) and self._check(optimizer, weights) is None:
+                try:
+                    moments = [getattr(optimizer, name)[index] for name in rule.moment_lists]
+                    buffer = optimizer._accumulated_gradients[index] if optimizer.gradient_accumulation_steps else None
+                    self.tables[id(weights)] = Table(weights, moments, buffer)
+                except (AttributeError, LookupError, TypeError):
+                    _logger.debug(_OTHER_KERAS, exc_info=True)
+
+    def table_of(self, variable: Variable) -> Table | None:
+        """Return a variable's table, if it has one."""
+        return self.tables.get(id(_unwrap(variable)))
+
+    def choose(self, optimizer: keras.Optimizer, gradient: Gradient, variable: Variable) -> Table | None:
+        """Return the table if we apply this gradient. Log once why not, if it is a sparse one for a large variable."""
+        weights, table = _unwrap(variable), self.table_of(variable)
+        is_sparse = isinstance(gradient, tf.IndexedSlices)
+        if table is None and not (is_sparse and self._is_large(weights)):
+            return None
+
+        reason = self._check(optimizer, weights)
+        if reason is None and table is not None:
+            if not is_sparse and not self.rule.supports_dense(optimizer, table):
+                return None
+            if support.is_under_xla():
+                reason = "the step is compiled with XLA; jit_compile=False may be faster"
+            elif self._is_self_check or self_check.passes(
+                optimizer, self._ours, self._theirs, weights.dtype, is_sparse
+            ):
+                return table
+        reason = reason or _OTHER_KERAS
+        if is_sparse and reason not in self._logged:
+            self._logged.add(reason)
+            _logger.warning("gradquorum leaves the update of %r to Keras, because %s.", weights.name, reason)
+        return None
+
+    def _is_large(self, weights: tf.Variable) -> bool:
+        return bool(self._is_self_check or (weights.shape.num_elements() or 0) >= MIN_TABLE_SIZE)
+
+    def _check(self, optimizer: keras.Optimizer, weights: tf.Variable) -> str | None:
+        return support.check_variable(weights) or support.check_optimizer(optimizer, self._ours, self._theirs)
+
+
+def _unwrap(variable: Variable) -> tf.Variable:
+    return variable.value if isinstance(variable, keras.Variable) else variable

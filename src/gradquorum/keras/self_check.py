@@ -1,0 +1,50 @@
+"""A comparison with the installed Keras, since a later release may change its arithmetic or its private methods."""
+
+import functools
+import logging
+
+import keras
+import numpy as np
+import tensorflow as tf
+
+_logger = logging.getLogger("gradquorum")
+
+NAME = "gradquorum_self_check"
+"""The name of the optimizers under test. A default name would change those of the program's later optimizers."""
+
+_OPTIONS = {"weight_decay": 0.5, "clipnorm": 1.0, "clipvalue": 1.0, "global_clipnorm": 1.0}
+_OPTIONS |= {"gradient_accumulation_steps": 2}
+"""The options that our updates implement themselves, with values that show a difference."""
+_IDS = [[0, 2, 0], [1, 1, 0], [2, 2, 2], [0, 1, 1]]
+
+
+def passes(optimizer: keras.Optimizer, ours: type, theirs: type, dtype: tf.DType, is_sparse: bool) -> bool:
+    """Return whether both classes train a tiny variable alike, with the kinds of options that an optimizer has."""
+    options = tuple(name for name in _OPTIONS if getattr(optimizer, name))
+    return _passes(ours, theirs, options, dtype, is_sparse)
+
+
+@functools.cache
+def _passes(ours: type, theirs: type, options: tuple[str, ...], dtype: tf.DType, is_sparse: bool) -> bool:
+    try:
+        with tf.init_scope(), tf.device("CPU:0"):
+            results = [_train(one, options, dtype, is_sparse) for one in (ours, theirs)]
+        for actual, expected in zip(*results, strict=True):
+            np.testing.assert_allclose(actual, expected, rtol=1e-4, atol=1e-7)
+    except Exception:
+        _logger.debug("%s differs from Keras's", ours.__name__, exc_info=True)
+        return False
+    return True
+
+
+def _train(kind: type, options: tuple[str, ...], dtype: tf.DType, is_sparse: bool) -> list[np.ndarray]:
+    """Return the weights and the optimizer's variables. A layer would draw random numbers, and take a name."""
+    optimizer = kind(0.1, name=NAME, **{name: _OPTIONS[name] for name in options})
+    if hasattr(optimizer, "epsilon"):
+        optimizer.epsilon = 0.01  # This shows whether it is inside or outside of the square root.
+    values = np.random.default_rng(0).normal(size=(1 + len(_IDS), 3, 2)).astype(dtype.as_numpy_dtype)
+    table = tf.Variable(values[0])
+    for ids, rows in list(zip(_IDS, values[1:], strict=True))[: 2 * (optimizer.gradient_accumulation_steps or 1)]:
+        gradient = tf.IndexedSlices(tf.constant(rows), tf.constant(ids), tf.constant(rows.shape))
+        optimizer.apply([gradient if is_sparse else gradient.values], [table])
+    return [variable.numpy() for variable in (table, *optimizer.variables)]

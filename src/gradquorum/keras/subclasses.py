@@ -1,0 +1,97 @@
+"""Our five optimizers for Keras on TensorFlow."""
+
+from collections.abc import Sequence
+from typing import ClassVar
+
+import keras
+import tensorflow as tf
+
+from gradquorum.keras import rules, step
+from gradquorum.keras.dispatch import Dispatcher
+from gradquorum.keras.table import Gradient, Variable
+
+
+class TableOptimizer(keras.optimizers.Optimizer):
+    """The base of our optimizers. It precedes Keras's class among their bases, and leaves to it what we cannot do."""
+
+    # Programs subclass optimizers, so we add only names that they cannot have chosen.
+    _gradquorum_rule: ClassVar[rules.Rule]
+    _gradquorum: Dispatcher | None = None
+
+    @tf.autograph.experimental.do_not_convert
+    def build(self, *args: Sequence[Variable], **kwargs: Sequence[Variable]) -> None:
+        """Create Keras's slots for a list of variables, and the lazy state of each table."""
+        super().build(*args, **kwargs)
+        if self._gradquorum is None:
+            [variables] = *args, *kwargs.values()  # Keras's classes differ in the argument's name.
+            ours = next(one for one in type(self).__mro__ if "_gradquorum_rule" in vars(one))
+            self._gradquorum = Dispatcher(self, variables, ours, self._gradquorum_rule)
+
+    @tf.autograph.experimental.do_not_convert
+    def update_step(self, gradient: Gradient, variable: Variable, learning_rate: tf.Tensor) -> None:
+        """Update a variable as Keras does, up to rounding."""
+        dispatcher = self._gradquorum
+        if dispatcher and (table := dispatcher.choose(self, gradient, variable)):
+            dispatcher.rule.update(self, table, gradient, table.cast(learning_rate))
+        elif dispatcher and (table := dispatcher.table_of(variable)):
+            with table.settled():
+                super().update_step(gradient, variable, learning_rate)
+        else:
+            super().update_step(gradient, variable, learning_rate)
+
+    def _backend_apply_gradients(self, grads: Sequence[Gradient], trainable_variables: Sequence[Variable]) -> None:
+        tables = {}
+        if self._gradquorum and not self.use_ema:
+            for place, (gradient, variable) in enumerate(zip(grads, trainable_variables, strict=False)):
+                if isinstance(gradient, tf.IndexedSlices) and (
+                    table := self._gradquorum.choose(self, gradient, variable)
+                ):
+                    tables[place] = table
+        if not tables:
+            super()._backend_apply_gradients(grads, trainable_variables)
+        elif self.gradient_accumulation_steps:
+            step.accumulate(self, grads, trainable_variables, tables)
+        else:
+            step.update(self, grads, trainable_variables, tables)
+
+    def _trackable_children(self, save_type: str = "checkpoint", **kwargs: object) -> dict[str, object]:
+        """Add the lazy state to a SavedModel, because its functions may train."""
+        children: dict[str, object] = super()._trackable_children(save_type, **kwargs)
+        if save_type == "savedmodel" and self._gradquorum:
+            for index, table in enumerate(self._gradquorum.tables.values()):
+                table.settle()
+                children |= {f"_gradquorum_{index}_{place}": one for place, one in enumerate(table.variables())}
+        return children
+
+
+class SGD(TableOptimizer, keras.optimizers.SGD):
+    """Keras's `SGD`. Without momentum, a step costs the rows that a batch touches."""
+
+    _gradquorum_rule = rules.SGDRule()
+
+
+class Adagrad(TableOptimizer, keras.optimizers.Adagrad):
+    """Keras's `Adagrad`. A step costs the rows that a batch touches."""
+
+    _gradquorum_rule = rules.AdagradRule()
+
+
+class RMSprop(TableOptimizer, keras.optimizers.RMSprop):
+    """Keras's `RMSprop`. Without momentum or centering, a step costs the rows that a batch touches."""
+
+    _gradquorum_rule = rules.RMSpropRule()
+
+
+class Adam(TableOptimizer, keras.optimizers.Adam):
+    """Keras's `Adam`. A step costs the rows that recent batches touched, and at most one pass over the table.
+
+    Unlike LazyAdam, it skips no update: a row keeps moving after its last gradient, as in Keras.
+    """
+
+    _gradquorum_rule = rules.AdamRule()
+
+
+class AdamW(Adam, keras.optimizers.AdamW):
+    """Keras's `AdamW`. Weight decay moves all rows, so each step also passes over the table."""
+
+    _gradquorum_rule = rules.AdamRule()

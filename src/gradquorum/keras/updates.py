@@ -1,0 +1,196 @@
+"""The arithmetic of each optimizer on a table.
+
+Keras squares the slices of a repeated id one by one, and then adds them. So do these kernels.
+"""
+
+from typing import NamedTuple
+
+import numpy as np
+import tensorflow as tf
+
+from gradquorum.keras.kernels import Kernel, Ref, any_in_row, nonzero, when
+from gradquorum.keras.state import AdamState, Buffer, Moment
+
+_MIN_FIRST_SCALE = 2.0**-6
+"""At this scale, Adam's first moment is settled and the rows at rest are dropped: by default every 40 steps."""
+_MIN_SECOND_SCALE = 2.0**-32
+"""At this scale, a second moment is settled. Until then, float32 has room for the squares of gradients up to 1e14."""
+
+
+class Slices(NamedTuple):
+    """A sparse gradient, whose ids may repeat."""
+
+    ids: tf.Tensor
+    """The int64 ids."""
+    rows: tf.Tensor
+    """One row for each id, in the table's dtype."""
+
+    def merge(self) -> tuple[tf.Tensor, tf.Tensor, tf.Tensor]:
+        """Return the distinct ids, and for each the sum of its rows and the sum of their squares."""
+        ids, places = tf.unique(self.ids)
+        sums = tf.math.unsorted_segment_sum(self.rows, places, tf.size(ids))
+        return ids, sums, tf.math.unsorted_segment_sum(tf.square(self.rows), places, tf.size(ids))
+
+
+class AdamOptions(NamedTuple):
+    """The scalars of a step of Adam, in float64."""
+
+    learning_rate: tf.Tensor
+    step: tf.Tensor
+    beta_1: tf.Tensor
+    beta_2: tf.Tensor
+    epsilon: tf.Tensor
+
+    def cast(self, dtype: tf.DType) -> "AdamOptions":
+        """Return the scalars in another dtype."""
+        return AdamOptions(*(tf.cast(scalar, dtype) for scalar in self))
+
+
+def _subtract(table: Ref, ids: tf.Tensor, rows: tf.Tensor) -> None:
+    table.scatter(ids, table.gather(ids) - rows)
+
+
+@Kernel
+def sgd(table: Ref, gradient: Slices, learning_rate: tf.Tensor) -> None:
+    """Update the touched rows with SGD."""
+    ids, sums, _ = gradient.merge()
+    _subtract(table, ids, learning_rate * sums)
+
+
+@Kernel
+def adagrad(table: Ref, accumulator: Ref, gradient: Slices, learning_rate: tf.Tensor, epsilon: tf.Tensor) -> None:
+    """Update the touched rows with Adagrad."""
+    ids, sums, squares = gradient.merge()
+    squares += accumulator.gather(ids)
+    accumulator.scatter(ids, squares)
+    _subtract(table, ids, learning_rate * sums / tf.sqrt(squares + epsilon))
+
+
+@Kernel
+def rmsprop(
+    table: Ref, velocity: Moment, gradient: Slices, learning_rate: tf.Tensor, rho: tf.Tensor, epsilon: tf.Tensor
+) -> None:
+    """Update the touched rows with RMSprop."""
+    velocity.settle_below(_MIN_SECOND_SCALE)
+    ids, sums, squares = gradient.merge()
+    squares = velocity.update(ids, squares, rho) * velocity.factor()
+    _subtract(table, ids, learning_rate * sums / tf.sqrt(squares + epsilon))
+
+
+@Kernel
+def settle(table: Ref, state: Moment | AdamState) -> None:
+    """Settle a table's slots, unless they are settled."""
+    when(state.is_lazy(), state.settle)
+
+
+@Kernel
+def dense_adam(table: Ref, state: AdamState, gradient: tf.Tensor, options: AdamOptions) -> None:
+    """Apply a dense gradient with Adam, in one pass."""
+    when(state.is_lazy(), state.settle)
+    learning_rate, step, beta_1, beta_2, epsilon = options.cast(table.dtype)
+    table.disable_copy_on_read()
+    tf.raw_ops.ResourceApplyAdam(
+        var=table.handle,
+        m=state.first.values.handle,
+        v=state.second.values.handle,
+        beta1_power=beta_1**step,
+        beta2_power=beta_2**step,
+        lr=learning_rate,
+        beta1=beta_1,
+        beta2=beta_2,
+        epsilon=epsilon,
+        grad=gradient,
+    )
+
+
+@Kernel
+def sparse_adam(table: Ref, state: AdamState, gradient: Slices, options: AdamOptions, max_moving: tf.Tensor) -> None:
+    """Apply a sparse gradient with Adam. Update the rows in motion, or all rows if over `max_moving` are in motion."""
+    first, second, moving = state
+    when(~moving.is_known.read() | (first.scale.read() < _MIN_FIRST_SCALE), lambda: _drop_rows_at_rest(state))
+    ids, sums, squares = gradient.merge()
+    moving.add(ids)
+    first.update(ids, sums, options.beta_1)
+    second.update(ids, squares, options.beta_2)
+
+    # The update is `rate * first.values / (sqrt(second.values) + epsilon)`, once the scales are in these scalars.
+    learning_rate, step, beta_1, beta_2, epsilon = options.cast(table.dtype)
+    root = tf.sqrt(second.factor())
+    rate = learning_rate * tf.sqrt(1 - beta_2**step) / (1 - beta_1**step) * first.factor() / root
+    epsilon /= root
+    ids = moving.ids.read()
+
+    def update_moving_rows() -> None:
+        denominator = tf.sqrt(second.values.gather(ids)) + epsilon
+        _subtract(table, ids, first.values.gather(ids) * rate / denominator)
+
+    def update_all_rows() -> None:
+        for variable in table, first.values, second.values:
+            variable.disable_copy_on_read()
+        tf.raw_ops.ResourceApplyAdagradV2(
+            var=table.handle,
+            accum=second.values.handle,
+            lr=rate,
+            epsilon=epsilon,
+            grad=first.values.read(),
+            update_slots=False,
+        )
+
+    tf.cond(tf.size(ids) <= max_moving, update_moving_rows, update_all_rows)
+
+
+def _drop_rows_at_rest(state: AdamState) -> None:
+    """Find the rows in motion, and zero the first moment of the others."""
+    first, second, moving = state
+    ids = nonzero(moving.contains.read() | ~moving.is_known.read())
+
+    # A row's update is at most the learning rate times first / sqrt(second), which only shrinks without a gradient.
+    # The row is at rest once that is below the dtype's precision. A NaN fails the comparison, and stays in motion.
+    limit = np.finfo(first.values.dtype.as_numpy_dtype).eps * tf.sqrt(second.factor()) / first.factor()
+    is_negligible = tf.abs(first.values.gather(ids)) <= tf.sqrt(second.values.gather(ids)) * limit
+    kept = tf.gather(ids, nonzero(any_in_row(~is_negligible)))
+    rows = first.values.gather(kept) * first.factor()
+    with tf.control_dependencies([rows]):  # Nothing changes until all memory is allocated.
+        first.values.scatter(ids, 0.0)
+        first.values.scatter(kept, rows)
+        first.scale.assign(1.0)
+        moving.replace(kept)
+    second.values.disable_copy_on_read()
+    second.settle_below(_MIN_SECOND_SCALE)
+
+
+@Kernel
+def accumulate(table: Ref, buffer: Buffer, gradient: Slices) -> None:
+    """Add a gradient to the buffer."""
+    _accumulate(buffer, gradient)
+
+
+@Kernel
+def take_sum(table: Ref, buffer: Buffer, gradient: Slices) -> Slices:
+    """Return the sum of the buffer and a last gradient, with distinct ids, and empty the buffer."""
+    _accumulate(buffer, gradient)
+    ids = buffer.touched.ids.read()
+    rows = buffer.sums.gather(ids)
+    with tf.control_dependencies([buffer.sums.scatter(ids, 0.0)]):
+        buffer.touched.replace(tf.zeros([0], tf.int64))
+    return Slices(ids, rows)
+
+
+def _accumulate(buffer: Buffer, gradient: Slices) -> None:
+    sums, touched = buffer
+    when(~touched.is_known.read(), lambda: touched.replace(nonzero(any_in_row(tf.not_equal(sums.read(), 0)))))
+    ids, rows, _ = gradient.merge()
+    touched.add(ids)
+    sums.scatter(ids, sums.gather(ids) + rows)
+
+
+@Kernel
+def decay(table: Ref, scratch: Ref, rate: tf.Tensor) -> None:
+    """Subtract `rate * table`, without allocating memory. Multiplying by `1 - rate` would round a small rate away."""
+    zero = tf.zeros([1], tf.int64)
+    table.disable_copy_on_read()
+    tf.raw_ops.ResourceStridedSliceAssign(  # scratch[:] = table
+        ref=scratch.handle, begin=zero, end=zero, strides=zero + 1, value=table.read(), end_mask=1
+    )
+    scratch.disable_copy_on_read()
+    tf.raw_ops.ResourceApplyGradientDescent(var=table.handle, alpha=rate, delta=scratch.read())
