@@ -250,7 +250,7 @@ CONFINED = $(shell tests/only-loopback true && echo tests/only-loopback)
 # The tests of the site and the wheel need those builds, so `make docs` and `make dist` run them.
 SITE_TESTS := tests/test_site.py
 DIST_TESTS := tests/install/test_dist.py
-NO_FRAMEWORK_FOLDERS := tests $(addprefix --ignore=,tests/jax tests/tensorflow tests/torch $(SITE_TESTS) $(DIST_TESTS))
+NO_FRAMEWORK_FOLDERS := tests $(addprefix --ignore=,tests/jax tests/keras tests/tensorflow tests/torch $(SITE_TESTS) $(DIST_TESTS))
 PLAIN_TESTS := $(NO_FRAMEWORK_FOLDERS) -m "not ray and not frameworks"
 SLOW_TESTS := $(NO_FRAMEWORK_FOLDERS) -m "not ray and not frameworks and not quick"
 FRAMEWORK_FOLDERS := tests --ignore=tests/tensorflow/estimator
@@ -289,7 +289,7 @@ test-frameworks: $(ALL_INSTALLED)
 
 # Pull requests run this selection. It is a part of test-frameworks.
 .PHONY: test-adapters
-ADAPTER_TESTS := $(call test_files,torch/sharding,checkpoints table_contract training) \
+ADAPTER_TESTS := $(call test_files,torch/sharding,checkpoints table_contract training) $(call test_files,keras,fit files) \
                  $(call test_files,tensorflow,checkpoint eager keras_model model_attributes sync_replicas)
 test-adapters: $(ALL)/.group-test $(ALL)/.group-frameworks
 	$(call check_engine,$(ALL)/bin/python)

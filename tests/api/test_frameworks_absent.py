@@ -63,3 +63,19 @@ def test_unknown_attribute_raises_attribute_error():
 
     with pytest.raises(AttributeError, match="has no attribute 'numpy'"):
         gq.numpy  # noqa: B018
+
+
+@pytest.mark.parametrize(
+    ("keras", "words"),
+    [
+        ("None", "needs Keras 3 on TensorFlow.*pip install keras tensorflow"),
+        ("types.SimpleNamespace(__version__='2.15.0')", "needs Keras 3, but found 2.15.0.*TensorFlow 2.16"),
+    ],
+)
+def test_import_error_names_the_keras_that_is_needed(keras, words):
+    code = (
+        f"import sys, types; sys.modules['keras'] = {keras}\n"
+        f"try: import gradquorum.keras\n"
+        f"except ImportError as error: print(error)"
+    )
+    assert re.fullmatch(rf"gradquorum\.keras {words}.*\n", output_of(code))

@@ -42,7 +42,7 @@ class Dispatcher:
                     moments = [getattr(optimizer, name)[index] for name in rule.moment_lists]
                     buffer = optimizer._accumulated_gradients[index] if optimizer.gradient_accumulation_steps else None
                     self.tables[id(weights)] = Table(weights, moments, buffer)
-                except (AttributeError, LookupError, TypeError):
+                except Exception:  # A later Keras or TensorFlow may fail in any way.
                     _logger.debug(_OTHER_KERAS, exc_info=True)
 
     def table_of(self, variable: Variable) -> Table | None:

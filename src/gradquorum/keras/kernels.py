@@ -1,5 +1,6 @@
 """Building blocks for kernels: functions of stock TensorFlow operations, which all tables share."""
 
+import contextlib
 import dataclasses
 from collections.abc import Callable
 from typing import Generic, Self, TypeVar, TypeVarTuple
@@ -73,7 +74,7 @@ class Kernel(Generic[*_Arguments, _Result]):
         if key not in self._traces:
             self._traces[key] = self._trace(arguments, [tf.TensorSpec(None, one.dtype) for one in tensors])
         table = leaves[0].variable
-        with tf.device(table.device):
+        with tf.device(table.device), _without_gradient_tapes():
             mutex = tf.raw_ops.MutexV2(shared_name=f"gradquorum_{id(table) % _NUM_LOCKS}")
             return self._traces[key](mutex, *tensors)
 
@@ -104,6 +105,14 @@ class Kernel(Generic[*_Arguments, _Result]):
         return trace
 
 
+def _without_gradient_tapes() -> contextlib.AbstractContextManager[None]:
+    """Pause all tapes, which would differentiate a kernel. The import is here so that the self-check sees it fail."""
+    from tensorflow.python.eager import record  # noqa: TID251 - the public API pauses only one's own tape
+
+    pause: contextlib.AbstractContextManager[None] = record.stop_recording()
+    return pause
+
+
 def when(condition: tf.Tensor, action: Callable[[], None]) -> None:
     """Run an action if a condition holds."""
     tf.cond(condition, action, lambda: None)
@@ -114,6 +123,6 @@ def nonzero(flags: tf.Tensor) -> tf.Tensor:
     return tf.squeeze(tf.where(flags), [1])
 
 
-def any_in_row(flags: tf.Tensor) -> tf.Tensor:
-    """Return for each row whether it has a true element."""
-    return tf.reduce_any(flags, tf.range(1, tf.rank(flags)))
+def all_in_row(flags: tf.Tensor) -> tf.Tensor:
+    """Return for each row whether all its elements are true."""
+    return tf.reduce_all(flags, tf.range(1, tf.rank(flags)))

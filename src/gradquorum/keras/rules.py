@@ -11,7 +11,7 @@ from gradquorum.keras.kernels import Ref
 from gradquorum.keras.state import AdamState, Moment
 from gradquorum.keras.table import Gradient, Table
 
-_ROW_COST, _ELEMENT_COST = 100, 4
+_ROW_COST, _ELEMENT_COST = 100, 7
 """A row in motion costs as much as this many elements in a pass over the table: a fixed part, and one per element."""
 
 
@@ -59,8 +59,12 @@ class AdamRule(Rule):
 
     def update(self, optimizer: keras.Optimizer, table: Table, gradient: Gradient, rate: tf.Tensor) -> None:
         assert isinstance(table.state, AdamState)
-        scalars = rate, optimizer.iterations + 1, optimizer.beta_1, optimizer.beta_2, optimizer.epsilon
-        options = updates.AdamOptions(*map(_float64, scalars))
+        dtype = table.weights.dtype
+        step = tf.cast(optimizer.iterations + 1, dtype)
+        power_1, power_2 = (tf.cast(beta, dtype) ** step for beta in (optimizer.beta_1, optimizer.beta_2))
+        rate = rate * tf.sqrt(1 - power_2) / (1 - power_1)
+        betas = _float64(optimizer.beta_1), _float64(optimizer.beta_2)
+        options = updates.AdamOptions(rate, table.cast(optimizer.epsilon), *betas)
         if isinstance(gradient, tf.IndexedSlices):
             size = table.weights.shape.num_elements()
             row_cost = _ROW_COST + _ELEMENT_COST * size // table.weights.shape[0]
@@ -70,5 +74,5 @@ class AdamRule(Rule):
             updates.dense_adam(table.ref, table.state, table.cast(gradient), options)
 
 
-def _float64(value: tf.Tensor | float) -> tf.Tensor:
-    return tf.cast(value, tf.float64) if tf.is_tensor(value) else tf.constant(float(value), tf.float64)
+def _float64(value: float) -> tf.Tensor:
+    return tf.constant(float(value), tf.float64)

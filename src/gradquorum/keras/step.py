@@ -50,7 +50,7 @@ def update(
         optimizer._apply_weight_decay([one for place, one in enumerate(variables) if place not in in_place])
         for table in in_place.values():
             if optimizer._use_weight_decay(table.weights):
-                table.decay(table.cast(optimizer.weight_decay) * table.cast(optimizer.learning_rate))
+                table.decay(tf.cast(optimizer.weight_decay, table.weights.dtype) * table.cast(optimizer.learning_rate))
 
     optimizer._backend_update_step(grads, variables, optimizer.learning_rate)
 

@@ -47,6 +47,7 @@ class Table:
                 self.state = AdamState(first, second, RowSet.create(weights.shape[0]))
             if buffer is not None:
                 self._buffer = Buffer(Ref.to(buffer.value), RowSet.create(weights.shape[0]))
+            self.settle()  # If this TensorFlow cannot run our kernels, fail before any slot depends on them.
         for slot in moments:
             WatchedSlot.watch(slot, self.settle)
         if buffer is not None:

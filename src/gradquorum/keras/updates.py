@@ -8,7 +8,7 @@ from typing import NamedTuple
 import numpy as np
 import tensorflow as tf
 
-from gradquorum.keras.kernels import Kernel, Ref, any_in_row, nonzero, when
+from gradquorum.keras.kernels import Kernel, Ref, all_in_row, nonzero, when
 from gradquorum.keras.state import AdamState, Buffer, Moment
 
 _MIN_FIRST_SCALE = 2.0**-6
@@ -33,17 +33,19 @@ class Slices(NamedTuple):
 
 
 class AdamOptions(NamedTuple):
-    """The scalars of a step of Adam, in float64."""
+    """The scalars of a step of Adam."""
 
-    learning_rate: tf.Tensor
-    step: tf.Tensor
-    beta_1: tf.Tensor
-    beta_2: tf.Tensor
+    rate: tf.Tensor
+    """The learning rate with its bias correction, in the table's dtype."""
     epsilon: tf.Tensor
+    """In the table's dtype."""
+    beta_1: tf.Tensor
+    """In float64, like the scale that it multiplies."""
+    beta_2: tf.Tensor
 
-    def cast(self, dtype: tf.DType) -> "AdamOptions":
-        """Return the scalars in another dtype."""
-        return AdamOptions(*(tf.cast(scalar, dtype) for scalar in self))
+
+def _nonzero_rows(variable: Ref) -> tf.Tensor:
+    return ~all_in_row(tf.equal(variable.read(), 0))
 
 
 def _subtract(table: Ref, ids: tf.Tensor, rows: tf.Tensor) -> None:
@@ -87,18 +89,18 @@ def settle(table: Ref, state: Moment | AdamState) -> None:
 def dense_adam(table: Ref, state: AdamState, gradient: tf.Tensor, options: AdamOptions) -> None:
     """Apply a dense gradient with Adam, in one pass."""
     when(state.is_lazy(), state.settle)
-    learning_rate, step, beta_1, beta_2, epsilon = options.cast(table.dtype)
+    zero = tf.zeros([], table.dtype)  # The rate already has the bias correction.
     table.disable_copy_on_read()
     tf.raw_ops.ResourceApplyAdam(
         var=table.handle,
         m=state.first.values.handle,
         v=state.second.values.handle,
-        beta1_power=beta_1**step,
-        beta2_power=beta_2**step,
-        lr=learning_rate,
-        beta1=beta_1,
-        beta2=beta_2,
-        epsilon=epsilon,
+        beta1_power=zero,
+        beta2_power=zero,
+        lr=options.rate,
+        beta1=tf.cast(options.beta_1, table.dtype),
+        beta2=tf.cast(options.beta_2, table.dtype),
+        epsilon=options.epsilon,
         grad=gradient,
     )
 
@@ -113,28 +115,25 @@ def sparse_adam(table: Ref, state: AdamState, gradient: Slices, options: AdamOpt
     first.update(ids, sums, options.beta_1)
     second.update(ids, squares, options.beta_2)
 
-    # The update is `rate * first.values / (sqrt(second.values) + epsilon)`, once the scales are in these scalars.
-    learning_rate, step, beta_1, beta_2, epsilon = options.cast(table.dtype)
+    # The update is `lr * grad / (sqrt(accum) + epsilon)`, once the scales are moved into the scalars.
+    # Adagrad's fused operations compute just that, if they need not update their slot.
     root = tf.sqrt(second.factor())
-    rate = learning_rate * tf.sqrt(1 - beta_2**step) / (1 - beta_1**step) * first.factor() / root
-    epsilon /= root
+    adagrad = {
+        "var": table.handle,
+        "accum": second.values.handle,
+        "lr": options.rate * first.factor() / root,
+        "epsilon": options.epsilon / root,
+        "update_slots": False,
+    }
     ids = moving.ids.read()
 
     def update_moving_rows() -> None:
-        denominator = tf.sqrt(second.values.gather(ids)) + epsilon
-        _subtract(table, ids, first.values.gather(ids) * rate / denominator)
+        tf.raw_ops.ResourceSparseApplyAdagradV2(grad=first.values.gather(ids), indices=ids, **adagrad)
 
     def update_all_rows() -> None:
         for variable in table, first.values, second.values:
             variable.disable_copy_on_read()
-        tf.raw_ops.ResourceApplyAdagradV2(
-            var=table.handle,
-            accum=second.values.handle,
-            lr=rate,
-            epsilon=epsilon,
-            grad=first.values.read(),
-            update_slots=False,
-        )
+        tf.raw_ops.ResourceApplyAdagradV2(grad=first.values.read(), **adagrad)
 
     tf.cond(tf.size(ids) <= max_moving, update_moving_rows, update_all_rows)
 
@@ -142,13 +141,13 @@ def sparse_adam(table: Ref, state: AdamState, gradient: Slices, options: AdamOpt
 def _drop_rows_at_rest(state: AdamState) -> None:
     """Find the rows in motion, and zero the first moment of the others."""
     first, second, moving = state
-    ids = nonzero(moving.contains.read() | ~moving.is_known.read())
+    ids = nonzero(tf.cond(moving.is_known.read(), moving.contains.read, lambda: _nonzero_rows(first.values)))
 
     # A row's update is at most the learning rate times first / sqrt(second), which only shrinks without a gradient.
     # The row is at rest once that is below the dtype's precision. A NaN fails the comparison, and stays in motion.
     limit = np.finfo(first.values.dtype.as_numpy_dtype).eps * tf.sqrt(second.factor()) / first.factor()
     is_negligible = tf.abs(first.values.gather(ids)) <= tf.sqrt(second.values.gather(ids)) * limit
-    kept = tf.gather(ids, nonzero(any_in_row(~is_negligible)))
+    kept = tf.gather(ids, nonzero(~all_in_row(is_negligible)))
     rows = first.values.gather(kept) * first.factor()
     with tf.control_dependencies([rows]):  # Nothing changes until all memory is allocated.
         first.values.scatter(ids, 0.0)
@@ -178,7 +177,7 @@ def take_sum(table: Ref, buffer: Buffer, gradient: Slices) -> Slices:
 
 def _accumulate(buffer: Buffer, gradient: Slices) -> None:
     sums, touched = buffer
-    when(~touched.is_known.read(), lambda: touched.replace(nonzero(any_in_row(tf.not_equal(sums.read(), 0)))))
+    when(~touched.is_known.read(), lambda: touched.replace(nonzero(_nonzero_rows(sums))))
     ids, rows, _ = gradient.merge()
     touched.add(ids)
     sums.scatter(ids, sums.gather(ids) + rows)

@@ -1,0 +1,138 @@
+"""What we cannot do quickly, Keras does, and the log says once why."""
+
+import functools
+import inspect
+
+import numpy as np
+import pytest
+
+from tests.keras.support import (
+    WITHOUT_DEPRECATIONS,
+    Loop,
+    assert_close,
+    both,
+    fit,
+    keras,
+    make_model,
+    optimizers,
+    state_of,
+    tf,
+)
+
+pytestmark = WITHOUT_DEPRECATIONS
+
+
+@pytest.fixture
+def new_self_check(monkeypatch):
+    from gradquorum.keras import self_check
+
+    monkeypatch.setattr(self_check, "_passes", functools.cache(self_check._passes.__wrapped__))
+
+
+@pytest.mark.parametrize(
+    ("name", "options", "words"),
+    [
+        ("SGD", {"momentum": 0.9, "nesterov": True}, "momentum=0.9"),
+        ("RMSprop", {"momentum": 0.5}, "momentum=0.5"),
+        ("RMSprop", {"centered": True}, "centered=True"),
+        ("Adam", {"amsgrad": True}, "amsgrad=True"),
+        ("Adam", {"beta_1": 0.0}, "beta_1=0.0"),
+        ("Adam", {"beta_2": 0.5}, "never come to rest"),
+        ("Adagrad", {"epsilon": 0.0}, "epsilon=0.0"),
+    ],
+)
+def test_unsupported_option_gets_keras_update(name, options, words, reasons):
+    assert_close(*both(lambda module: Loop(getattr(module, name)(**options)).train(3).state()), tolerance=0)
+    [reason] = reasons()
+    assert "'table:0'" in reason
+    assert words in reason
+
+
+def test_small_variable_gets_keras_update_silently(reasons):
+    assert_close(*both(lambda module: Loop(module.Adam(), (1000, 4)).train(3).state()), tolerance=0)
+    assert reasons() == []
+
+
+def test_half_precision_table_gets_keras_update(reasons):
+    assert_close(*both(lambda module: Loop(module.SGD(), dtype="float16").train(3).state()), tolerance=0)
+    assert "its dtype is float16" in reasons()[0]
+
+
+def test_xla_gets_keras_update(reasons):
+    assert_close(*both(lambda module: state_of(fit(make_model(module.Adam(), jit_compile=True), 3))))
+    [reason] = reasons()
+    assert "XLA" in reason
+
+
+def test_distribution_strategy_gets_keras_update(reasons):
+    def run(module):
+        with tf.distribute.MirroredStrategy(["CPU:0"]).scope():
+            model = make_model(module.Adam())
+        return state_of(fit(model, 3))
+
+    assert_close(*both(run))
+    [reason] = reasons()
+    assert "distribution strategy" in reason
+
+
+@pytest.mark.parametrize("method", ["update_step", "assign_sub"])
+def test_subclass_that_overrides_the_update_gets_keras_update(method, reasons):
+    def run(module):
+        class Halving(module.Adam):
+            pass
+
+        def update_step(self, gradient, variable, learning_rate):
+            super(Halving, self).update_step(gradient, variable, learning_rate / 2)
+
+        def assign_sub(self, variable, value):
+            super(Halving, self).assign_sub(variable, value / 2)
+
+        setattr(Halving, method, locals()[method])
+        return Loop(Halving()).train(3).state()
+
+    assert_close(*both(run), tolerance=0)
+    assert f"overrides {method}" in reasons()[0]
+
+
+def test_other_subclass_gets_our_update(only_our_updates):
+    def run(module):
+        class Custom(module.Adam):
+            def __init__(self, rate):
+                super().__init__(rate)
+                self._tables = self._rule = self._update = None
+
+        return Loop(Custom(0.1)).train(3).state()
+
+    assert_close(*both(run))
+
+
+def test_option_of_a_later_keras_gets_keras_update_unless_it_has_its_default(monkeypatch, reasons):
+    from gradquorum.keras import support
+
+    signature = inspect.signature(keras.optimizers.SGD.__init__)
+    *known, rest = signature.parameters.values()
+    new = inspect.Parameter("cautious", inspect.Parameter.KEYWORD_ONLY, default=False)
+    monkeypatch.setattr(
+        keras.optimizers.SGD.__init__, "__signature__", signature.replace(parameters=[*known, new, rest]), False
+    )
+    monkeypatch.setattr(support, "_defaults", support._defaults.__wrapped__)
+    for is_cautious in False, True:
+        optimizer = optimizers.SGD()
+        optimizer.cautious = is_cautious
+        Loop(optimizer).train(1)
+        assert ["cautious=True" in reason for reason in reasons()] == [True] * is_cautious
+
+
+def test_later_keras_that_merges_repeated_ids_gets_its_own_update(monkeypatch, reasons, new_self_check):
+    update_step = keras.optimizers.Adam.update_step
+    merging = lambda self, gradient, *rest: update_step(self, tf.convert_to_tensor(gradient), *rest)  # noqa: E731
+    monkeypatch.setattr(keras.optimizers.Adam, "update_step", merging)
+    assert_close(*both(lambda module: Loop(module.Adam()).train(3).state()), tolerance=0)
+    assert f"Keras {keras.__version__} does not work as" in reasons()[0]
+
+
+def test_later_keras_with_other_slots_gets_its_own_update(monkeypatch, reasons):
+    monkeypatch.setattr(optimizers.Adam._gradquorum_rule, "moment_lists", ("_renamed", "_velocities"))
+    ours, theirs = both(lambda module: Loop(module.Adam()).train(3).train_dense().state())
+    np.testing.assert_equal(ours, theirs)
+    assert "does not work as" in reasons()[0]

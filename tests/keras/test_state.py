@@ -1,0 +1,165 @@
+"""The lazy state is invisible: other code reads and writes the slots as in Keras. And a step costs few rows."""
+
+import gc
+import threading
+import weakref
+
+import numpy as np
+import pytest
+
+from tests.keras.support import (
+    NAMES,
+    ROWS,
+    WITHOUT_DEPRECATIONS,
+    Loop,
+    assert_close,
+    both,
+    optimizers,
+    slices,
+    tf,
+    values_of,
+)
+
+pytestmark = WITHOUT_DEPRECATIONS
+LAZY = pytest.mark.parametrize("name", ["RMSprop", "Adam"])
+
+
+def table_of(loop):
+    return loop.optimizer._gradquorum.table_of(loop.table)
+
+
+def address_of(variable):
+    """Return where a variable's memory is. A variable that is copied on reading gives a new address each time."""
+    return np.from_dlpack(variable.read_value()).ctypes.data
+
+
+@LAZY
+def test_slots_that_were_kept_read_as_in_keras(name, only_our_updates):
+    def run(module):
+        loop = Loop(getattr(module, name)(gradient_accumulation_steps=2))
+        slots = loop.optimizer.variables[2:]
+        read = tf.function(lambda: [tf.convert_to_tensor(slot) for slot in slots])
+        before = read()  # This is traced before any state is lazy.
+        loop.train(9)
+        traced = read()
+        loop.train(9)
+        return values_of(*before, *traced) + [np.array(slot) for slot in slots]
+
+    assert_close(*both(run))
+
+
+@LAZY
+@pytest.mark.parametrize("how", ["assign", "set_weights", "traced"])
+def test_written_slots_count_as_in_keras(name, how, only_our_updates):
+    def run(module):
+        loop = Loop(getattr(module, name)(gradient_accumulation_steps=2)).train(9)
+        variables = loop.optimizer.variables
+        new = [np.abs(loop.rows(ROWS)) for _ in variables[2:]]
+
+        def assign():
+            for slot, value in zip(variables[2:], new, strict=True):
+                slot.assign(value)
+
+        if how == "set_weights":
+            loop.optimizer.set_weights([np.array(9), np.array(0.01), *new])
+        else:
+            (tf.function(assign, autograph=False) if how == "traced" else assign)()
+        return loop.train(9).state()
+
+    assert_close(*both(run))
+
+
+@LAZY
+def test_steps_with_and_without_xla_may_alternate(name, reasons):
+    def run(module):
+        loop = Loop(getattr(module, name)())
+        compiled = loop.traced(lambda gradient: gradient, jit_compile=True)
+        for _ in range(3):
+            compiled(loop.rows(ROWS))
+            loop.train(5)
+        return loop.state()
+
+    assert_close(*both(run))
+    assert reasons() == []
+
+
+def test_changed_betas_take_effect_as_in_keras():
+    def run(module):
+        loop = Loop(module.Adam())
+        loop.sparse_step = loop.sparse_step.python_function  # A trace would keep the first beta.
+        for beta_1 in 0.9, 0.5, 0.0, 0.8:  # Keras applies the steps with 0.
+            loop.optimizer.beta_1 = beta_1
+            loop.train(3)
+        return loop.state()
+
+    assert_close(*both(run))
+
+
+def test_reading_the_slots_from_another_thread_does_not_disturb_training(only_our_updates):
+    loop, done = Loop(optimizers.Adam(beta_2=0.9)).train(1), threading.Event()
+
+    def read():
+        while not done.is_set():
+            loop.state()
+
+    reader = threading.Thread(target=read)
+    reader.start()
+    try:
+        loop.train(150)
+    finally:
+        done.set()
+        reader.join()
+    assert_close(loop.state(), Loop(optimizers.Adam(beta_2=0.9)).train(151).state())
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_nan_stays_in_its_row(name, only_our_updates):
+    loop = Loop(getattr(optimizers, name)()).train(3)
+    loop.sparse_step(np.arange(8), np.where(np.arange(8)[:, None] == 5, np.nan, loop.rows(8)))
+    for values in loop.train(50).state():
+        if values.ndim:
+            assert set(np.isnan(values).nonzero()[0]) == {5}
+
+
+@pytest.mark.parametrize("name", NAMES[:4])
+def test_slices_with_an_id_out_of_range_raise_and_change_nothing(name, only_our_updates):
+    loop = Loop(getattr(optimizers, name)()).train(3)
+    with pytest.raises(tf.errors.InvalidArgumentError, match=f"{ROWS} is not in"):
+        loop.optimizer.apply([slices([1, ROWS], np.ones((2, 4), "float32"), loop.table)], [loop.table])
+    assert_close(loop.train(3).state(), Loop(getattr(optimizers, name)()).train(6).state())
+
+
+def test_rows_come_to_rest_after_their_last_gradient():
+    loop = Loop(optimizers.Adam()).train(1, num_ids=100)
+    moving, counts = table_of(loop).state.moving.ids.variable, []
+    for _ in range(210):
+        loop.sparse_step(np.zeros(1, "int64"), loop.rows(1))
+        counts.append(len(moving.numpy()))
+    assert counts[150] == counts[0] > 50
+    assert counts[-1] == 1
+
+
+@pytest.mark.parametrize("name", NAMES[:4])
+def test_step_and_lookup_copy_neither_the_table_nor_its_slots(name):
+    loop = Loop(getattr(optimizers, name)(gradient_accumulation_steps=2, global_clipnorm=1.0))
+    variables = [loop.table, *(slot.value for slot in loop.optimizer.variables[2:])]
+    loop.train(2)
+    addresses = [address_of(variable) for variable in variables]
+    for _ in range(4):
+        loop.train(1)
+        assert [address_of(variable) for variable in variables] == addresses
+
+
+def test_weight_decay_in_place_matches_keras(monkeypatch, only_our_updates):
+    monkeypatch.setattr("gradquorum.keras.table._MIN_SCRATCH_BYTES", 0)
+    ours, theirs = both(lambda module: Loop(module.AdamW()).train(200))
+    assert table_of(ours).decays_in_place
+    assert_close(ours.state(), theirs.state(), 2e-6)
+
+
+def test_discarded_optimizer_and_table_are_freed():
+    loop = Loop(optimizers.Adam(gradient_accumulation_steps=2)).train(2)
+    references = [weakref.ref(one) for one in (loop.table, *(slot.value for slot in loop.optimizer.variables))]
+    del loop
+    gc.collect()
+    assert [reference() for reference in references] == [None] * len(references)
