@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from typing import Any
 
@@ -17,7 +18,7 @@ from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
 from gradquorum.core.inputs.arguments import check_count, check_flag, check_timeout
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
 from gradquorum.core.values.gradients import SparseGradient
-from gradquorum.jax.tracing import is_tracing
+from gradquorum.jax.tracing import is_tracing, num_mapped_devices
 
 
 def as_bcoo(ids: Any, rows: Any, num_rows: int) -> Any:
@@ -173,6 +174,12 @@ def take_grad(
             raise InvalidArgumentError("size is required in a traced function; pass the number of rows to pad to")
         taken = take()
     else:
+        if (num_devices := num_mapped_devices()) > 1:
+            logging.getLogger("gradquorum").warning(
+                "take_grad: under pmap or shard_map, each of the %d devices takes a round of its own, so replicas "
+                "diverge or wait forever. To give all devices the same gradient, take it outside the mapped function",
+                num_devices,
+            )
         taken = io_callback(
             take, {name: _result_of(name, specs[name], sizes.get(name)) for name in specs}, ordered=True
         )
