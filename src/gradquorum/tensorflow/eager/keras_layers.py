@@ -27,6 +27,8 @@ _MAX_ALIAS_LENGTH = 100
 
 A program may hold an accumulator under a second name, and have only that name when it restores.
 """
+_MAX_SAMPLES, _SAMPLES_PER_DICT = 100, 10
+"""Non-string keys mostly lead to data. So of their values that are no accumulators, only so many are searched."""
 
 _visited_layers: weakref.WeakValueDictionary[int, Trackable] = weakref.WeakValueDictionary()
 """The layers that a checkpoint has visited, by id. They may hold the state of accumulators yet to come."""
@@ -74,8 +76,8 @@ class _Search:
         self._seen = {id(layer), *map(id, _tracked_in(children))}
         """The ids of the objects that need no search. TensorFlow visits the layer's children itself."""
         self._max_length = _MAX_LENGTH
-        self._unnamed: list[tuple[str, object, bool]] = []
-        """The arguments of `_search` for the values of non-string keys, which checkpoints leave out."""
+        self._unnamed: list[object] = []
+        """Values of non-string keys, which checkpoints leave out."""
 
     def run(self) -> Iterator[tuple[str, Trackable]]:
         """Yield the trackable accumulators that TensorFlow does not find, with their paths."""
@@ -87,8 +89,9 @@ class _Search:
                     self._max_length = _MAX_ALIAS_LENGTH + len(trackable_ids)
                 yield path, accumulator
         # These come last, because a value that was seen here would get no name under a later attribute.
-        while missing and self._unnamed:
-            skipped_objects.get([]).extend(accumulator for _, accumulator in self._search(*self._unnamed.pop()))
+        self._max_length = _MAX_ALIAS_LENGTH + len(trackable_ids)
+        for value in self._unnamed if missing else ():  # The list grows meanwhile.
+            skipped_objects.get([]).extend(accumulator for _, accumulator in self._search("", value, False))
 
     def _search(self, path: str, value: object, is_hidden: bool) -> Iterator[tuple[str, Trackable]]:
         """Search a value. If `is_hidden`, it was assigned to an attribute without becoming a child."""
@@ -102,12 +105,12 @@ class _Search:
         self._seen.add(id(value))
         if is_container(content := as_builtin(value)):
             is_dict, is_tuple = issubclass(type(content), dict), issubclass(type(content), tuple)
-            for key, member in members_of(content, self._max_length):
+            for index, (key, member) in enumerate(members_of(content, self._max_length)):
                 # A number as a key may be the `id` of a variable, which differs between runs.
                 if not is_dict or issubclass(type(key), str):
                     yield from self._search(f"{path}[{key}]", member, is_hidden and is_tuple)
-                else:
-                    self._unnamed.append((f"{path}[]", member, False))
+                elif id(member) in trackable_ids or (index < _SAMPLES_PER_DICT and len(self._unnamed) < _MAX_SAMPLES):
+                    self._unnamed.append(member)
         elif issubclass(type(value), _compat.AutoTrackable):
             for name, member, is_hidden in _attributes(value):
                 yield from self._search(f"{path}[{name}]", member, is_hidden)
