@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 
+from tests import manual
 from tests.keras.support import (
     NAMES,
     ROWS,
@@ -13,6 +14,7 @@ from tests.keras.support import (
     fit,
     keras,
     make_model,
+    optimizers,
     state_of,
     tf,
     values_of,
@@ -24,6 +26,16 @@ pytestmark = [WITHOUT_DEPRECATIONS, pytest.mark.usefixtures("only_our_updates")]
 @pytest.mark.parametrize("name", NAMES)
 def test_fit_matches_keras(name):
     assert_close(*both(lambda module: state_of(fit(make_model(getattr(module, name)(0.01)), 50))))
+
+
+@pytest.mark.parametrize("name", ["keras-import", "readme-keras"])
+def test_manuals_import_replaces_keras_optimizers(name):
+    found = []
+    for code in manual.sides_of(manual.block(name)):
+        names = {"model": make_model()}
+        exec(code, names)
+        found.append(names["optimizers"])
+    assert found == [keras.optimizers, optimizers]
 
 
 @pytest.mark.parametrize(

@@ -20,6 +20,7 @@ MODULES = {
     "gradquorum.torch.optim": "torch",
     "gradquorum.jax": "jax",
     "gradquorum.tensorflow": "tensorflow",
+    "gradquorum.keras.optimizers": "keras",
 }
 """The public modules, with the framework that importing each needs."""
 _SPECIAL = re.compile(r"__(a?enter|a?exit|call|[gs]etitem|iter|len|bool|array|iadd|isub)__")
@@ -28,12 +29,12 @@ _SPECIAL = re.compile(r"__(a?enter|a?exit|call|[gs]etitem|iter|len|bool|array|ia
 def public_objects(module_name):
     module = importlib.import_module(module_name)
     things = {name: getattr(module, name) for name in module.__all__}
-    return {name: one for name, one in things.items() if not _is_pytorchs(one)}
+    return {name: one for name, one in things.items() if not _is_reexported(one)}
 
 
-def _is_pytorchs(thing):
-    """Return whether this is a module, or a name that `gradquorum.torch.optim` only re-exports from PyTorch."""
-    return inspect.ismodule(thing) or (getattr(thing, "__module__", None) or "").startswith("torch.")
+def _is_reexported(thing):
+    """Return whether this is a module, or a name that we only re-export from PyTorch or Keras."""
+    return inspect.ismodule(thing) or (getattr(thing, "__module__", None) or "").startswith(("torch.", "keras."))
 
 
 def names(module_name):

@@ -14,7 +14,7 @@ from gradquorum.keras.state import AdamState, Buffer, Moment
 _MIN_FIRST_SCALE = 2.0**-6
 """At this scale, Adam's first moment is settled and the rows at rest are dropped: by default every 40 steps."""
 _MIN_SECOND_SCALE = 2.0**-32
-"""At this scale, a second moment is settled. Until then, float32 has room for the squares of gradients up to 1e14."""
+"""At this scale, a second moment is settled. Until then, float32 has room for the squares of gradients up to 1e12."""
 
 
 class Slices(NamedTuple):
