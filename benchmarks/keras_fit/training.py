@@ -9,8 +9,10 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 
 import keras
+import tensorflow as tf
 
 from benchmarks.keras_fit.cases import BATCH_SIZES, TEXT, Case, Dataset
+from benchmarks.real_data.data import Examples
 from benchmarks.variants import OURS, TUNED
 
 DIM, NUM_CATEGORIES = 32, 45
@@ -45,10 +47,10 @@ class TurnTaker(keras.callbacks.Callback):
 def train(connection: Connection, case: Case, variant: str, dataset: Dataset) -> None:
     """Train in turns. A last turn without steps ends `fit`, and is followed by the held-out loss and peak memory."""
     model, batch_size = compiled_model(case, variant, dataset), BATCH_SIZES[case.data]
-    turn_taker = TurnTaker(connection)
+    batches, turn_taker = _batches(dataset.training, batch_size), TurnTaker(connection)
     connection.send("ready")
     turn_taker.wait_for_turn()
-    model.fit(*dataset.training, batch_size, shuffle=False, verbose=0, callbacks=[turn_taker])
+    model.fit(batches, shuffle=False, verbose=0, callbacks=[turn_taker])
     turn_taker.end_turn()
     result = {"peak_bytes": _peak_bytes()}
     if case.num_steps:
@@ -82,6 +84,14 @@ def compiled_model(case: Case, variant: str, dataset: Dataset) -> keras.Model:
     optimizer = getattr(optimizers, case.optimizer)(LEARNING_RATES[case.optimizer])
     model.compile(optimizer, loss, metrics=["accuracy"], jit_compile=variant == TUNED)
     return model
+
+
+def _batches(examples: Examples, batch_size: int) -> tf.data.Dataset:
+    # At the end of an epoch, tf.data sometimes waits for its autotuner, and for as long as the epoch took.
+    options = tf.data.Options()
+    options.autotune.enabled = False
+    arrays = tuple(array.reshape(-1, batch_size, *array.shape[1:]) for array in examples)
+    return tf.data.Dataset.from_tensor_slices(arrays).with_options(options)
 
 
 def _peak_bytes() -> int:
