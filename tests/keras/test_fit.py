@@ -28,10 +28,10 @@ def test_fit_matches_keras(name):
     assert_close(*both(lambda module: state_of(fit(make_model(getattr(module, name)(0.01)), 50))))
 
 
-@pytest.mark.parametrize("name", ["keras-import", "readme-keras"])
-def test_manuals_import_replaces_keras_optimizers(name):
+@pytest.mark.parametrize("diff", [manual.block("keras-import"), manual.block("readme-keras")], ids=["manual", "readme"])
+def test_documented_import_replaces_keras_optimizers(diff):
     found = []
-    for code in manual.sides_of(manual.block(name)):
+    for code in manual.sides_of(diff):
         names = {"model": make_model()}
         exec(code, names)
         found.append(names["optimizers"])
