@@ -304,6 +304,16 @@ SAME_ON_LOWER_BOUNDS := $(addprefix tests/,benchmarks race soak stress systems t
                         $(call test_files,targets/process,address apply_order budgets chaos closing crashes dead_clients \
                           dead_servers forks reentrancy)
 
+# CI runs these on the lower bounds, and soak-estimator runs the rest. They cover what we ask of each dependency: NumPy's and
+# ml_dtypes' conversions and arithmetic, msgspec's messages, safetensors, cloudpickle, xxhash, click, rich and Prometheus.
+LOWER_BOUND_TESTS := $(call test_files,api,string_ids) $(call test_files,cli,demo doctor top) \
+                     $(call test_files,contract,argument_types checkpoint_files conversions input_edge_cases keyed \
+                       numerical_edge_cases round_contents) \
+                     $(call test_files,core,array_files control norms numpy_versions row_updates specs) \
+                     $(call test_files,pool,program) $(call test_files,tables,checkpoints initializers optimizers) \
+                     $(call test_files,targets/process,messages metrics) $(call test_files,targets/ray,codec) \
+                     tests/released/test_formats.py
+
 # `grep` prints each package that installing gradquorum has changed.
 .PHONY: test-estimator soak-estimator build-estimator
 ESTIMATOR_TESTS := $(addprefix tests/tensorflow/,estimator cluster/test_both_forms.py cluster/test_blocked_steps.py \
@@ -312,12 +322,14 @@ test-estimator: $(ESTIMATOR)/.group-test
 	@! $(ESTIMATOR)/bin/python -m pip freeze | grep --invert-match --line-regexp --fixed-strings --file=- $(ESTIMATOR)/.before
 	$(ESTIMATOR)/bin/python -m pip check
 	$(call check_engine,$(ESTIMATOR)/bin/python)
-	$(ESTIMATOR)/bin/python $(PYTEST) --require-all $(PLAIN_TESTS) $(SAME_ON_LOWER_BOUNDS:%=--ignore=%) $(PYTEST_ARGS)
+	$(ESTIMATOR)/bin/python $(PYTEST) --require-all $(LOWER_BOUND_TESTS) -m "not ray and not frameworks" $(PYTEST_ARGS)
 	$(CONFINED) $(ESTIMATOR)/bin/python $(PYTEST) --tier ci --require-all $(ESTIMATOR_TESTS) -m "not ray" $(PYTEST_ARGS)
 	@echo "make test-estimator: everything passed."
 
 soak-estimator: $(ESTIMATOR)/.group-test
 	$(call check_engine,$(ESTIMATOR)/bin/python)
+	$(ESTIMATOR)/bin/python $(PYTEST) --require-all $(PLAIN_TESTS) \
+	  $(addprefix --ignore=,$(SAME_ON_LOWER_BOUNDS) $(LOWER_BOUND_TESTS)) $(PYTEST_ARGS)
 	$(CONFINED) $(ESTIMATOR)/bin/python $(PYTEST) --tier ci -rfEs tests/tensorflow tests/parity $(ESTIMATOR_TESTS:%=--ignore=%) \
 	  -m "not ray" $(PYTEST_ARGS)
 

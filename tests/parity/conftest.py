@@ -12,6 +12,11 @@ CHUNK = 12
 """The number of programs in one test."""
 
 
+def marks_of_chunk(start):
+    """Leave half of the chunks to the soak. Those of CI have each shape, dtype and reduction of all 156 programs."""
+    return [pytest.mark.soak] if start // CHUNK % 4 in (1, 2) else []
+
+
 class Live:
     """The random programs of one seed. Each runs once on TensorFlow, and its trace is cached for comparisons."""
 

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from tests.parity.conftest import CHUNK
+from tests.parity.conftest import CHUNK, marks_of_chunk
 from tests.parity.programs import Program, from_plain, to_plain
 from tests.parity.replay import GradQuorumAdapter
 
@@ -19,7 +19,9 @@ pytestmark = [
 ]
 
 
-@pytest.mark.parametrize("start", range(0, NUM_PROGRAMS, CHUNK))
+@pytest.mark.parametrize(
+    "start", [pytest.param(one, marks=marks_of_chunk(one)) for one in range(0, NUM_PROGRAMS, CHUNK)]
+)
 def test_live_programs_give_bitwise_identical_results(start, live, make):
     live.check_chunk(start, lambda program: GradQuorumAdapter(make, program))
 

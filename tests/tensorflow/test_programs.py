@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from tests.parity.conftest import CHUNK
+from tests.parity.conftest import CHUNK, marks_of_chunk
 from tests.parity.replay import differences
 from tests.tensorflow.adapters import (
     EagerFacade,
@@ -51,7 +51,7 @@ def adapters(tf, gqtf, server):
 
 @pytest.mark.parametrize(
     ("mode", "start"),
-    [(mode, start) for mode, count in MODES
+    [pytest.param(mode, start, marks=marks_of_chunk(start)) for mode, count in MODES
      for start in range(0, count, CHUNK)]
     + [pytest.param("stock operations", start, marks=pytest.mark.soak) for start in range(36, 156, CHUNK)],
 )  # fmt: skip

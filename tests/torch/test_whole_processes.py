@@ -84,7 +84,7 @@ PROGRAMS = [
 ]
 
 
-@pytest.fixture(params=["with dill", "without dill"])
+@pytest.fixture(params=["with dill", pytest.param("without dill", marks=pytest.mark.soak)])
 def run(request, tmp_path):
     """Return a function that runs Python, and returns its output."""
     if request.param == "without dill":
@@ -111,6 +111,7 @@ def test_accumulator_of_the_readme_prints_only_its_result(run, tmp_path):
 
 
 @pytest.mark.skipif(not WORDNET.exists(), reason="needs the package wordnet-base")
+@pytest.mark.parametrize("run", ["with dill", "without dill"], indirect=True)  # CI keeps this case without dill.
 def test_command_of_the_readme_prints_only_the_result_and_the_report(run):
     result, *report = run("-m", "gradquorum", "run", ROOT / "examples/plain_wordnet.py", "--steps=20").splitlines()
     assert result.startswith("trained in")

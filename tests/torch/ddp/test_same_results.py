@@ -17,11 +17,12 @@ pytestmark = [pytest.mark.slow, pytest.mark.linux]
 @pytest.mark.parametrize(
     ("num_ranks", "pattern"),
     [
-        (2, r"^(?!random_\d\d|random_[4-9])"),
+        (2, r"^(compiled|random_[0-3]$)"),  # CI runs the other programs on three ranks.
         (3, "^(?!random|compiled)"),  # A sum over two ranks cannot show a wrong order.
         pytest.param(2, "random", marks=pytest.mark.soak),
+        pytest.param(2, "^(?!random|compiled)", marks=pytest.mark.soak),
     ],
-    ids=["two ranks", "three ranks", "random programs"],
+    ids=["two ranks", "three ranks", "random programs", "other programs on two ranks"],
 )
 def test_programs_match_plain_ddp_and_keep_replicas_identical(num_ranks, pattern, tmp_path, subtests):
     """This is a single test, because starting the ranks takes longer than most programs."""

@@ -42,11 +42,14 @@ def use_at_random(program, num_features):
             program.check_rows_wait()
 
 
-@pytest.mark.parametrize(
-    "setup",
-    [pytest.param(one, marks=pytest.mark.linux) if one.table == "keyed" else one for one in pairs.SETUPS],
-    ids="-".join,
-)
+def marks_of(setup):
+    """CI runs each table and optimizer in one of the two dtypes, which take turns."""
+    marks = [pytest.mark.linux] if setup.table == "keyed" else []
+    turn, dtype = divmod(pairs.SETUPS.index(setup), 2)
+    return marks if dtype == turn % 2 else [*marks, pytest.mark.soak]
+
+
+@pytest.mark.parametrize("setup", [pytest.param(one, marks=marks_of(one)) for one in pairs.SETUPS], ids="-".join)
 def test_random_features_change_nothing_and_updates_are_deferred_again(setup, repeats, tmp_path):
     for number in range(repeats(10)):
         seed = 100 * number + pairs.SETUPS.index(setup)
