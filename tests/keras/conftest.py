@@ -3,6 +3,12 @@
 import pytest
 
 
+@pytest.fixture(autouse=True)
+def small_tables(monkeypatch):
+    """Give our updates to smaller tables than usual, because Keras's updates of large ones would take long."""
+    monkeypatch.setattr("gradquorum.keras.dispatch.MIN_TABLE_SIZE", 1 << 16)
+
+
 @pytest.fixture
 def reasons(caplog):
     """Return a function that lists the log's reasons why Keras updates a table."""

@@ -13,7 +13,7 @@ with warnings.catch_warnings():
 
 NAMES = ["SGD", "Adagrad", "RMSprop", "Adam", "AdamW"]
 ROWS, WIDTH = 16_384, 4
-"""The smallest table that gets our updates."""
+"""The smallest table that gets our updates in these tests. See `small_tables`."""
 WITHOUT_DEPRECATIONS = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 

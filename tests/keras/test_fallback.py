@@ -53,6 +53,12 @@ def test_small_variable_gets_keras_update_silently(reasons):
     assert reasons() == []
 
 
+def test_our_updates_start_at_the_size_that_the_manual_gives(monkeypatch):
+    monkeypatch.undo()
+    loops = [Loop(optimizers.SGD(), (size, 1)) for size in (262_143, 262_144)]
+    assert [len(loop.optimizer._gradquorum.tables) for loop in loops] == [0, 1]
+
+
 def test_half_precision_table_gets_keras_update(reasons):
     assert_close(*both(lambda module: Loop(module.SGD(), dtype="float16").train(3).state()), tolerance=0)
     assert "its dtype is float16" in reasons()[0]

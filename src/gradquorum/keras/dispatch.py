@@ -12,8 +12,8 @@ from gradquorum.keras.table import Gradient, Table, Variable
 
 _logger = logging.getLogger("gradquorum")
 
-MIN_TABLE_SIZE = 1 << 16
-"""Keras updates a variable with fewer elements about as fast as we would."""
+MIN_TABLE_SIZE = 1 << 18
+"""Keras updates a variable with fewer elements about as fast as we would, or faster."""
 
 _OTHER_KERAS = f"Keras {keras.__version__} does not work as gradquorum expects"
 
