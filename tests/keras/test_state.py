@@ -1,6 +1,8 @@
 """The lazy state is invisible: other code reads and writes the slots as in Keras. And a step costs few rows."""
 
+import copy
 import gc
+import pickle
 import threading
 import weakref
 
@@ -81,6 +83,36 @@ def test_steps_with_and_without_xla_may_alternate(name, reasons):
 
     assert_close(*both(run))
     assert reasons() == []
+
+
+@pytest.mark.parametrize("duplicate", [copy.copy, copy.deepcopy, lambda slot: pickle.loads(pickle.dumps(slot))])
+def test_copied_slots_read_as_in_keras(duplicate, only_our_updates):
+    def run(module):
+        loop = Loop(module.Adam()).train(9)
+        copies = [duplicate(slot) for slot in loop.optimizer.variables]
+        loop.train(9)
+        return values_of(*copies)
+
+    assert_close(*both(run))
+
+
+def test_optimizer_that_is_built_again_starts_from_new_slots(only_our_updates):
+    def run(module):
+        optimizer = Loop(module.Adam()).train(5).optimizer
+        optimizer.built = False
+        return Loop(optimizer).train(5).state()
+
+    assert_close(*both(run))
+
+
+def test_table_that_is_listed_twice_accumulates_as_in_keras():
+    def run(module):
+        loop = Loop(module.Adam(gradient_accumulation_steps=2))
+        for _ in range(4):
+            loop.optimizer.apply([slices([0, 1], loop.rows(2), loop.table) for _ in range(2)], [loop.table] * 2)
+        return loop.state()
+
+    assert_close(*both(run))
 
 
 def test_changed_betas_take_effect_as_in_keras():

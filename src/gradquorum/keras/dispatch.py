@@ -72,6 +72,17 @@ class Dispatcher:
             _logger.warning("gradquorum leaves the update of %r to Keras, because %s.", weights.name, reason)
         return None
 
+    def choose_sparse(
+        self, optimizer: keras.Optimizer, grads: Sequence[Gradient], variables: Sequence[Variable]
+    ) -> dict[int, Table]:
+        """Return the tables whose sparse gradients we apply, by place. Return none if a variable is listed twice."""
+        tables = {}
+        for place, (gradient, variable) in enumerate(zip(grads, variables, strict=False)):
+            if isinstance(gradient, tf.IndexedSlices) and (table := self.choose(optimizer, gradient, variable)):
+                tables[place] = table
+        is_listed_twice = len({id(_unwrap(variable)) for variable in variables}) < len(variables)
+        return {} if is_listed_twice else tables
+
     def _is_large(self, weights: tf.Variable) -> bool:
         return bool(self._is_self_check or (weights.shape.num_elements() or 0) >= MIN_TABLE_SIZE)
 
@@ -80,4 +91,5 @@ class Dispatcher:
 
 
 def _unwrap(variable: Variable) -> tf.Variable:
-    return variable.value if isinstance(variable, keras.Variable) else variable
+    # In early releases of Keras 3, a layer's weights are not instances of `keras.Variable`.
+    return variable if isinstance(variable, tf.Variable) else variable.value

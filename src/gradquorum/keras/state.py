@@ -1,7 +1,7 @@
 """The lazy state of a table, and the slots that hide it from all other code."""
 
 from collections.abc import Callable
-from typing import NamedTuple, Self
+from typing import NamedTuple, Self, SupportsIndex
 
 import keras
 import tensorflow as tf
@@ -129,6 +129,15 @@ class WatchedSlot(keras.Variable):
     def _direct_assign(self, value: tf.Tensor) -> None:
         self.before_access()
         super()._direct_assign(value)
+
+    def __copy__(self) -> Self:
+        return self  # A shallow copy would share the TensorFlow variable, so it must stay watched.
+
+    def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[object, ...]:
+        """Make deep copies and pickles plain Keras variables."""
+        self.before_access()
+        attributes = {name: value for name, value in vars(self).items() if name != "before_access"}
+        return object.__new__, (keras.Variable,), attributes
 
     def __repr__(self) -> str:
         if tf.executing_eagerly():

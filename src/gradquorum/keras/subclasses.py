@@ -21,8 +21,9 @@ class TableOptimizer(keras.optimizers.Optimizer):
     @tf.autograph.experimental.do_not_convert
     def build(self, *args: Sequence[Variable], **kwargs: Sequence[Variable]) -> None:
         """Create Keras's slots for a list of variables, and the lazy state of each table."""
+        was_built = self.built
         super().build(*args, **kwargs)
-        if self._gradquorum is None:
+        if not was_built or self._gradquorum is None:
             [variables] = *args, *kwargs.values()  # Keras's classes differ in the argument's name.
             ours = next(one for one in type(self).__mro__ if "_gradquorum_rule" in vars(one))
             self._gradquorum = Dispatcher(self, variables, ours, self._gradquorum_rule)
@@ -40,13 +41,11 @@ class TableOptimizer(keras.optimizers.Optimizer):
             super().update_step(gradient, variable, learning_rate)
 
     def _backend_apply_gradients(self, grads: Sequence[Gradient], trainable_variables: Sequence[Variable]) -> None:
+        # Without these options, Keras's step keeps the gradients sparse, and calls `update_step`.
+        needs_our_step = self.gradient_accumulation_steps or self.global_clipnorm or self.weight_decay is not None
         tables = {}
-        if self._gradquorum and not self.use_ema:
-            for place, (gradient, variable) in enumerate(zip(grads, trainable_variables, strict=False)):
-                if isinstance(gradient, tf.IndexedSlices) and (
-                    table := self._gradquorum.choose(self, gradient, variable)
-                ):
-                    tables[place] = table
+        if self._gradquorum and needs_our_step and not self.use_ema:
+            tables = self._gradquorum.choose_sparse(self, grads, trainable_variables)
         if not tables:
             super()._backend_apply_gradients(grads, trainable_variables)
         elif self.gradient_accumulation_steps:
