@@ -99,14 +99,16 @@ def other_speedups(figures: Figures) -> Iterator[Speedups]:
         ("blocking applies of 32 kB on Ray", "one NumPy actor", "ray", "", "32 kB, speedup: blocking .*"),
         ("lookups in evaluation", "PyTorch", "overhead", "evaluation: .*", "speedup .*"),
         ("keyed tables", "a dict, TensorFlow, TorchRec", "keyed", "(Python|TensorFlow|torchrec).*", "time / ours"),
+        ("Keras, a late step", "tuned Keras", "keras", "(?!.*L2).*", f"vs. {TUNED}", "late step"),
+        ("Keras, with an L2 regularizer", "tuned Keras", "keras", ".*L2.*", f"vs. {TUNED}", "late step"),
         ("`SyncReplicasOptimizer`", "TensorFlow", "tf_cluster", ".*", "speedup"),
     ]:
         yield Speedups(programs, baseline, _medians(figures, *source))
 
 
-def _medians(figures: Figures, benchmark: str, row: str = ".*", column: str = ".*") -> list[float]:
-    """Return the medians whose row and column labels match these regular expressions."""
-    candidates = figures.get(benchmark, [])
+def _medians(figures: Figures, benchmark: str, row: str = ".*", column: str = ".*", corner: str = ".*") -> list[float]:
+    """Return the medians whose row, column and table labels match these regular expressions."""
+    candidates = [one for one in figures.get(benchmark, []) if re.fullmatch(corner, one.corner)]
     return [one.median for one in candidates if re.fullmatch(row, one.case) and re.fullmatch(column, one.what)]
 
 
