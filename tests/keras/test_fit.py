@@ -107,6 +107,16 @@ def test_id_out_of_range_gives_keras_error_and_training_goes_on(name):
     assert_close(*both(run))
 
 
+def test_id_out_of_range_at_the_end_of_a_round_drops_the_round_as_in_keras():
+    def run(module):
+        model = fit(make_model(module.Adam(0.01, gradient_accumulation_steps=3)), 5)
+        with pytest.raises(tf.errors.InvalidArgumentError, match=f"{ROWS} is not in"):
+            model.train_on_batch(np.full((4, 3), ROWS, "int32"), np.zeros(4, "float32"))
+        return state_of(fit(model, 5, seed=1))
+
+    assert_close(*both(run))
+
+
 def test_self_check_takes_no_name_and_draws_no_random_number():
     from gradquorum.keras import self_check
 

@@ -115,6 +115,15 @@ def test_table_that_is_listed_twice_accumulates_as_in_keras():
     assert_close(*both(run))
 
 
+def test_matrix_of_ids_and_learning_rate_with_one_element_work_as_in_keras(only_our_updates):
+    def run(module):
+        loop = Loop(module.Adam(lambda: tf.constant([0.01])))
+        loop.sparse_step(np.array([[3, 1], [3, 5]]), loop.rows(4).reshape(2, 2, -1))
+        return loop.state()
+
+    assert_close(*both(run))
+
+
 def test_changed_betas_take_effect_as_in_keras():
     def run(module):
         loop = Loop(module.Adam())

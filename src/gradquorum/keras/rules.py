@@ -62,7 +62,7 @@ class AdamRule(Rule):
         dtype = table.weights.dtype
         step = tf.cast(optimizer.iterations + 1, dtype)
         power_1, power_2 = (tf.cast(beta, dtype) ** step for beta in (optimizer.beta_1, optimizer.beta_2))
-        rate = rate * tf.sqrt(1 - power_2) / (1 - power_1)
+        rate = tf.reshape(rate, []) * tf.sqrt(1 - power_2) / (1 - power_1)
         betas = _float64(optimizer.beta_1), _float64(optimizer.beta_2)
         options = updates.AdamOptions(rate, table.cast(optimizer.epsilon), *betas)
         if isinstance(gradient, tf.IndexedSlices):

@@ -59,7 +59,10 @@ class Table:
 
     def slices(self, gradient: tf.IndexedSlices) -> Slices:
         """Convert a gradient for the kernels."""
-        return Slices(tf.cast(gradient.indices, tf.int64), self.cast(gradient.values))
+        ids, rows = tf.cast(gradient.indices, tf.int64), self.cast(gradient.values)
+        if ids.shape.rank != 1:
+            ids, rows = tf.reshape(ids, [-1]), tf.reshape(rows, [-1, *self.weights.shape[1:]])
+        return Slices(ids, rows)
 
     def cast(self, value: tf.Tensor | keras.Variable | float) -> tf.Tensor:
         """Convert to the table's dtype."""
@@ -92,9 +95,10 @@ class Table:
     def take_mean(self, gradient: tf.IndexedSlices, count: int) -> tf.IndexedSlices:
         """Return the mean of a round that ends with this gradient, and empty the buffer."""
         assert self._buffer is not None
-        ids, rows = updates.take_sum(self.ref, self._buffer, self.slices(gradient))
-        rows = tf.ensure_shape(rows, [None, *self.weights.shape[1:]])
-        return tf.IndexedSlices(rows / count, tf.ensure_shape(ids, [None]), gradient.dense_shape)
+        taken, last = updates.take(self._buffer), self.slices(gradient)
+        ids, sums, _ = Slices(tf.concat([taken.ids, last.ids], 0), tf.concat([taken.rows, last.rows], 0)).merge()
+        sums = tf.ensure_shape(sums, [None, *self.weights.shape[1:]])
+        return tf.IndexedSlices(sums / count, ids, gradient.dense_shape)
 
     @property
     def decays_in_place(self) -> bool:

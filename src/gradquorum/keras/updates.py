@@ -161,26 +161,30 @@ def _drop_rows_at_rest(state: AdamState) -> None:
 @Kernel
 def accumulate(table: Ref, buffer: Buffer, gradient: Slices) -> None:
     """Add a gradient to the buffer."""
-    _accumulate(buffer, gradient)
+    _find_touched_rows(buffer)
+    ids, rows, _ = gradient.merge()
+    buffer.touched.add(ids)
+    buffer.sums.scatter(ids, buffer.sums.gather(ids) + rows)
 
 
-@Kernel
-def take_sum(table: Ref, buffer: Buffer, gradient: Slices) -> Slices:
-    """Return the sum of the buffer and a last gradient, with distinct ids, and empty the buffer."""
-    _accumulate(buffer, gradient)
+def take(buffer: Buffer) -> Slices:
+    """Return the touched rows of the buffer, and empty it.
+
+    This is no kernel, since a failing step would cancel its call. Keras empties the buffer in such a step too.
+    """
+    _find_touched_rows(buffer)
     ids = buffer.touched.ids.read()
     rows = buffer.sums.gather(ids)
+    buffer.touched.is_known.assign(False)  # In eager mode, Ctrl-C may interrupt the next lines.
     with tf.control_dependencies([buffer.sums.scatter(ids, 0.0)]):
         buffer.touched.replace(tf.zeros([0], tf.int64))
+    buffer.sums.disable_copy_on_read()
     return Slices(ids, rows)
 
 
-def _accumulate(buffer: Buffer, gradient: Slices) -> None:
+def _find_touched_rows(buffer: Buffer) -> None:
     sums, touched = buffer
     when(~touched.is_known.read(), lambda: touched.replace(nonzero(_nonzero_rows(sums))))
-    ids, rows, _ = gradient.merge()
-    touched.add(ids)
-    sums.scatter(ids, sums.gather(ids) + rows)
 
 
 @Kernel
