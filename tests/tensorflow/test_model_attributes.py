@@ -67,9 +67,10 @@ def test_search_for_an_accumulator_outside_the_model_visits_no_data(visited, kin
     assert len(visited) < 30
 
 
-def test_data_under_non_string_keys_is_only_sampled(visited, gqtf, kind, layer, save, caplog):
+def test_data_under_non_string_keys_is_only_sampled(visited, tf, gqtf, kind, layer, save, caplog):
     gqtf.eager.wrappers._warn_once.cache_clear()
-    layer.records = {user: {item: [[[]]] for item in range(20)} for user in range(NUM_USERS)}
+    if not isinstance(layer, tf.Module):  # A Keras 2 layer is one, and TensorFlow refuses to save it with such data.
+        layer.records = {user: {item: [[[]]] for item in range(20)} for user in range(NUM_USERS)}
     layer.slots = {**dict.fromkeys(range(20), ((),)), 20: kind.make()}
     save(model=layer)
     assert len(visited) < 400  # The records consist of 18,000 containers.
