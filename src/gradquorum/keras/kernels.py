@@ -87,11 +87,12 @@ class Kernel(Generic[*_Arguments, _Result]):
             leaves = [
                 Ref(one, dtype) if one.dtype == tf.resource else one for one, dtype in zip(tensors, dtypes, strict=True)
             ]
+            variables = [leaf for leaf in leaves if isinstance(leaf, Ref)]
             lock = tf.raw_ops.MutexLock(mutex=mutex)
             with tf.control_dependencies([lock]):
                 result = self._body(*tf.nest.pack_sequence_as(structure, leaves))
                 # TensorFlow orders the operations on each variable, so these come last.
-                done = [leaf.disable_copy_on_read() for leaf in leaves if isinstance(leaf, Ref)]
+                done = list(map(Ref.disable_copy_on_read, variables))
             with tf.control_dependencies(done):
                 tf.raw_ops.ConsumeMutexLock(mutex_lock=lock)
             return result
