@@ -17,7 +17,6 @@ if _keras.backend.backend() == "tensorflow":
     from gradquorum.keras.subclasses import SGD, Adagrad, Adam, AdamW, RMSprop
 
     for _name in __all__:
-        globals()[_name].__module__ = __name__
         _keras.saving.register_keras_serializable("gradquorum")(globals()[_name])
 else:
     # On PyTorch, Keras picks a faster implementation for its own classes, but not for subclasses.
