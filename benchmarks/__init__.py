@@ -1,1 +1,1 @@
-"""The benchmarks, one `bench_*.py` module each. `python -m benchmarks --help` lists them."""
+"""The benchmarks, one folder each. `python -m benchmarks --help` lists them."""

@@ -11,10 +11,11 @@ import warnings
 from dataclasses import asdict
 from pathlib import Path
 
-from benchmarks import docs, huge_pages, plot, readme
-from benchmarks.bench_trainers import NUM_RUNS
-from benchmarks.cases import CASES
-from benchmarks.report import Options, environment, environment_line, median_of_runs
+from benchmarks.accumulator.cases import CASES
+from benchmarks.harness import huge_pages, plot
+from benchmarks.harness.report import Options, environment, environment_line, median_of_runs
+from benchmarks.pages import docs, readme
+from benchmarks.trainers.benchmark import NUM_RUNS
 from gradquorum.core.engine import available_engines
 
 BENCHMARKS = (
@@ -39,6 +40,14 @@ BENCHMARKS = (
     "micro_batches",
 )
 """The order of a run. Only the last two load frameworks into this process. The others use subprocesses."""
+FOLDERS = {
+    "keras": "keras_fit",
+    "process": "accumulator.process",
+    "ray": "accumulator.ray",
+    "shapes": "accumulator.shapes",
+    "micro_batches": "accumulator.micro_batches",
+}
+"""The package of each benchmark whose folder does not simply have its name."""
 
 
 def parse() -> argparse.Namespace:
@@ -87,7 +96,7 @@ def main() -> None:
     reports = {}
     for benchmark in benchmarks:
         start = time.monotonic()
-        module = importlib.import_module(f"benchmarks.bench_{benchmark}")
+        module = importlib.import_module(f"benchmarks.{FOLDERS.get(benchmark, benchmark)}.benchmark")
         num_runs = NUM_RUNS if arguments.write_docs and benchmark in readme.REPEATED else 1
         report = reports[benchmark] = median_of_runs([module.run(options) for _ in range(num_runs)])
         result["figures"][benchmark] = [asdict(figure) for figure in report.figures]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 
-from benchmarks.bench_ddp import NAMES, NUM_TURNS, compare
+from benchmarks.ddp.benchmark import NAMES, NUM_TURNS, compare
 from benchmarks.ddp.cases import VARIANTS
 
 

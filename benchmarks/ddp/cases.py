@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from benchmarks.variants import OURS, TUNED, UNMODIFIED
+from benchmarks.harness.variants import OURS, TUNED, UNMODIFIED
 
 SPARSE, ONE_PROCESS = "sparse", "one_process"
 VARIANTS = (UNMODIFIED, TUNED, SPARSE, ONE_PROCESS, OURS)

@@ -24,9 +24,9 @@ from benchmarks.ddp.models import Model
 from benchmarks.ddp.teams import AnyCase
 from benchmarks.dlrm.cases import FBGEMM, DlrmCase
 from benchmarks.dlrm.training import DlrmTrainer
+from benchmarks.harness.variants import TUNED
 from benchmarks.sharding.cases import COLWISE, TORCHREC
 from benchmarks.sharding.training import AbstractTrainer, OurTrainer, peak_bytes
-from benchmarks.variants import TUNED
 
 _TIMEOUT = datetime.timedelta(minutes=2)
 _RIVAL_MODULES = {

@@ -8,11 +8,11 @@ from collections.abc import Iterator, Sequence
 from multiprocessing.connection import Connection, wait
 from typing import Any
 
-from benchmarks import huge_pages
 from benchmarks.ddp.cases import Case, HardCase
 from benchmarks.dlrm.cases import DlrmCase
+from benchmarks.harness import huge_pages
+from benchmarks.harness.variants import UNMODIFIED
 from benchmarks.sharding.cases import ShardingCase
-from benchmarks.variants import UNMODIFIED
 
 AnyCase = Case | HardCase | ShardingCase | DlrmCase
 

@@ -4,10 +4,10 @@ import argparse
 import json
 import os
 
-from benchmarks import huge_pages
-from benchmarks.bench_dense_adam import EVALUATIONS
+from benchmarks.dense_adam.benchmark import EVALUATIONS
 from benchmarks.dense_adam.models import PROGRAMS
 from benchmarks.dense_adam.timing import compare, compare_lookups
+from benchmarks.harness import huge_pages
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(prog="python -m benchmarks.dense_adam", description=__doc__)

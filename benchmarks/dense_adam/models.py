@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from benchmarks.bench_dense_adam import CURVE
+from benchmarks.dense_adam.benchmark import CURVE
 from examples.wordnet import WORDNET, read_kinds
 
 NOUNS = 82_115

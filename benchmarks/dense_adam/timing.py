@@ -12,9 +12,9 @@ from time import perf_counter, sleep
 
 import torch
 
-from benchmarks.bench_dense_adam import CURVE, FROZEN, FUSED, IMPORT, PLAIN, SPARSIFY
+from benchmarks.dense_adam.benchmark import CURVE, FROZEN, FUSED, IMPORT, PLAIN, SPARSIFY
 from benchmarks.dense_adam.models import PROGRAMS, Program, facts, perceptron
-from benchmarks.variants import SETTLE_SECONDS
+from benchmarks.harness.variants import SETTLE_SECONDS
 from gradquorum.torch import optim, sparsify
 
 VARIANTS = {

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import dataclasses
 
-from benchmarks.bench_dlrm import MIN_TURNS, SECONDS, compare
+from benchmarks.dlrm.benchmark import MIN_TURNS, SECONDS, compare
 from benchmarks.dlrm.cases import CASES, VARIANTS
 
 

@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from benchmarks.report import table
+from benchmarks.harness.report import table
 
 TOLERANCE = 0.03
 """The allowed relative difference from the accepted count."""

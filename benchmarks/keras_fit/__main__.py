@@ -2,9 +2,9 @@
 
 import argparse
 
-from benchmarks.bench_keras import figures_of, measure
+from benchmarks.harness.report import figures_tables
+from benchmarks.keras_fit.benchmark import figures_of, measure
 from benchmarks.keras_fit.cases import CASES
-from benchmarks.report import figures_tables
 
 if __name__ == "__main__":
     cases = {case.name: case for case in CASES}

@@ -7,9 +7,9 @@ from typing import NamedTuple
 
 import numpy as np
 
+from benchmarks.harness.variants import OURS, TUNED, UNMODIFIED
 from benchmarks.real_data import data
 from benchmarks.real_data.data import Examples
-from benchmarks.variants import OURS, TUNED, UNMODIFIED
 
 VARIANTS = UNMODIFIED, TUNED, OURS
 TEXT, PURCHASES, SYNTHETIC = "text", "purchases", "synthetic"

@@ -10,9 +10,9 @@ from multiprocessing.connection import Connection
 from typing import Any
 from unittest import mock
 
-from benchmarks import crew, huge_pages
+from benchmarks.harness import crew, huge_pages
+from benchmarks.harness.variants import SETTLE_SECONDS, TUNED, rotated
 from benchmarks.keras_fit.cases import VARIANTS, Case, Dataset, dataset_of, turns_of
-from benchmarks.variants import SETTLE_SECONDS, TUNED, rotated
 
 MALLOC_TUNABLES = {"hugetlb": 1, "mmap_max": 0, "trim_threshold": 4_000_000_000, "arena_max": 1}
 """With these settings glibc reuses freed memory, so Keras's copies of a table cause no page faults."""

@@ -11,9 +11,9 @@ from pathlib import Path
 import keras
 import tensorflow as tf
 
+from benchmarks.harness.variants import OURS, TUNED
 from benchmarks.keras_fit.cases import BATCH_SIZES, TEXT, Case, Dataset
 from benchmarks.real_data.data import Examples
-from benchmarks.variants import OURS, TUNED
 
 DIM, NUM_CATEGORIES = 32, 45
 LEARNING_RATES = {"Adam": 0.003, "Adagrad": 0.3, "SGD": 0.1}

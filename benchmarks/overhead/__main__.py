@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 
-from benchmarks.bench_overhead import CASES, compare
+from benchmarks.overhead.benchmark import CASES, compare
 
 
 def main() -> None:

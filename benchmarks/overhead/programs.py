@@ -19,7 +19,7 @@ import torch
 from torch import Tensor, nn, optim
 from torch.nn import functional
 
-from benchmarks.turns import serve
+from benchmarks.harness.turns import serve
 
 Turn = Callable[[], dict[str, float]]
 

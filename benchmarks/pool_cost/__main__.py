@@ -16,9 +16,9 @@ import numpy as np
 import torch
 
 import gradquorum as gq
-from benchmarks.bench_pool_cost import Timing, Turn, cost_figures, speed_figures
+from benchmarks.harness.report import figures_tables
 from benchmarks.pool_cost import processes
-from benchmarks.report import figures_tables
+from benchmarks.pool_cost.benchmark import Timing, Turn, cost_figures, speed_figures
 from benchmarks.step.models import Batch, Dlrm, Gru, Model, Towers
 
 MODELS = {"towers": (Towers, 48), "dlrm": (Dlrm, 16), "gru": (Gru, 16)}

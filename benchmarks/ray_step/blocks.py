@@ -5,8 +5,8 @@ from __future__ import annotations
 import statistics
 from typing import Any
 
-from benchmarks.measure import cell, digits
-from benchmarks.report import table
+from benchmarks.harness.measure import cell, digits
+from benchmarks.harness.report import table
 
 BARE, POOL = "bare actor", "pool"
 LARGE, SMALL = "batches of 8,192", "batches of 256"

@@ -10,9 +10,9 @@ from collections.abc import Callable
 import numpy as np
 import torch
 
+from benchmarks.harness.turns import serve
 from benchmarks.real_data.programs import PROGRAMS
 from benchmarks.trainers.train import peak_bytes, set_up
-from benchmarks.turns import serve
 
 
 def parse() -> argparse.Namespace:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import dataclasses
 
-from benchmarks.bench_sharding import NUM_TURNS, compare
+from benchmarks.sharding.benchmark import NUM_TURNS, compare
 from benchmarks.sharding.cases import CASES, RANKS, VARIANTS, ShardingCase
 
 

@@ -18,7 +18,7 @@ import torch
 import torch.multiprocessing
 
 import gradquorum as gq
-from benchmarks import huge_pages
+from benchmarks.harness import huge_pages
 from benchmarks.step import names, pool
 from benchmarks.step.models import MODELS
 from benchmarks.step.setup import BATCHES_PER_STEP, WARM_UP, Comparison, Start, states_of, step_all

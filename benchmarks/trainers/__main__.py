@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 
-from benchmarks.bench_trainers import NUM_RUNS, compare_libraries
+from benchmarks.trainers.benchmark import NUM_RUNS, compare_libraries
 from benchmarks.trainers.programs import PROGRAMS
 
 

@@ -16,9 +16,9 @@ import numpy as np
 import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from benchmarks.harness.turns import serve
 from benchmarks.trainers.data import Size
 from benchmarks.trainers.programs import PROGRAMS
-from benchmarks.turns import serve
 
 
 def parse() -> argparse.Namespace:

@@ -8,13 +8,17 @@ import sys
 import numpy as np
 import pytest
 
-from benchmarks import bench_ddp, bench_process, bench_ray, docs, huge_pages, readme
 from benchmarks.__main__ import BENCHMARKS, main, parse
-from benchmarks.bench_shapes import Measured
-from benchmarks.cases import CASES, Case
-from benchmarks.measure import Timing, interleave, ratios
-from benchmarks.report import Figure, Report, figures_table
-from benchmarks.rivals import TENSORFLOW
+from benchmarks.accumulator.cases import CASES, Case
+from benchmarks.accumulator.process import benchmark as bench_process
+from benchmarks.accumulator.ray import benchmark as bench_ray
+from benchmarks.accumulator.rivals import TENSORFLOW
+from benchmarks.accumulator.shapes.benchmark import Measured
+from benchmarks.ddp import benchmark as bench_ddp
+from benchmarks.harness import huge_pages
+from benchmarks.harness.measure import Timing, interleave, ratios
+from benchmarks.harness.report import Figure, Report, figures_table
+from benchmarks.pages import docs, readme
 
 
 def test_ratios_are_correct_when_the_cpu_speed_varies():

@@ -4,10 +4,11 @@ from unittest import mock
 
 import pytest
 
-from benchmarks import bench_ddp, bench_ddp_overhead
+from benchmarks.ddp import benchmark as bench_ddp
 from benchmarks.ddp.cases import SMALL_TABLES, UNDER_ENABLE, VARIANTS, Case
 from benchmarks.ddp.teams import Launcher
-from benchmarks.variants import OURS, TUNED, UNMODIFIED
+from benchmarks.ddp_overhead import benchmark as bench_ddp_overhead
+from benchmarks.harness.variants import OURS, TUNED, UNMODIFIED
 
 
 def test_ratios_are_computed_within_each_turn():

@@ -2,10 +2,10 @@
 
 import pytest
 
-from benchmarks import bench_dlrm
-from benchmarks.bench_sharding import CPU, PEAK, WALL, measure
 from benchmarks.ddp.teams import Launcher
+from benchmarks.dlrm import benchmark as bench_dlrm
 from benchmarks.dlrm.cases import LIMIT, PYTORCH, SEPARATE, STACKED, DlrmCase
+from benchmarks.sharding.benchmark import CPU, PEAK, WALL, measure
 
 
 def cells(figures_of, num_ranks, key, **samples):

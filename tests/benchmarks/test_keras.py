@@ -7,10 +7,11 @@ import threading
 
 import pytest
 
-from benchmarks import bench_keras, crew, huge_pages
+from benchmarks.harness import crew, huge_pages
+from benchmarks.harness.variants import OURS, TUNED, UNMODIFIED
+from benchmarks.keras_fit import benchmark as bench_keras
 from benchmarks.keras_fit import cases, timing
 from benchmarks.keras_fit.cases import CASES, NUM_LATE_TURNS, VARIANTS
-from benchmarks.variants import OURS, TUNED, UNMODIFIED
 
 
 def run_with(step_seconds, loss=1.0):

@@ -7,10 +7,12 @@ import sys
 
 import pytest
 
-from benchmarks import bench_process, bench_tf_cluster, docs
-from benchmarks.network import NOT_CONFINED, is_confined
-from benchmarks.report import Report
-from benchmarks.rivals import tensorflow_ps
+from benchmarks.accumulator.process import benchmark as bench_process
+from benchmarks.accumulator.rivals import tensorflow_ps
+from benchmarks.harness.network import NOT_CONFINED, is_confined
+from benchmarks.harness.report import Report
+from benchmarks.pages import docs
+from benchmarks.tf_cluster import benchmark as bench_tf_cluster
 from tests import manual
 from tests.interpreters import ROOT
 from tests.namespaces import ONLY_LOOPBACK, require
@@ -50,8 +52,13 @@ def test_only_guarded_files_start_a_server():
     )
     files = {file for folder in ("tests", "benchmarks", "examples") for file in (ROOT / folder).rglob("*.py")}
     files -= set((ROOT / "tests/tensorflow").rglob("*.py"))
-    found = {file.name for file in files if starts.search(file.read_text("utf-8"))}
-    assert found == {"test_network.py", "tensorflow_cluster.py", "tensorflow_ps.py", "tf_cluster.py"}
+    found = {file.relative_to(ROOT).as_posix() for file in files if starts.search(file.read_text("utf-8"))}
+    assert found == {
+        "tests/benchmarks/test_network.py",
+        "examples/tensorflow_cluster.py",
+        "benchmarks/accumulator/rivals/tensorflow_ps.py",
+        "benchmarks/tf_cluster/__main__.py",
+    }
     # tests/test_docs.py runs the blocks that have no name.
     blocks = [block for page in manual.PAGES for block in manual.blocks_of(page) if block.name is None]
     assert not [block.code for block in blocks if starts.search(block.code)]

@@ -2,8 +2,8 @@
 
 import pytest
 
-from benchmarks import bench_overhead
-from benchmarks.variants import OURS, TUNED, TUNED_SMALL_PAGES, UNMODIFIED
+from benchmarks.harness.variants import OURS, TUNED, TUNED_SMALL_PAGES, UNMODIFIED
+from benchmarks.overhead import benchmark as bench_overhead
 
 
 @pytest.mark.parametrize("fastest", [UNMODIFIED, TUNED, TUNED_SMALL_PAGES])

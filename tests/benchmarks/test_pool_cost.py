@@ -6,9 +6,9 @@ from subprocess import PIPE
 
 import pytest
 
-from benchmarks import bench_pool_cost
-from benchmarks.bench_step import output_of
+from benchmarks.pool_cost import benchmark as bench_pool_cost
 from benchmarks.pool_cost import processes
+from benchmarks.step.benchmark import output_of
 
 
 def test_cost_is_total_cpu_time_relative_to_one_thread():

@@ -5,7 +5,7 @@ import math
 import numpy as np
 import pytest
 
-from benchmarks import bench_ray_step
+from benchmarks.ray_step import benchmark as bench_ray_step
 from benchmarks.ray_step.blocks import BARE, POOL, name_of
 
 

@@ -6,10 +6,11 @@ from unittest import mock
 import numpy as np
 import pytest
 
-from benchmarks import bench_real_data, readme
-from benchmarks.bench_real_data import OTHER_SEED, VARIANTS
+from benchmarks.harness.variants import OURS, TUNED, TUNED_FLUSHING, UNMODIFIED
+from benchmarks.pages import readme
+from benchmarks.real_data import benchmark as bench_real_data
 from benchmarks.real_data import data
-from benchmarks.variants import OURS, TUNED, TUNED_FLUSHING, UNMODIFIED
+from benchmarks.real_data.benchmark import OTHER_SEED, VARIANTS
 from tests.interpreters import TORCH, run_python
 from tests.manual import block, sides_of
 

@@ -2,10 +2,10 @@
 
 import pytest
 
-from benchmarks import bench_sharding
-from benchmarks.bench_sharding import CPU, MEMORY, SENT, WALL
 from benchmarks.ddp.cases import BPR
 from benchmarks.ddp.teams import Launcher
+from benchmarks.sharding import benchmark as bench_sharding
+from benchmarks.sharding.benchmark import CPU, MEMORY, SENT, WALL
 from benchmarks.sharding.cases import COLWISE, NO_FETCH, REPLICATED, SHARDED, ShardingCase
 
 

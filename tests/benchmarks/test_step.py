@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from benchmarks import bench_step
+from benchmarks.step import benchmark as bench_step
 from benchmarks.step import names
 
 

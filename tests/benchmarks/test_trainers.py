@@ -5,9 +5,9 @@ import sys
 
 import pytest
 
-from benchmarks import bench_trainers
-from benchmarks.bench_trainers import VARIANTS, agreement, figures_of
-from benchmarks.variants import OURS, TUNED, TUNED_SMALL_PAGES, UNMODIFIED
+from benchmarks.harness.variants import OURS, TUNED, TUNED_SMALL_PAGES, UNMODIFIED
+from benchmarks.trainers import benchmark as bench_trainers
+from benchmarks.trainers.benchmark import VARIANTS, agreement, figures_of
 
 
 @pytest.mark.parametrize(

@@ -2,14 +2,14 @@
 
 import pytest
 
-from benchmarks import huge_pages, variants
-from benchmarks.variants import OURS, TUNED, TUNED_SMALL_PAGES, UNMODIFIED
+from benchmarks.harness import huge_pages, variants
+from benchmarks.harness.variants import OURS, TUNED, TUNED_SMALL_PAGES, UNMODIFIED
 
 pytestmark = pytest.mark.linux
 
 PROGRAM = """
 import os, sys
-from benchmarks.turns import serve
+from benchmarks.harness.turns import serve
 
 def turn():
     print("noise")

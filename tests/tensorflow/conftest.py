@@ -5,7 +5,7 @@ import warnings
 
 import pytest
 
-from benchmarks.network import NOT_CONFINED, is_confined
+from benchmarks.harness.network import NOT_CONFINED, is_confined
 from tests.parity.conftest import graphs, live  # noqa: F401 - fixtures
 from tests.tensorflow.kinds import kind  # noqa: F401 - a fixture
 

@@ -21,7 +21,7 @@ from tests.manual import sides_of
 torch = pytest.importorskip("torch")
 pytest.importorskip("tqdm")
 wordnet = pytest.importorskip("examples.wordnet")
-hashing = pytest.importorskip("benchmarks.hashing")
+hashing = pytest.importorskip("benchmarks.hashing.__main__")
 exporting = pytest.importorskip("tests.torch.exporting")
 pytestmark = [
     pytest.mark.skipif(not wordnet.WORDNET.exists(), reason="needs the package wordnet-base"),

@@ -65,7 +65,7 @@ def prepare(folder, record, listing, seen):
     shutil.copy(HERE / "known_failures.py", folder)
     shutil.copy(HERE / "old_programs.py", folder / "tests")
     shutil.copy(ROOT / "tests/targets/ray/pool.py", folder / "actor_pool.py")
-    shutil.copy(ROOT / "benchmarks/network.py", folder)
+    shutil.copy(ROOT / "benchmarks/harness/network.py", folder)
     return verdicts
 
 

@@ -1,0 +1,1 @@
+"""The benchmarks of the accumulator alone, with the gradients and the rivals that they share."""

@@ -1,0 +1,1 @@
+"""Applies from worker processes."""

@@ -1,0 +1,1 @@
+"""Applies from Ray actors."""

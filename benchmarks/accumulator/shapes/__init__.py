@@ -1,0 +1,1 @@
+"""A round of gradients in one process, for each shape of gradient."""

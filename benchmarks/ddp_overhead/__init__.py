@@ -1,0 +1,1 @@
+"""The hard cases for `gradquorum run` under `DistributedDataParallel`."""

@@ -1,0 +1,1 @@
+"""The quality of keyed vs. hashed tables."""

@@ -1,0 +1,1 @@
+"""Writes the results of the benchmarks into the README and the documentation."""

@@ -1,0 +1,259 @@
+"""Formats the summary of a run, and writes its results into the README, docs/ and benchmarks/results/."""
+
+from __future__ import annotations
+
+import importlib.util
+import json
+import re
+from collections.abc import Collection
+from pathlib import Path
+from typing import Any
+
+from benchmarks.accumulator import rivals
+from benchmarks.dense_adam import benchmark as bench_dense_adam
+from benchmarks.harness import plot
+from benchmarks.harness.network import NOT_CONFINED, is_confined
+from benchmarks.harness.report import Figure, figures_tables, machine_line
+from benchmarks.keras_fit import benchmark as bench_keras
+from benchmarks.pages import readme
+from benchmarks.real_data import benchmark as bench_real_data
+from benchmarks.sharding import benchmark as bench_sharding
+from benchmarks.trainers import benchmark as bench_trainers
+
+ROOT = Path(__file__).parents[2]
+STEPS, ROUNDS = "benchmarks/results/steps.json", "benchmarks/results/rounds.json"
+KEYED = "benchmarks/results/keyed.json"
+DENSE_ADAM = "benchmarks/results/dense_adam.json"
+SHARDING = "benchmarks/results/sharding.json"
+REAL_DATA = "benchmarks/results/real_data.json"
+STANDALONE = {
+    "real_data": REAL_DATA,
+    "trainers": "benchmarks/results/trainers.json",
+    "overhead": "benchmarks/results/overhead.json",
+    "ddp": "benchmarks/results/ddp.json",
+    "sharding": SHARDING,
+    "dlrm": "benchmarks/results/dlrm.json",
+    "ddp_overhead": "benchmarks/results/ddp_overhead.json",
+    "dense_adam": DENSE_ADAM,
+    "step": STEPS,
+    "pool_cost": "benchmarks/results/pool_cost.json",
+    "keyed": KEYED,
+    "ray_step": "benchmarks/results/ray_steps.json",
+    "keras": "benchmarks/results/keras.json",
+    "tf_checkpoint": "benchmarks/results/tf_checkpoint.json",
+    "tf_cluster": "benchmarks/results/tf_cluster.json",
+}
+"""The results file of each benchmark that can be rerun alone. The other benchmarks share the file `ROUNDS`."""
+_RESULTS = (*STANDALONE.values(), ROUNDS)
+BEGIN, END = "<!-- figures of make bench: {} -->", "<!-- end of figures -->"
+SECTIONS = {
+    "Training on real data": "real_data",
+    "Larger tables": "trainers",
+    "Overhead": "overhead",
+    "DistributedDataParallel": "ddp",
+    "Sharded tables": "sharding",
+    "DLRM": "dlrm",
+    "Overhead under DistributedDataParallel": "ddp_overhead",
+    "Dense tables with Adam": "dense_adam",
+    "Training steps": "step",
+    "Pool overhead": "pool_cost",
+    "Keyed tables": "keyed",
+    "Training steps on Ray": "ray_step",
+    "Keras": "keras",
+    "TensorFlow checkpoints": "tf_checkpoint",
+    "TensorFlow parameter servers": "tf_cluster",
+    "Accumulator rounds": "shapes",
+    "Worker processes": "process",
+    "Ray": "ray",
+    "Micro-batches": "micro_batches",
+}
+"""The benchmark under each heading of the summary and of docs/benchmarks.md."""
+_PICTURES = {
+    "real_data": ["![Held-out metric vs. training time](real_data.svg)\n"],
+    "sharding": ["![CPU time, bytes and memory per rank](sharding.svg)\n"],
+    "dense_adam": ["![Step time vs. table size](rows.svg)\n"],
+    "step": ["![Step time by phase](steps.svg)\n", "![Loss vs. time](losses.svg)\n"],
+    "shapes": ["![Speedup by shape](shapes.svg)\n"],
+}
+OMITTED = {
+    "overhead": ["unmodified, us", "ours, us", ".*`SGD.step`"],
+    "ddp": ["step, ms", "4 ranks, .*"],
+    "dlrm": [".* ranks: .* vs. limit.*", ".*memory, stacked / separate"],
+    "ddp_overhead": ["growth of a rank's peak"],
+    "dense_adam": [
+        "one table of width 16",
+        "evaluation",
+        ".* frozen tables",
+        "26 small tables",
+        "2 tables of .*",
+        "the same with .*weight_decay.*",
+        "torchfm's DeepFM.*",
+        "pykeen's TransE",
+    ],
+    "step": [
+        ".* without huge pages",
+        "pool vs. one process with FBGEMM",
+        "pool vs. Dist.* with `torch.optim`",
+        "pool vs. `SyncReplicas`",
+    ],
+    "keyed": ["step of `Parameters`.*", "the same among .*", "`evict_after.*", "peak memory while growing.*"],
+    "shapes": ["TF op / zero-copy"],
+    "process": [".*TF, gRPC, us"],
+    "ray": [".*pipelined vs. one NumPy actor"],
+}
+"""Patterns for the tables, rows and columns that help no user decide. Only the summary and the results show them."""
+_OMITTED_BENCHMARKS = {"ray_step", "tf_checkpoint"}
+COMMAND = "make bench RIVALS=1 BENCH_ARGS=--write-docs"
+
+
+def missing(benchmarks: Collection[str]) -> list[str]:
+    """Return a message for each thing that `--write-docs` lacks for these benchmarks."""
+    lines = rivals.missing() + bench_dense_adam.missing()
+    if importlib.util.find_spec("matplotlib") is None:
+        lines.append("matplotlib is not installed")
+    if {"step", "dlrm"} & set(benchmarks) and importlib.util.find_spec("fbgemm_gpu") is None:
+        lines.append("fbgemm-gpu-cpu is not installed")
+    if {"keyed", "sharding", "dlrm"} & set(benchmarks) and importlib.util.find_spec("torchrec") is None:
+        lines.append("torchrec is not installed")
+    if "keras" in benchmarks:
+        lines += [line for line in bench_keras.missing() if line not in lines]
+    if {"process", "ray", "tf_cluster"} & set(benchmarks) and not is_confined():
+        lines.append(NOT_CONFINED)
+    return lines
+
+
+def replace_between_marks(text: str, name: str, figures: str, where: str) -> str:
+    """Return the text with `figures` between the named start marker and the next end marker.
+
+    Raises:
+        ValueError: the start marker does not occur exactly once, or no end marker follows it.
+    """
+    begin = BEGIN.format(name)
+    before, _, rest = text.partition(begin)
+    old, end, after = rest.partition(END)
+    if not end or begin in rest or "<!--" in old:
+        raise ValueError(f"{where}: expected one line {begin} and below it one line {END}")
+    return f"{before}{begin}\n\n{figures.strip()}\n\n{END}{after}"
+
+
+def summary(result: dict[str, Any]) -> str:
+    """Return all tables of a run. `result` has the format of the JSON output."""
+    asked = {heading: benchmark for heading, benchmark in SECTIONS.items() if _figures(result, benchmark)}
+    return "\n".join(
+        f"### {heading}\n\n{_tables(result, benchmark, is_brief=False)}" for heading, benchmark in asked.items()
+    )
+
+
+def has_label(figure: Figure, patterns: Collection[str]) -> bool:
+    """Return whether a pattern matches the label of the figure's table, row or column."""
+    return any(re.fullmatch(one, label) for one in patterns for label in (figure.corner, figure.case, figure.what))
+
+
+def _tables(result: dict[str, Any], benchmark: str, *, is_brief: bool) -> str:
+    figures = _figures(result, benchmark)
+    if is_brief:
+        figures = [figure for figure in figures if not has_label(figure, OMITTED.get(benchmark, []))]
+    if benchmark == "trainers" and not is_brief:
+        return f"{figures_tables(figures)}\n{bench_trainers.details(_data(result, benchmark)['trainings'])}"
+    if benchmark == "real_data":
+        return f"{figures_tables(figures)}\n{bench_real_data.details(_data(result, benchmark))}"
+    if benchmark == "shapes":
+        return f"{figures_tables(figures, 'shape')}\n{_best_others(result)}"
+    return figures_tables(figures, "speedup")
+
+
+def stored() -> dict[str, Any]:
+    """Return the stored results, by path."""
+    return {path: json.loads((ROOT / path).read_text()) for path in _RESULTS if (ROOT / path).exists()}
+
+
+def figures_by_benchmark(runs: dict[str, Any]) -> dict[str, list[Figure]]:
+    return {benchmark: _figures(run, benchmark) for run in runs.values() for benchmark in run["figures"]}
+
+
+def pages(runs: dict[str, Any]) -> dict[str, str]:
+    """Return the text of each page, by path, with its generated blocks filled from `runs`."""
+    by_mark = {}
+    runs_by_heading = {}
+    for heading, benchmark in SECTIONS.items():
+        run = runs.get(STANDALONE.get(benchmark, ROUNDS))
+        if run is None or benchmark in _OMITTED_BENCHMARKS:  # Missing results must not block the other sections.
+            continue
+        by_mark[benchmark] = "\n".join([_tables(run, benchmark, is_brief=True), *_PICTURES.get(benchmark, [])])
+        runs_by_heading[heading] = run
+    by_mark["machine"] = _sources(runs_by_heading)
+    figures = figures_by_benchmark(runs)
+    by_mark["overview"] = readme.overview(figures)
+    headline = readme.describe(figures)
+    marks_by_page = {"README.md": {"headline": headline}, "docs/benchmarks.md": by_mark}
+    return {path: _filled(path, figures) for path, figures in marks_by_page.items()}
+
+
+def _filled(path: str, figures_by_mark: dict[str, str]) -> str:
+    text = (ROOT / path).read_text()
+    for name, figures in figures_by_mark.items():
+        text = replace_between_marks(text, name, figures, path)
+    return text
+
+
+def _sources(runs_by_heading: dict[str, Any]) -> str:
+    """Return each machine with its versions, followed by a list of its runs and their sections."""
+    machines: dict[str, dict[str, list[str]]] = {}
+    for heading, run in runs_by_heading.items():
+        env = run["environment"]
+        label = f"{'Quick run' if run['quick'] else 'Run'} of {env['date'][:10]}, commit {env['commit']}"
+        machines.setdefault(machine_line(env), {}).setdefault(label, []).append(heading)
+    paragraphs = []
+    for machine, runs in machines.items():
+        items = [f"* {label}: {'; '.join(headings)}." for label, headings in runs.items()]
+        paragraphs += [f"{machine}.", "\n".join(items)]
+    return "\n\n".join(paragraphs)
+
+
+def store(result: dict[str, Any]) -> list[str]:
+    """Replace each results file whose benchmarks are all in this run. Return the paths written."""
+    paths = []
+    for path in _RESULTS:
+        asked = [name for name in SECTIONS.values() if STANDALONE.get(name, ROUNDS) == path]
+        if all(name in result["questions"] for name in asked):
+            run = result | {key: {name: result[key][name] for name in asked} for key in ("figures", "questions")}
+            (ROOT / path).write_text(json.dumps(run, indent=1) + "\n")
+            paths.append(path)
+    return paths
+
+
+def write() -> list[str]:
+    """Regenerate the pages and plots from the stored results. Return the paths written."""
+    runs = stored()
+    files = pages(runs)
+    for path, text in files.items():
+        (ROOT / path).write_text(text)
+    comparisons = _data(runs[STEPS], "step")
+    pictures = {
+        "docs/rows.svg": (bench_dense_adam.draw, _data(runs[DENSE_ADAM], "dense_adam")),
+        "docs/steps.svg": (plot.draw_steps, comparisons),
+        "docs/losses.svg": (plot.draw_losses, comparisons),
+        "docs/shapes.svg": (plot.draw, _data(runs[ROUNDS], "shapes")),
+    }
+    if REAL_DATA in runs:
+        pictures["docs/real_data.svg"] = bench_real_data.draw, _data(runs[REAL_DATA], "real_data")
+    if SHARDING in runs:
+        pictures["docs/sharding.svg"] = bench_sharding.draw, _data(runs[SHARDING], "sharding")
+    for path, (draw, data) in pictures.items():
+        draw(data, str(ROOT / path))
+    return [*files, *pictures]
+
+
+def _figures(result: dict[str, Any], benchmark: str) -> list[Figure]:
+    return [Figure(**figure) for figure in result["figures"].get(benchmark, [])]
+
+
+def _data(result: dict[str, Any], benchmark: str) -> dict[str, Any]:
+    return {name: data for name, data in result["questions"][benchmark].items() if name != "title"}
+
+
+def _best_others(result: dict[str, Any]) -> str:
+    by_rival: dict[str, list[str]] = {}
+    for name, data in _data(result, "shapes").items():
+        by_rival.setdefault(data["best_other"], []).append(name)
+    return "Best other: " + "; ".join(f"{rival} on {', '.join(names)}" for rival, names in by_rival.items()) + ".\n"

@@ -1,0 +1,128 @@
+"""The README's headline figures, and the table of wins and losses in docs/benchmarks.md."""
+
+from __future__ import annotations
+
+import itertools
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from benchmarks.dlrm.cases import SEPARATE, STACKED
+from benchmarks.harness.report import Figure, table
+from benchmarks.harness.variants import TUNED, TUNED_FLUSHING, UNMODIFIED
+
+REPEATED = ("ddp", "shapes")
+"""`--write-docs` runs these several times. `trainers` repeats its own runs."""
+MARGIN = 1.1
+"""Two systems are level unless one is faster by more than this factor."""
+_VERDICTS = "win", "win or level", "level", "mixed", "level or lose", "lose"
+
+Figures = Mapping[str, Sequence[Figure]]
+"""The figures of each benchmark that has results."""
+
+
+class Speedups(NamedTuple):
+    """Our median speedup over one baseline, for each of some programs. `ratios` is empty if none was measured."""
+
+    programs: str
+    baseline: str
+    ratios: list[float]
+
+    def span(self) -> str:
+        ends = _rounded(min(self.ratios)), _rounded(max(self.ratios))
+        return " to ".join(dict.fromkeys(ends))
+
+    def verdict(self) -> str:
+        worst, best = _verdict(min(self.ratios)), _verdict(max(self.ratios))
+        if (best, worst) == ("win", "lose"):
+            return "mixed"
+        return " or ".join(dict.fromkeys([best, worst]))
+
+
+def describe(figures: Figures) -> str:
+    """Return the README's table."""
+    measured = [one for one in headline_speedups(figures) if one.ratios]
+    rows = [
+        [programs, "; ".join(f"**{one.span()}** vs. {one.baseline}" for one in group)]
+        for programs, group in itertools.groupby(measured, lambda one: one.programs)
+    ]
+    return table(["programs", "speedup"], rows, num_labels=2)
+
+
+def overview(figures: Figures) -> str:
+    """Return the table of wins and losses, wins first. A tuned baseline replaces the unmodified one."""
+    measured = [one for one in (*headline_speedups(figures), *other_speedups(figures)) if one.ratios]
+    tuned = {one.programs for one in measured if one.baseline == TUNED}
+    rows = [
+        [one.verdict(), one.programs, one.baseline, one.span()]
+        for one in measured
+        if one.baseline != UNMODIFIED or one.programs not in tuned
+    ]
+    rows.sort(key=lambda row: _VERDICTS.index(row[0]))
+    return table(["result", "programs", "baseline", "speedup"], rows, num_labels=3)
+
+
+def headline_speedups(figures: Figures) -> Iterator[Speedups]:
+    for baseline, column in ("TensorFlow", "TF op / ours"), ("the best of four others", "best other / ours"):
+        yield Speedups("the accumulator alone", baseline, _medians(figures, "shapes", column=column))
+    unmodified, *tuned = (
+        _medians(figures, "real_data", column=f"vs. {one}") for one in (UNMODIFIED, TUNED, TUNED_FLUSHING)
+    )
+    yield Speedups("training on real data", UNMODIFIED, unmodified)
+    yield Speedups("training on real data", TUNED, list(map(min, *tuned)))
+    for baseline in UNMODIFIED, TUNED:
+        ratios = _medians(figures, "ddp", ".* rows", f"vs. {baseline}")
+        yield Speedups("DDP, matrix factorization with Adam", baseline, ratios)
+    yield from _dlrm_speedups(figures, STACKED)
+
+
+def _dlrm_speedups(figures: Figures, ours: str) -> Iterator[Speedups]:
+    programs = f"DLRM, 26 {ours} tables"
+    yield Speedups(programs, "FBGEMM", _medians(figures, "dlrm", f"{ours} vs. FBGEMM"))
+    yield Speedups(programs, "TorchRec, two ranks", _medians(figures, "dlrm", f"2 ranks: {ours} vs. TorchRec"))
+
+
+def other_speedups(figures: Figures) -> Iterator[Speedups]:
+    """Yield the comparisons that the README has no room for."""
+    yield from _dlrm_speedups(figures, SEPARATE)
+    for programs, baseline, *source in [
+        ("6 PyTorch libraries, 820,000 rows", TUNED, "trainers", "(?!geometric).*", f"speedup vs. {TUNED}"),
+        ("DDP, dense gradients", TUNED, "ddp", ".*dense gradients", f"vs. {TUNED}"),
+        ("DDP, small tables or huge batches", UNMODIFIED, "ddp_overhead", ".*", "speedup"),
+        ("DLRM, 26 stacked tables", "TorchRec, eight ranks, CPU time", "dlrm", "8 ranks: stacked vs. TorchRec.*"),
+        ("DLRM, 26 separate tables", "TorchRec, eight ranks, CPU time", "dlrm", "8 ranks: separate vs. TorchRec.*"),
+        ("DDP, matrix factorization with Adam", "ours in one process", "ddp", ".*", "vs. one process"),
+        ("2 to 8 tables, large batches", "FBGEMM", "step", "our optimizer and `fuse` vs. FBGEMM"),
+        ("a pool, 2 to 8 tables", "ours in one process", "step", "pool vs. one process with our .*"),
+        ("small tables with Adam", TUNED, "dense_adam", "MovieLens.*|26 .*", "`sparsify` vs. .*fused.*"),
+        ("our Adam without `sparsify`", TUNED, "dense_adam", ".*", "our optimizer alone vs. .*"),
+        ("blocking applies of 32 kB on Ray", "one NumPy actor", "ray", "", "32 kB, speedup: blocking .*"),
+        ("lookups in evaluation", "PyTorch", "overhead", "evaluation: .*", "speedup .*"),
+        ("keyed tables", "a dict, TensorFlow, TorchRec", "keyed", "(Python|TensorFlow|torchrec).*", "time / ours"),
+        ("Keras, a late step", "tuned Keras", "keras", "(?!.*L2).*", f"vs. {TUNED}", "late step"),
+        ("Keras, with an L2 regularizer", "tuned Keras", "keras", ".*L2.*", f"vs. {TUNED}", "late step"),
+        ("`SyncReplicasOptimizer`", "TensorFlow", "tf_cluster", ".*", "speedup"),
+    ]:
+        yield Speedups(programs, baseline, _medians(figures, *source))
+
+
+def _medians(figures: Figures, benchmark: str, row: str = ".*", column: str = ".*", corner: str = ".*") -> list[float]:
+    """Return the medians whose row, column and table labels match these regular expressions."""
+    candidates = [one for one in figures.get(benchmark, []) if re.fullmatch(corner, one.corner)]
+    return [one.median for one in candidates if re.fullmatch(row, one.case) and re.fullmatch(column, one.what)]
+
+
+def _verdict(ratio: float) -> str:
+    if ratio > MARGIN:
+        return "win"
+    if ratio < 1 / MARGIN:
+        return "lose"
+    return "level"
+
+
+def _rounded(ratio: float) -> str:
+    if ratio < 1:
+        return f"{ratio:.2f}"
+    if ratio < 10:
+        return f"{ratio:.1f}"
+    return f"{ratio:.0f}"

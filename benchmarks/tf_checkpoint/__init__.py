@@ -1,0 +1,1 @@
+"""Saving a TensorFlow model that holds data."""

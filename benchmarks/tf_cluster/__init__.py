@@ -1,0 +1,1 @@
+"""`SyncReplicasOptimizer` on a TensorFlow parameter server."""
