@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 
 from benchmarks.ddp.cases import CASES, ONE_PROCESS, SPARSE, VARIANTS, Case
-from benchmarks.ddp.teams import Launcher
 from benchmarks.harness.report import Figure, Options, Report, figures_tables
+from benchmarks.harness.teams import Launcher
 from benchmarks.harness.variants import OURS, SETTLE_SECONDS, TUNED, UNMODIFIED, rotated
 
 BYTES = "bytes"

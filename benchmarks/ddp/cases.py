@@ -25,6 +25,7 @@ class Case:
     num_rows: int
     num_dense_steps: int
     has_penalty: bool = False
+    ranks_module = "benchmarks.ddp.ranks"
 
     @property
     def title(self) -> str:
@@ -68,6 +69,7 @@ class HardCase:
     ids_shape: tuple[int, ...]
     num_steps: int
     sparse: bool = False
+    ranks_module = "benchmarks.ddp.ranks"
 
     @property
     def layer(self) -> str:

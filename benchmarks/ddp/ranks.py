@@ -1,40 +1,22 @@
-"""The processes that train one variant. They are forked, so that PyTorch is imported only once."""
+"""The trainers of `ddp` and `ddp_overhead`, and the processes that run them."""
 
 from __future__ import annotations
 
 import dataclasses
-import datetime
-import gc
-import importlib
-import multiprocessing
-import os
 import time
 from multiprocessing.connection import Connection
 from typing import Any
 
 import numpy as np
 import torch
-import torch._dynamo  # Every rank's optimizer would import this, which takes seconds.
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 import gradquorum.torch
 from benchmarks.ddp.cases import ONE_PROCESS, SPARSE, UNDER_ENABLE, Case, HardCase
 from benchmarks.ddp.models import Model
-from benchmarks.ddp.teams import AnyCase
-from benchmarks.dlrm.cases import FBGEMM, DlrmCase
-from benchmarks.dlrm.training import DlrmTrainer
+from benchmarks.harness.ranks import fork_trainers, join_group, peak_bytes
 from benchmarks.harness.variants import TUNED
-from benchmarks.sharding.cases import COLWISE, TORCHREC
-from benchmarks.sharding.training import AbstractTrainer, OurTrainer, peak_bytes
-
-_TIMEOUT = datetime.timedelta(minutes=2)
-_RIVAL_MODULES = {
-    TORCHREC: "benchmarks.sharding.with_torchrec",
-    COLWISE: "benchmarks.sharding.with_colwise",
-    FBGEMM: "benchmarks.dlrm.with_fbgemm",
-}
-"""What the parent imports before it forks the ranks of a variant."""
 
 
 def _wrapped(model: Model, variant: str) -> torch.nn.Module:
@@ -111,56 +93,19 @@ class HardCaseTrainer:
         return {"seconds": seconds, "growth_bytes": peak_bytes() - self._bytes_before}
 
 
-def _trainer(case: AnyCase, variant: str, rank: int) -> Trainer | HardCaseTrainer | AbstractTrainer:
-    if isinstance(case, Case):
-        return Trainer(case, variant, [rank])
-    if isinstance(case, HardCase):
-        return HardCaseTrainer(case, rank)
-    if isinstance(case, DlrmCase):
-        return DlrmTrainer(case, variant)
-    if variant == COLWISE:
-        from benchmarks.sharding.with_colwise import ColwiseTrainer
-
-        return ColwiseTrainer(case)
-    if variant == TORCHREC:
-        from benchmarks.sharding.with_torchrec import TorchRecTrainer
-
-        return TorchRecTrainer(case)
-    return OurTrainer(case, variant)
-
-
-def _serve(
-    case: AnyCase, variant: str, rank: int, num_ranks: int, store: str, pipe: tuple[Connection, Connection]
-) -> None:
-    """Receive step counts and run a turn for each, until the count is zero."""
-    theirs, ours = pipe
-    theirs.close()
+def _trainer(case: Case | HardCase, variant: str, rank: int, num_ranks: int, store: str) -> Trainer | HardCaseTrainer:
     if variant in UNDER_ENABLE:
         gradquorum.torch.enable(quiet=True)
     if variant == ONE_PROCESS:
         torch.set_num_threads(num_ranks)
-        trainer = Trainer(case, variant, list(range(num_ranks)))
-    else:
-        torch.set_num_threads(1)
-        os.environ["GLOO_SOCKET_IFNAME"] = "lo"
-        dist.init_process_group(
-            "gloo", store=dist.FileStore(store, num_ranks), rank=rank, world_size=num_ranks, timeout=_TIMEOUT
-        )
-        trainer = _trainer(case, variant, rank)
-    for num_steps in iter(ours.recv, 0):
-        ours.send(trainer.turn(num_steps))
+        return Trainer(case, variant, list(range(num_ranks)))
+    join_group(rank, num_ranks, store)
+    if isinstance(case, HardCase):
+        return HardCaseTrainer(case, rank)
+    return Trainer(case, variant, [rank])
 
 
-def fork(case: AnyCase, variant: str, num_ranks: int, store: str) -> list[Connection]:
+def fork(case: Case | HardCase, variant: str, num_ranks: int, store: str) -> list[Connection]:
     """Start the processes of a variant, and return a connection to each."""
-    if variant in _RIVAL_MODULES:
-        importlib.import_module(_RIVAL_MODULES[variant])
-    gc.freeze()  # Otherwise a garbage collection in a rank would copy the pages of all imported modules.
-    context = multiprocessing.get_context("fork")
-    connections = []
-    for rank in range(1 if variant == ONE_PROCESS else num_ranks):
-        ours, theirs = pipe = context.Pipe()
-        context.Process(target=_serve, args=(case, variant, rank, num_ranks, store, pipe), daemon=True).start()
-        theirs.close()
-        connections.append(ours)
-    return connections
+    num_processes = 1 if variant == ONE_PROCESS else num_ranks
+    return fork_trainers(lambda rank: _trainer(case, variant, rank, num_ranks, store), num_processes)

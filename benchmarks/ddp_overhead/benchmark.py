@@ -12,8 +12,8 @@ from collections.abc import Sequence
 import numpy as np
 
 from benchmarks.ddp.cases import MOST_ROWS, SMALL_TABLES, HardCase
-from benchmarks.ddp.teams import Launcher
 from benchmarks.harness.report import Figure, Options, Report, figures_tables
+from benchmarks.harness.teams import Launcher
 from benchmarks.harness.variants import OURS, SETTLE_SECONDS, UNMODIFIED, rotated
 
 _BOTH = UNMODIFIED, OURS

@@ -1,1 +1,1 @@
-"""DLRM with Criteo's 26 tables, on the ranks that `benchmarks.ddp` starts."""
+"""DLRM with Criteo's 26 tables, measured as in `benchmarks.sharding`."""

@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterator, Sequence
 
 from benchmarks.dlrm.cases import (
     CASES,
+    FBGEMM,
     LIMIT,
     OURS,
     PYTORCH,
@@ -22,6 +23,7 @@ from benchmarks.harness.report import Figure, Options, Report, figures_tables
 from benchmarks.sharding.benchmark import (
     CPU,
     MEMORY,
+    PACKAGES,
     PEAK,
     SENT,
     WALL,
@@ -81,7 +83,7 @@ def run(options: Options) -> Report:
 def compare(
     cases: Collection[DlrmCase], ranks: Sequence[int], variants: Collection[str], num_turns: int, seconds: float
 ) -> Report:
-    report = measure_all("DLRM", cases, ranks, variants, num_turns, seconds)
+    report = measure_all("DLRM", cases, ranks, variants, num_turns, seconds, PACKAGES | {FBGEMM: "fbgemm_gpu"})
     comparisons = sorted(report.data["comparisons"], key=lambda one: one["num_ranks"])
     report.figures = [figure for figures in (speedups, costs) for one in comparisons for figure in figures(one)]
     report.text.append(figures_tables(report.figures))

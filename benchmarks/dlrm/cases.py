@@ -40,6 +40,7 @@ class DlrmCase:
     has_interactions: bool = True
     max_rows: int = 1_000_000
     num_copies: int = 1
+    ranks_module = "benchmarks.dlrm.ranks"
 
     @property
     def title(self) -> str:

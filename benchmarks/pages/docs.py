@@ -18,6 +18,7 @@ from benchmarks.keras_fit import benchmark as bench_keras
 from benchmarks.pages import readme
 from benchmarks.real_data import benchmark as bench_real_data
 from benchmarks.sharding import benchmark as bench_sharding
+from benchmarks.step.plot import draw_losses, draw_steps
 from benchmarks.trainers import benchmark as bench_trainers
 
 ROOT = Path(__file__).parents[2]
@@ -231,8 +232,8 @@ def write() -> list[str]:
     comparisons = _data(runs[STEPS], "step")
     pictures = {
         "docs/rows.svg": (bench_dense_adam.draw, _data(runs[DENSE_ADAM], "dense_adam")),
-        "docs/steps.svg": (plot.draw_steps, comparisons),
-        "docs/losses.svg": (plot.draw_losses, comparisons),
+        "docs/steps.svg": (draw_steps, comparisons),
+        "docs/losses.svg": (draw_losses, comparisons),
         "docs/shapes.svg": (plot.draw, _data(runs[ROUNDS], "shapes")),
     }
     if REAL_DATA in runs:

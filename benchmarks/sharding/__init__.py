@@ -1,1 +1,1 @@
-"""Replicated tables, sharded tables, TorchRec and `ColwiseParallel`, on the ranks that `benchmarks.ddp` starts."""
+"""Replicated tables, sharded tables, TorchRec and `ColwiseParallel`, on up to eight ranks."""

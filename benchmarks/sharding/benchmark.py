@@ -7,30 +7,41 @@ import importlib.util
 import itertools
 import statistics
 import time
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 
 from benchmarks.ddp.cases import BPR
-from benchmarks.ddp.teams import Launcher, Team
-from benchmarks.dlrm.cases import FBGEMM, DlrmCase
 from benchmarks.harness import plot
 from benchmarks.harness.report import Figure, Options, Report, figures_tables, num_cores
+from benchmarks.harness.teams import Launcher, Team, TeamCase
 from benchmarks.harness.variants import SETTLE_SECONDS, rotated
 from benchmarks.sharding.cases import CASES, NO_FETCH, RANKS, SHARDED, TORCHREC, VARIANTS, ShardingCase
 
 NUM_TURNS = 7
 CPU, BUSIEST, WALL, SENT, MEMORY = "CPU time", "busiest rank", "wall time", "sent", "memory"
 PEAK = "peak memory"
-_PACKAGES = {TORCHREC: "torchrec", FBGEMM: "fbgemm_gpu"}
+PACKAGES = {TORCHREC: "torchrec"}
+"""The package that each rival needs."""
 _UNITS = {CPU: "ms", BUSIEST: "ms", WALL: "ms", SENT: "MB", MEMORY: "MB"}
 
 Turns = dict[str, list[dict[str, float]]]
 """The measurements of each turn, by variant."""
 Comparison = dict[str, Any]
 """The `turns` of one case, with its `title`, `optimizer` and `num_ranks`, and the `failures` by variant."""
+
+
+class ScheduledCase(TeamCase, Protocol):
+    """A case of this benchmark or of `dlrm`. `ShardingCase` describes the methods."""
+
+    title: str
+    optimizer: str
+
+    def schedule(self, variant: str, num_ranks: int) -> tuple[int, int]: ...
+
+    def variants(self, num_ranks: int) -> tuple[str, ...]: ...
 
 
 def _loopback_bytes() -> int:
@@ -66,7 +77,7 @@ def _recording_failure(variant: str, failures: dict[str, str]) -> Iterator[None]
 
 def measure(
     launcher: Launcher,
-    case: ShardingCase | DlrmCase,
+    case: ScheduledCase,
     variants: Sequence[str],
     num_ranks: int,
     num_turns: int,
@@ -161,11 +172,12 @@ def compare(cases: Collection[ShardingCase], ranks: Sequence[int], variants: Col
 
 def measure_all(
     title: str,
-    cases: Collection[ShardingCase | DlrmCase],
+    cases: Collection[ScheduledCase],
     ranks: Sequence[int],
     variants: Collection[str],
     num_turns: int,
     seconds: float = 0.0,
+    packages: Mapping[str, str] = PACKAGES,
 ) -> Report:
     """Measure each case on each number of ranks. The report has the `comparisons` as its data, and no figures yet."""
     comparisons: list[Comparison] = []
@@ -173,7 +185,7 @@ def measure_all(
     if importlib.util.find_spec("torch") is None:
         report.text.append("skipped: torch is not installed\n")
         return report
-    for variant, package in _PACKAGES.items():
+    for variant, package in packages.items():
         if variant in variants and importlib.util.find_spec(package) is None:
             report.text.append(f"skipped {variant}: {package} is not installed\n")
             variants = set(variants) - {variant}

@@ -18,6 +18,7 @@ class ShardingCase:
     optimizer: str
     num_rows: int = 800_000
     title = BPR
+    ranks_module = "benchmarks.sharding.ranks"
 
     def schedule(self, variant: str, num_ranks: int) -> tuple[int, int]:
         """Return the number of steps in the warm-up and in each turn."""

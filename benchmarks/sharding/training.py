@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import resource
 import time
 from abc import ABC, abstractmethod
 from pathlib import Path
@@ -13,6 +12,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from benchmarks.harness.ranks import peak_bytes
 from benchmarks.sharding.cases import REPLICATED, SHARDED, ShardingCase
 from gradquorum.torch import DistributedDataParallel, fetch, optim
 
@@ -45,10 +45,6 @@ class Model(nn.Module):
     def forward(self, batch: list[Tensor]) -> Tensor:
         users, items = (table(ids) for table, ids in zip(self.tables, batch, strict=True))
         return self.loss(users, *items.chunk(2))
-
-
-def peak_bytes() -> int:
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
 
 
 def _private_bytes() -> int:

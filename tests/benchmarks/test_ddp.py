@@ -6,8 +6,8 @@ import pytest
 
 from benchmarks.ddp import benchmark as bench_ddp
 from benchmarks.ddp.cases import SMALL_TABLES, UNDER_ENABLE, VARIANTS, Case
-from benchmarks.ddp.teams import Launcher
 from benchmarks.ddp_overhead import benchmark as bench_ddp_overhead
+from benchmarks.harness.teams import Launcher
 from benchmarks.harness.variants import OURS, TUNED, UNMODIFIED
 
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from benchmarks.ddp.teams import Launcher
 from benchmarks.dlrm import benchmark as bench_dlrm
 from benchmarks.dlrm.cases import LIMIT, PYTORCH, SEPARATE, STACKED, DlrmCase
+from benchmarks.harness.teams import Launcher
 from benchmarks.sharding.benchmark import CPU, PEAK, WALL, measure
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from benchmarks.ddp.cases import BPR
-from benchmarks.ddp.teams import Launcher
+from benchmarks.harness.teams import Launcher
 from benchmarks.sharding import benchmark as bench_sharding
 from benchmarks.sharding.benchmark import CPU, MEMORY, SENT, WALL
 from benchmarks.sharding.cases import COLWISE, NO_FETCH, REPLICATED, SHARDED, ShardingCase

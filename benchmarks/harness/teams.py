@@ -3,21 +3,28 @@
 from __future__ import annotations
 
 import contextlib
+import importlib
 import tempfile
 from collections.abc import Iterator, Sequence
 from multiprocessing.connection import Connection, wait
-from typing import Any
+from typing import Any, Protocol
 
-from benchmarks.ddp.cases import Case, HardCase
-from benchmarks.dlrm.cases import DlrmCase
 from benchmarks.harness import huge_pages
 from benchmarks.harness.variants import UNMODIFIED
-from benchmarks.sharding.cases import ShardingCase
-
-AnyCase = Case | HardCase | ShardingCase | DlrmCase
 
 _NUM_WARM_UP_STEPS = 2
 """The first step allocates the optimizer's state, and DDP rebuilds its buckets in the second."""
+
+
+class TeamCase(Protocol):
+    """What a team trains.
+
+    Attributes:
+        ranks_module: the module whose `fork(case, variant, num_ranks, store)` starts the ranks and returns a connection
+            to each. It imports PyTorch, so only the parents of the ranks import it.
+    """
+
+    ranks_module: str
 
 
 class Team:
@@ -57,10 +64,8 @@ class Team:
                 wait([connection])
 
 
-def _fork(case: AnyCase, variant: str, num_ranks: int, store: str) -> list[Connection]:
-    from benchmarks.ddp import ranks
-
-    return ranks.fork(case, variant, num_ranks, store)
+def _fork(case: TeamCase, variant: str, num_ranks: int, store: str) -> list[Connection]:
+    return importlib.import_module(case.ranks_module).fork(case, variant, num_ranks, store)
 
 
 class Launcher(contextlib.ExitStack):
@@ -72,7 +77,7 @@ class Launcher(contextlib.ExitStack):
         self._without = self.enter_context(huge_pages.process_without())
 
     @contextlib.contextmanager
-    def started(self, case: AnyCase, variants: Sequence[str], num_ranks: int) -> Iterator[dict[str, Team]]:
+    def started(self, case: TeamCase, variants: Sequence[str], num_ranks: int) -> Iterator[dict[str, Team]]:
         """Start the ranks of each variant, and warm them up."""
         with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
             forks = {}
