@@ -19,6 +19,7 @@ from benchmarks.pages import readme
 from benchmarks.real_data import benchmark as bench_real_data
 from benchmarks.sharding import benchmark as bench_sharding
 from benchmarks.step.plot import draw_losses, draw_steps
+from benchmarks.tf_checkpoint import benchmark as bench_tf_checkpoint
 from benchmarks.trainers import benchmark as bench_trainers
 
 ROOT = Path(__file__).parents[2]
@@ -103,7 +104,8 @@ OMITTED = {
     "ray": [".*pipelined vs. one NumPy actor"],
 }
 """Patterns for the tables, rows and columns that help no user decide. Only the summary and the results show them."""
-_OMITTED_BENCHMARKS = {"ray_step", "tf_checkpoint"}
+_ONLY_IN_OVERVIEW = {"ray_step", "tf_checkpoint"}
+"""The benchmarks that have a row under "Wins and losses", and no section of their own."""
 COMMAND = "make bench RIVALS=1 BENCH_ARGS=--write-docs"
 
 
@@ -169,7 +171,11 @@ def stored() -> dict[str, Any]:
 
 
 def figures_by_benchmark(runs: dict[str, Any]) -> dict[str, list[Figure]]:
-    return {benchmark: _figures(run, benchmark) for run in runs.values() for benchmark in run["figures"]}
+    figures = {benchmark: _figures(run, benchmark) for run in runs.values() for benchmark in run["figures"]}
+    if figures.get("tf_checkpoint"):  # Its own figures are differences, but the overview needs ratios.
+        turns = _data(runs[STANDALONE["tf_checkpoint"]], "tf_checkpoint")
+        figures["tf_checkpoint"] += bench_tf_checkpoint.speedups(turns)
+    return figures
 
 
 def pages(runs: dict[str, Any]) -> dict[str, str]:
@@ -178,10 +184,11 @@ def pages(runs: dict[str, Any]) -> dict[str, str]:
     runs_by_heading = {}
     for heading, benchmark in SECTIONS.items():
         run = runs.get(STANDALONE.get(benchmark, ROUNDS))
-        if run is None or benchmark in _OMITTED_BENCHMARKS:  # Missing results must not block the other sections.
+        if run is None:  # Missing results must not block the other sections.
             continue
-        by_mark[benchmark] = "\n".join([_tables(run, benchmark, is_brief=True), *_PICTURES.get(benchmark, [])])
         runs_by_heading[heading] = run
+        if benchmark not in _ONLY_IN_OVERVIEW:
+            by_mark[benchmark] = "\n".join([_tables(run, benchmark, is_brief=True), *_PICTURES.get(benchmark, [])])
     by_mark["machine"] = _sources(runs_by_heading)
     figures = figures_by_benchmark(runs)
     by_mark["overview"] = readme.overview(figures)

@@ -102,8 +102,11 @@ def other_speedups(figures: Figures) -> Iterator[Speedups]:
         ("Keras, a late step", "tuned Keras", "keras", "(?!.*L2).*", f"vs. {TUNED}", "late step"),
         ("Keras, with an L2 regularizer", "tuned Keras", "keras", ".*L2.*", f"vs. {TUNED}", "late step"),
         ("`SyncReplicasOptimizer`", "TensorFlow", "tf_cluster", ".*", "speedup"),
+        ("TensorFlow checkpoints with data", "without gradquorum", "tf_checkpoint", ".*", ".*", "speedup"),
     ]:
         yield Speedups(programs, baseline, _medians(figures, *source))
+    times = _medians(figures, "ray_step", column="ours / bare actor")
+    yield Speedups("training steps on Ray", "one bare actor", [1 / time for time in times])
 
 
 def _medians(figures: Figures, benchmark: str, row: str = ".*", column: str = ".*", corner: str = ".*") -> list[float]:

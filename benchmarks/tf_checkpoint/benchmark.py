@@ -66,6 +66,16 @@ def figures(turns: Turns) -> list[Figure]:
     return result
 
 
+def speedups(turns: Turns) -> list[Figure]:
+    """Divide the time of a save without gradquorum by each variant's, within each turn."""
+    result = []
+    for variant in VARIANTS[1:]:
+        for model in turns[PLAIN][0]:
+            pairs = zip(turns[variant], turns[PLAIN], strict=True)
+            result.append(Figure.of(model, [plain[model] / ours[model] for ours, plain in pairs], variant, "speedup"))
+    return result
+
+
 def _work(connection: Connection, variant: str, sizes: tuple[tuple[int, int], ...]) -> None:
     os.environ.update(TF_CPP_MIN_LOG_LEVEL="3", CUDA_VISIBLE_DEVICES="-1", KERAS_BACKEND="tensorflow")
     import tensorflow as tf
