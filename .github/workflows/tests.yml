@@ -67,5 +67,5 @@ jobs:
         run: |
           python -m pip install --upgrade "pip>=25.1"
           python -m pip install ".[cli]" --group test --group torch
-      # The folders are those of SYSTEM_TESTS in tests/systems/python.mk. JAX and TensorFlow are not installed here.
+      # The folders are those of SYSTEM_TESTS in make/systems.mk. JAX and TensorFlow are not installed here.
       - run: python -m pytest -n auto --tier ci tests --ignore=tests/jax --ignore=tests/tensorflow

@@ -1,4 +1,4 @@
-# These targets run the Python tests of other systems on Linux. `selection.py` picks the tests. The Makefile includes this.
+# These targets run the Python tests of other systems on Linux. tests/systems/selection.py picks the tests.
 
 .PHONY: test-arm-python test-windows test-macos
 
@@ -45,9 +45,8 @@ NOT_EMULATED += launcher/test_command.py::test_python_without_gradquorum_runs_an
 
 # Emulation is about ten times slower, so only the quick tier runs.
 test-arm-python: $(ARM)/.installed
-	$(call check_engine,$(ARM_PYTHON))
-	$(ARM_PYTHON) $(PYTEST) --timeout 1200 $(SYSTEM_TESTS) $(NOT_EMULATED:%="--deselect=tests/%") $(PYTEST_ARGS)
-	@echo "make test-arm-python: everything passed."
+	$(call run_tests,$(ARM_PYTHON),--timeout 1200 $(SYSTEM_TESTS) $(NOT_EMULATED:%="--deselect=tests/%"))
+	$(PASSED)
 
 # --- Windows ----------------------------------------------------------------------------------------------------------
 
@@ -72,13 +71,12 @@ $(WINDOWS)/.installed: $(WINDOWS)/.wheel $(WINDOWS)/.packages $(WINDOWS)/python/
 	@touch $@
 
 test-windows: $(WINDOWS)/.installed
-	$(call check_engine,$(WINE_PYTHON))
-	$(WINE_PYTHON) $(PYTEST) --tier ci $(SYSTEM_TESTS) $(PYTEST_ARGS)
-	@echo "make test-windows: everything passed."
+	$(call run_tests,$(WINE_PYTHON),--tier ci $(SYSTEM_TESTS))
+	$(PASSED)
 
 # --- macOS ------------------------------------------------------------------------------------------------------------
 
 test-macos: $(ALL)/.group-test $(ALL)/.group-torch
 	@mkdir -p build/macos-python && cp tests/systems/pretending.py build/macos-python/sitecustomize.py
 	PYTHONPATH=$(CURDIR)/build/macos-python $(ALL)/bin/python $(PYTEST) --tier ci -m "not ray" $(SYSTEM_TESTS) $(PYTEST_ARGS)
-	@echo "make test-macos: everything passed."
+	$(PASSED)

@@ -1,15 +1,12 @@
-# These targets cross-compile for other systems on x86-64 Linux. The Makefile includes this.
+# These targets cross-compile for other systems on x86-64 Linux.
 
-.PHONY: build-windows test-windows-cpp test-arm build-macos lint-workflows
+.PHONY: build-windows test-windows-cpp test-arm build-macos
 
 # $(1): a program. $(2): the Debian package that has it.
 need = command -v $(1) >/dev/null || \
        { echo "make: $(1) is missing. On Debian and Ubuntu: sudo apt-get install $(2)" >&2; exit 1; }
-NEED_MICROMAMBA = command -v micromamba >/dev/null || \
-                  { echo "make: $@ comes from conda-forge; install micromamba" >&2; exit 1; }
-FROM_CONDA_FORGE := micromamba create --quiet --yes --override-channels --channel conda-forge
 
-# $(1): the name of a toolchain file here. $(2): the build folder. $(3): a command that wraps ctest.
+# $(1): the name of a toolchain file in tests/systems. $(2): the build folder. $(3): a command that wraps ctest.
 define cross_cpp_tests
 	@$(MAIN)/bin/cmake -S . -B $(2) -G Ninja --log-level=WARNING -DCMAKE_MAKE_PROGRAM=$(CURDIR)/$(MAIN)/bin/ninja \
 	  --toolchain $(CURDIR)/tests/systems/$(1).cmake -DGRADQUORUM_BUILD_TESTS=ON -DGRADQUORUM_PYTHON=OFF \
@@ -25,7 +22,7 @@ NEED_ARM = $(call need,aarch64-linux-gnu-g++,g++-aarch64-linux-gnu) && $(call ne
 test-arm: $(MAIN)/.package
 	@$(NEED_ARM)
 	$(call cross_cpp_tests,arm,build/arm)
-	@echo "make test-arm: everything passed."
+	$(PASSED)
 
 # --- Windows ----------------------------------------------------------------------------------------------------------
 # WINDOWS/python  Windows' own Python
@@ -80,7 +77,7 @@ test-windows-cpp: $(MAIN)/.package
 	@$(call need,wine,wine wine64)
 	@$(call need,ip,iproute2)
 	$(call cross_cpp_tests,windows,$(WINDOWS)/cpp,$(UNDER_WINE))
-	@echo "make test-windows-cpp: everything passed."
+	$(PASSED)
 
 # --- macOS ------------------------------------------------------------------------------------------------------------
 # Zig's package has Clang with the headers of macOS. Nothing is linked, because Apple's libraries are not available.
@@ -113,17 +110,3 @@ $(MACOS)/%/.compiled: $(NATIVE_INPUTS) | $(ZIG) $(MACOS)/%/python $(MAIN)/.packa
 
 build-macos: $(MACOS)/aarch64/.compiled $(MACOS)/x86_64/.compiled
 	@echo "make build-macos: it compiles without a warning."
-
-# --- GitHub's workflows -----------------------------------------------------------------------------------------------
-
-# The version is exact, so that a new release never breaks a commit that passed.
-ACTIONLINT_VERSION := 1.7.12
-ACTIONLINT := build/actionlint-$(ACTIONLINT_VERSION)/bin/actionlint
-
-$(ACTIONLINT):
-	@$(NEED_MICROMAMBA)
-	$(FROM_CONDA_FORGE) --prefix $(CURDIR)/$(@:/bin/actionlint=) actionlint=$(ACTIONLINT_VERSION)
-
-lint-workflows: $(ACTIONLINT)
-	$(ACTIONLINT) .github/workflows/*.yml
-	@echo "make lint-workflows: nothing to complain about."

@@ -1,0 +1,43 @@
+# The long runs, which .ci/run leaves out. tests/soak/runner.py runs each of SOAK_PARTS as a target.
+
+SOAK_ARGS ?=
+RELEASE :=
+
+.PHONY: soak soak-plain soak-frameworks soak-ray soak-released soak-sanitize soak-threads soak-systems
+
+# The parts that are most likely to find something come first. Give a target more shares if one takes over 45 minutes.
+halves = $(foreach target,$(1),$(target):1/2 $(target):2/2)
+thirds = $(foreach target,$(1),$(target):1/3 $(target):2/3 $(target):3/3)
+RELEASES := $(sort $(basename $(notdir $(wildcard tests/released/old_tests/*.toml))))
+SOAK_PARTS := $(RELEASES:%=soak-released-%) soak-plain $(call halves,soak-frameworks soak-ray test-oldest test-latest) soak-estimator \
+              soak-newest soak-sanitize soak-threads build-macos test-macos test-windows-cpp $(call halves,test-windows) \
+              test-arm $(call thirds,test-arm-python)
+soak:
+	@$(PYTHON) -m tests.soak.runner $(SOAK_PARTS) $(SOAK_ARGS)
+
+# $(1): the tests to run in the soak tier. $(2): a prefix for the command, if any.
+soak_tests = $(call run_tests,$(ALL)/bin/python,--tier soak -p tests.soak.selection --beyond-ci --require-all $(1),$(2))
+
+soak-plain: $(ALL_INSTALLED)
+	$(call soak_tests,$(PLAIN_TESTS))
+
+soak-frameworks: $(ALL_INSTALLED)
+	$(call soak_tests,$(FRAMEWORK_TESTS),$(CONFINED))
+
+soak-ray: $(ALL_INSTALLED)
+	$(call soak_tests,$(RAY_TESTS))
+
+soak-released: $(ALL_INSTALLED) $(ESTIMATOR)/.group-test
+	$(call check_engine,$(ALL)/bin/python)
+	$(CONFINED) $(ALL)/bin/python -m tests.released.old_tests $(addprefix --release=,$(RELEASE)) $(PYTEST_SPREAD) $(PYTEST_ARGS)
+
+soak-released-%:
+	@$(MAKE) --no-print-directory soak-released RELEASE=$*
+
+soak-sanitize: $(SANITIZED)/.group-test
+	$(call run_tests,$(INSTRUMENTED),$(SANITIZER_OPTIONS) $(NATIVE_TESTS))
+
+soak-threads: $(MAIN)/.package
+	$(call cpp_tests,thread,$(LONG_CPP_TESTS))
+
+soak-systems: test-arm test-arm-python test-windows-cpp test-windows build-macos test-macos
