@@ -60,7 +60,7 @@ class Pipeline:
         self._accumulator = with_target(accumulator, self._target)
         weakref.finalize(self, self._target.end).atexit = False
 
-    def submit_apply(self, *gradient: Any, **options: Any) -> Future[ApplyReceipt]:
+    def submit_apply(self, *gradient: object, **options: object) -> Future[ApplyReceipt]:
         """Submit a gradient and return a `concurrent.futures.Future` for its receipt.
 
         The arguments are the same as for the accumulator's `apply_grad` or the group's `apply`. This method raises

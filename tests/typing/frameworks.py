@@ -1,5 +1,8 @@
 """Typed usage with the tensors and dtypes of frameworks, checked by mypy --strict."""
 
+from collections.abc import Callable
+from typing import Any, NamedTuple, assert_type
+
 import jax.numpy as jnp
 import torch
 from jax.experimental.sparse import BCOO
@@ -16,3 +19,40 @@ table = jnp.zeros((5, 2))
 acc = gq.SparseConditionalAccumulator(jnp.float32, table.shape, accumulate_dtype=table.dtype)
 acc.apply_grad(jnp.array([0]), jnp.ones((1, 2)), jnp.array([5, 2]))
 acc.apply_indexed_slices_grad(BCOO.fromdense(table, n_dense=1))
+
+gq.SparseSpec(weight.dtype, weight.shape)
+gq.shared_table(table.shape, table.dtype, consistent=True)[jnp.array([0])] = weight[:1]
+
+keyed = gq.torch.KeyedEmbedding.from_pretrained([7], weight[:1], dtype=torch.float32)
+assert_type(keyed.forward([7]), torch.Tensor)
+assert_type(gq.torch.KeyedEmbeddingBag(2).forward(torch.tensor([7]), [0]), torch.Tensor)
+keyed.remove({7})
+model = torch.nn.Embedding(5, 2)
+group, params = gq.torch.make_parameters(model, gq.optim.SGD(0.1), init={"weight": weight}, order="worker")
+assert_type(gq.torch.Embedding(params, "weight").forward(torch.tensor([0])), torch.Tensor)
+optimizer = gq.torch.optim.RowWiseAdagrad([{"params": model.parameters(), "lr": 0.1}])
+gq.torch.WorkerPool(model, 2, target=gq.ray.Target(), optimizer=[optimizer, torch.optim.SGD(model.parameters())])
+gq.torch.MicroBatchAccumulator(model.parameters(), 2, scaler=torch.GradScaler("cpu"))
+gq.torch.apply_grad(gq.SyncReplicas(group, 1, num_workers=1, update=optimizer).worker(0), model)
+gq.torch.apply_grad(group.worker(0), dict(model.named_parameters()), weight=2.0)
+gq.torch.apply_grad(acc, model.weight.grad)
+gq.torch.assign_grads(model.weight, acc.take_grad(1))
+gq.torch.assign_grads(dict(model.named_parameters()), group.take(1))
+gq.torch.assign_grads(dict(model.named_parameters()), gq.torch.take_grad(group, 1, device="cpu"))
+
+
+class Transformation(NamedTuple):
+    """The fields of `optax.GradientTransformation`."""
+
+    init: Callable[[Any], Any]
+    update: Callable[[Any, Any, Any], Any]
+
+
+def with_optax(inner: Transformation) -> None:
+    gq.jax.MultiSteps(gq.jax.MultiSteps(inner, 2), 2)
+    gq.SyncReplicas(acc, 1, num_workers=1, update=inner, params=table)
+
+
+gq.jax.apply_grad(acc, gq.jax.as_bcoo([0], table[:1], 5), local_step=jnp.array(0))
+gq.jax.apply_grad(group, {"weight": (jnp.array([0]), table[:1])})
+gq.jax.take_grad(group, 1, size={"weight": 4}, timeout=1)

@@ -122,3 +122,13 @@ params.lookup({"emb": [0], "bias": None})
 params.assign("emb", None, np.ones((5, 2)))
 params.remove("emb", {1, 2})
 params.contains("emb", gq.string_ids(name for name in ("a", "b")))
+
+gq.SparseSpec(np.dtype("float32"), [np.int64(5), None])
+gq.DenseSpec(np.float32, np.array([2]))
+gq.shared_table(np.int64(5), float)
+gq.shared_table([5, 2], "float32", consistent=True)[[0, 1], ...] = 0.5
+assert_type(taken[0], NDArray[Any])
+assert_type(taken[:2], tuple[NDArray[Any], ...])
+gq.SyncReplicas(group, 1, num_workers=1, update=params).worker(0).apply(mixed)
+gq.SyncReplicas(acc, 1, num_workers=1, update=lambda gradient, step: gradient.values).worker(0).apply(([0], [[1.0]]))
+gq.SyncReplicas(dense, 1, num_workers=1, update=None).worker(0).apply(np.ones(2))

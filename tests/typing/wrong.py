@@ -29,3 +29,7 @@ acc.apply_grad({0, 1}, np.ones((2, 2)))  # wrong
 acc.apply_grad([0], None)  # wrong
 acc.apply_indexed_slices_grad(np.ones((5, 2)))  # wrong
 gq.ConditionalAccumulator("float32").apply_grad({"bias": [1.0]})  # wrong
+gq.SparseSpec(32)  # wrong
+gq.DenseSpec("float32", 5)  # wrong
+gq.shared_table(2.5, "float32")  # wrong
+gq.SyncReplicas(acc, 1, num_workers=1, update=0.1)  # wrong

@@ -1,80 +1,13 @@
-"""The types of the arguments that accept values from any framework.
-
-Each `Protocol` matches a framework's class by its methods and attributes, so this module imports no framework.
-Dtypes, ranks and sizes are validated at run time.
-"""
+"""The types of flexible arguments. Those that the core needs too are defined there."""
 
 import os
-from collections.abc import Sequence
-from typing import Protocol, TypeAlias
+from typing import TypeAlias
 
-import numpy.typing
-
-from gradquorum.core.values.gradients import SparseGradient
+from gradquorum.core.inputs.array_types import DTypeLike, GradientLike, ShapeLike, SparseGradientLike, TensorLike
 from gradquorum.targets.interface import AbstractServer
 from gradquorum.targets.ray.options import Target
 
-
-class _SupportsArray(Protocol):
-    def __array__(self) -> object: ...
-
-
-class _SupportsArrayInterface(Protocol):
-    @property
-    def __array_interface__(self) -> object: ...
-
-
-class _SupportsDLPack(Protocol):
-    def __dlpack__(self) -> object: ...
-
-
-class _TorchDType(Protocol):
-    @property
-    def is_floating_point(self) -> bool: ...
-
-
-class _TensorFlowDType(Protocol):
-    @property
-    def as_numpy_dtype(self) -> object: ...
-
-
-class _Vector(Protocol):
-    def __len__(self) -> int: ...
-    def __getitem__(self, index: int, /) -> object: ...
-
-
-class _IndexedSlices(Protocol):
-    @property
-    def indices(self) -> object: ...
-    @property
-    def values(self) -> object: ...
-    @property
-    def dense_shape(self) -> object: ...
-
-
-class _TorchTensor(Protocol):
-    def sparse_dim(self) -> int: ...
-
-
-class _JaxBCOO(Protocol):
-    @property
-    def n_sparse(self) -> int: ...
-
-
-# `Sequence[object]` is needed because a type checker may infer the type `list[object]` for a list of mixed types.
-TensorLike: TypeAlias = (
-    numpy.typing.ArrayLike | Sequence[object] | _SupportsArray | _SupportsArrayInterface | _SupportsDLPack
-)
-"""Ids or values: a NumPy array, a PyTorch, JAX or TensorFlow tensor, a (nested) list, or a scalar."""
-
-DTypeLike: TypeAlias = numpy.typing.DTypeLike | _TorchDType | _TensorFlowDType
-"""A NumPy, PyTorch, JAX or TensorFlow dtype, or its name."""
-
-ShapeLike: TypeAlias = Sequence[int | None] | _Vector
-"""A sequence of sizes, with None for an unknown size. A `tf.TensorShape` or a 1-d tensor also works."""
-
-SparseGradientLike: TypeAlias = SparseGradient | _IndexedSlices | _TorchTensor | _JaxBCOO | Sequence[object]
-"""`IndexedSlices`, a `SparseGradient`, a tuple `(indices, values[, shape])`, a sparse tensor, or a list of these."""
+__all__ = ["DTypeLike", "GradientLike", "ShapeLike", "SparseGradientLike", "TargetLike", "TensorLike"]
 
 TargetLike: TypeAlias = str | os.PathLike[str] | AbstractServer | Target
 """The location of an accumulator: ``"local"``, a `Server` or its address, ``"ray"``, or a `gradquorum.ray.Target`.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, SupportsFloat, SupportsIndex
 
 import jax
 import jax.numpy as jnp
@@ -12,8 +12,10 @@ import numpy as np
 from jax.experimental import io_callback
 from jax.experimental.sparse import BCOO
 
+from gradquorum.api.argument_types import GradientLike, TensorLike
 from gradquorum.api.base import AbstractAccumulator
 from gradquorum.api.internal import build_result, check_take, offer, spec_of, take_as
+from gradquorum.api.receiver import AbstractReceiver
 from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
 from gradquorum.core.inputs.arguments import check_count, check_flag, check_timeout
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
@@ -21,7 +23,7 @@ from gradquorum.core.values.gradients import SparseGradient
 from gradquorum.jax.tracing import is_tracing, num_mapped_devices
 
 
-def as_bcoo(ids: Any, rows: Any, num_rows: int) -> Any:
+def as_bcoo(ids: TensorLike, rows: TensorLike, num_rows: int) -> BCOO:
     """Convert ids `[n]` and rows `[n, *row]` to a BCOO matrix `[num_rows, *row]`, the gradient of a whole table.
 
     Raises:
@@ -36,19 +38,19 @@ def as_bcoo(ids: Any, rows: Any, num_rows: int) -> Any:
     if isinstance(ids, (list, tuple)) and not is_tracing(ids):
         ids = np.asarray(ids)  # Validate one array instead of one leaf per id.
     _check_integers(ids)
-    ids, rows = jnp.asarray(ids), jnp.asarray(rows)
-    if ids.ndim != 1 or rows.shape[:1] != ids.shape:
+    indices, values = jnp.asarray(ids), jnp.asarray(rows)
+    if indices.ndim != 1 or values.shape[:1] != indices.shape:
         raise InvalidArgumentError(
-            f"ids and rows: expected a vector of ids and one row per id, got shapes {ids.shape} and {rows.shape}"
+            f"ids and rows: expected a vector of ids and one row per id, got shapes {indices.shape} and {values.shape}"
         )
-    if not jnp.issubdtype(ids.dtype, jnp.integer):
-        if ids.size:
-            raise InvalidDTypeError(f"ids: expected integers, got {ids.dtype}")
-        ids = jnp.zeros(0, id_dtype())  # JAX converted an empty list to float32.
-    return BCOO((rows, ids[:, None]), shape=(num_rows, *rows.shape[1:]))
+    if not jnp.issubdtype(indices.dtype, jnp.integer):
+        if indices.size:
+            raise InvalidDTypeError(f"ids: expected integers, got {indices.dtype}")
+        indices = jnp.zeros(0, id_dtype())  # JAX converted an empty list to float32.
+    return BCOO((values, indices[:, None]), shape=(num_rows, *values.shape[1:]))
 
 
-def apply_grad(accumulator: Any, grad: Any, **options: Any) -> Any:
+def apply_grad(accumulator: AbstractReceiver, grad: GradientLike, **options: object) -> Any:
     """Submit a gradient to an accumulator. This also works inside a traced function.
 
     Under tracing, the call becomes an ordered `io_callback`, so each run of the function applies its gradient in
@@ -106,7 +108,12 @@ def apply_grad(accumulator: Any, grad: Any, **options: Any) -> Any:
 
 
 def take_grad(
-    accumulator: Any, num_required: int, *, size: Any = None, timeout: Any = None, exact: bool = False
+    accumulator: AbstractAccumulator[Any],
+    num_required: int,
+    *,
+    size: SupportsIndex | Mapping[str, SupportsIndex] | None = None,
+    timeout: SupportsFloat | None = None,
+    exact: bool = False,
 ) -> Any:
     """Block until `num_required` gradients have been accumulated, and return their mean or sum as JAX arrays.
 
@@ -187,7 +194,12 @@ def take_grad(
 
 
 def take_bcoo(
-    accumulator: Any, num_required: int, *, size: Any = None, timeout: Any = None, exact: bool = False
+    accumulator: AbstractAccumulator[Any],
+    num_required: int,
+    *,
+    size: SupportsIndex | Mapping[str, SupportsIndex] | None = None,
+    timeout: SupportsFloat | None = None,
+    exact: bool = False,
 ) -> Any:
     """Call `take_grad`, and return the result as BCOO matrices whose ids are marked as sorted and unique.
 

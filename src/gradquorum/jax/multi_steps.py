@@ -7,7 +7,7 @@ reaches it through a host callback.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple, Protocol, TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -25,6 +25,13 @@ from gradquorum.jax.tracing import is_tracing, num_mapped_devices, shape_only_co
 from gradquorum.jax.windows import Form, Window, as_matrix, check_layout, is_sparse, leaf_of, zero_gradient
 
 T = TypeVar("T")
+
+
+class _GradientTransformation(Protocol):
+    @property
+    def init(self) -> Callable[..., Any]: ...
+    @property
+    def update(self) -> Callable[..., Any]: ...
 
 
 class MultiStepsState(NamedTuple):
@@ -108,7 +115,7 @@ class MultiSteps:
 
     def __init__(
         self,
-        inner: Any,
+        inner: _GradientTransformation,
         steps: int,
         *,
         reduction_type: Literal["MEAN", "SUM", "MEAN_BY_COUNT"] = "MEAN_BY_COUNT",
@@ -141,7 +148,7 @@ class MultiSteps:
         return MultiStepsState(one, two, three, self._inner.init(params), Window(params))
 
     def update(
-        self, updates: Any, state: MultiStepsState, params: Any = None, **extra: Any
+        self, updates: Any, state: MultiStepsState, params: Any = None, **extra: object
     ) -> tuple[Any, MultiStepsState]:
         """Accumulate a gradient. After every `steps` gradients, run the inner transformation on the merged gradient.
 
@@ -179,7 +186,7 @@ class MultiSteps:
         state = state._replace(mini_step=jnp.asarray(state.window.report()))
         return self._advance(False, [zero_gradient(leaf, 0) for leaf in layout], form, state, params, extra)
 
-    def flush(self, state: MultiStepsState, params: Any = None, **extra: Any) -> tuple[Any, MultiStepsState]:
+    def flush(self, state: MultiStepsState, params: Any = None, **extra: object) -> tuple[Any, MultiStepsState]:
         """Run the inner transformation now on the gradients that have been accumulated so far.
 
         ``"MEAN_BY_COUNT"`` divides by the actual number of gradients, not by `steps`. This method waits for the

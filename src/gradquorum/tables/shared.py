@@ -10,7 +10,7 @@ import math
 import operator
 from collections.abc import Callable
 from functools import partialmethod
-from typing import Any, Literal, NamedTuple, NoReturn, Self, overload
+from typing import Any, Literal, NamedTuple, NoReturn, Self, SupportsIndex, TypeAlias, overload
 
 import numpy as np
 from numpy.typing import NDArray
@@ -19,22 +19,25 @@ from gradquorum.core.dtypes import as_dtype
 from gradquorum.core.engine.partition import ALIGNMENT, aligned
 from gradquorum.core.errors import InvalidArgumentError, ResourceExhaustedError
 from gradquorum.core.inputs.arguments import check_flag
+from gradquorum.core.inputs.array_types import DTypeLike, ShapeLike, TensorLike
 from gradquorum.core.inputs.arrays import as_dims, as_integer
 from gradquorum.core.inputs.specs import MAX_BYTES, MAX_DIMS
 from gradquorum.core.system.locks import new_lock
 from gradquorum.core.system.memfd import MemoryFile, MemoryHandle
+
+_Shape: TypeAlias = ShapeLike | SupportsIndex
 
 _LOCK_FREE_READS = 3
 """The number of lock-free attempts to read a consistent table before the reader takes the writers' lock."""
 
 
 @overload
-def shared_table(shape: Any, dtype: Any, *, consistent: Literal[False] = False) -> SharedTable: ...
+def shared_table(shape: _Shape, dtype: DTypeLike, *, consistent: Literal[False] = False) -> SharedTable: ...
 @overload
-def shared_table(shape: Any, dtype: Any, *, consistent: Literal[True]) -> ConsistentTable: ...
+def shared_table(shape: _Shape, dtype: DTypeLike, *, consistent: Literal[True]) -> ConsistentTable: ...
 @overload
-def shared_table(shape: Any, dtype: Any, *, consistent: bool) -> SharedTable | ConsistentTable: ...
-def shared_table(shape: Any, dtype: Any, *, consistent: bool = False) -> SharedTable | ConsistentTable:
+def shared_table(shape: _Shape, dtype: DTypeLike, *, consistent: bool) -> SharedTable | ConsistentTable: ...
+def shared_table(shape: _Shape, dtype: DTypeLike, *, consistent: bool = False) -> SharedTable | ConsistentTable:
     """Allocate a zero-filled array in shared memory. Other processes attach to it by unpickling it.
 
     You can pass the table as an argument to a child process, send it through a queue or a pipe, or pickle it for an
@@ -150,8 +153,8 @@ class SharedTable(np.ndarray[Any, np.dtype[Any]]):
         self._memory = memory
         return self
 
-    def __getitem__(self, index: Any) -> Any:
-        found = super().__getitem__(index)
+    def __getitem__(self, index: object) -> Any:
+        found = super().__getitem__(index)  # type: ignore[call-overload] # NumPy validates the index.
         is_copy = type(found) is SharedTable and found._find_memory() is None
         return found.view(np.ndarray) if is_copy else found
 
@@ -251,7 +254,7 @@ class ConsistentTable:
     def __len__(self) -> int:
         return len(self._buffers[0])
 
-    def __getitem__(self, index: Any) -> Any:
+    def __getitem__(self, index: object) -> Any:
         for _ in range(_LOCK_FREE_READS):
             found, is_whole = self._read(index)
             if is_whole:
@@ -269,7 +272,7 @@ class ConsistentTable:
         _fence()
         return found, bool(self._begun[0] < version + 2)
 
-    def __setitem__(self, index: Any, values: Any) -> None:
+    def __setitem__(self, index: object, values: TensorLike) -> None:
         # Copy the index, because it is kept for the next write and the caller may modify it.
         self._memory.exclusively(self._write, copy.deepcopy(index), values)
 
@@ -323,7 +326,7 @@ class ConsistentTable:
     __gt__ = partialmethod(_compare, operator.gt)
     __ge__ = partialmethod(_compare, operator.ge)
 
-    def __array__(self, dtype: Any = None, copy: bool | None = None) -> NDArray[Any]:
+    def __array__(self, dtype: np.typing.DTypeLike | None = None, copy: bool | None = None) -> NDArray[Any]:
         if copy is False:
             raise ValueError("a consistent table is read by copying, so copy=False is not supported")
         return np.asarray(self[...], dtype)

@@ -66,7 +66,7 @@ class ConditionalAccumulatorBase(Registered):
         The TensorFlow equivalent is `tf.compat.v1.ConditionalAccumulatorBase`.
     """
 
-    def __init__(self, dtype: DTypeLike, shape: ShapeLike | None, accumulator_ref: Any) -> None:
+    def __init__(self, dtype: DTypeLike, shape: ShapeLike | None, accumulator_ref: object) -> None:
         self._dtype = tf.as_dtype(dtype).base_dtype
         self._shape = tf.TensorShape(shape)
         self._accumulator_ref = accumulator_ref

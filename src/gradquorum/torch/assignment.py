@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 
 from gradquorum.core.errors import GradQuorumError, InvalidArgumentError, InvalidDTypeError
 from gradquorum.core.inputs.names import renamed
@@ -17,7 +18,10 @@ from gradquorum.torch.tensors import as_tensor, gradient_dtype, like_parameter
 from gradquorum.torch.weights.keyed import is_keyed
 
 
-def assign_grads(parameters: Any, gradients: Any) -> None:
+def assign_grads(
+    parameters: torch.Tensor | Mapping[Any, Any],
+    gradients: SparseGradient | IndexedSlices | NDArray[Any] | torch.Tensor | Mapping[Any, object] | None,
+) -> None:
     """Put an accumulator's gradients into the `.grad` of their parameters, replacing the current values.
 
     `SparseAdam`, `SGD` and `Adagrad` can then be used as usual. Sparse gradients stay sparse. The `.grad` becomes None
@@ -55,9 +59,10 @@ def assign_grads(parameters: Any, gradients: Any) -> None:
     """
     if isinstance(parameters, torch.Tensor):
         parameters, gradients = {"grad": parameters}, {"grad": gradients}
-    for what, mapping in (("parameters", parameters), ("gradients", gradients)):
-        if not isinstance(mapping, Mapping):
-            raise InvalidArgumentError(f"{what}: expected a mapping by name, got {type(mapping).__name__}")
+    if not isinstance(parameters, Mapping):
+        raise InvalidArgumentError(f"parameters: expected a mapping by name, got {type(parameters).__name__}")
+    if not isinstance(gradients, Mapping):
+        raise InvalidArgumentError(f"gradients: expected a mapping by name, got {type(gradients).__name__}")
     if not gradients.keys() <= parameters.keys():
         parameters = renamed(parameters, gradients)
     unknown = [name for name in gradients if name not in parameters]

@@ -10,11 +10,13 @@ from typing import Any, overload
 import numpy as np
 import torch
 from numpy.typing import NDArray
+from torch.types import Device
 
 from gradquorum.api.accumulators import ConditionalAccumulatorBase, SparseConditionalAccumulator
 from gradquorum.api.base import AbstractAccumulator
 from gradquorum.api.groups import AccumulatorGroup
 from gradquorum.api.internal import member_of, members_of, offer, spec_of, take_as
+from gradquorum.api.receiver import AbstractReceiver
 from gradquorum.core.engine import coo_memory, coo_tensors
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.arrays import MAX_INT64
@@ -35,7 +37,11 @@ _CPU = torch.device("cpu")
 """The device is passed explicitly, because a sparse tensor would otherwise go to the user's default device."""
 
 
-def apply_grad(accumulator: Any, parameter_or_grad: Any, **options: Any) -> ApplyReceipt:
+def apply_grad(
+    accumulator: AbstractReceiver,
+    parameter_or_grad: torch.Tensor | torch.nn.Module | Mapping[str, object] | None,
+    **options: object,
+) -> ApplyReceipt:
     """Submit a parameter's gradient to an accumulator or an `AccumulatorGroup`. The `.grad` is unchanged.
 
     Args:
@@ -69,7 +75,7 @@ def apply_grad(accumulator: Any, parameter_or_grad: Any, **options: Any) -> Appl
     """
     member = member_of(accumulator)
     has_grad = type(parameter_or_grad) is _Parameter and parameter_or_grad.requires_grad
-    grad = parameter_or_grad.grad if has_grad else parameter_or_grad
+    grad = parameter_or_grad.grad if has_grad else parameter_or_grad  # type: ignore[union-attr]
     if (
         type(grad) is _Tensor
         and type(member) is SparseSpec
@@ -82,21 +88,21 @@ def apply_grad(accumulator: Any, parameter_or_grad: Any, **options: Any) -> Appl
         except RuntimeError:  # The gradient is not sparse.
             memory = None
         if memory is not None:
-            receipt: ApplyReceipt = accumulator.apply_grad(*memory, **options)
+            receipt: ApplyReceipt = accumulator.apply_grad(*memory, **options)  # type: ignore[attr-defined]
             return receipt
     if isinstance(parameter_or_grad, torch.nn.Module):
         with submitted_gradients(parameter_or_grad) as grads:
             return apply_grad(accumulator, grads, **options)
     is_one = isinstance(parameter_or_grad, torch.Tensor) or not isinstance(parameter_or_grad, Mapping)
     members = members_of(accumulator)
-    given = {"grad": parameter_or_grad} if is_one else renamed(parameter_or_grad, members)
+    given = {"grad": parameter_or_grad} if is_one else renamed(parameter_or_grad, members)  # type: ignore[arg-type]
     found = {
         name: for_member(name, grad, members.get("" if is_one else name))
         for name, each in given.items()
         if (is_one or each is not None) and (grad := _gradient_of(name, each)) is not None
     }
     if given and not found:
-        frozen = is_one and not parameter_or_grad.requires_grad
+        frozen = is_one and not parameter_or_grad.requires_grad  # type: ignore[union-attr]
         remedy = "it is frozen (`requires_grad` is False)" if frozen else "call backward()"
         if not is_one:
             remedy += ". If a worker's batch is empty, pass {}"
@@ -123,7 +129,7 @@ def take_grad(
     accumulator: ConditionalAccumulatorBase[Any],
     num_required: int,
     *,
-    device: Any = None,
+    device: Device = None,
     timeout: float | None = None,
     exact: bool = False,
 ) -> torch.Tensor: ...
@@ -132,13 +138,18 @@ def take_grad(
     accumulator: AccumulatorGroup,
     num_required: int,
     *,
-    device: Any = None,
+    device: Device = None,
     timeout: float | None = None,
     exact: bool = False,
 ) -> dict[str, torch.Tensor | None]: ...
 def take_grad(
-    accumulator: Any, num_required: int, *, device: Any = None, timeout: Any = None, exact: bool = False
-) -> Any:
+    accumulator: AbstractAccumulator[Any],
+    num_required: int,
+    *,
+    device: Device = None,
+    timeout: float | None = None,
+    exact: bool = False,
+) -> torch.Tensor | dict[str, torch.Tensor | None]:
     """Wait until enough gradients have been accumulated, and return them merged into one tensor.
 
     Args:
@@ -180,7 +191,7 @@ def take_grad(
         device = _check_device(device)
     specs = spec_of(accumulator).members
 
-    def build(merged: Merged) -> Any:
+    def build(merged: Merged) -> torch.Tensor | dict[str, torch.Tensor | None]:
         if "" in specs:  # A single accumulator has one member, named "".
             return _as_any_tensor("", specs[""], merged.members[0], device)
         return {
@@ -204,7 +215,7 @@ def _check_device(device: Any) -> Any:
     return checked
 
 
-def _only_tensor(spec: Any, merged: Merged) -> Any:
+def _only_tensor(spec: Any, merged: Merged) -> torch.Tensor:
     """Convert a merged round that has a single, sparse member to a tensor."""
     indices, values, _ = member = merged.members[0]
     size = spec.shape
@@ -217,7 +228,7 @@ def _only_tensor(spec: Any, merged: Merged) -> Any:
     return _as_any_tensor("", spec, member, None)
 
 
-def _as_any_tensor(name: str, spec: SparseSpec | DenseSpec, member: Any, device: Any) -> Any:
+def _as_any_tensor(name: str, spec: SparseSpec | DenseSpec, member: Any, device: Any) -> torch.Tensor:
     """Convert one member of a merged round to a tensor. `member` is an array, or `(ids, rows, counts)` if sparse."""
     if isinstance(spec, DenseSpec):
         tensor = as_tensor(member)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Iterable, Mapping
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 import torch
@@ -14,6 +14,8 @@ from numpy.typing import NDArray
 from gradquorum.core.dtypes import is_bfloat16
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
+
+F = TypeVar("F", bound=Callable[..., Any])
 
 DTYPES = {np.dtype("float32"): torch.float32, np.dtype("float64"): torch.float64}
 """Maps each NumPy dtype that a table can have to its PyTorch dtype."""
@@ -143,11 +145,11 @@ def take_saved(ctx: Any) -> Any:
     return saved
 
 
-def not_compiled(function: Callable[..., Any]) -> Callable[..., Any]:
+def not_compiled(function: F) -> F:
     """Exclude a function from `torch.compile`, like `torch.compiler.disable`, but without importing the compiler."""
 
     @functools.wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
         return (torch.compiler.disable(function) if torch.compiler.is_compiling() else function)(*args, **kwargs)
 
-    return call
+    return call  # type: ignore[return-value] # It has the signature of `function`.

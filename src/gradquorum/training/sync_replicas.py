@@ -6,7 +6,7 @@ import functools
 import logging
 import os
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from traceback import format_exception
 from typing import Any, Self
@@ -32,7 +32,7 @@ from gradquorum.core.system.locks import new_lock, try_acquire
 from gradquorum.targets.futures import LongWait
 from gradquorum.training.assigns import Assigns
 from gradquorum.training.requirement import check_membership, check_requirement
-from gradquorum.training.updates import AbstractUpdate, make_update
+from gradquorum.training.updates import AbstractUpdate, TorchOptimizer, make_update
 from gradquorum.training.worker import ReplicaWorker
 
 _POLL_SECONDS = 0.1
@@ -155,9 +155,9 @@ class SyncReplicas:
         num_required: int | str,
         *,
         num_workers: int,
-        update: Any,
+        update: Parameters | Callable[..., object] | TorchOptimizer | Sequence[object] | None,
         max_per_worker: int = 1,
-        params: Any = None,
+        params: object = None,
     ) -> None:
         if not isinstance(group, AbstractAccumulator):
             raise InvalidArgumentError(f"group: expected an AccumulatorGroup or an accumulator, got {group!r}")

@@ -10,7 +10,7 @@ import logging
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -30,6 +30,13 @@ _ONLY = ""
 _LARGE_TABLE_BYTES = 1 << 24
 
 _logger = logging.getLogger("gradquorum")
+
+
+class TorchOptimizer(Protocol):
+    """Matches a `torch.optim.Optimizer` in annotations, without importing PyTorch."""
+
+    def zero_grad(self) -> None:
+        """Clear the gradients."""
 
 
 class AbstractUpdate(ABC):

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 from types import TracebackType
 from typing import Any, Self, SupportsFloat, cast
 
+from gradquorum.api.argument_types import GradientLike
 from gradquorum.api.base import AbstractAccumulator
 from gradquorum.api.internal import begin_at, offer, spec_of, target_of
 from gradquorum.api.receiver import AbstractReceiver
@@ -167,7 +168,7 @@ class ReplicaWorker(AbstractReceiver):
             yield step
 
     def apply(
-        self, gradient: Any, *, weight: SupportsFloat = 1.0, copy: bool = True, timeout: float | None = None
+        self, gradient: GradientLike, *, weight: SupportsFloat = 1.0, copy: bool = True, timeout: float | None = None
     ) -> ApplyReceipt:
         """Submit a gradient that was computed from the parameters of `self.step`.
 

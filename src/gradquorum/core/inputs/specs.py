@@ -13,6 +13,7 @@ from gradquorum.core.engine import get_engine
 from gradquorum.core.engine.records import ReducerSpec
 from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
 from gradquorum.core.inputs.arguments import check_choice, check_count, check_flag
+from gradquorum.core.inputs.array_types import DTypeLike, ShapeLike
 from gradquorum.core.inputs.arrays import as_dims
 from gradquorum.core.inputs.staleness import STRICT, AbstractStaleness, Staleness, as_policy
 
@@ -38,7 +39,7 @@ class AbstractSpec:
     keyed = False
     """Whether the ids are arbitrary 64-bit keys, as in a hash table, instead of row numbers."""
 
-    def __init__(self, dtype: Any, shape: Any = None, reduction_type: Reduction = "MEAN") -> None:
+    def __init__(self, dtype: DTypeLike, shape: ShapeLike | None = None, reduction_type: Reduction = "MEAN") -> None:
         found = as_dtype(dtype)
         reduction_type = check_choice("reduction_type", reduction_type, REDUCTIONS)
         if found.kind == "i" and reduction_type != "SUM":
@@ -120,7 +121,12 @@ class SparseSpec(AbstractSpec):
     _first_dim_of_rows = 1
 
     def __init__(
-        self, dtype: Any, shape: Any = None, reduction_type: Reduction = "MEAN", *, keyed: bool = False
+        self,
+        dtype: DTypeLike,
+        shape: ShapeLike | None = None,
+        reduction_type: Reduction = "MEAN",
+        *,
+        keyed: bool = False,
     ) -> None:
         super().__init__(dtype, shape, reduction_type)
         object.__setattr__(self, "keyed", check_flag("keyed", keyed))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, overload
 
 import numpy as np
 from numpy.typing import NDArray
@@ -102,7 +102,11 @@ class SparseGradient:
     def __len__(self) -> int:
         return 3
 
-    def __getitem__(self, item: int | slice) -> Any:
+    @overload
+    def __getitem__(self, item: int) -> NDArray[Any]: ...
+    @overload
+    def __getitem__(self, item: slice) -> tuple[NDArray[Any], ...]: ...
+    def __getitem__(self, item: int | slice) -> NDArray[Any] | tuple[NDArray[Any], ...]:
         return (self.indices, self.values, self.shape)[item]
 
     def __reduce__(self) -> tuple[object, ...]:

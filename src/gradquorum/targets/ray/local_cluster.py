@@ -23,7 +23,7 @@ from gradquorum.targets.ray._compat import loopback_only
 
 
 @contextlib.contextmanager
-def local_cluster(**options: Any) -> Iterator[Any]:
+def local_cluster(**options: object) -> Iterator[Any]:
     """Start a Ray cluster on this machine for the duration of a ``with`` block, and yield the `ray` module.
 
     Unlike a cluster with Ray's defaults, it listens only on loopback, reports no usage statistics, and queries no cloud

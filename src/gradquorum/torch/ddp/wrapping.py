@@ -219,7 +219,7 @@ class DistributedDataParallel(parallel.DistributedDataParallel):
             sharded, and one of the conditions above forces the fallback to PyTorch's all-reduce.
     """
 
-    def __init__(self, *args: Any, shard_tables: bool | Iterable[nn.Module] = False, **kwargs: Any) -> None:
+    def __init__(self, *args: object, shard_tables: bool | Iterable[nn.Module] = False, **kwargs: object) -> None:
         wrapping = _EXPLICIT._replace(shard_tables=shard_tables)
         wrapping.init(super(DistributedDataParallel, type(self)).__init__, self, *args, **kwargs)
 

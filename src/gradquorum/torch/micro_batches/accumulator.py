@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Iterable
-from typing import Any, Literal, SupportsFloat
+from typing import Any, Literal, Protocol, SupportsFloat
 
 import torch
 
@@ -31,6 +31,11 @@ WARN_AFTER_SKIPPED = 10
 """Warn after this many consecutive skipped micro-batches, because the optimizer is making no progress."""
 
 _logger = logging.getLogger("gradquorum")
+
+
+class _GradScaler(Protocol):
+    def get_scale(self) -> SupportsFloat: ...
+    def is_enabled(self) -> object: ...
 
 
 class MicroBatchAccumulator:
@@ -103,7 +108,7 @@ class MicroBatchAccumulator:
         reduction_type: Literal["MEAN", "SUM", "MEAN_BY_COUNT", "MEAN_BY_WEIGHT"] = "MEAN_BY_COUNT",
         on_nonfinite: Literal["keep", "skip", "raise"] = "skip",
         max_norm: float | None = None,
-        scaler: Any = None,
+        scaler: _GradScaler | None = None,
     ) -> None:
         self._parameters = check_parameters(params)
         self._forms = [form_of(parameter) for parameter in self._parameters]

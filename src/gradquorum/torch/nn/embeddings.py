@@ -7,6 +7,7 @@ from typing import Any
 
 import torch
 
+from gradquorum.api.argument_types import TensorLike
 from gradquorum.api.parameters import Parameters
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.arrays import as_integer
@@ -108,13 +109,13 @@ class Embedding(AbstractEmbedding):
         super().__init__(TableWeight(params, name), padding_idx)
 
     @not_compiled
-    def forward(self, input: Any) -> Any:
+    def forward(self, input: TensorLike) -> torch.Tensor:
         """Look up the ids in `input`, which may have any shape. The result has shape `[*input.shape, dim]`.
 
         Raises:
             InvalidArgumentError: an id is outside the table. For other errors, see `Parameters.lookup`.
         """
-        return embed(self.weight, input, self.padding_idx, self.training)
+        return embed(self.weight, input, self.padding_idx, self.training)  # type: ignore[no-any-return]
 
 
 class EmbeddingBag(AbstractEmbedding):
@@ -144,7 +145,9 @@ class EmbeddingBag(AbstractEmbedding):
         self.mode, self.include_last_offset = check_mode(mode), include_last_offset
 
     @not_compiled
-    def forward(self, input: Any, offsets: Any = None, per_sample_weights: Any = None) -> Any:
+    def forward(
+        self, input: TensorLike, offsets: TensorLike | None = None, per_sample_weights: torch.Tensor | None = None
+    ) -> torch.Tensor:
         """Return one row for each bag, `[bags, dim]`.
 
         Args:
@@ -157,7 +160,7 @@ class EmbeddingBag(AbstractEmbedding):
                 `Parameters.lookup`.
         """
         options = self.mode, self.include_last_offset, self.padding_idx, self.training
-        return embed_bags(self.weight, input, offsets, per_sample_weights, *options)
+        return embed_bags(self.weight, input, offsets, per_sample_weights, *options)  # type: ignore[no-any-return]
 
     def extra_repr(self) -> str:
         """Describe the table and the options."""

@@ -25,6 +25,7 @@ from types import ModuleType
 from typing import Any
 
 import torch
+from torch.optim.optimizer import ParamsT
 from typing_extensions import Protocol
 
 from gradquorum.tables import optimizers
@@ -134,7 +135,7 @@ class GradQuorumSparseAdam(FusedOptimizer, torch.optim.SparseAdam):  # type: ign
 
     def __init__(
         self,
-        params: Any,
+        params: ParamsT,
         lr: float = 1e-3,
         betas: tuple[float, float] = (0.9, 0.999),
         eps: float = 1e-8,
@@ -191,7 +192,7 @@ class RowWiseAdagrad(FusedOptimizer, torch.optim.Optimizer):  # type: ignore[mis
     _stepper_class = RowWiseAdagradStepper
 
     def __init__(
-        self, params: Any, lr: float = 1e-2, eps: float = 1e-8, weight_decay: float = 0, *, maximize: bool = False
+        self, params: ParamsT, lr: float = 1e-2, eps: float = 1e-8, weight_decay: float = 0, *, maximize: bool = False
     ) -> None:
         optimizers.RowWiseAdagrad(lr, eps, weight_decay)  # This validates the hyperparameters.
         super().__init__(params, {"lr": lr, "eps": eps, "weight_decay": weight_decay, "maximize": maximize})

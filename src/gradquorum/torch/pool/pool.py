@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -12,6 +12,7 @@ from gradquorum.api.parameters import Parameters
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.system.support import require_processes
 from gradquorum.pool.loop import AbstractPool, Chief, Steps
+from gradquorum.targets.ray.options import Target
 from gradquorum.torch.modules import check_model
 from gradquorum.torch.pool.advice import Advisor
 from gradquorum.torch.pool.chief import Backward, BackwardStep, parts_of
@@ -102,8 +103,8 @@ class WorkerPool(AbstractPool):
         batches_per_step: int | None = None,
         seed: int = 0,
         threads_per_worker: int = 1,
-        target: Any = None,
-        optimizer: Any = None,
+        target: str | Target | None = None,
+        optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer] | None = None,
         worker_options: Mapping[str, Any] | None = None,
     ) -> None:
         check_model(model)

@@ -31,12 +31,12 @@ def make_parameters(
     *,
     num_workers: int | None = None,
     reduction_type: Reduction = "MEAN_BY_COUNT",
-    init: Any = None,
+    init: Initializer | Mapping[str, object] | None = None,
     seed: int = 0,
     max_norm: float | None = None,
     checkpoint: str | os.PathLike[str] | None = None,
     checkpoint_every: int | None = None,
-    **options: Any,
+    **options: object,
 ) -> tuple[AccumulatorGroup, Parameters]:
     """Return a new `AccumulatorGroup` for a model's gradients, and `Parameters` that start with the model's values.
 
@@ -87,7 +87,7 @@ def make_parameters(
     inits = _choose_inits(members, tables, init, seed)
     if num_workers is not None:
         options = {"expected_workers": num_workers, "max_per_worker": 1, **options}
-    group = AccumulatorGroup(specs, **options)
+    group = AccumulatorGroup(specs, **options)  # type: ignore[arg-type]
     try:
         saving: dict[str, Any] = {"checkpoint": checkpoint, "checkpoint_every": checkpoint_every}
         params = Parameters(group, optimizer, init=inits, seed=seed, max_norm=max_norm, **saving)
