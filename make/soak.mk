@@ -15,8 +15,9 @@ SOAK_PARTS := $(RELEASES:%=soak-released-%) soak-plain $(call halves,soak-framew
 soak:
 	@$(PYTHON) -m tests.soak.runner $(SOAK_PARTS) $(SOAK_ARGS)
 
+BEYOND_CI := --tier soak -p tests.soak.selection --beyond-ci
 # $(1): the tests to run in the soak tier. $(2): a prefix for the command, if any.
-soak_tests = $(call run_tests,$(ALL)/bin/python,--tier soak -p tests.soak.selection --beyond-ci --require-all $(1),$(2))
+soak_tests = $(call run_tests,$(ALL)/bin/python,$(BEYOND_CI) --require-all $(1),$(2))
 
 soak-plain: $(ALL_INSTALLED)
 	$(call soak_tests,$(PLAIN_TESTS))
@@ -34,8 +35,10 @@ soak-released: $(ALL_INSTALLED) $(ESTIMATOR)/.group-test
 soak-released-%:
 	@$(MAKE) --no-print-directory soak-released RELEASE=$*
 
+# The second command runs the large merges that sanitize-python leaves out.
 soak-sanitize: $(SANITIZED)/.group-test
 	$(call run_tests,$(INSTRUMENTED),$(SANITIZER_OPTIONS) $(NATIVE_TESTS))
+	$(INSTRUMENTED) $(PYTEST) $(SANITIZER_OPTIONS) $(BEYOND_CI) tests/core/test_engines_agree.py $(PYTEST_ARGS)
 
 soak-threads: $(MAIN)/.package
 	$(call cpp_tests,thread,$(LONG_CPP_TESTS))

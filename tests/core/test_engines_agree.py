@@ -71,8 +71,15 @@ def test_sparse_merge_matches_the_reference_bitwise_with_any_compaction(kernels,
             blocks = [native.compact(blocks[:prefix]), *blocks[prefix:]]
 
 
-@pytest.mark.parametrize(("dtype", "accumulate"), PAIRS, ids=lambda dtype: dtype.name)
-@pytest.mark.parametrize("width", [1, 2, 24])
+LARGE_CASES = [
+    pytest.param(*pair, width, marks=[] if number % 3 == turn else [pytest.mark.soak])
+    for number, pair in enumerate(PAIRS)
+    for turn, width in enumerate([1, 2, 24])
+]
+"""CI runs each pair of dtypes with one width, in turn."""
+
+
+@pytest.mark.parametrize(("dtype", "accumulate", "width"), LARGE_CASES, ids=str)
 @pytest.mark.slow
 def test_large_multithreaded_merge_matches_the_reference_bitwise(dtype, accumulate, width):
     rng = np.random.default_rng(3)
@@ -90,8 +97,20 @@ def test_large_multithreaded_merge_matches_the_reference_bitwise(dtype, accumula
             assert same_bits(got, want)
 
 
+ONE_OF_EACH_KIND = [
+    (np.float16, np.float32),
+    (np.float32, np.float32),
+    (np.complex64, np.complex64),
+    (np.int32, np.int64),
+]
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize(("dtype", "accumulate"), PAIRS, ids=lambda dtype: dtype.name)
+@pytest.mark.parametrize(
+    ("dtype", "accumulate"),
+    [pytest.param(*pair, marks=[] if pair in ONE_OF_EACH_KIND else [pytest.mark.soak]) for pair in PAIRS],
+    ids=lambda dtype: dtype.name,
+)
 def test_very_large_merge_with_lazily_sorted_ranges_matches_the_reference_bitwise(dtype, accumulate):
     rng = np.random.default_rng(5)
     spec = ReducerSpec(dtype, accumulate, "SUM" if dtype.kind == "i" else "MEAN_BY_WEIGHT", num_threads=2)

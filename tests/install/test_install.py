@@ -85,6 +85,7 @@ def mock_compiler(folder, options):
 
 
 @pytest.mark.parametrize("kind", UNABLE_COMPILERS)
+@pytest.mark.one_case
 def test_install_with_an_unsuitable_compiler_falls_back_and_suggests_a_fix(tmp_path, kind):
     sources, site = copy_sources(tmp_path / "sources"), tmp_path / "site"
     compiler = mock_compiler(tmp_path, UNABLE_COMPILERS[kind])

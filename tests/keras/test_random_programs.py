@@ -74,7 +74,7 @@ def run_program(module, seed):
     return results + values_of(*variables, *optimizer.variables)
 
 
-@pytest.mark.parametrize("seed", [*range(10), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(10, 300))])
+@pytest.mark.parametrize("seed", [*range(5), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(5, 300))])
 def test_random_program_matches_keras(seed):
     ours, theirs = both(lambda module: run_program(module, seed))
     is_double = theirs[0].dtype == np.float64

@@ -165,6 +165,7 @@ def test_a_model_is_saved_loaded_and_frozen(tmp_path):
 @pytest.mark.slow
 @pytest.mark.frameworks
 @pytest.mark.parametrize("encoding", ["utf-8", "cp1252"])
+@pytest.mark.one_case
 def test_run_command_speeds_up_a_program_with_non_ascii_names(encoding, tmp_path):
     script = tmp_path / FOLDER / "train.py"
     script.parent.mkdir()

@@ -49,9 +49,15 @@ def adapters(tf, gqtf, server):
     }
 
 
+def marks_of(mode, start):
+    """In CI, eager mode runs each shape, dtype and reduction. The slower modes run only their first programs."""
+    is_kept = mode == "eager" or start == 0 or (mode, start) == ("graph", 36)
+    return marks_of_chunk(start) if is_kept else [pytest.mark.soak]
+
+
 @pytest.mark.parametrize(
     ("mode", "start"),
-    [pytest.param(mode, start, marks=marks_of_chunk(start)) for mode, count in MODES
+    [pytest.param(mode, start, marks=marks_of(mode, start)) for mode, count in MODES
      for start in range(0, count, CHUNK)]
     + [pytest.param("stock operations", start, marks=pytest.mark.soak) for start in range(36, 156, CHUNK)],
 )  # fmt: skip
@@ -59,7 +65,9 @@ def test_programs_in_each_mode_are_bitwise_identical(mode, start, live, adapters
     live.check_chunk(start, adapters[mode])
 
 
-@pytest.mark.parametrize("number", range(0, 24, 2))
+@pytest.mark.parametrize(
+    "number", [*range(0, 8, 2), *(pytest.param(number, marks=pytest.mark.soak) for number in range(8, 24, 2))]
+)
 def test_whole_program_in_one_tf_function_runs_in_program_order(number, tf, gqtf, live):
     """The test adds no control dependencies, and a second trace continues with the same accumulator."""
     program, expected = live.program(number)

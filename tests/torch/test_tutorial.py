@@ -147,13 +147,11 @@ def test_training_reaches_the_documented_auc(trained):
 
 
 @pytest.mark.linux
+@pytest.mark.soak_only  # In CI, the interrupted run has two workers, and must give the same model too.
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     "arguments",
-    [
-        "build/workers.pt --workers 2",
-        pytest.param("build/ray.pt --workers 2 --ray local", marks=[pytest.mark.ray, pytest.mark.soak]),
-    ],
+    ["build/workers.pt --workers 2", pytest.param("build/ray.pt --workers 2 --ray local", marks=pytest.mark.ray)],
 )
 def test_run_with_workers_prints_the_documented_output_and_gives_the_same_model(arguments, trained, folder):
     assert_shown(arguments, run(folder, arguments))

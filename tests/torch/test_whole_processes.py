@@ -111,7 +111,8 @@ def test_accumulator_of_the_readme_prints_only_its_result(run, tmp_path):
 
 
 @pytest.mark.skipif(not WORDNET.exists(), reason="needs the package wordnet-base")
-@pytest.mark.parametrize("run", ["with dill", "without dill"], indirect=True)  # CI keeps this case without dill.
+@pytest.mark.one_case  # CI keeps this case without dill.
+@pytest.mark.parametrize("run", ["with dill", "without dill"], indirect=True)
 def test_command_of_the_readme_prints_only_the_result_and_the_report(run):
     result, *report = run("-m", "gradquorum", "run", ROOT / "examples/plain_wordnet.py", "--steps=20").splitlines()
     assert result.startswith("trained in")
@@ -120,6 +121,7 @@ def test_command_of_the_readme_prints_only_the_result_and_the_report(run):
 
 @pytest.mark.linux
 @pytest.mark.skipif(not WORDNET.exists(), reason="needs the package wordnet-base")
+@pytest.mark.soak_only  # CI runs the shorter program "in a pool".
 def test_tutorial_prints_only_its_epochs(run, tmp_path):
     program = (ROOT / "examples/wordnet.py").read_text(encoding="utf-8")
     (tmp_path / "wordnet.py").write_text(program.replace("EPOCHS, HELD_OUT = 16, 3,", "EPOCHS, HELD_OUT = 16, 1,"))

@@ -108,6 +108,7 @@ def check_that_each_is_in_exactly_one_take(acc, board):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("num_kills", [pytest.param(NUM_KILLS, id=f"{NUM_KILLS} kills")])
+@pytest.mark.soak_only
 def test_every_gradient_is_taken_exactly_once_under_many_kills(tmp_path, num_kills):
     seed = int.from_bytes(os.urandom(4), "big")
     print(f"seed {seed}")

@@ -49,7 +49,9 @@ def train(target, run_thread, num_steps, *, dtype="float32", load=None, save=Non
 
 @pytest.mark.usefixtures("pooled")
 @pytest.mark.parametrize(
-    "shards", [Target(1), Target(2), Target(4), Target(2, bounds=[11])], ids=["1", "2", "4", "range"]
+    "shards",
+    [*(pytest.param(Target(count), marks=pytest.mark.soak) for count in (1, 2)), Target(4), Target(2, bounds=[11])],
+    ids=["1", "2", "4", "range"],
 )
 def test_result_is_bitwise_identical_on_all_targets_and_across_saves(server, run_thread, tmp_path, shards):
     expected = train("local", run_thread, 12).tobytes()

@@ -232,6 +232,7 @@ def no_grace(gqtf, impatient, monkeypatch):
 
 @pytest.mark.usefixtures("no_grace")
 @pytest.mark.parametrize("has_chief_ended", [False, True])
+@pytest.mark.one_case
 def test_chief_finishes_the_epochs_that_a_worker_began_too_early(worker, monitored, threads, caplog, has_chief_ended):
     def run_two_epochs():
         for _ in range(2):
@@ -254,6 +255,7 @@ def test_chief_finishes_the_epochs_that_a_worker_began_too_early(worker, monitor
 
 @pytest.mark.usefixtures("no_grace")
 @pytest.mark.parametrize("was_early", [False, True])
+@pytest.mark.one_case
 def test_chief_waits_for_a_worker_that_is_only_slow(worker, monitored, threads, caplog, was_early):
     chief, other = worker(0, 2), worker(1, 2)
     monitored(chief).close()

@@ -57,6 +57,7 @@ def test_transformers_trainer_with_accelerate_gets_sparse_updates(tmp_path, comp
 
 
 @pytest.mark.ray
+@pytest.mark.soak_only  # This takes over a minute, and CI runs the three launchers above.
 def test_ray_torch_trainer_gets_sparse_updates(tmp_path, compares):
     require_installed("ray", "pyarrow")
     done = launch(tmp_path, PROGRAMS / "with_ray_train.py", compares=compares, preload=TORCH)

@@ -45,7 +45,14 @@ def dense_state(optimizer):
     return {(key, name): torch.as_tensor(one).to_dense() for key, state in states for name, one in state.items()}
 
 
-@pytest.mark.parametrize(("kind", "name", "options"), CASES, ids=str)
+def marks_of(kind, name, options):
+    """In CI, every optimizer updates a sparse table. The other kinds of table get the Adams, and the options."""
+    return [] if kind == "sparse" or "Adam" in name or options else [pytest.mark.soak]
+
+
+@pytest.mark.parametrize(
+    ("kind", "name", "options"), [pytest.param(*case, marks=marks_of(*case)) for case in CASES], ids=str
+)
 @on_ranks
 def test_optimizer_and_scheduler_work_as_in_one_process(kind, name, options):
     models = wrapper, twin = wrap_with_twin(Model(kind))
