@@ -25,6 +25,15 @@ for step in range(30):
     optimizer.step()
 print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
 """
+WITHOUT_OPTIMIZER = """
+import resource, torch
+
+for step in range(30):
+    if step == 20:
+        before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+    torch.ones(40_000, 32).add(1)
+print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
+"""
 IN_KERNEL = """
 import sys
 from jupyter_client import KernelManager
@@ -137,3 +146,19 @@ def test_huge_pages_are_reported_and_dense_steps_reuse_their_memory():
     )  # Each newly allocated tensor would cause hundreds of page faults at its unaligned ends.
     chosen = finish(*RUN, "children.py", "small", preload=TORCH, variables={"THP_MEM_ALLOC_ENABLE": "1"})
     assert "huge pages" not in chosen.stderr
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize(
+    ("variables", "reuses"),
+    [
+        ({"MALLOC_ARENA_MAX": "2", "GLIBC_TUNABLES": "glibc.malloc.tcache_count=7"}, True),
+        ({"MALLOC_MMAP_THRESHOLD_": "131072"}, False),
+        pytest.param({"GLIBC_TUNABLES": "glibc.malloc.mmap_threshold=131072"}, False, marks=pytest.mark.soak),
+    ],
+    ids=["other settings", "a threshold", "a tunable threshold"],
+)
+def test_program_without_an_optimizer_reuses_its_memory_unless_the_user_has_set_a_threshold(variables, reuses):
+    Path("plain.py").write_text(WITHOUT_OPTIMIZER)
+    done = finish(*RUN, "plain.py", variables={"THP_MEM_ALLOC_ENABLE": None} | variables)
+    assert (int(done.stdout) < 10 * 100) == reuses or huge_pages.mode() != "madvise"

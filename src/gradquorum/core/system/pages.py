@@ -31,8 +31,6 @@ _MAP_NORESERVE = 0x4000
 _PROT_NONE = 0
 _POPULATE_WRITE = 23
 _COLLAPSE = 25
-_M_TRIM_THRESHOLD = -1
-_M_MMAP_THRESHOLD = -3
 
 
 @functools.cache
@@ -130,19 +128,6 @@ def prefer_huge(start: int, num_bytes: int) -> None:
     """Request huge pages for memory that is not yet written. They speed up random reads."""
     if num_bytes >= PIECE_BYTES and hasattr(mmap, "MADV_HUGEPAGE"):
         _libc().madvise(whole_pages(start), num_bytes - 2 * mmap.PAGESIZE, mmap.MADV_HUGEPAGE)
-
-
-@functools.cache
-def reuse_freed_blocks() -> None:
-    """Make glibc cache freed blocks of up to 32 MiB for reuse, unless the user has tuned malloc.
-
-    By default, glibc returns large blocks to Linux, which must zero their pages at the next allocation. With huge
-    pages, the zeroing can take half of a training step.
-    """
-    is_tuned = any(name.startswith(("MALLOC_", "GLIBC_TUNABLES")) for name in os.environ)
-    if not is_tuned and hasattr(_libc(), "mallopt"):
-        _libc().mallopt(_M_MMAP_THRESHOLD, 32 << 20)
-        _libc().mallopt(_M_TRIM_THRESHOLD, 128 << 20)
 
 
 def protect(memory: Bytes, *, is_writable: bool) -> None:

@@ -9,8 +9,6 @@ from typing import NamedTuple
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from gradquorum.core.system import pages
-from gradquorum.launcher import notes
 from gradquorum.torch.automatic.finding import TableFinder
 from gradquorum.torch.automatic.matrices import Place
 from gradquorum.torch.report import TableLog
@@ -53,9 +51,6 @@ class Table:
             if self._num_full > _FULL_UPDATES:
                 self.why_paused = reason
                 self._steps_left = _PAUSE_STEPS
-                # Each step now allocates tensors of the table's size. Zeroing new huge pages is slow, so reuse memory.
-                if notes.has_huge_pages():
-                    pages.reuse_freed_blocks()
             return
         self._steps_left -= 1
         if not self._steps_left:
