@@ -112,7 +112,7 @@ bool is_plain_array(nb::handle object);
 /// Returns whether an object is a TensorMemory, our zero-copy view of a framework's tensor (see tensors.cpp).
 bool is_tensor_memory(nb::handle object);
 
-/// A contiguous CPU tensor, seen as a matrix whose rows are along its first dim. It keeps the tensor alive.
+/// A contiguous CPU tensor, seen as a matrix whose rows are along its first dim. A scalar has one row. It keeps the tensor alive.
 struct TensorMatrix {
   nb::object tensor;     ///< Owns the memory.
   void* data;            ///< First element.

@@ -9,7 +9,9 @@
 #include <atomic>
 #include <deque>
 #include <optional>
+#include <type_traits>
 #include <utility>
+#include <vector>
 
 #include "common.hpp"
 #include "gradquorum/adam.hpp"
@@ -85,6 +87,11 @@ void update_rows(std::string_view rule, double lr, double eps, double keep, doub
   gq::update_table(update, table, static_cast<const std::int64_t*>(ids.data()), values.data(), num_rows, num_threads);
 }
 
+bool overlap(const TensorMatrix& one, const TensorMatrix& other) {
+  const auto first = reinterpret_cast<std::uintptr_t>(one.data), second = reinterpret_cast<std::uintptr_t>(other.data);
+  return first < second + other.num_bytes() && second < first + one.num_bytes();
+}
+
 /// The updates of one optimizer step. It reads a framework's tensors directly, because converting and validating them
 /// in Python takes longer than updating a few hundred rows.
 class UpdateBatch {
@@ -141,11 +148,6 @@ class UpdateBatch {
     std::optional<TensorMatrix> ids;  ///< Nothing for a dense gradient.
     std::vector<TensorMatrix> state;  ///< The optimizer's state.
   };
-
-  static bool overlap(const TensorMatrix& one, const TensorMatrix& other) {
-    const auto first = reinterpret_cast<std::uintptr_t>(one.data), second = reinterpret_cast<std::uintptr_t>(other.data);
-    return first < second + other.num_bytes() && second < first + one.num_bytes();
-  }
 
   static gq::Table table_of(const Task& task, gq::Rule rule) {
     gq::Table table{task.rows.type, task.rows.num_rows, task.rows.width, task.rows.data, {nullptr, nullptr}};
@@ -325,6 +327,88 @@ void step_adam(nb::tuple numbers, nb::tuple arrays, nb::handle indices, nb::hand
   });
 }
 
+/// Like UpdateBatch, for Adam with dense gradients.
+class AdamBatch {
+ public:
+  /// Adds a parameter. Returns false, and adds nothing, if a tensor is unsupported.
+  bool add(nb::object weight, nb::object mean, nb::object square, nb::object gradient, nb::object count) {
+    Entry entry{std::move(weight), std::move(mean), std::move(square), std::move(gradient), std::move(count)};
+    if (!task_of(entry) || !scalar_of(entry.count)) return false;
+    entries_.push_back(std::move(entry));
+    return true;
+  }
+
+  /// Increments each parameter's step count, and returns the new counts.
+  nb::list count_steps() {
+    nb::list counts;
+    for (const Entry& entry : std::vector<Entry>(entries_)) {
+      const TensorMatrix count = unchanged(scalar_of(entry.count));
+      const auto increment = [](auto* number) {
+        const double next = static_cast<double>(*number) + 1;
+        *number = static_cast<std::remove_pointer_t<decltype(number)>>(next);
+        return next;
+      };
+      counts.append(count.type == gq::DType::f32 ? increment(static_cast<float*>(count.data))
+                                                 : increment(static_cast<double*>(count.data)));
+    }
+    return counts;
+  }
+
+  /// Applies one `AdamStep` to each parameter, and empties the batch.
+  void run(nb::list given, std::size_t num_threads) {
+    const std::vector<Entry> entries = std::exchange(entries_, {});
+    std::vector<gq::AdamStep> steps;
+    for (const nb::handle step : nb::tuple(given)) {
+      if (!nb::isinstance<nb::tuple>(step)) throw nb::type_error("step: expected six numbers");
+      steps.push_back(adam_step_of(nb::borrow<nb::tuple>(step)));
+    }
+    if (steps.size() != entries.size()) throw nb::value_error("steps: expected one for each parameter");
+    std::vector<gq::DenseAdamTask> tasks;
+    std::size_t num_bytes = 0;
+    for (std::size_t i = 0; i < entries.size(); ++i) {
+      // Python code has run since `add`, and may have given a tensor other memory. So read the tensors again.
+      tasks.push_back(unchanged(task_of(entries[i])));
+      tasks.back().step = steps[i];
+      num_bytes += tasks.back().num_bytes();
+    }
+    const UnlockedFor unlocked(num_bytes);
+    gq::step_adam(tasks.data(), tasks.size(), num_threads);
+  }
+
+ private:
+  struct Entry {
+    nb::object weight, mean, square, gradient;  ///< Tensors of one shape and type.
+    nb::object count;                           ///< The number of steps, a scalar tensor.
+  };
+
+  /// Returns a task without hyperparameters, or nothing if a tensor is unsupported.
+  static std::optional<gq::DenseAdamTask> task_of(const Entry& entry) {
+    const std::optional<TensorMatrix> rows = matrix_of(entry.weight);
+    if (!rows || rows->type == gq::DType::i64) return {};
+    const std::optional<TensorMatrix> others[] = {matrix_of(entry.mean), matrix_of(entry.square), matrix_of(entry.gradient)};
+    for (const std::optional<TensorMatrix>& one : others)
+      if (!one || one->type != rows->type || one->num_rows != rows->num_rows || one->width != rows->width || overlap(*rows, *one))
+        return {};
+    const gq::Table table{rows->type, rows->num_rows, rows->width, rows->data, {others[0]->data, others[1]->data}};
+    return gq::DenseAdamTask{{}, table, others[2]->data};
+  }
+
+  /// Returns a view of a tensor with one real element, or nothing.
+  static std::optional<TensorMatrix> scalar_of(nb::handle tensor) {
+    std::optional<TensorMatrix> one = matrix_of(tensor);
+    if (one && (one->type == gq::DType::i64 || one->num_rows * one->width != 1)) one.reset();
+    return one;
+  }
+
+  template <class T>
+  static T unchanged(std::optional<T> checked) {
+    if (!checked) throw nb::value_error("step: a parameter or its state was replaced during the step");
+    return std::move(*checked);
+  }
+
+  std::vector<Entry> entries_;  ///< Guarded by: the GIL
+};
+
 /// Returns `items[place]`, which must be a tuple of length `size`.
 nb::tuple tuple_at(const nb::tuple& items, std::size_t place, std::size_t size) {
   const nb::object item = items[place];
@@ -466,6 +550,13 @@ void bind_table(nb::module_& m) {
   m.def("step_adam", &step_adam, nb::arg("step"), nb::arg("table"), nb::arg("indices").none(), nb::arg("values"),
         nb::arg("num_threads"),
         "Apply a dense Adam step to all rows, in place. If `indices` is given, the other rows get a zero gradient.");
+  nb::class_<AdamBatch>(m, "AdamBatch", nb::is_final(), "Runs `step_adam` on many of a framework's tensors at once.")
+      .def(nb::init<>())
+      .def("add", &AdamBatch::add, nb::arg("weight"), nb::arg("mean"), nb::arg("square"), nb::arg("values"), nb::arg("count"),
+           "Validate and add a parameter. Return False if a tensor is unsupported.")
+      .def("count_steps", &AdamBatch::count_steps, "Increment each parameter's `count`, and return the new counts.")
+      .def("run", &AdamBatch::run, nb::arg("steps"), nb::arg("num_threads"),
+           "Apply one `AdamStep` to each parameter, and empty the batch.");
   m.def("defer_adam_many", &defer_adam_many, nb::arg("tasks"), nb::arg("num_threads"),
         "Apply an Adam step to the rows that each table's gradient touches, and defer the step for the other rows. "
         "Return a bool for each table, which is false if the step could not be deferred and was not applied.");

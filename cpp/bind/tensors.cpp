@@ -107,7 +107,7 @@ std::optional<TensorMemory> memory_of(nb::handle tensor, std::int32_t skip) {
   }
   const char* const format = format_of(seen.dtype);
   if (format == nullptr || seen.device.device_type != cpu || seen.data == nullptr) return {};
-  if (seen.ndim <= skip || seen.ndim - skip > max_dims || !is_contiguous(seen)) return {};
+  if (seen.ndim < skip || seen.ndim - skip > max_dims || !is_contiguous(seen)) return {};
   for (std::int32_t i = 0; i < skip; ++i)
     if (seen.shape[i] != 1) return {};
   TensorMemory out;
@@ -149,9 +149,9 @@ PyTypeObject* tensor_memory_type = nullptr;  // The reference is never released.
 /// Returns the memory of the ids and values of a sparse tensor with one sparse dim.
 std::optional<std::pair<TensorMemory, TensorMemory>> coo_memory(nb::handle indices, nb::handle values, char format) {
   std::optional<TensorMemory> rows = memory_of(values, 0);
-  if (!rows || *rows->format != format) return {};
+  if (!rows || rows->ndim == 0 || *rows->format != format) return {};
   std::optional<TensorMemory> ids = memory_of(indices, 1);
-  if (!ids) return {};
+  if (!ids || ids->ndim == 0) return {};
   return std::pair{std::move(*ids), std::move(*rows)};
 }
 
@@ -228,8 +228,9 @@ std::optional<TensorMatrix> matrix_of(nb::handle tensor) {
   const auto item_bytes = static_cast<std::size_t>(memory->item_bytes);
   if (reinterpret_cast<std::uintptr_t>(memory->data) % item_bytes != 0) return {};
   const gq::DType real = item_bytes == sizeof(float) ? gq::DType::f32 : gq::DType::f64;
-  return TensorMatrix{std::move(memory->tensor), memory->data, *memory->format == 'q' ? gq::DType::i64 : real,
-                      static_cast<std::size_t>(memory->shape[0]), static_cast<std::size_t>(memory->strides[0]) / item_bytes};
+  const std::size_t num_rows = memory->ndim == 0 ? 1 : static_cast<std::size_t>(memory->shape[0]);
+  return TensorMatrix{std::move(memory->tensor), memory->data, *memory->format == 'q' ? gq::DType::i64 : real, num_rows,
+                      static_cast<std::size_t>(memory->num_bytes) / item_bytes / num_rows};
 }
 
 void bind_tensors(nb::module_& m) {

@@ -195,6 +195,20 @@ def step_adam(step: tuple, table: tuple, indices: object | None, values: object,
     Apply a dense Adam step to all rows, in place. If `indices` is given, the other rows get a zero gradient.
     """
 
+class AdamBatch:
+    """Runs `step_adam` on many of a framework's tensors at once."""
+
+    def __init__(self) -> None: ...
+
+    def add(self, weight: object, mean: object, square: object, values: object, count: object) -> bool:
+        """Validate and add a parameter. Return False if a tensor is unsupported."""
+
+    def count_steps(self) -> list:
+        """Increment each parameter's `count`, and return the new counts."""
+
+    def run(self, steps: list, num_threads: int) -> None:
+        """Apply one `AdamStep` to each parameter, and empty the batch."""
+
 def defer_adam_many(tasks: tuple, num_threads: int) -> list:
     """
     Apply an Adam step to the rows that each table's gradient touches, and defer the step for the other rows. Return a bool for each table, which is false if the step could not be deferred and was not applied.

@@ -92,6 +92,8 @@ def arguments(fuzz, rng):
     fuzz.inside(_native.coo_tensors, np.ndarray if one_in(rng, 2) else anything(rng), anything(rng), anything(rng))
     fuzz.inside(_native.UpdateBatch().add, anything(rng), [anything(rng)], anything(rng), anything(rng))
     fuzz.inside(_native.UpdateBatch().run, [anything(rng)], 1)
+    fuzz.inside(_native.AdamBatch().add, *(anything(rng) for _ in range(5)))
+    fuzz.inside(_native.AdamBatch().run, [anything(rng)], 1)
     fuzz.inside(pick(rng, [_native.set_memory_cap, _native.trim_memory]), anything(rng))
     fuzz.inside(_native.trim_memory)
     _native.set_memory_cap(pick(rng, [0, 100, 10_000, 512 << 20]))

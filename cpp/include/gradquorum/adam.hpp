@@ -14,6 +14,8 @@
 #include <cstddef>
 #include <cstdint>
 #include <stdexcept>
+#include <utility>
+#include <vector>
 
 #include "gradquorum/table.hpp"
 
@@ -48,12 +50,57 @@ void for_adam_pieces(bool flush, std::size_t num_threads, std::size_t num_rows, 
   });
 }
 
+/// A step with a dense gradient for one table.
+struct DenseAdamTask {
+  AdamStep step;       ///< The hyperparameters, which may differ between tables.
+  Table table;         ///< The table.
+  const void* values;  ///< [num_rows, width].
+
+  std::size_t num_bytes() const { return table.num_rows * table.width * item_bytes(table.type); }  ///< Of each array.
+};
+
+/// Returns whether any two arrays of the tasks share memory.
+inline bool share_memory(const DenseAdamTask* tasks, std::size_t num_tasks) {
+  std::vector<std::pair<std::uintptr_t, std::size_t>> spans;
+  for (const DenseAdamTask* task = tasks; task != tasks + num_tasks; ++task)
+    for (const void* array : std::initializer_list<const void*>{task->table.rows, task->table.state[0], task->table.state[1], task->values})
+      spans.emplace_back(reinterpret_cast<std::uintptr_t>(array), task->num_bytes());
+  std::sort(spans.begin(), spans.end());
+  const auto reaches = [](const auto& one, const auto& next) { return next.first < one.first + one.second; };
+  return std::adjacent_find(spans.begin(), spans.end(), reaches) != spans.end();
+}
+
+/// Updates all rows of several tables. They form one job, so that many small tables also keep all threads busy.
+inline void step_adam(const DenseAdamTask* tasks, std::size_t num_tasks, std::size_t num_threads) {
+  std::vector<std::pair<const DenseAdamTask*, std::size_t>> pieces;  // A task, and the piece's first element.
+  std::size_t num_bytes = 0;
+  const auto piece_size = [](const Table& table) { return short_piece_bytes / item_bytes(table.type); };
+  for (const DenseAdamTask* task = tasks; task != tasks + num_tasks; ++task) {
+    for (std::size_t at = 0; at < task->table.num_rows * task->table.width; at += piece_size(task->table))
+      pieces.emplace_back(task, at);
+    num_bytes += task->num_bytes();
+  }
+  // Tables that share memory are updated one after the other, as in PyTorch.
+  if (num_bytes < spread_table_bytes || share_memory(tasks, num_tasks)) num_threads = 1;
+  const std::uint64_t callers = FloatModes::current();
+  ThreadPool::run(num_threads, pieces.size(), [&](std::size_t i) {
+    const DenseAdamTask& task = *pieces[i].first;
+    const Table& table = task.table;
+    const Table flat{table.type, table.num_rows * table.width, 1, table.rows, {table.state[0], table.state[1]}};
+    const std::size_t begin = pieces[i].second, end = std::min(begin + piece_size(flat), flat.num_rows);
+    const FloatModes modes(flushes(task.step) ? FloatModes::flushing(callers) : callers);  // See for_adam_pieces.
+    if (flat.type == DType::f32)
+      GRADQUORUM_DISPATCH(step_adam_rows<float>(task.step, flat, begin, end, static_cast<const float*>(task.values) + begin));
+    else
+      GRADQUORUM_DISPATCH(step_adam_rows<double>(task.step, flat, begin, end, static_cast<const double*>(task.values) + begin));
+  });
+}
+
 /// Updates all rows with a dense gradient.
 template <class T>
 void step_adam(const AdamStep& step, const Table& table, const T* values, std::size_t num_threads) {
-  for_adam_pieces(flushes(step), num_threads, table.num_rows, table.width * sizeof(T), [&](std::size_t begin, std::size_t end) {
-    GRADQUORUM_DISPATCH(step_adam_rows<T>(step, table, begin, end, values + begin * table.width));
-  });
+  const DenseAdamTask task{step, table, values};
+  step_adam(&task, 1, num_threads);
 }
 
 /// Updates all rows. The rows of `ids` get the gradient `values`, and the other rows get a zero gradient. If this

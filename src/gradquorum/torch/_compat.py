@@ -20,8 +20,6 @@ from typing import IO, Any, NamedTuple, NoReturn, Protocol, TypeVar
 
 import torch
 from torch import Tensor, nn
-from torch.optim.adam import adam
-from torch.optim.adamw import adamw
 
 T = TypeVar("T", bound=Tensor)
 Hook = Callable[..., object]
@@ -356,24 +354,6 @@ GROUP_METHOD = "_init_group"
 """The method that collects the tensors of a parameter group. `enable` skips an optimizer class that overrides it."""
 OPTIMIZER_LOAD_HOOKS = "_optimizer_load_state_dict_pre_hooks", "_optimizer_load_state_dict_post_hooks"
 """The attributes that hold an optimizer's pre-hooks and post-hooks for `load_state_dict`."""
-
-
-def fused_adam(
-    decouples_decay: bool, tensors: list[list[Tensor]], counts: list[Tensor], options: dict[str, Any]
-) -> None:
-    """Increment the step counts and run PyTorch's fused Adam kernel on parameters, gradients and both moments.
-
-    This calls the kernel directly. PyTorch's public `adam` first groups the tensors by device, which takes longer than
-    the kernel for a small model.
-    """
-    kernel = _first("_fused_adamw_" if decouples_decay else "_fused_adam_")
-    count = _first("_foreach_add_")
-    if kernel is None or count is None:
-        public: Hook = adamw if decouples_decay else adam
-        public(*tensors, [], counts, fused=True, **options)
-    else:
-        count(counts, 1)
-        kernel(*tensors, [], counts, **options)
 
 
 # DistributedDataParallel. If any of these names is missing, DDP all-reduces whole tables as usual.

@@ -169,6 +169,21 @@ def test_no_speedup_falls_back_to_pytorch_without_a_module_search(build, reason,
     assert "left to PyTorch: " in str(gqt.explain()) and reason in table.reason
 
 
+@pytest.mark.parametrize(("name", "multiple"), [("Adam", 3), ("Adam", 4), ("AdamW", 3)])
+def test_l2_penalty_keeps_a_table_plain_unless_it_is_four_times_the_minimum(name, multiple, monkeypatch):
+    def program():
+        model = make()
+        train(model, getattr(torch.optim, name)(model.parameters(), weight_decay=0.1))
+        kinds.append(type(model[0].weight))
+        return model.state_dict()
+
+    kinds = []
+    monkeypatch.setattr("gradquorum.torch.nn.sparsify.SMALL_TABLE", ROWS * 8 // multiple)
+    (table,) = check_same(program)
+    assert (kinds[1] is nn.Parameter) == ((name, multiple) == ("Adam", 3))
+    assert name == "AdamW" or (table.num_fused_steps == 5 and "weight_decay gives every row" in table.reason)
+
+
 @pytest.mark.parametrize("name", ["SGD", "Adagrad"])
 def test_all_other_parameters_go_to_pytorch_in_one_call(name, monkeypatch):
     gqt.enable(quiet=True)

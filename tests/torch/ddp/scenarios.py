@@ -628,11 +628,7 @@ def rank_without_gradquorum(run):
 
 @scenario(is_sparse=False, ways=["enabled"])
 def rank_without_gradquorum_and_tables_too_small_to_exchange(run):
-    with (
-        mock.patch("gradquorum.torch.nn.sparsify.SMALL_TABLE", 1 << 18),
-        # If our step ran, only our kernels would show it. PyTorch's fused kernel rounds like its for-loop here.
-        mock.patch("gradquorum.torch.steps.adam.is_small", lambda parameter: parameter.numel() < ROWS * DIM),
-    ):
+    with mock.patch("gradquorum.torch.nn.sparsify.SMALL_TABLE", 1 << 18):
         if run.rank == 0:
             gqt.disable()
         run.start().train()

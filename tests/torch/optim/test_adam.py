@@ -220,17 +220,17 @@ def test_long_training_with_weight_decay_matches_pytorch_and_leaves_no_subnormal
 
 
 @pytest.mark.skipif(gq.engine_name != "native", reason="only the extension can set the floating-point modes")
-def test_l2_penalty_leaves_no_subnormal_weight_in_a_narrow_table(name):
+@pytest.mark.parametrize("num_pairs", [1, 1 << 15])
+def test_weight_decay_leaves_no_subnormal_weight_in_a_small_parameter(name, num_pairs):
     tiny = torch.finfo().tiny
     weights = []
     for module in optim, torch.optim:
-        weight = torch.nn.Parameter(torch.tensor([[1.0], [tiny / 2]]).repeat(1 << 15, 1))
+        weight = torch.nn.Parameter(torch.tensor([[1.0], [tiny / 2]]).repeat(num_pairs, 1))
         weight.grad = (weight.detach() == 1).float()
         getattr(module, name)([weight], weight_decay=1e-5).step()
         weights.append(weight.detach())
     torch.testing.assert_close(*weights)
-    # AdamW's decay is too slow to reach subnormal numbers, so its small parameters stay with PyTorch's kernel.
-    assert weights[0][1::2].any() == (name == "AdamW")
+    assert not weights[0][1::2].any()
 
 
 @pytest.mark.parametrize("num_rows", [1 << 16, 1 << 18])

@@ -6,6 +6,7 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.core.engine import get_engine
+from gradquorum.core.engine.dense_adam import AdamStep
 
 torch = pytest.importorskip("torch")
 gqt = pytest.importorskip("gradquorum.torch")
@@ -46,6 +47,51 @@ def test_one_call_for_all_parameters_is_bitwise_identical_to_one_for_each(name, 
             train(model, optimizer, 3)
         states.append((model.state_dict(), optimizer.state_dict()["state"]))
     torch.testing.assert_close(*states, rtol=0, atol=0)
+
+
+@needs_batches
+@pytest.mark.parametrize("name", ["Adam", "AdamW"])
+@pytest.mark.parametrize("options", [{}, {"weight_decay": 0.1, "maximize": True}, {"eps": 1e-15}], ids=str)
+def test_one_adam_call_for_all_parameters_is_bitwise_identical_to_one_for_each(name, options, monkeypatch):
+    states = []
+    for disabled in "step_adam", "adam_batch":
+        torch.manual_seed(0)
+        shapes = [(), (1,), (7, 3), (2, 3, 5), (40_001, 3), (5,)]
+        tensors = [torch.randn(shape, dtype=dtype) for shape in shapes for dtype in (torch.float32, torch.float64)]
+        parameters = list(map(nn.Parameter, [*tensors, tensors[8][100:]]))  # The last one shares another's memory.
+        optimizer = getattr(gqt.optim, name)(parameters, 0.1, **options)
+        with monkeypatch.context() as patches:
+            for step in range(5):
+                for index, one in enumerate(parameters):  # The step counts come to differ.
+                    one.grad = None if index == step > 0 else torch.randn_like(one)
+                optimizer.step()
+                patches.setattr(type(get_engine()), disabled, lambda *_: None)
+        states.append((parameters, optimizer.state_dict()["state"]))
+    torch.testing.assert_close(*states, rtol=0, atol=0)
+
+
+@needs_batches
+def test_adam_batch_declines_tensors_that_the_kernel_would_misread():
+    table = torch.zeros(4, 2)
+    right = {"weight": table, "count": torch.tensor(1.0)} | {one: table + 1 for one in ("mean", "square", "values")}
+    others = [table.double(), table.long(), table.to("meta"), torch.zeros(2, 4).T, torch.zeros(3, 2), table.numpy()]
+    wrong = dict.fromkeys(["mean", "square", "values"], (*others, table)) | {"weight": others}
+    wrong["count"] = [1.0, torch.tensor(1), torch.ones(2), torch.tensor(1.0).half()]
+    batch = get_engine().adam_batch()
+    for name, values in wrong.items():
+        assert not any(batch.add(**right | {name: value}) for value in values), name
+    assert batch.add(**right) and batch.count_steps() == [2] and right["count"] == 2
+
+
+@needs_batches
+def test_adam_batch_checks_again_the_memory_that_it_writes():
+    weight, mean, square, grad = (torch.ones(4, 2) for _ in range(4))
+    batch = get_engine().adam_batch()
+    assert batch.add(weight, mean, square, grad, torch.tensor(1.0))
+    mean.data = torch.ones(1)
+    with pytest.raises(ValueError, match="replaced during the step"):
+        batch.run([AdamStep(0.1, 1e-8, 0.9, 0.999)], 1)
+    assert weight.eq(1).all()
 
 
 @needs_batches

@@ -28,6 +28,7 @@ from gradquorum.core.engine.records import ReducerSpec
 from gradquorum.core.engine.row_updates import RowUpdate
 
 if TYPE_CHECKING:
+    from gradquorum._native import AdamBatch, UpdateBatch
     from gradquorum.core.engine.partition import PackedRows
     from gradquorum.core.engine.records import DenseParts, IdGroups, SparseParts
 
@@ -215,16 +216,6 @@ class AbstractDenseReducer(ABC):
         """Make a block from a copy of validated `parts`, like the sparse reducer."""
 
 
-class UpdateBatch(Protocol):
-    """Runs `update_rows` on many of a framework's tensors in one call. Their rows are along the first dimension."""
-
-    def add(self, table: object, state: list[Any], indices: object, values: object) -> bool:
-        """Validate and add a table. Return False if a tensor is unsupported, or an id is outside the table."""
-
-    def run(self, updates: list[RowUpdate], num_threads: int) -> None:
-        """Apply one update to each table, in order, and empty the batch."""
-
-
 class AbstractEngine(ABC):
     """A factory of reducers for an accumulator's members, plus the kernels for tables and optimizers."""
 
@@ -256,6 +247,10 @@ class AbstractEngine(ABC):
 
     def update_batch(self) -> UpdateBatch | None:
         """Return an empty batch of updates, or None if this engine has no such fast path."""
+        return None
+
+    def adam_batch(self) -> AdamBatch | None:
+        """Return an empty batch of Adam's updates, or None if this engine has no such fast path."""
         return None
 
     @abstractmethod

@@ -14,6 +14,7 @@ from numpy import ndarray
 from numpy.typing import NDArray
 
 from gradquorum._native import (
+    AdamBatch,
     DenseReducer,
     SparseReducer,
     TensorMemory,
@@ -233,6 +234,9 @@ class NativeEngine(AbstractEngine):
 
     def update_batch(self) -> UpdateBatch:
         return UpdateBatch()
+
+    def adam_batch(self) -> AdamBatch:
+        return AdamBatch()
 
     def sparse_reducer(self, spec: ReducerSpec) -> AbstractSparseReducer:
         return _SparseReducer(spec)

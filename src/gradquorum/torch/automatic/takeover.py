@@ -31,7 +31,7 @@ from gradquorum.torch.steps.rows import SGDStepper, SparseAdamStepper
 from gradquorum.torch.steps.stepper import AbstractStepper, Group, with_groups
 from gradquorum.torch.tensors import for_numpy
 from gradquorum.torch.weights.gradients import has_rows
-from gradquorum.torch.weights.sparsified import SparsifiedWeight, why_dense
+from gradquorum.torch.weights.sparsified import HAS_PENALTY, SparsifiedWeight, why_dense
 
 _FEW_ROWS = 1024
 """If a sparse gradient has fewer rows than this, PyTorch's SGD takes less time than our Python overhead alone."""
@@ -182,7 +182,12 @@ class Takeover:
         if grad is not None and grad.is_sparse and not isinstance(stepper, AdamStepper):
             table.log.count_rows(weight.shape, for_numpy(grad)._indices(), may_repeat=True)
             return True
-        reason = _SMALL if is_small(weight) else table.why_paused or self._claims.why_not_sparsify(weight)
+        if is_small(weight):
+            reason = _SMALL
+        elif isinstance(stepper, AdamStepper) and is_small(weight, has_penalty=stepper.has_penalty(group)):
+            reason = HAS_PENALTY
+        else:
+            reason = table.why_paused or self._claims.why_not_sparsify(weight)
         reason = reason or self.adopted.adopt(weight, table.log)
         if reason is None or table.why_paused:
             table.note_full_update(reason or "the model is evaluated after almost every step")
@@ -236,5 +241,5 @@ def _has_right_layouts(stepper: AbstractStepper) -> bool:
     """Return whether PyTorch's optimizer accepts the layouts of all gradients. If not, it must raise its own error."""
     if stepper.pytorch_needs_sparse is None:
         return True
-    grads = (one.grad for group in stepper.optimizer.param_groups for one in group["params"])
-    return all(grad is None or grad.is_sparse is stepper.pytorch_needs_sparse for grad in grads)
+    grads = [one.grad for group in stepper.optimizer.param_groups for one in group["params"]]
+    return {grad.is_sparse for grad in grads if grad is not None} <= {stepper.pytorch_needs_sparse}

@@ -35,7 +35,8 @@ def needs_pytorchs_update(weight: torch.Tensor) -> bool:
     If the ranks' offers differ, another rank may be using PyTorch's step. The two steps have different rounding
     errors, so mixing them would let the ranks' parameters drift apart.
     """
-    return any(weight is parameter for model in _unmatched_models.values() for parameter in model.parameters())
+    models = _unmatched_models.values() if _unmatched_models else ()  # Even an empty iteration is slow.
+    return any(weight is parameter for model in models for parameter in model.parameters())
 
 
 class Offer:

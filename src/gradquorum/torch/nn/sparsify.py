@@ -20,12 +20,7 @@ from gradquorum.torch.weights.sparsified import SparsifiedWeight, make_plain, ma
 M = TypeVar("M", bound=nn.Module | Tensor)
 
 SMALL_TABLE = 1 << 18
-"""The default of `min_numel`. For a smaller table, PyTorch's fused update of all rows is faster than sparsifying.
-
-Adam uses the same limit to choose between PyTorch's fused kernel and ours. With a higher limit there, a table could go
-to our kernels on a DDP rank that has sparsified it, and to PyTorch's kernel on a rank that has not. The ranks would
-then diverge.
-"""
+"""The default of `min_numel`. For a smaller table, a fused update of all rows is faster than sparsifying."""
 
 _logger = logging.getLogger("gradquorum")
 
@@ -148,12 +143,13 @@ def unsparsify(model: M) -> M:
     return model
 
 
-def is_small(weight: Tensor) -> bool:
-    """Return whether a parameter is too small to gain from `sparsify` or from our Adam kernels.
+def is_small(weight: Tensor, *, has_penalty: bool = False) -> bool:
+    """Return whether a parameter is too small to gain from `sparsify`.
 
-    The decision depends on the size and not on measured speed, so that runs are deterministic.
+    With Adam's L2 penalty, every update is a full one. Only the dense gradient is then saved, which takes a larger
+    table to pay off. The decision depends on the size and not on measured speed, so that runs are deterministic.
     """
-    return weight.numel() < SMALL_TABLE
+    return weight.numel() < (4 * SMALL_TABLE if has_penalty else SMALL_TABLE)
 
 
 def _tables_of(model: object) -> dict[str, Tensor]:

@@ -1,7 +1,7 @@
 """The step of `Adam` and `AdamW`. The result is that of dense Adam, even if the gradient is sparse.
 
-Most small parameters go to PyTorch's fused kernel. The others go to the engine. Anything unsupported falls back to
-PyTorch's own step.
+Every parameter that the engine supports gets the same arithmetic, whatever its size and its path through this module.
+So DDP ranks agree even if only some have sparsified a table. Anything unsupported falls back to PyTorch's own step.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import math
 import weakref
 from collections.abc import Sequence
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
@@ -26,7 +26,6 @@ from gradquorum.core.system import pages
 from gradquorum.tables import optimizers
 from gradquorum.torch import _compat
 from gradquorum.torch.layouts import as_dense
-from gradquorum.torch.nn.sparsify import is_small
 from gradquorum.torch.report import ledger
 from gradquorum.torch.steps.arrays import as_matrix, gradient_of, is_supported, is_supported_gradient
 from gradquorum.torch.steps.stepper import AbstractStepper, Action, Group
@@ -35,6 +34,9 @@ from gradquorum.torch.weights.deferred import DeferredUpdates
 from gradquorum.torch.weights.gradients import has_rows
 from gradquorum.torch.weights.keyed import is_keyed
 from gradquorum.torch.weights.sparsified import MOMENTS, SparsifiedWeight, flush_moments
+
+if TYPE_CHECKING:
+    from gradquorum._native import AdamBatch
 
 _SMALLEST_EPS = 1e-20
 """With a smaller eps, the result depends on underflow behavior, so the step falls back to PyTorch."""
@@ -60,9 +62,8 @@ class AdamStepper(AbstractStepper):
     supported_options = ("betas", "eps", "weight_decay", "fused", "decoupled_weight_decay")
     pytorch_needs_sparse = False
 
-    def why_unsupported(self, group: Group) -> str | None:
-        """Return why the options of a group need PyTorch's code, or None if the kernels support them."""
-        if reason := super().why_unsupported(group):
+    def _check_options(self, group: Group) -> str | None:
+        if reason := super()._check_options(group):
             return reason
         # `GradScaler` sets `found_inf` when it expects PyTorch's fused step to unscale the gradients.
         if getattr(self.optimizer, "found_inf", None) is not None:
@@ -80,22 +81,22 @@ class AdamStepper(AbstractStepper):
         # Suggest `sparsify`, unless tables are already sparsified automatically, as under ``gradquorum run``.
         if _logger.isEnabledFor(logging.INFO) and not ledger.is_enabled:
             _log_plain_tables(group["params"], _checked_tables.setdefault(self.optimizer, set()))
-        if self.why_unsupported(group) or _has_repeats(group):
+        batch = get_engine().adam_batch()
+        if batch is None or self.why_unsupported(group) or _has_repeats(group):
             return super()._prepare_group(group)
-        small, deferring, others = [], [], []
-        has_penalty = bool(group["weight_decay"]) and not self.decouples_decay(group)
+        batched, deferring, others = [], [], []
         with _compat.unguarded():  # Disabling `__torch_function__` makes attribute reads faster.
             for parameter in group["params"]:
                 state = self.state.get(parameter, {})
-                if _is_small_and_plain(parameter, state) and not (has_penalty and _is_worth_flushing(parameter)):
-                    small.append(parameter)
+                if _try_add(batch, parameter, state, negate=group["maximize"]):
+                    batched.append(parameter)
                 elif _is_still_deferring(parameter, state) and not group["maximize"]:
                     deferring.append(parameter)
                 else:
                     others.append(parameter)
         actions, rest = super()._prepare_group({**group, "params": others}) if others else ([], [])
-        if small:
-            actions.append(partial(self._step_small, group, small))
+        if batched:
+            actions.append(partial(self._step_batch, group, batched, batch))
         for start in range(0, len(deferring), _TABLES_AT_ONCE):
             actions.append(partial(self._step_deferring, group, deferring[start : start + _TABLES_AT_ONCE]))
         return actions, rest
@@ -127,21 +128,19 @@ class AdamStepper(AbstractStepper):
                 else:
                     self._apply_step(weight, *row_step[1:])
 
-    @torch.no_grad()
-    def _step_small(self, group: Group, parameters: list[Tensor]) -> None:
-        """Update small parameters with one call of PyTorch's fused kernel."""
-        states = [self._get_or_create_state(group, parameter) for parameter in parameters]
-        means, squares, counts = ([state[name] for state in states] for name in (*MOMENTS, "step"))
-        grads: list[Any] = [parameter.grad for parameter in parameters]
-        beta1, beta2 = map(float, group["betas"])
-        options: dict[str, Any] = {name: float(group[name]) for name in ("lr", "eps", "weight_decay")}
-        options.update(beta1=beta1, beta2=beta2, amsgrad=False, maximize=group["maximize"])
+    def _step_batch(self, group: Group, parameters: list[Tensor], batch: AdamBatch) -> None:
         torch.autograd.graph.increment_version(parameters)
-        _compat.fused_adam(self.decouples_decay(group), [parameters, grads, means, squares], counts, options)
+        counts = batch.count_steps()
+        coefficients = {count: self._coefficients(group, count) for count in set(counts)}
+        batch.run([coefficients[count] for count in counts], torch.get_num_threads())
 
     def decouples_decay(self, group: Group) -> bool:
         """Return whether weight decay shrinks the weights directly, as in AdamW, instead of adding to the gradient."""
         return bool(group.get("decoupled_weight_decay", isinstance(self.optimizer, AdamW)))
+
+    def has_penalty(self, group: Group) -> bool:
+        """Return whether weight decay adds to the gradient, as an L2 penalty in the loss would."""
+        return bool(group["weight_decay"]) and not self.decouples_decay(group)
 
     def _prepare_parameter(self, group: Group, parameter: Tensor, supports_options: bool) -> Action | None:
         if is_keyed(parameter):
@@ -254,6 +253,20 @@ def _count_step(state: dict[str, Tensor]) -> float:
     return count
 
 
+def _try_add(batch: AdamBatch, parameter: Tensor, state: dict[str, Tensor], *, negate: bool) -> bool:
+    """Add a plain parameter with a dense gradient and a state. `_prepare_parameter` handles all others, and errors."""
+    if type(parameter) is not torch.nn.Parameter:
+        return False
+    grad, mean, square, count = parameter.grad, state.get("exp_avg"), state.get("exp_avg_sq"), state.get("step")
+    if type(grad) is not Tensor or type(mean) is not Tensor or type(square) is not Tensor or type(count) is not Tensor:
+        return False
+    if grad.is_sparse or count.ndim or not parameter.shape == grad.shape == mean.shape == square.shape:
+        return False
+    if any(map(Tensor.is_neg, (parameter, grad, mean, square))):  # DLPack cannot describe a lazy negation.
+        return False
+    return batch.add(parameter, mean, square, -grad if negate else grad, count)
+
+
 def _is_still_deferring(parameter: Tensor, state: dict[str, Tensor]) -> bool:
     """Return whether a table has deferred updates and a row-sparse gradient, and is not shared with a worker pool.
 
@@ -269,37 +282,6 @@ def _is_still_deferring(parameter: Tensor, state: dict[str, Tensor]) -> bool:
 
 def _new_moment(parameter: Tensor) -> Tensor:
     """Return zeros like the parameter. Request huge pages if the parameter is large."""
-    if is_small(parameter):
-        return torch.zeros_like(parameter)
     moment = torch.empty_like(parameter)
     pages.prefer_huge(moment.data_ptr(), moment.nbytes)
     return moment.zero_()
-
-
-def _is_contiguous(tensor: Tensor) -> bool:
-    return tensor.layout is torch.strided and tensor.is_contiguous() and not tensor.is_neg()
-
-
-def _is_worth_flushing(parameter: Tensor) -> bool:
-    """Return whether a small parameter should go to our kernel under an L2 penalty. Its shape must suggest a table.
-
-    The penalty decays unused rows to subnormal numbers. PyTorch's kernel keeps those, and is then three to five times
-    slower than ours on Intel processors. With fewer elements, the gain is not worth a separate call.
-    """
-    return parameter.numel() >= 1 << 16 and parameter.ndim == 2 and parameter.shape[0] >= 16 * parameter.shape[1]
-
-
-def _is_small_and_plain(parameter: Tensor, state: dict[str, Any]) -> bool:
-    """Return whether PyTorch's fused kernel should update a parameter.
-
-    That kernel does not validate shapes or strides, so this function must.
-    """
-    if type(parameter) is not torch.nn.Parameter or not is_small(parameter):
-        return False
-    if state and not _is_count(state.get("step")):
-        return False
-    dtype, shape = parameter.dtype, parameter.shape
-    for one in (parameter.grad, state.get("exp_avg"), state.get("exp_avg_sq")) if state else (parameter.grad,):
-        if type(one) is not Tensor or one.dtype is not dtype or one.shape != shape or not _is_contiguous(one):
-            return False
-    return dtype in SUPPORTED_DTYPES and parameter.is_cpu and parameter.is_contiguous()

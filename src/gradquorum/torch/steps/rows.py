@@ -6,14 +6,13 @@ import math
 from abc import abstractmethod
 from collections.abc import Sequence
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
 from torch.optim.adam import adam as adam_step
 
 from gradquorum.core.engine import get_engine
-from gradquorum.core.engine.interface import UpdateBatch
 from gradquorum.core.engine.row_updates import RowUpdate
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.tables import optimizers
@@ -23,6 +22,9 @@ from gradquorum.torch.steps.stepper import AbstractStepper, Action, Group
 from gradquorum.torch.weights.gradients import has_rows
 from gradquorum.torch.weights.keyed import OPTIMIZERS, KeyedWeight
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
+
+if TYPE_CHECKING:
+    from gradquorum._native import UpdateBatch
 
 
 class AbstractRowStepper(AbstractStepper):

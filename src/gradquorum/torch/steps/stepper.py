@@ -45,6 +45,8 @@ class AbstractStepper(ABC):
         self.state = optimizer.state
         self._fallback = fallback
         self._num_states = len(self.state)
+        self._verdicts: dict[int, tuple[Group, str | None]] = {}
+        """The results of `why_unsupported`. Each keeps its group alive, so that the group's `id` is not reused."""
 
     def prepare(self, groups: Sequence[Group], others: Sequence[Group] = ()) -> list[Action]:
         """Validate all parameters that have a gradient, and return the actions that update them.
@@ -85,6 +87,11 @@ class AbstractStepper(ABC):
 
     def why_unsupported(self, group: Group) -> str | None:
         """Return why the options of a group need PyTorch's code, or None if the kernels support them."""
+        if id(group) not in self._verdicts:
+            self._verdicts[id(group)] = group, self._check_options(group)
+        return self._verdicts[id(group)][1]
+
+    def _check_options(self, group: Group) -> str | None:
         if engine_name != "native":
             return "gradquorum has no native engine"
         if names := self.unsupported_in(self.optimizer, group):

@@ -30,6 +30,7 @@ from gradquorum.torch.weights.watched import Alias, Watched, own_attribute
 
 MOMENTS = "exp_avg", "exp_avg_sq"
 """The names of Adam's moments in an optimizer's state."""
+HAS_PENALTY = "Adam's weight_decay gives every row a gradient\nAdamW's does not, but it gives different results."
 _MOST_TOUCHED = 0.25
 """If a step touches a larger fraction of the rows, a full update is faster."""
 _TOUCHES_MANY = "a step touches over a quarter of its rows, so there is no gain from sparsity"
@@ -286,8 +287,8 @@ class DeferralPolicy:
         """Return why this step cannot be a sparse update, or None."""
         if not self.defers:
             return _NOT_DEFERRED
-        if step.penalty:  # This is Adam's `weight_decay`, an L2 penalty.
-            return "Adam's weight_decay gives every row a gradient\nAdamW's does not, but it gives different results."
+        if step.penalty:
+            return HAS_PENALTY
         if ids is None:
             return why_dense(weight, is_plain_adam=step.keep == 1)
         if use := weight.deferred.full_access:
