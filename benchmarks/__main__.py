@@ -12,7 +12,7 @@ from dataclasses import asdict
 from pathlib import Path
 
 from benchmarks.accumulator.cases import CASES
-from benchmarks.harness import huge_pages, plot
+from benchmarks.harness import plot, tuning
 from benchmarks.harness.report import Options, environment, environment_line, median_of_runs
 from benchmarks.pages import docs, readme
 from benchmarks.trainers.benchmark import NUM_RUNS
@@ -82,7 +82,7 @@ def parse() -> argparse.Namespace:
 
 def main() -> None:
     arguments = parse()
-    os.environ[huge_pages.VARIABLE] = "1"
+    os.environ[tuning.HUGE_PAGES] = "1"
     chosen = arguments.only or list(BENCHMARKS)
     cases = [name for name in CASES if name in chosen] or list(CASES)
     benchmarks = [q for q in BENCHMARKS if q in chosen or (q == "shapes" and set(chosen) & set(CASES))]

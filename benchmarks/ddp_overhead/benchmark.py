@@ -79,7 +79,7 @@ def run(options: Options) -> Report:
     if importlib.util.find_spec("torch") is None:
         report.text.append("skipped: torch is not installed\n")
         return report
-    with Launcher() as launcher:
+    with Launcher(tunes=False) as launcher:  # Tuning only our side would hide our overhead.
         turns = {case: measure(launcher, case, _BOTH, 3 if options.quick else 15) for case in SMALL_TABLES}
         turns[MOST_ROWS] = measure(launcher, MOST_ROWS, _BOTH, 1)
     report.data = {"turns": {case.title: its_turns for case, its_turns in turns.items()}}

@@ -62,6 +62,6 @@ def _columns(name: str, seconds: dict[str, list[float]]) -> tuple[str, dict[str,
 
 def draw(data: dict[str, dict[str, list[float]]], path: str) -> str:
     """Plot step time vs. the number of rows in the table."""
-    labels = {PLAIN: "PyTorch unmodified", FUSED: "PyTorch tuned: fused=True, huge pages", SPARSIFY: "gradquorum"}
+    labels = {PLAIN: "PyTorch unmodified", FUSED: "PyTorch tuned", SPARSIFY: "gradquorum"}
     lines = {label: [1e3 * np.median(data[name][variant]) for name in CURVE] for variant, label in labels.items()}
     return plot.draw_rows(list(CURVE.values()), lines, path)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import functools
 import itertools
-import statistics
 from collections.abc import Callable, Iterator
 from concurrent.futures import Executor
 from time import perf_counter, sleep
@@ -23,7 +22,6 @@ VARIANTS = {
     IMPORT: lambda model, **options: optim.Adam(model.parameters(), **options),
     SPARSIFY: lambda model, **options: optim.Adam(sparsify(model).parameters(), **options),
 }
-_FUSED_ELSEWHERE = "without huge pages"
 TURN_SECONDS, TURN_STEPS = 0.25, 300
 """The minimum duration of a turn, and its minimum number of steps while updates are deferred."""
 
@@ -71,32 +69,25 @@ def _start(program: Program, variant: str) -> Callable[[], float]:
     return functools.partial(seconds_of_step, model, run)
 
 
-@functools.lru_cache(2)
-def _start_by_name(name: str, variant: str) -> Callable[[], float]:
-    return _start(PROGRAMS[name](), variant)
+@functools.lru_cache(1)
+def _start_unmodified(name: str) -> Callable[[], float]:
+    return _start(PROGRAMS[name](), PLAIN)
 
 
-def _turn_by_name(name: str, variant: str) -> float:
-    return _start_by_name(name, variant)()
+def _unmodified_turn(name: str) -> float:
+    return _start_unmodified(name)()
 
 
 def compare(name: str, num_turns: int, process: Executor) -> dict[str, list[float]]:
-    """Return the seconds per step in each turn, by variant.
-
-    `process` has no huge pages. It runs the unmodified program, and also `fused=True`. Huge pages can slow `fused=True`
-    down on a small table, whose memory glibc would otherwise reuse, so the faster setting is reported.
-    """
+    """Return the seconds per step in each turn, by variant. `process` is not tuned, and runs the unmodified program."""
     program = PROGRAMS[name]()
     variants = [FUSED, SPARSIFY]
     if name not in CURVE:
         variants.append(FROZEN if program.batches else IMPORT)
     timers = {variant: _start(program, variant) for variant in variants}
-    timers[PLAIN] = lambda: process.submit(_turn_by_name, name, PLAIN).result()
-    timers[_FUSED_ELSEWHERE] = lambda: process.submit(_turn_by_name, name, FUSED).result()
+    timers[PLAIN] = lambda: process.submit(_unmodified_turn, name).result()
     turns = [{variant: timer() for variant, timer in timers.items()} for _ in range(num_turns)]
-    seconds = {variant: [turn[variant] for turn in turns] for variant in timers}
-    seconds[FUSED] = min(seconds[FUSED], seconds.pop(_FUSED_ELSEWHERE), key=statistics.median)
-    return seconds
+    return {variant: [turn[variant] for turn in turns] for variant in timers}
 
 
 def compare_lookups(num_ids: int, num_turns: int) -> dict[str, list[float]]:

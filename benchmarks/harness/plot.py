@@ -45,13 +45,13 @@ def draw_metrics(panels: dict[tuple[str, str], dict[str, list[list[float]]]], pa
     """Plot a held-out metric vs. time. `panels` maps a title and a metric to each variant's points, ours last."""
     figure, grid = load_pyplot().subplots(2, len(panels) // 2, figsize=(8, 5.6), layout="constrained")
     gray, orange, blue = COLORS
-    styles = {"color": gray}, {"color": orange}, {"color": orange, "linestyle": "--"}, {"color": blue, "linewidth": 2.5}
+    styles = {"color": gray}, {"color": orange}, {"color": blue, "linewidth": 2.5}
     for axes, ((title, metric), curves) in zip(grid.flat, panels.items(), strict=True):
         for (variant, points), style in zip(curves.items(), styles, strict=True):
             axes.plot(*zip(*points, strict=True), label=variant, marker="o", markevery=[-1], **style)
         axes.set(title=title, xlabel="seconds", ylabel=f"held-out {metric}", xlim=(0, None))
         axes.spines[["top", "right"]].set_visible(False)
-    figure.legend(*axes.get_legend_handles_labels(), loc="outside lower center", ncols=4, frameon=False)
+    figure.legend(*axes.get_legend_handles_labels(), loc="outside lower center", ncols=3, frameon=False)
     return save(figure, path)
 
 

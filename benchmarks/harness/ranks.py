@@ -15,6 +15,8 @@ import torch
 import torch._dynamo  # Every rank's optimizer would import this, which takes seconds.
 import torch.distributed as dist
 
+from benchmarks.harness import tuning
+
 _TIMEOUT = datetime.timedelta(minutes=2)
 
 
@@ -41,6 +43,7 @@ def _serve(trainer_of: Callable[[int], Trainer], rank: int, pipe: tuple[Connecti
     theirs, ours = pipe
     theirs.close()
     trainer = trainer_of(rank)
+    tuning.release_freed_memory()
     for num_steps in iter(ours.recv, 0):
         ours.send(trainer.turn(num_steps))
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from multiprocessing.connection import Connection, wait
 from typing import Any, Protocol
 
-from benchmarks.harness import huge_pages
+from benchmarks.harness import tuning
 from benchmarks.harness.variants import UNMODIFIED
 
 _NUM_WARM_UP_STEPS = 2
@@ -69,12 +69,14 @@ def _fork(case: TeamCase, variant: str, num_ranks: int, store: str) -> list[Conn
 
 
 class Launcher(contextlib.ExitStack):
-    """The two parent processes that fork the ranks. All variants except the unmodified one use huge pages."""
+    """The parent processes that fork the ranks. If `tunes` is set, all variants but the unmodified one are tuned."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, tunes: bool = True) -> None:
         super().__init__()
-        self._with_huge_pages = self.enter_context(huge_pages.process_with())
-        self._without = self.enter_context(huge_pages.process_without())
+        self._plain = self._tuned = self.enter_context(tuning.process(is_tuned=False))
+        if tunes:
+            self._tuned = self.enter_context(tuning.process(is_tuned=True))
+            self._tuned.submit(tuning.flush_subnormals).result()
 
     @contextlib.contextmanager
     def started(self, case: TeamCase, variants: Sequence[str], num_ranks: int) -> Iterator[dict[str, Team]]:
@@ -82,7 +84,7 @@ class Launcher(contextlib.ExitStack):
         with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
             forks = {}
             for variant in variants:
-                parent = self._without if variant == UNMODIFIED else self._with_huge_pages
+                parent = self._plain if variant == UNMODIFIED else self._tuned
                 forks[variant] = parent.submit(_fork, case, variant, num_ranks, f"{folder}/{variant}")
             teams = {variant: Team(fork.result()) for variant, fork in forks.items()}
             for team in teams.values():

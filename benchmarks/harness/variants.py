@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 import re
 import subprocess
 import sys
@@ -14,20 +13,19 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import IO, Any
 
-from benchmarks.harness import huge_pages
+from benchmarks.harness import tuning
 
 UNMODIFIED, TUNED, OURS = "unmodified", "tuned", "ours"
-TUNED_SMALL_PAGES = "tuned, no huge pages"
-"""Huge pages slow some programs down, so the tuned baseline is the faster of this variant and `TUNED`."""
-TUNED_FLUSHING = "tuned, flushing"
-"""`TUNED` after ``torch.set_flush_denormal(True)``."""
+OTHER_SEED, LIMIT = "tuned, another seed", "limit"
+_TUNED_FLAGS = {TUNED: ["--tuned"], OTHER_SEED: ["--tuned", "--seed=1"], LIMIT: ["--tuned", "--frozen"]}
+"""The variants that get the tuned environment, and the flags that their program must accept."""
 ROOT = Path(__file__).parents[2]
 SETTLE_SECONDS = 0.03
 """The pause before a turn, in which the threads of the previous process stop spinning."""
 
 
 class Process:
-    """A handle to a child process that calls `turns.serve`."""
+    """A handle to a child process that answers through `turns`."""
 
     def __init__(self, child: subprocess.Popen[str], log: IO[str]) -> None:
         self._child = child
@@ -67,23 +65,17 @@ class Process:
 
 
 def command(variant: str, words: Sequence[str]) -> list[str]:
-    """Return the interpreter's arguments for a variant. The program must accept `--fused`."""
+    """Return the interpreter's arguments for a variant."""
     if variant == OURS:
         return ["-m", "gradquorum", "run", *words]
-    if variant == UNMODIFIED:
-        return list(words)
-    if variant == TUNED_FLUSHING:
-        return [*words, "--fused", "--flush"]
-    return [*words, "--fused"]
+    return [*words, *_TUNED_FLAGS.get(variant, [])]
 
 
 def variables(variant: str) -> dict[str, str]:
-    """Return the environment of a variant. Ours gets huge pages only if `gradquorum run` enables them."""
-    names = os.environ.keys() - {huge_pages.VARIABLE, "PYTHONDONTWRITEBYTECODE"}
-    result = {name: os.environ[name] for name in names} | {"PYTHONPATH": str(ROOT), "PYTHONHASHSEED": "0"}
-    if variant in (TUNED, TUNED_FLUSHING):
-        result[huge_pages.VARIABLE] = "1"
-    return result
+    """Return the environment of a variant. Ours gets no tuning but what `gradquorum run` does."""
+    result = tuning.variables(is_tuned=variant in _TUNED_FLAGS)
+    result.pop("PYTHONDONTWRITEBYTECODE", None)
+    return result | {"PYTHONPATH": str(ROOT), "PYTHONHASHSEED": "0"}
 
 
 @contextlib.contextmanager

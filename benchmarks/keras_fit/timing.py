@@ -10,12 +10,9 @@ from multiprocessing.connection import Connection
 from typing import Any
 from unittest import mock
 
-from benchmarks.harness import crew, huge_pages
+from benchmarks.harness import crew, tuning
 from benchmarks.harness.variants import SETTLE_SECONDS, TUNED, rotated
 from benchmarks.keras_fit.cases import VARIANTS, Case, Dataset, dataset_of, turns_of
-
-MALLOC_TUNABLES = {"hugetlb": 1, "mmap_max": 0, "trim_threshold": 4_000_000_000, "arena_max": 1}
-"""With these settings glibc reuses freed memory, so Keras's copies of a table cause no page faults."""
 
 Run = dict[str, Any]
 """The `steps` and `seconds` of each turn, `total_seconds` and `peak_bytes`. On real data it also has the `loss`."""
@@ -25,11 +22,10 @@ Runs = dict[str, Run]
 
 def variables(variant: str) -> dict[str, str]:
     """Return the environment of a variant. No variant inherits a tuning of memory from this process."""
-    tunings = huge_pages.VARIABLE, "GLIBC_TUNABLES", "MALLOC_"
-    result = {name: value for name, value in os.environ.items() if not name.startswith(tunings)}
+    result = tuning.variables(is_tuned=False)
     result |= {"TF_CPP_MIN_LOG_LEVEL": "3", "CUDA_VISIBLE_DEVICES": "-1", "KERAS_BACKEND": "tensorflow"}
     if variant == TUNED:
-        result["GLIBC_TUNABLES"] = ":".join(f"glibc.malloc.{name}={value}" for name, value in MALLOC_TUNABLES.items())
+        result |= tuning.MALLOC
     return result
 
 

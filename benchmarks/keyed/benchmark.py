@@ -6,8 +6,6 @@ import contextlib
 import importlib
 import importlib.util
 import itertools
-import multiprocessing
-import os
 import sys
 import tempfile
 import warnings
@@ -19,6 +17,7 @@ from typing import Any
 import numpy as np
 
 import gradquorum as gq
+from benchmarks.harness import tuning
 from benchmarks.harness.measure import interleave, ratios
 from benchmarks.harness.report import Figure, Options, Report, figures_tables
 from benchmarks.keyed.systems import BATCH, DIM, FIXED, NUM_IDS, OURS, SYSTEMS
@@ -46,8 +45,12 @@ def _begin(name: str) -> None:
     make, modules = SYSTEMS[name]
     for module in modules:
         importlib.import_module(module)
+    if "torch" in sys.modules:
+        tuning.flush_subnormals()
+    tuning.release_freed_memory()
     _trainer["before"] = _status_bytes("VmRSS")
     _trainer["step"] = make()
+    tuning.release_freed_memory()
 
 
 def _block(ids: np.ndarray) -> tuple[float, int]:
@@ -58,21 +61,16 @@ def _block(ids: np.ndarray) -> tuple[float, int]:
     return (perf_counter() - start) / len(ids), _status_bytes("VmRSS") - _trainer["before"]
 
 
-def _process() -> ProcessPoolExecutor:
+def _process(*, is_tuned: bool = False) -> ProcessPoolExecutor:
     """Return a new process whose frameworks use one thread."""
     threads = dict.fromkeys(("OMP_NUM_THREADS", "TF_NUM_INTRAOP_THREADS", "TF_NUM_INTEROP_THREADS"), "1")
-    environment = {**threads, "TF_CPP_MIN_LOG_LEVEL": "3"}
-    return ProcessPoolExecutor(1, multiprocessing.get_context("spawn"), _set_environment, (environment,))
-
-
-def _set_environment(environment: dict[str, str]) -> None:
-    os.environ.update(environment)
+    return tuning.process(is_tuned=is_tuned, TF_CPP_MIN_LOG_LEVEL="3", **threads)
 
 
 def _steps(names: list[str], num_turns: int) -> list[Figure]:
     seconds, memory, seen = {name: [] for name in names}, {}, []
     with contextlib.ExitStack() as stack:
-        processes = {name: stack.enter_context(_process()) for name in names}
+        processes = {name: stack.enter_context(_process(is_tuned=True)) for name in names}
         for begun in [process.submit(_begin, name) for name, process in processes.items()]:
             begun.result()
         for turn in range(num_turns):

@@ -10,14 +10,23 @@ import numpy as np
 
 from benchmarks.harness import variants
 from benchmarks.harness.report import Figure, Options, Report, figures_tables
-from benchmarks.harness.variants import OURS, TUNED, TUNED_SMALL_PAGES, UNMODIFIED
+from benchmarks.harness.variants import OURS, TUNED, UNMODIFIED
 
 SPEED = ("dlrm", "small_table", "lookups", "row_products", "copies", "all_rows")
 MEMORY = ("summed_loss", "kept_models", "forked_workers")
-CASES = (*SPEED, *MEMORY)
+LEFT_TO_PYTORCH = {
+    "sgd_1": "SGD with weight decay, 1 MB",
+    "sgd_5": "SGD with weight decay, 5 MB",
+    "sgd_40": "SGD with weight decay, 40 MB",
+    "sgd_300": "SGD with weight decay, 300 MB",
+    "rmsprop": "RMSprop, 5 MB",
+    "no_table": "no table",
+}
+"""The row label of each program whose updates gradquorum leaves to PyTorch."""
+CASES = (*SPEED, *MEMORY, *LEFT_TO_PYTORCH)
 """The names of the programs in `programs.py`."""
-BASELINES = (UNMODIFIED, TUNED, TUNED_SMALL_PAGES)
-NUM_TURNS = 5
+BASELINES = (UNMODIFIED, TUNED)
+NUM_TURNS = 7
 
 Samples = dict[str, dict[str, list[float]]]
 """Samples in seconds or bytes, by measurement and then by variant."""
@@ -32,10 +41,10 @@ def _record(samples: Samples, variant: str, measured: dict[str, float]) -> None:
         samples.setdefault(name, {}).setdefault(variant, []).append(value)
 
 
-def measure_seconds(case: str, num_turns: int) -> Samples:
+def measure_turns(case: str, baselines: Sequence[str], num_turns: int) -> Samples:
     """Time the variants in interleaved turns, after one warm-up turn each."""
     samples: Samples = {}
-    all_variants = (*BASELINES, OURS)
+    all_variants = (*baselines, OURS)
     with variants.started(all_variants, _words(case)) as processes:
         for process in processes.values():
             process.turn()
@@ -75,6 +84,28 @@ def memory_figures(name: str, num_bytes: dict[str, list[float]]) -> list[Figure]
     return [Figure.of(what, samples.tolist(), name, "memory") for what, samples in columns.items()]
 
 
+def left_figures(name: str, samples: Samples) -> list[Figure]:
+    """Return the unmodified step's time, our speedup in each turn, and how much higher our peak memory is."""
+    seconds, peaks = samples["seconds"], samples["peak_bytes"]
+    columns = {
+        "unmodified step, ms": np.multiply(seconds[UNMODIFIED], 1e3),
+        "speedup vs. unmodified": np.divide(seconds[UNMODIFIED], seconds[OURS]),
+        "extra peak memory, MiB": np.subtract(peaks[OURS][-1:], peaks[UNMODIFIED][-1:]) / 2**20,
+    }
+    return [Figure.of(what, values.tolist(), name, "left to PyTorch") for what, values in columns.items()]
+
+
+def measure(case: str, num_turns: int) -> tuple[Samples, list[Figure]]:
+    if case in LEFT_TO_PYTORCH:
+        samples = measure_turns(case, [UNMODIFIED], num_turns)
+        return samples, left_figures(LEFT_TO_PYTORCH[case], samples)
+    if case in SPEED:
+        samples, figures_of = measure_turns(case, BASELINES, num_turns), speed_figures
+    else:
+        samples, figures_of = measure_bytes(case), memory_figures
+    return samples, [figure for name, by_variant in samples.items() for figure in figures_of(name, by_variant)]
+
+
 def run(options: Options) -> Report:
     return compare(CASES, quick=options.quick)
 
@@ -85,12 +116,7 @@ def compare(cases: Sequence[str], *, quick: bool) -> Report:
         report.text.append("skipped: torch is not installed\n")
         return report
     for case in sorted(cases, key=CASES.index):
-        if case in SPEED:
-            samples, figures_of = measure_seconds(case, 1 if quick else NUM_TURNS), speed_figures
-        else:
-            samples, figures_of = measure_bytes(case), memory_figures
-        report.data[case] = samples
-        for name, by_variant in samples.items():
-            report.figures += figures_of(name, by_variant)
+        report.data[case], figures = measure(case, 1 if quick else NUM_TURNS)
+        report.figures += figures
     report.text.append(figures_tables(report.figures))
     return report

@@ -1,13 +1,14 @@
 """The measured programs, in plain PyTorch.
 
 Each program takes the optimizer's `fused` option, and returns a function that runs one turn. A turn does the same fixed
-amount of work in every variant. It returns its measurements in seconds or bytes, keyed by their row label.
+amount of work in every variant. It returns its measurements in seconds or bytes, keyed by their names.
 """
 
 from __future__ import annotations
 
 import argparse
 import copy
+import functools
 import gc
 import multiprocessing
 import statistics
@@ -19,6 +20,7 @@ import torch
 from torch import Tensor, nn, optim
 from torch.nn import functional
 
+from benchmarks.harness import tuning
 from benchmarks.harness.turns import serve
 
 Turn = Callable[[], dict[str, float]]
@@ -264,6 +266,36 @@ def forked_workers(fused: bool | None) -> Turn:
     return turn
 
 
+def timed_with_peak(optimizer: optim.Optimizer, loss_of: Callable[[Tensor], Tensor], batches: Tensor) -> Turn:
+    """Return a turn that trains on `batches`, and measures the time of a step and the peak memory so far."""
+
+    def turn() -> dict[str, float]:
+        _, step = time_steps(optimizer, loss_of, batches)
+        peak_kib = int(Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0])
+        return {"seconds": step, "peak_bytes": 1024 * peak_kib}
+
+    return turn
+
+
+def three_lookups(make_optimizer: Callable[..., optim.Optimizer], num_rows: int, num_steps: int, _: object) -> Turn:
+    """Train BPR on one table of width 32, with batches of 256. Each of its three lookups makes a dense gradient."""
+    table = nn.Embedding(num_rows, 32)
+
+    def loss_of(triples: Tensor) -> Tensor:
+        users, positives, negatives = map(table, triples)
+        return functional.softplus((users * (negatives - positives)).sum(1)).mean()
+
+    return timed_with_peak(make_optimizer(table.parameters()), loss_of, torch.randint(num_rows, (num_steps, 3, 256)))
+
+
+def no_table(fused: bool | None) -> Turn:
+    """Train two linear layers with Adam. Each weight and the hidden activations take 4 MB."""
+    model = perceptron(256, 4096, 256)
+    optimizer = optim.Adam(model.parameters(), fused=fused)
+    return timed_with_peak(optimizer, lambda x: functional.mse_loss(model(x), x), torch.randn(12, 256, 256))
+
+
+_DECAYING_SGD = functools.partial(optim.SGD, lr=0.01, weight_decay=1e-4)
 PROGRAMS = {
     program.__name__: program
     for program in (
@@ -276,18 +308,27 @@ PROGRAMS = {
         summed_loss,
         kept_models,
         forked_workers,
+        no_table,
     )
+} | {
+    "sgd_1": functools.partial(three_lookups, _DECAYING_SGD, 8200, 300),
+    "sgd_5": functools.partial(three_lookups, _DECAYING_SGD, 40_000, 100),
+    "sgd_40": functools.partial(three_lookups, _DECAYING_SGD, 312_500, 5),
+    "sgd_300": functools.partial(three_lookups, _DECAYING_SGD, 2_343_750, 1),
+    "rmsprop": functools.partial(three_lookups, optim.RMSprop, 40_000, 50),
 }
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.overhead.programs", description=__doc__)
     parser.add_argument("case", choices=PROGRAMS)
-    # With `fused=False` PyTorch would not choose its default implementation.
-    parser.add_argument("--fused", action="store_const", const=True, help="give the optimizer fused=True")
+    parser.add_argument("--tuned", action="store_true", help="use fused=True, and flush subnormal numbers")
     arguments = parser.parse_args()
+    if arguments.tuned:
+        tuning.flush_subnormals()
     torch.manual_seed(0)
-    serve(lambda: PROGRAMS[arguments.case](arguments.fused))
+    # With `fused=False` PyTorch would not choose its default implementation.
+    serve(lambda: PROGRAMS[arguments.case](arguments.tuned or None))
 
 
 if __name__ == "__main__":

@@ -93,7 +93,6 @@ OMITTED = {
         "pykeen's TransE",
     ],
     "step": [
-        ".* without huge pages",
         "pool vs. one process with FBGEMM",
         "pool vs. Dist.* with `torch.optim`",
         "pool vs. `SyncReplicas`",
@@ -191,10 +190,21 @@ def pages(runs: dict[str, Any]) -> dict[str, str]:
             by_mark[benchmark] = "\n".join([_tables(run, benchmark, is_brief=True), *_PICTURES.get(benchmark, [])])
     by_mark["machine"] = _sources(runs_by_heading)
     figures = figures_by_benchmark(runs)
-    by_mark["overview"] = readme.overview(figures)
+    by_mark["overview"] = readme.overview(figures) + _note_on_old_tuning(runs_by_heading)
     headline = readme.describe(figures)
     marks_by_page = {"README.md": {"headline": headline}, "docs/benchmarks.md": by_mark}
     return {path: _filled(path, figures) for path, figures in marks_by_page.items()}
+
+
+def _note_on_old_tuning(runs_by_heading: dict[str, Any]) -> str:
+    """Return a sentence that names the sections whose stored results predate the tuning of `malloc`, if any do."""
+    tuned = "real_data", "trainers", "overhead", "ddp", "sharding", "dlrm", "dense_adam", "step", "keyed"
+    old = [heading for heading, run in runs_by_heading.items() if "tuned_malloc" not in run["environment"]]
+    names = "; ".join(heading for heading in old if SECTIONS[heading] in tuned)
+    return (
+        names
+        and f"\nThese sections were measured without the `malloc` tuning, which may overstate our speedups: {names}.\n"
+    )
 
 
 def _filled(path: str, figures_by_mark: dict[str, str]) -> str:

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from benchmarks.dlrm.cases import SEPARATE, STACKED
 from benchmarks.harness.report import Figure, table
-from benchmarks.harness.variants import TUNED, TUNED_FLUSHING, UNMODIFIED
+from benchmarks.harness.variants import TUNED, UNMODIFIED
 
 REPEATED = ("ddp", "shapes")
 """`--write-docs` runs these several times. `trainers` repeats its own runs."""
@@ -65,11 +65,11 @@ def overview(figures: Figures) -> str:
 def headline_speedups(figures: Figures) -> Iterator[Speedups]:
     for baseline, column in ("TensorFlow", "TF op / ours"), ("the best of four others", "best other / ours"):
         yield Speedups("the accumulator alone", baseline, _medians(figures, "shapes", column=column))
-    unmodified, *tuned = (
-        _medians(figures, "real_data", column=f"vs. {one}") for one in (UNMODIFIED, TUNED, TUNED_FLUSHING)
-    )
-    yield Speedups("training on real data", UNMODIFIED, unmodified)
-    yield Speedups("training on real data", TUNED, list(map(min, *tuned)))
+    for baseline in UNMODIFIED, TUNED:
+        ratios = _medians(figures, "real_data", column=f"vs. {baseline}")
+        if flushing := _medians(figures, "real_data", column=f"vs. {baseline}, flushing"):  # Only old results have it.
+            ratios = list(map(min, ratios, flushing))
+        yield Speedups("training on real data", baseline, ratios)
     for baseline in UNMODIFIED, TUNED:
         ratios = _medians(figures, "ddp", ".* rows", f"vs. {baseline}")
         yield Speedups("DDP, matrix factorization with Adam", baseline, ratios)

@@ -4,24 +4,24 @@ from __future__ import annotations
 
 import hashlib
 import importlib.util
+import itertools
 import json
 import shutil
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 from benchmarks.harness import plot, variants
 from benchmarks.harness.report import Figure, Options, Report, figures_tables, table
-from benchmarks.harness.variants import OURS, TUNED, TUNED_FLUSHING, UNMODIFIED
+from benchmarks.harness.variants import LIMIT, OTHER_SEED, OURS, TUNED, UNMODIFIED
 from benchmarks.real_data.data import WORDNET
 from benchmarks.real_data.programs import PROGRAMS
 from benchmarks.trainers import environment
 
 TITLE = "Training on real data"
-VARIANTS = (UNMODIFIED, TUNED, TUNED_FLUSHING, OURS)
-OTHER_SEED = "another seed"
+VARIANTS = (UNMODIFIED, TUNED, OTHER_SEED, OURS, LIMIT)
+"""The seed does not change the work, so `OTHER_SEED` shows both the timing's noise and the metric's."""
 FINISHED = environment.ROOT / "build/real_data"
-"""The finished runs of an interrupted benchmark, from which the next one resumes unless the code has changed."""
+"""The finished programs of an interrupted benchmark, from which the next one resumes unless the code has changed."""
 QUICK_SHARE = 0.01
 
 Run = dict[str, Any]
@@ -30,18 +30,28 @@ Runs = dict[str, Run]
 """The runs of one program, by variant."""
 
 
-def train(program: str, chosen: Sequence[str], share: float, seed: int = 0) -> Runs:
-    """Train once with each variant that has no finished run."""
-    FINISHED.mkdir(parents=True, exist_ok=True)
-    suffix = f"share {share}, seed {seed}, code {_digest_of_code()}.json"
-    paths = {variant: FINISHED / f"{program}, {variant}, {suffix}" for variant in chosen}
-    words = ["-m", "benchmarks.real_data.train", program, str(share), str(seed)]
-    with variants.started([one for one in chosen if not paths[one].exists()], words, environment.PYTHON) as processes:
-        for variant, process in processes.items():
-            measured = process.turn() | {"report": process.report()}
-            print(f"{program}, {variant}: {measured['seconds']:.0f} s", flush=True)
-            _write_whole(paths[variant], json.dumps(measured))
-    return {variant: json.loads(path.read_text()) for variant, path in paths.items()}
+def train(program: str, share: float) -> Runs:
+    """Train once with each variant. The processes take turns, so that the machine's noise affects all equally."""
+    runs: Runs = {}
+    words = ["-m", "benchmarks.real_data.train", program, str(share)]
+    with variants.started(VARIANTS, words, environment.PYTHON) as processes:
+        for count in itertools.count():
+            for variant in variants.rotated(VARIANTS, count):
+                if variant not in runs and (measured := processes[variant].turn()):
+                    runs[variant] = measured
+            if len(runs) == len(VARIANTS):
+                return {variant: runs[variant] | {"report": processes[variant].report()} for variant in VARIANTS}
+
+
+def compare(program: str, share: float) -> Runs:
+    """Return the runs of a program, and train only if they are not among the finished ones."""
+    path = FINISHED / f"{program}, share {share}, code {_digest_of_code()}.json"
+    if not path.exists():
+        FINISHED.mkdir(parents=True, exist_ok=True)
+        _write_whole(path, json.dumps(train(program, share)))
+    runs = json.loads(path.read_text())
+    print(f"{program}:", "; ".join(f"{variant} {run['seconds']:.1f} s" for variant, run in runs.items()), flush=True)
+    return runs
 
 
 def _digest_of_code() -> str:
@@ -57,21 +67,19 @@ def _write_whole(path: Path, text: str) -> None:
     partial.replace(path)
 
 
-def compare(program: str, share: float) -> Runs:
-    """Train with each variant. If rounding alone does not explain our metric, also try another seed in PyTorch."""
-    runs = train(program, VARIANTS, share)
-    if not agrees(runs):
-        runs[OTHER_SEED] = train(program, [TUNED_FLUSHING], share, seed=1)[TUNED_FLUSHING]
-    return runs
-
-
 def metric_of(run: Run) -> float:
     return run["curve"][-1][1]
 
 
+def _trained(runs: Runs) -> Runs:
+    """Return the runs whose metric means something. The limit does not train its tables."""
+    return {variant: run for variant, run in runs.items() if variant != LIMIT}
+
+
 def agrees(runs: Runs) -> bool:
     """Return whether our metric is as close to the unmodified program's as that of another run in PyTorch."""
-    distances = {variant: abs(metric_of(run) - metric_of(runs[UNMODIFIED])) for variant, run in runs.items()}
+    expected = metric_of(runs[UNMODIFIED])
+    distances = {variant: abs(metric_of(run) - expected) for variant, run in _trained(runs).items()}
     return distances.pop(OURS) <= max(distances.values())
 
 
@@ -82,21 +90,27 @@ def name_of(program: str, runs: Runs) -> str:
 def figures_of(trainings: dict[str, Runs]) -> list[Figure]:
     figures = []
     for program, runs in trainings.items():
-        name, seconds = name_of(program, runs), runs[OURS]["seconds"]
-        figures.append(Figure("ours, s", seconds, case=name, corner="program"))
-        for baseline in VARIANTS[:-1]:
-            figures.append(Figure(f"vs. {baseline}", runs[baseline]["seconds"] / seconds, case=name, corner="program"))
+        seconds = {variant: run["seconds"] for variant, run in runs.items()}
+        columns = {
+            "ours, s": seconds[OURS],
+            f"vs. {UNMODIFIED}": seconds[UNMODIFIED] / seconds[OURS],
+            f"vs. {TUNED}": seconds[TUNED] / seconds[OURS],
+            "noise": seconds[OTHER_SEED] / seconds[TUNED],
+            "limit / ours": seconds[LIMIT] / seconds[OURS],
+            "sparse updates, %": 100 * runs[OURS]["sparse_share"],
+        }
+        figures += [Figure(what, value, None, name_of(program, runs), "program") for what, value in columns.items()]
     return figures
 
 
 def details(trainings: dict[str, Runs]) -> str:
-    """Return a table with a row for each run."""
+    """Return a table with a row for each run but the limit."""
     headers = ["program", "variant", "time, s", "peak MiB", "held-out metric", "slowest tenth / first"]
     rows = []
     for program, runs in trainings.items():
         labels = [name_of(program, runs), f"{runs[OURS]['num_steps']:,} steps", PROGRAMS[program].metric]
         labels += ["" if agrees(runs) else "**our metric differs**", ""]
-        for label, (variant, run) in zip(labels, runs.items(), strict=False):
+        for label, (variant, run) in zip(labels, _trained(runs).items(), strict=False):
             slowdown = max(run["step_seconds"]) / run["step_seconds"][0]
             cells = f"{run['seconds']:.0f}", f"{run['peak_bytes'][-1] >> 20:,}", f"{metric_of(run):.4f}"
             rows.append([label, variant, *cells, f"{slowdown:.2f}"])
@@ -105,8 +119,9 @@ def details(trainings: dict[str, Runs]) -> str:
 
 def draw(trainings: dict[str, Runs], path: str) -> str:
     """Plot the held-out metric vs. time for each program but the one that was edited."""
+    shown = UNMODIFIED, TUNED, OURS
     panels = {
-        (name_of(program, runs), PROGRAMS[program].metric): {variant: runs[variant]["curve"] for variant in VARIANTS}
+        (name_of(program, runs), PROGRAMS[program].metric): {variant: runs[variant]["curve"] for variant in shown}
         for program, runs in trainings.items()
         if program != "deepctr-recipe"
     }

@@ -7,6 +7,7 @@ import contextlib
 import json
 import warnings
 
+from benchmarks.harness import tuning
 from benchmarks.step.chief import Chief
 from benchmarks.step.models import MODELS
 from benchmarks.step.setup import OPTIMIZERS, WARM_UP, Comparison
@@ -22,6 +23,7 @@ def main() -> None:
     parser.add_argument("--blocks", type=int, default=5, help="timed blocks per system")
     parser.add_argument("--systems", nargs="+", metavar="NAME", help="run only these systems")
     given = parser.parse_args()
+    tuning.tune_this_process()
     warnings.filterwarnings("ignore", "Sparse invariant checks")
     num_rows = given.rows or MODELS[given.model].NUM_ROWS
     comparison = Comparison(given.model, given.optimizer, given.stragglers, num_rows, WARM_UP + given.steps)

@@ -22,7 +22,6 @@ from benchmarks.step.names import (
     FBGEMM,
     FUSED,
     HOGWILD,
-    NO_HUGE_PAGES,
     OURS,
     OURS_ALONE,
     OURS_DDP,
@@ -32,7 +31,6 @@ from benchmarks.step.names import (
 MODELS, OPTIMIZERS = {"towers": 20, "dlrm": 10}, {"adagrad": "Adagrad", "adam": "Adam"}
 """The number of timed steps per block for each model, and the label of each optimizer."""
 IMPORT = "our optimizer vs. `torch.optim`"
-IMPORT_NO_HUGE_PAGES = "our optimizer vs. `torch.optim` without huge pages"
 IMPORT_AND_FUSE = "our optimizer and `fuse` vs. `torch.optim`"
 POOL = "pool vs. "
 POOL_RIVALS = {
@@ -43,7 +41,6 @@ POOL_RIVALS = {
     POOL + "one process with our optimizer and `fuse`": (OURS, FUSED),
 }
 RATIOS = {
-    IMPORT_NO_HUGE_PAGES: (OURS_ALONE, NO_HUGE_PAGES),
     IMPORT: (OURS_ALONE, ALONE),
     IMPORT_AND_FUSE: (FUSED, ALONE),
     "our optimizer and `fuse` vs. FBGEMM": (FUSED, FBGEMM),

@@ -8,7 +8,6 @@ import functools
 import importlib.util
 import os
 import tempfile
-import warnings
 from collections.abc import Callable, Iterator
 from time import perf_counter
 from typing import Any
@@ -18,7 +17,6 @@ import torch
 import torch.multiprocessing
 
 import gradquorum as gq
-from benchmarks.harness import huge_pages
 from benchmarks.step import names, pool
 from benchmarks.step.models import MODELS
 from benchmarks.step.setup import BATCHES_PER_STEP, WARM_UP, Comparison, Start, states_of, step_all
@@ -60,7 +58,6 @@ class Chief:
         else:
             systems[names.OURS_DDP] = lambda block: _block_of(self._ask("all_reduce", block, True))
             systems[names.ALONE] = functools.partial(self._alone, self._own_theirs)
-            systems[names.NO_HUGE_PAGES] = self._without_huge_pages()
             ours = [self._comparison.our_optimizer(self._own, self._states)]
             systems[names.OURS_ALONE] = functools.partial(self._alone, ours)
             systems[names.FUSED] = functools.partial(self._alone, ours, model=self._own.fused())
@@ -129,11 +126,6 @@ class Chief:
         self._restore()
         return self._train_alone(model or self._own, optimizers)
 
-    def _without_huge_pages(self) -> Callable[[int], Block]:
-        process = self._stack.enter_context(huge_pages.process_without())
-        process.submit(_keep, self._comparison, self._model, self._theirs, self._start).result()
-        return lambda block: process.submit(_train_kept).result()
-
     def _with_fbgemm(self) -> Callable[[int], Block]:
         from benchmarks.step.fbgemm import FbgemmModel
 
@@ -180,21 +172,6 @@ class Chief:
         phases = dict(zip(("wake-up", "gradient", "apply", "merge", "optimizer"), np.mean(paths, 0), strict=True))
         gradients = np.mean([len(steps) for steps in rounds[WARM_UP:]])
         return {"step": sum(phases.values()), "phases": phases, "gradients": gradients, "losses": _losses(rounds)}
-
-
-_kept: list[Any] = []
-"""The batches, model, optimizers and initial state in the process without huge pages."""
-
-
-def _keep(comparison: Comparison, *training: Any) -> None:
-    warnings.filterwarnings("ignore", "Sparse invariant checks")
-    _kept[:] = comparison.joined_batches(), *training
-
-
-def _train_kept() -> Block:
-    batches, model, optimizers, start = _kept
-    start.restore_model(model, optimizers)
-    return _block_of([train_alone(model, optimizers, batches, [0.0] * len(batches), bool)])
 
 
 def _block_of(processes: list[list[Step]]) -> Block:

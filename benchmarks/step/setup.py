@@ -58,9 +58,11 @@ class Comparison:
         """Return PyTorch's optimizers for a model, with their state initialized."""
         lr, dense = self.lr, list(model.dense_parameters().values())
         if self.optimizer == "adagrad":
-            return [torch.optim.Adagrad(model.parameters(), lr)]
+            groups = [{"params": model.tables.parameters()}]  # The fused optimizers reject sparse gradients.
+            groups += [{"params": dense, "fused": True}] if dense else []
+            return [torch.optim.Adagrad(groups, lr)]
         optimizers = [torch.optim.SparseAdam(model.tables.parameters(), lr)]
-        optimizers += [torch.optim.Adam(dense, lr)] if dense else []
+        optimizers += [torch.optim.Adam(dense, lr, fused=True)] if dense else []
         (0 * model(self.batches(0)[0])).backward()
         step_all(optimizers)
         return optimizers

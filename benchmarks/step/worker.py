@@ -13,6 +13,7 @@ import torch
 import torch.distributed
 
 import gradquorum as gq
+from benchmarks.harness import tuning
 from benchmarks.step.models import Batch, Model
 from benchmarks.step.setup import BATCHES_PER_STEP, WARM_UP, Comparison, Start, states_of, step_all
 
@@ -106,6 +107,7 @@ class Worker:
 
 
 def serve(pipe: Any, *arguments: Any) -> None:
+    tuning.flush_subnormals()
     torch.set_num_threads(1)
     warnings.filterwarnings("ignore", "Sparse invariant checks")
     worker = Worker(*arguments)

@@ -11,7 +11,7 @@ from benchmarks.trainers.programs import PROGRAMS
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.trainers", description=__doc__)
     parser.add_argument("libraries", nargs="+", metavar="LIBRARY", choices=PROGRAMS, help=", ".join(PROGRAMS))
-    parser.add_argument("--runs", type=int, default=NUM_RUNS, help="runs of each variant (default: %(default)s)")
+    parser.add_argument("--runs", type=int, default=NUM_RUNS, help="runs of tuned and ours (default: %(default)s)")
     arguments = parser.parse_args()
     compare_libraries(arguments.libraries, arguments.runs).show()
 

@@ -12,7 +12,7 @@ from numpy.typing import ArrayLike
 
 from benchmarks.harness import variants
 from benchmarks.harness.report import Figure, Options, Report, figures_tables, table
-from benchmarks.harness.variants import OURS, TUNED, TUNED_SMALL_PAGES, UNMODIFIED
+from benchmarks.harness.variants import OURS, TUNED, UNMODIFIED
 from benchmarks.trainers import environment
 from benchmarks.trainers.programs import NUM_ROWS, PROGRAMS
 
@@ -37,22 +37,19 @@ def train(library: str, num_rows: int, num_steps: int, order: Sequence[str], *fl
 def compare(library: str, num_rows: int, num_steps: int, num_runs: int) -> dict[str, Any]:
     """Return the sizes of one library's program, and a list of runs for each variant.
 
-    The first repetition runs the tuned baseline with and without huge pages. Later ones use only the faster setting.
+    The unmodified program is the slowest by far, so it runs only once.
     """
-    first = train(library, num_rows, num_steps, (UNMODIFIED, TUNED_SMALL_PAGES, TUNED, OURS))
-    tuned = min(TUNED, TUNED_SMALL_PAGES, key=lambda variant: first[variant]["seconds"])
-    chosen = (UNMODIFIED, tuned, OURS)
+    first = train(library, num_rows, num_steps, VARIANTS)
     repetitions = [first]
     for count in range(1, num_runs):
-        repetitions.append(train(library, num_rows, num_steps, variants.rotated(chosen, count)))
+        repetitions.append(train(library, num_rows, num_steps, variants.rotated((TUNED, OURS), count)))
     program = PROGRAMS[library]
     training = {
         "name": f"{library} {first[UNMODIFIED]['version']}, {program.model}",
         "num_rows": num_rows,
         "width": program.width,
         "batch_size": program.batch_size,
-        "tuned_has_huge_pages": tuned == TUNED,
-        **{name: [runs[variant] for runs in repetitions] for name, variant in zip(VARIANTS, chosen, strict=True)},
+        **{variant: [runs[variant] for runs in repetitions if variant in runs] for variant in VARIANTS},
     }
     if program.amplifies_rounding:
         training["float64"] = results_in_float64(library, num_rows, num_steps)
@@ -133,7 +130,6 @@ def _show_progress(training: dict[str, Any]) -> None:
     print(f"{training['name']}, {training['num_rows']:,} rows")
     for variant in VARIANTS:
         print(f"  {variant}:", ", ".join(f"{seconds:.2f} s" for seconds in values(training, variant, "seconds")))
-    print(f"  tuned is faster {'with' if training['tuned_has_huge_pages'] else 'without'} huge pages")
     print(training[OURS][0]["report"], flush=True)
 
 

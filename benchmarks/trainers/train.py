@@ -16,6 +16,7 @@ import numpy as np
 import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from benchmarks.harness import tuning
 from benchmarks.harness.turns import serve
 from benchmarks.trainers.data import Size
 from benchmarks.trainers.programs import PROGRAMS
@@ -26,7 +27,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("library", choices=PROGRAMS)
     parser.add_argument("num_rows", type=int)
     parser.add_argument("num_steps", type=int)
-    parser.add_argument("--fused", action="store_true", help="give the library's optimizer fused=True")
+    parser.add_argument("--tuned", action="store_true", help="use fused=True, and flush subnormal numbers")
     parser.add_argument("--float64", action="store_true", help="make float64 the default dtype")
     return parser.parse_args()
 
@@ -43,8 +44,10 @@ def peak_bytes() -> int:
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
 
 
-def set_up(seed: int, is_fused: bool) -> list[float]:
+def set_up(seed: int, is_tuned: bool, clock: Callable[[], float] = time.perf_counter) -> list[float]:
     """Prepare this process for a library's trainer. Return a list that gets the time of each optimizer step."""
+    if is_tuned:
+        tuning.flush_subnormals()
     del sys.argv[1:]  # RecBole would parse the arguments.
     os.environ.update(HF_HUB_OFFLINE="1", HF_HUB_DISABLE_TELEMETRY="1", HF_HUB_DISABLE_UPDATE_CHECK="1")
     os.environ.update(HF_HOME=os.getcwd(), PYSTOW_HOME=os.getcwd(), CUDA_VISIBLE_DEVICES="")
@@ -55,8 +58,8 @@ def set_up(seed: int, is_fused: bool) -> list[float]:
 
     @register_optimizer_step_pre_hook
     def before_step(optimizer: torch.optim.Optimizer, *_: object) -> None:
-        step_starts.append(time.perf_counter())
-        if is_fused:  # Not every library has a setting for this.
+        step_starts.append(clock())
+        if is_tuned:  # Not every library has a setting for this.
             for group in optimizer.param_groups:
                 group["fused"] = True
 
@@ -65,7 +68,7 @@ def set_up(seed: int, is_fused: bool) -> list[float]:
 
 def prepare() -> Callable[[], dict[str, Any]]:
     arguments = parse()
-    step_starts = set_up(0, arguments.fused)
+    step_starts = set_up(0, arguments.tuned)
     if arguments.float64:
         torch.set_default_dtype(torch.float64)
     program = PROGRAMS[arguments.library]

@@ -15,7 +15,7 @@ from benchmarks.accumulator.ray import benchmark as bench_ray
 from benchmarks.accumulator.rivals import TENSORFLOW
 from benchmarks.accumulator.shapes.benchmark import Measured
 from benchmarks.ddp import benchmark as bench_ddp
-from benchmarks.harness import huge_pages
+from benchmarks.harness import tuning
 from benchmarks.harness.measure import Timing, interleave, ratios
 from benchmarks.harness.report import Figure, Report, figures_table
 from benchmarks.pages import docs, readme
@@ -149,6 +149,15 @@ def test_page_names_the_run_once_if_all_figures_share_it():
     assert page.count("Run of ") == 1
 
 
+def test_page_names_only_the_sections_measured_without_the_malloc_tuning():
+    runs = {
+        path: run | {"environment": run["environment"] | {"tuned_malloc": {}}} for path, run in docs.stored().items()
+    }
+    assert "without the `malloc` tuning" not in docs.pages(runs)["docs/benchmarks.md"]
+    del runs[docs.STEPS]["environment"]["tuned_malloc"]
+    assert "overstate our speedups: Training steps.\n" in docs.pages(runs)["docs/benchmarks.md"]
+
+
 def test_store_writes_only_the_results_of_this_run(tmp_path, monkeypatch):
     path = docs.STANDALONE["trainers"]
     run = docs.stored()[path]
@@ -165,7 +174,7 @@ def test_published_headline_figures_are_medians_of_three_runs(monkeypatch):
     monkeypatch.setattr(docs, "store", lambda result: stored.extend(result["figures"]["ddp"]) or [])
     monkeypatch.setattr(docs, "write", list)
     monkeypatch.setattr(sys, "argv", ["benchmarks", "--only", "ddp", "--write-docs"])
-    monkeypatch.setenv(huge_pages.VARIABLE, "1")  # `main` sets this, and later tests must not inherit it.
+    monkeypatch.setenv(tuning.HUGE_PAGES, "1")  # `main` sets this, and later tests must not inherit it.
     main()
     assert [Figure(**figure) for figure in stored] == [Figure("speedup", 2.0, (1.5, 5.5), num_runs=3)]
 
@@ -179,7 +188,7 @@ def test_failing_benchmark_keeps_the_finished_results_files(tmp_path, monkeypatc
     monkeypatch.setattr(docs, "ROOT", tmp_path)
     names = ["ddp", "process", "ray", "shapes", "micro_batches"]
     monkeypatch.setattr(sys, "argv", ["benchmarks", "--write-docs", "--only", *names])
-    monkeypatch.setenv(huge_pages.VARIABLE, "1")
+    monkeypatch.setenv(tuning.HUGE_PAGES, "1")
     with pytest.raises(ZeroDivisionError):
         main()
     assert list(docs.stored()) == [docs.STANDALONE["ddp"]]

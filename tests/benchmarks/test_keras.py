@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from benchmarks.harness import crew, huge_pages
+from benchmarks.harness import crew, tuning
 from benchmarks.harness.variants import OURS, TUNED, UNMODIFIED
 from benchmarks.keras_fit import benchmark as bench_keras
 from benchmarks.keras_fit import cases, timing
@@ -47,7 +47,7 @@ def test_our_late_turns_follow_400_steps(case):
 
 
 def test_only_tuned_keras_has_its_memory_tuned(monkeypatch):
-    tunings = {huge_pages.VARIABLE, "GLIBC_TUNABLES", "MALLOC_ARENA_MAX"}
+    tunings = {tuning.HUGE_PAGES, "GLIBC_TUNABLES", "MALLOC_ARENA_MAX"}
     for name in tunings:
         monkeypatch.setenv(name, "1")
     found = {variant: tunings & timing.variables(variant).keys() for variant in VARIANTS}

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from benchmarks.harness.variants import OURS, TUNED, TUNED_SMALL_PAGES, UNMODIFIED
+from benchmarks.harness.variants import OURS, TUNED, UNMODIFIED
 from benchmarks.trainers import benchmark as bench_trainers
 from benchmarks.trainers.benchmark import VARIANTS, agreement, figures_of
 
@@ -48,20 +48,17 @@ def test_torch_rechub_is_also_compared_in_float64(monkeypatch, error, verdict):
     assert "torch-rechub" in row and f"{verdict} ({error})" in row
 
 
-@pytest.mark.parametrize(("faster", "slower"), [(TUNED, TUNED_SMALL_PAGES), (TUNED_SMALL_PAGES, TUNED)])
-def test_only_the_faster_setting_of_huge_pages_is_repeated(monkeypatch, faster, slower):
-    seconds = {UNMODIFIED: 8, slower: 4, faster: 2, OURS: 1}
+def test_unmodified_runs_once_and_the_others_alternate(monkeypatch):
     orders = []
 
     def train(library, num_rows, num_steps, order):
-        orders.append(order)
-        return {variant: {"seconds": seconds[variant], "version": "1"} for variant in order}
+        orders.append(list(order))
+        return {one: {"seconds": len(orders) if one == OURS else 6, "version": "1"} for one in order}
 
     monkeypatch.setattr(bench_trainers, "train", train)
     runs = bench_trainers.compare("skorch", 1000, 4, num_runs=3)
-    assert [slower in order for order in orders] == [True, False, False]
-    assert [bench_trainers.values(runs, variant, "seconds") for variant in VARIANTS] == [[8] * 3, [2] * 3, [1] * 3]
-    assert runs["tuned_has_huge_pages"] == (faster == TUNED)
+    assert orders == [[UNMODIFIED, TUNED, OURS], [OURS, TUNED], [TUNED, OURS]]
+    assert bench_trainers.speedups(runs, UNMODIFIED) == bench_trainers.speedups(runs, TUNED) == [6, 3, 2]
 
 
 def test_geometric_mean_includes_slowdowns():
