@@ -91,6 +91,9 @@ sys.modules["tensorflow"] = None
 from deepctr_torch.inputs import DenseFeat, SparseFeat
 from deepctr_torch.models import DeepFM
 
+# Adam amplifies float32's rounding wherever a gradient cancels to about eps.
+torch.set_default_dtype(torch.float64)
+torch.Tensor.float = torch.Tensor.double  # DeepCTR casts its inputs.
 columns = [SparseFeat("user", 100_000), SparseFeat("item", 50), DenseFeat("price")]
 rng = np.random.default_rng(0)
 data = [rng.integers(300, size=1600), rng.integers(50, size=1600), rng.random(1600)]
@@ -100,8 +103,8 @@ for code in sys.argv[1:]:
     model.fit(list(data), data[1] % 2, batch_size=32, verbose=0, shuffle=False)
     models.append(model)
     gradquorum.torch.enable()
-torch.testing.assert_close(*(model.state_dict() for model in models), rtol=1e-4, atol=1e-6)
-np.testing.assert_allclose(*(model.predict(list(data)) for model in models), atol=1e-6)
+torch.testing.assert_close(*(model.state_dict() for model in models), rtol=0, atol=1e-12)
+np.testing.assert_allclose(*(model.predict(list(data)) for model in models), rtol=0, atol=1e-12)
 print(gradquorum.torch.explain())
 """
 
