@@ -97,6 +97,7 @@ def other_speedups(figures: Figures) -> Iterator[Speedups]:
         ("small tables with Adam", TUNED, "dense_adam", "MovieLens.*|26 .*", "`sparsify` vs. .*fused.*"),
         ("our Adam without `sparsify`", TUNED, "dense_adam", ".*", "our optimizer alone vs. .*"),
         ("blocking applies of 32 kB on Ray", "one NumPy actor", "ray", "", "32 kB, speedup: blocking .*"),
+        ("programs left to PyTorch", UNMODIFIED, "overhead", ".*", "speedup .*", "left to PyTorch"),
         ("lookups in evaluation", "PyTorch", "overhead", "evaluation: .*", "speedup .*"),
         ("keyed tables", "a dict, TensorFlow, TorchRec", "keyed", "(Python|TensorFlow|torchrec).*", "time / ours"),
         ("Keras, a late step", "tuned Keras", "keras", "(?!.*L2).*", f"vs. {TUNED}", "late step"),
