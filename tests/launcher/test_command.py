@@ -94,17 +94,29 @@ def test_failure_to_enable_warns_once_and_the_program_still_runs():
 
 @pytest.mark.linux
 @pytest.mark.parametrize(
-    ("setting", "users", "expected"),
+    ("setting", "libc", "users", "expected"),
     [
-        ("always [madvise] never", {}, "1"),
-        ("always [madvise] never", {"THP_MEM_ALLOC_ENABLE": "0"}, "0"),
-        ("always madvise [never]", {}, None),
-        (None, {}, None),
+        ("always [madvise] never", "glibc 2.35", {}, "glibc.malloc.hugetlb=1"),
+        ("always [madvise] never", "glibc 2.40.9000", {"GLIBC_TUNABLES": "a=2"}, "a=2:glibc.malloc.hugetlb=1"),
+        (
+            "always [madvise] never",
+            "glibc 2.35",
+            {"GLIBC_TUNABLES": "glibc.malloc.hugetlb=0"},
+            "glibc.malloc.hugetlb=0",
+        ),
+        ("always [madvise] never", "glibc 2.35", {"THP_MEM_ALLOC_ENABLE": "0"}, None),
+        ("always [madvise] never", "glibc 2.4", {}, None),
+        ("always [madvise] never", None, {}, None),
+        ("always madvise [never]", "glibc 2.35", {}, None),
+        (None, "glibc 2.35", {}, None),
     ],
 )
-def test_huge_pages_are_enabled_unless_the_user_set_the_variable(setting, users, expected, monkeypatch):
+def test_huge_pages_are_requested_from_malloc_unless_the_user_has_chosen(setting, libc, users, expected, monkeypatch):
+    monkeypatch.setattr(os, "confstr", lambda _: libc)
     if setting:
         Path("enabled").write_text(setting)
     monkeypatch.setattr("gradquorum.core.system.huge_pages._SETTING", "enabled")
     monkeypatch.setattr(os, "environ", users)
-    assert command._environment([], "").get("THP_MEM_ALLOC_ENABLE") == expected
+    environment = command._environment([], "")
+    assert environment.get("GLIBC_TUNABLES") == expected
+    assert environment.get("THP_MEM_ALLOC_ENABLE") == users.get("THP_MEM_ALLOC_ENABLE")

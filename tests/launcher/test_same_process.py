@@ -16,7 +16,7 @@ from tests.support import TIMEOUT
 
 both_ways = pytest.mark.parametrize("python", [PYTHON, ["env", *PYTHON]], ids=["become", "wait"])
 
-OUR_VARIABLES = {"PYTHONPATH", "THP_MEM_ALLOC_ENABLE", "GRADQUORUM_RUN", "GRADQUORUM_RUN_NOTES", "GRADQUORUM_RUN_PID"}
+OUR_VARIABLES = {"PYTHONPATH", "GLIBC_TUNABLES", "GRADQUORUM_RUN", "GRADQUORUM_RUN_NOTES", "GRADQUORUM_RUN_PID"}
 OUR_MODULES = {"_gradquorum_startup", "__future__", "atexit"}
 ARGUMENTS = ["--quiet", "--help", "--", "-m", "", "two words", "*"]
 LEAVE_GROUP = "import os, sys; os.setpgid(0, 0); os.execv(sys.argv[1], sys.argv[1:])"  # GNU timeout does this.

@@ -27,7 +27,8 @@ Options:
               a table's memory without going through PyTorch.
   --help      Show this message and exit."""
 
-_HUGE_PAGES_VARIABLE = "THP_MEM_ALLOC_ENABLE"
+_TUNABLES_VARIABLE = "GLIBC_TUNABLES"
+_HUGE_PAGES_TUNABLE = "glibc.malloc.hugetlb"
 _STARTUP_FOLDER = os.path.join(os.path.dirname(os.path.abspath(__file__)), "startup")
 """Holds a `sitecustomize.py`, which Python imports at startup if this folder is on `PYTHONPATH`."""
 
@@ -90,7 +91,8 @@ def _environment(options: list[str], notes_path: str) -> dict[str, str]:
         notes.PROCESS_VARIABLE: str(os.getpid()),
     }
     if _wants_huge_pages():
-        environment[_HUGE_PAGES_VARIABLE] = "1"
+        tunables = os.environ.get(_TUNABLES_VARIABLE), f"{_HUGE_PAGES_TUNABLE}=1"
+        environment[_TUNABLES_VARIABLE] = ":".join(filter(None, tunables))
         environment[notes.OPTIONS_VARIABLE] += f" {notes.HUGE_PAGES}"
     if _has_replaced_c_locale():
         del environment["LC_CTYPE"]
@@ -98,11 +100,13 @@ def _environment(options: list[str], notes_path: str) -> dict[str, str]:
 
 
 def _wants_huge_pages() -> bool:
-    """Return whether to make PyTorch request huge pages.
+    """Return whether to make `malloc` request huge pages, which Linux may provide only on request.
 
-    This is needed if Linux provides them only on request. If the user has set PyTorch's variable, that setting is kept.
+    PyTorch's own switch, `THP_MEM_ALLOC_ENABLE`, also aligns tensors to pages. `malloc` then fails to reuse freed
+    tensors, and Linux must zero new huge pages in every step, which can make a program five times slower.
     """
-    return huge_pages.mode() == "madvise" and _HUGE_PAGES_VARIABLE not in os.environ
+    has_chosen = "THP_MEM_ALLOC_ENABLE" in os.environ or _HUGE_PAGES_TUNABLE in os.environ.get(_TUNABLES_VARIABLE, "")
+    return not has_chosen and huge_pages.mode() == "madvise" and huge_pages.is_supported_by_malloc()
 
 
 def _has_replaced_c_locale() -> bool:

@@ -64,7 +64,7 @@ def is_writable() -> bool:
 
 
 def has_huge_pages() -> bool:
-    """Return whether `gradquorum run` has enabled PyTorch's huge pages for this process."""
+    """Return whether `gradquorum run` has enabled huge pages for this process."""
     return HUGE_PAGES in os.environ.get(OPTIONS_VARIABLE, "").split()
 
 

@@ -92,7 +92,7 @@ class Explanation:
         tables: one report per fixed-size table, in descending order of size times number of steps.
         has_stepped: whether any optimizer has stepped under `enable`, even an optimizer that has no tables.
         reason: why `tables` is empty, or None if it is not.
-        has_huge_pages: whether ``gradquorum run`` has enabled huge pages in PyTorch.
+        has_huge_pages: whether ``gradquorum run`` has enabled huge pages.
         exchange: the report of the gradient exchange, or None unless `DistributedDataParallel` has wrapped a table.
         keyed_tables: one report per keyed table. Its `shape` is `(0, dim)`, and its `touched_share` is 0.
     """

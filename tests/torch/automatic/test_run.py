@@ -25,13 +25,17 @@ for step in range(30):
     optimizer.step()
 print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
 """
-WITHOUT_OPTIMIZER = """
+DECAYING_STEPS = """
 import resource, torch
 
-for step in range(30):
+table = torch.nn.Embedding(40_000, 32)
+optimizer = torch.optim.SGD(table.parameters(), weight_decay=0.1)
+for step in range(60):
     if step == 20:
         before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
-    torch.ones(40_000, 32).add(1)
+    optimizer.zero_grad()
+    sum(table(torch.tensor(step)).sum() for _ in range(3)).backward()
+    optimizer.step()
 print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
 """
 IN_KERNEL = """
@@ -135,30 +139,25 @@ def test_example_gives_the_same_result_under_gradquorum_run(num_steps, least):
         assert ours.stderr.partition("\n")[2] in (ROOT / "docs" / "run.md").read_text(encoding="utf-8")
 
 
+def requests_huge_pages():
+    return huge_pages.mode() == "madvise" and huge_pages.is_supported_by_malloc()
+
+
+@pytest.mark.linux
+def test_program_that_is_left_to_pytorch_has_few_page_faults():
+    Path("decaying.py").write_text(DECAYING_STEPS)
+    done = finish(*RUN, "decaying.py", variables={"THP_MEM_ALLOC_ENABLE": None})
+    assert int(done.stdout) < 40 * 100 or not requests_huge_pages()
+
+
 @pytest.mark.linux
 def test_huge_pages_are_reported_and_dense_steps_reuse_their_memory():
     Path("dense.py").write_text(DENSE_STEPS)
     done = finish(*RUN, "dense.py", variables={"THP_MEM_ALLOC_ENABLE": None})
-    are_on_request = huge_pages.mode() == "madvise"  # In the other modes the command changes nothing.
+    are_on_request = requests_huge_pages()
     assert ("huge pages were switched on" in done.stderr) == are_on_request and "30 fused full updates" in done.stderr
     assert (
         int(done.stdout) < 10 * 100 or not are_on_request
     )  # Each newly allocated tensor would cause hundreds of page faults at its unaligned ends.
     chosen = finish(*RUN, "children.py", "small", preload=TORCH, variables={"THP_MEM_ALLOC_ENABLE": "1"})
     assert "huge pages" not in chosen.stderr
-
-
-@pytest.mark.linux
-@pytest.mark.parametrize(
-    ("variables", "reuses"),
-    [
-        ({"MALLOC_ARENA_MAX": "2", "GLIBC_TUNABLES": "glibc.malloc.tcache_count=7"}, True),
-        ({"MALLOC_MMAP_THRESHOLD_": "131072"}, False),
-        pytest.param({"GLIBC_TUNABLES": "glibc.malloc.mmap_threshold=131072"}, False, marks=pytest.mark.soak),
-    ],
-    ids=["other settings", "a threshold", "a tunable threshold"],
-)
-def test_program_without_an_optimizer_reuses_its_memory_unless_the_user_has_set_a_threshold(variables, reuses):
-    Path("plain.py").write_text(WITHOUT_OPTIMIZER)
-    done = finish(*RUN, "plain.py", variables={"THP_MEM_ALLOC_ENABLE": None} | variables)
-    assert (int(done.stdout) < 10 * 100) == reuses or huge_pages.mode() != "madvise"

@@ -1,6 +1,6 @@
-"""Linux's setting for transparent huge pages, and the settings of `malloc` that must come with them.
+"""Linux's setting for transparent huge pages.
 
-`gradquorum run` loads this module at startup, even in another Python. So it must work on Python 3.7 and import little.
+`gradquorum run` reads the setting before it starts the program. This module imports little, to keep that start fast.
 """
 
 from __future__ import annotations
@@ -8,9 +8,6 @@ from __future__ import annotations
 import os
 
 _SETTING = "/sys/kernel/mm/transparent_hugepage/enabled"
-_M_TRIM_THRESHOLD = -1
-_M_MMAP_THRESHOLD = -3
-_THRESHOLDS = "mmap_threshold", "trim_threshold", "mmap_max", "top_pad"
 
 
 def mode() -> str:
@@ -22,17 +19,10 @@ def mode() -> str:
         return "never"
 
 
-def reuse_freed_blocks() -> None:
-    """Make glibc keep freed blocks of up to 32 MiB for reuse, unless the user has set its thresholds.
-
-    By default, glibc learns which sizes to keep. That fails for the page-aligned blocks that PyTorch allocates with
-    huge pages. Linux would then zero new pages for every large tensor, which can take most of a training step.
-    """
-    import ctypes
-
-    tunables = os.environ.get("GLIBC_TUNABLES", "")
-    is_tuned = any(name in tunables or f"MALLOC_{name.upper()}_" in os.environ for name in _THRESHOLDS)
-    libc = ctypes.CDLL(None)
-    if not is_tuned and hasattr(libc, "mallopt"):
-        libc.mallopt(_M_MMAP_THRESHOLD, 32 << 20)
-        libc.mallopt(_M_TRIM_THRESHOLD, 128 << 20)
+def is_supported_by_malloc() -> bool:
+    """Return whether `malloc` can be told to request huge pages. That needs glibc 2.35."""
+    try:
+        version = (os.confstr("CS_GNU_LIBC_VERSION") or "").removeprefix("glibc ")
+        return tuple(map(int, version.split(".")[:2])) >= (2, 35)
+    except (OSError, ValueError):  # This is another C library.
+        return False

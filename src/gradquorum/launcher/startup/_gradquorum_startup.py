@@ -18,20 +18,12 @@ if TYPE_CHECKING:
     from importlib.machinery import ModuleSpec
     from types import ModuleType
 
-
-def _load_by_path(*parts: str) -> ModuleType:
-    """Load a module, given its path from the launcher's folder. This also works in a Python without gradquorum."""
-    name = "_gradquorum_" + parts[-1][:-3]
-    module = type(sys)(name)
-    path = os.path.join(os.path.dirname(os.path.dirname(__file__)), *parts)
-    type(__spec__.loader)(name, path).exec_module(module)  # type: ignore[call-arg, misc]
-    return module
-
-
-if TYPE_CHECKING:
     from gradquorum.launcher import notes
 else:
-    notes = _load_by_path("notes.py")
+    # Load `notes.py` by path, so that an interpreter without gradquorum can also write to the status file.
+    notes = type(sys)("_gradquorum_notes")
+    _path = os.path.join(os.path.dirname(os.path.dirname(__file__)), "notes.py")
+    type(__spec__.loader)(notes.__name__, _path).exec_module(notes)
 
 _OPTIONS = os.environ.get(notes.OPTIONS_VARIABLE, "").split()
 
@@ -80,8 +72,6 @@ def _enable() -> None:
     import importlib.util
 
     try:
-        if notes.has_huge_pages():
-            _load_by_path("..", "core", "system", "huge_pages.py").reuse_freed_blocks()
         spec = importlib.util.find_spec("gradquorum")
         if spec is None or spec.origin is None:  # A folder "gradquorum" without `__init__.py` has no origin.
             notes.add(notes.OTHER_PYTHON, sys.executable)
