@@ -231,6 +231,10 @@ def renew_gradient_hooks(parameter: Tensor) -> None:
 
 
 _num_dispatch_modes = _function("_C._len_torch_dispatch_stack", "sparsify")
+_dispatch_mode = _function("_C._get_dispatch_mode", "Adam")
+_SIMULATING_MODES = [
+    key for name in ("FAKE", "PROXY") if (key := _first(f"_C._TorchDispatchModeKey.{name}")) is not None
+]
 _dual_level = _attribute("_current_level", "sparsify")
 
 
@@ -238,6 +242,11 @@ def is_transformed() -> bool:
     """Return whether a tracer or a transform is active. Neither can see calls to our C++ kernels."""
     is_recorded = _is_tracing() or _num_dispatch_modes() > 0
     return bool(is_recorded or are_transforms_active() or _dual_level(torch.autograd.forward_ad) >= 0)
+
+
+def is_simulated() -> bool:
+    """Like `is_transformed`, but ignore the dispatch modes that only observe, such as `FlopCounterMode`."""
+    return bool(are_transforms_active() or any(map(_dispatch_mode, _SIMULATING_MODES)))
 
 
 _scaler_states = _attribute("_per_optimizer_states", "MicroBatchAccumulator(scaler=)")

@@ -12,6 +12,8 @@ import gradquorum as gq
 
 torch = pytest.importorskip("torch")
 optim = pytest.importorskip("gradquorum.torch.optim")
+make_fx = pytest.importorskip("torch.fx.experimental.proxy_tensor").make_fx
+FakeTensorMode = pytest.importorskip("torch._subclasses").FakeTensorMode
 
 pytestmark = pytest.mark.parametrize("name", ["Adam", "AdamW"])
 
@@ -241,3 +243,26 @@ def test_parameter_in_misaligned_memory_is_updated(name, num_rows):
         weight.grad = torch.linspace(-1, 1, num_rows)[:, None]
         getattr(optim, name)([weight], weight_decay=0.1).step()
     assert weights[0].any() and torch.equal(*weights)
+
+
+def test_traced_step_has_the_update(name):
+    weight = torch.nn.Parameter(torch.ones(3))
+    weight.grad = torch.ones(3)
+    optimizer = getattr(optim, name)([weight], lr=0.1, fused=True)
+    optimizer.step()
+    traced = make_fx(lambda: optimizer.step())()
+    before = weight.detach().clone()
+    with torch.no_grad():
+        traced()
+    assert (weight < before - 0.05).all()
+
+
+def test_step_with_fake_tensors_changes_no_real_one(name):
+    weight = torch.nn.Parameter(torch.ones(3))
+    weight.grad = torch.ones(3)
+    optimizer = getattr(optim, name)([weight], fused=True)
+    optimizer.step()
+    before = copy.deepcopy((weight, optimizer.state[weight]))
+    with FakeTensorMode(allow_non_fake_inputs=True):
+        optimizer.step()
+    torch.testing.assert_close((weight, optimizer.state[weight]), before, rtol=0, atol=0)

@@ -65,6 +65,8 @@ class AdamStepper(AbstractStepper):
     def _check_options(self, group: Group) -> str | None:
         if reason := super()._check_options(group):
             return reason
+        if _compat.is_simulated():
+            return self._needs_pytorch("a tracer")
         # `GradScaler` sets `found_inf` when it expects PyTorch's fused step to unscale the gradients.
         if getattr(self.optimizer, "found_inf", None) is not None:
             return self._needs_pytorch("GradScaler with fused=True")
