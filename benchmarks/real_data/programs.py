@@ -21,16 +21,16 @@ from benchmarks.trainers.programs import patch_for_recbole
 Training = Callable[[Callable[[float], None]], None]
 
 NUM_SLICES = 10
-"""The click models train for one epoch. We fit it in slices, so that their trainers validate in between."""
+"""The click models train for half an epoch. We fit it in slices, so that their trainers validate in between."""
 
 
 def _slices(examples: data.Examples, share: float) -> list[data.Examples]:
-    parts = np.array_split(np.arange(int(share * len(examples.labels))), NUM_SLICES)
+    parts = np.array_split(np.arange(int(share * len(examples.labels) / 2)), NUM_SLICES)
     return [examples.select(part) for part in parts]
 
 
 def recbole_bpr(share: float, seed: int) -> Training:
-    """Prepare BPR for 14 epochs. Every second one ranks all products for each household, in batches of 64."""
+    """Prepare BPR for 8 epochs. Every second one ranks all products for each household, in batches of 64."""
     patch_for_recbole()
     from recbole.config import Config
     from recbole.data import create_dataset, data_preparation
@@ -44,7 +44,7 @@ def recbole_bpr(share: float, seed: int) -> Training:
     np.savetxt("purchases/purchases.inter", pairs[: int(share * len(pairs))], "%d", "\t", header=header, comments="")
     settings = {
         "data_path": ".",
-        "epochs": 14,
+        "epochs": 8,
         "eval_step": 2,
         "eval_batch_size": 64 * len(np.unique(pairs[:, 1])),
         "eval_args": {"split": {"RS": [0.9, 0.05, 0.05]}},
@@ -110,7 +110,7 @@ def deepctr_deepfm(share: float, seed: int, *, uses_recipe: bool) -> Training:
 
 
 def skorch_text(share: float, seed: int) -> Training:
-    """Prepare a classifier on the mean of a text's rows, as in fastText. It trains for 7 epochs, with Adam."""
+    """Prepare a classifier on the mean of a text's rows, as in fastText. It trains for 4 epochs, with Adam."""
     import torch
     from skorch import NeuralNetClassifier
     from skorch.callbacks import Callback
@@ -126,7 +126,7 @@ def skorch_text(share: float, seed: int) -> Training:
         criterion=nn.CrossEntropyLoss,
         optimizer=torch.optim.Adam,
         lr=0.003,
-        max_epochs=7,
+        max_epochs=4,
         train_split=ValidSplit([np.split(np.arange(len(ids)), [len(ids) * 9 // 10])]),
     )
 

@@ -69,7 +69,7 @@ def test_variants_take_turns_and_a_finished_program_is_not_repeated(monkeypatch,
         return answer
 
     monkeypatch.setattr(variants.Process, "turn", timed_turn)
-    runs = bench_real_data.compare("deepctr", 0.04)
+    runs = bench_real_data.compare("deepctr", 0.08)
     for run, seconds in zip(runs.values(), turns.values(), strict=True):
         assert (run["num_steps"], len(run["curve"]), len(seconds)) == (230, 10, 5)
         assert run["curve"][-1][0] <= run["seconds"] < sum(seconds)
@@ -78,7 +78,7 @@ def test_variants_take_turns_and_a_finished_program_is_not_repeated(monkeypatch,
     assert bench_real_data.metric_of(runs[LIMIT]) < bench_real_data.metric_of(ours) - 0.05
     assert ours["report"].count("L2 penalty") == 1
     with mock.patch("subprocess.Popen", side_effect=AssertionError):
-        assert bench_real_data.compare("deepctr", 0.04) == runs
+        assert bench_real_data.compare("deepctr", 0.08) == runs
 
 
 RECIPE = """
