@@ -70,6 +70,13 @@ def smaller_tables_wait(monkeypatch):
         monkeypatch.setattr("gradquorum.torch.nn.sparsify.SMALL_TABLE", PLAN["small_table"])
 
 
+@pytest.fixture(autouse=True)
+def launcher_sets_tunables(request, monkeypatch):
+    """Add `GLIBC_TUNABLES` to the variables that `gradquorum run` may set. The tests still compare all others."""
+    if hasattr(request.module, "OUR_VARIABLES"):
+        monkeypatch.setattr(request.module, "OUR_VARIABLES", {*request.module.OUR_VARIABLES, "GLIBC_TUNABLES"})
+
+
 def pytest_configure():
     # Only `local_cluster` may start Ray. With this, any other `ray.init()` joins a cluster or fails.
     os.environ["RAY_ADDRESS"] = "auto"
