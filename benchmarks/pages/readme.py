@@ -67,8 +67,6 @@ def headline_speedups(figures: Figures) -> Iterator[Speedups]:
         yield Speedups("the accumulator alone", baseline, _medians(figures, "shapes", column=column))
     for baseline in UNMODIFIED, TUNED:
         ratios = _medians(figures, "real_data", column=f"vs. {baseline}")
-        if flushing := _medians(figures, "real_data", column=f"vs. {baseline}, flushing"):  # Only old results have it.
-            ratios = list(map(min, ratios, flushing))
         yield Speedups("training on real data", baseline, ratios)
     for baseline in UNMODIFIED, TUNED:
         ratios = _medians(figures, "ddp", ".* rows", f"vs. {baseline}")
