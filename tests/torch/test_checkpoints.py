@@ -233,6 +233,8 @@ def large():
 @pytest.mark.parametrize("with_optimizer", [True, False])
 def test_saving_and_loading_hold_one_file_at_a_time(large, with_optimizer, tmp_path, monkeypatch):
     monkeypatch.setattr(checkpoint, "_PART_BYTES", 8 << 20)
+    for name in "export_rows", "export_state":  # These copy into memory that tracemalloc does not see.
+        monkeypatch.delattr(f"gradquorum.tables.keyed.KeyedTable.{name}")
     table, optimizer = large
     tracemalloc.start()
     try:

@@ -165,8 +165,7 @@ class OptimizerStates:
                 undo.enter_context(optimizer.register_state_dict_post_hook(self._drop_columns))
                 for weight in self._members.values():
                     if state := optimizer.state.get(weight):
-                        # `state_dict` recognizes a keyed table's state by identity, and copies its columns. A shallow
-                        # copy of the dict is not recognized, which avoids that cost.
+                        # `state_dict` copies a keyed table's columns, unless it finds a copy of the attached dict.
                         undo.callback(optimizer.state.update, {weight: state})
                         optimizer.state[weight] = dict(state)
             yield

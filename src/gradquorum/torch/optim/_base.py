@@ -163,6 +163,8 @@ class FusedOptimizer:
         """Return a parameter's whole state in plain tensors, after applying any deferred updates."""
         state = whole_state(cast(Optimizer, self), parameter, state)
         if type(parameter) is KeyedWeight:
+            if parameter.passes_for_meta and parameter.own.is_copy_of_attached(state):
+                return state  # The checkpoint takes the columns from the table, part by part.
             state = parameter.own.whole_state(state)
             if "ids" in state:
                 self._check_keyed_state("optimizer.state", parameter, state)

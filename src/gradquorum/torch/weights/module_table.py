@@ -159,6 +159,12 @@ class ModuleTable:
         """Return whether the table stores this optimizer state."""
         return state is self._state_owner
 
+    def is_copy_of_attached(self, state: dict[str, Any]) -> bool:
+        """Return whether a state is another dict with the attached state's guards, and has no further ones."""
+        sources = {name: one.source for name, one in state.items() if type(one) is PartialTensor}
+        columns = {name: column() for name, column in self._columns.items()}
+        return not self.is_attached(state) and "ids" not in state and sources == columns
+
     def set_state_owner(self, state: dict[str, Any]) -> None:
         """Record which optimizer state dict is attached to the table."""
         self._state_owner, self._columns = state, {}
