@@ -14,7 +14,8 @@ namespace {
 
 using Tensor = nb::dlpack::dltensor;
 
-constexpr const char* api_name = "dlpack_exchange_api";      // The name of the capsule.
+constexpr const char* api_name = "dlpack_exchange_api";      // The name of the API's capsule.
+constexpr const char* capsule_name = "dltensor";             // The name of a tensor's capsule, until it is consumed.
 constexpr std::uint32_t api_major = 1;                       // Other major versions have a different layout.
 constexpr std::uint32_t api_minor = 3;                       // Older versions lack this API.
 constexpr std::int32_t cpu = 1;                              // DLPack's device type for CPU memory.
@@ -91,20 +92,28 @@ struct TensorMemory {
   Py_ssize_t item_bytes = 0;      ///< The size of an element.
   Py_ssize_t num_bytes = 0;       ///< The total size.
   int ndim = 0;                   ///< Number of dims.
-  Py_ssize_t shape[max_dims];     ///< Sizes.
-  Py_ssize_t strides[max_dims];   ///< Strides in bytes.
+  Py_ssize_t shape[max_dims]{};   ///< Sizes.
+  Py_ssize_t strides[max_dims]{}; ///< Strides in bytes.
 };
+
+/// Returns the description of a framework's tensor, or of the tensor in a DLPack capsule. Older frameworks have only the
+/// capsules.
+std::optional<Tensor> describe(nb::handle tensor) {
+  if (PyCapsule_IsValid(tensor.ptr(), capsule_name) != 0)  // Its struct begins with the description.
+    return *static_cast<const Tensor*>(PyCapsule_GetPointer(tensor.ptr(), capsule_name));
+  const ExchangeApi* const api = api_of(Py_TYPE(tensor.ptr()));
+  Tensor seen;
+  if (api != nullptr && api->read(tensor.ptr(), &seen) == 0) return seen;
+  PyErr_Clear();
+  return {};
+}
 
 /// Returns a view of a contiguous CPU tensor without its first `skip` dims, which must have size 1. Returns nothing if
 /// the tensor is unsupported.
 std::optional<TensorMemory> memory_of(nb::handle tensor, std::int32_t skip) {
-  const ExchangeApi* const api = api_of(Py_TYPE(tensor.ptr()));
-  Tensor seen;
-  if (api == nullptr) return {};
-  if (api->read(tensor.ptr(), &seen) != 0) {
-    PyErr_Clear();
-    return {};
-  }
+  const std::optional<Tensor> described = describe(tensor);
+  if (!described) return {};
+  const Tensor& seen = *described;
   const char* const format = format_of(seen.dtype);
   if (format == nullptr || seen.device.device_type != cpu || seen.data == nullptr) return {};
   if (seen.ndim < skip || seen.ndim - skip > max_dims || !is_contiguous(seen)) return {};

@@ -5,6 +5,7 @@ import copy
 import importlib
 import inspect
 import pickle
+from unittest import mock
 
 import pytest
 
@@ -12,6 +13,7 @@ import gradquorum as gq
 
 torch = pytest.importorskip("torch")
 optim = pytest.importorskip("gradquorum.torch.optim")
+adam_steps = pytest.importorskip("gradquorum.torch.steps.adam")
 make_fx = pytest.importorskip("torch.fx.experimental.proxy_tensor").make_fx
 FakeTensorMode = pytest.importorskip("torch._subclasses").FakeTensorMode
 
@@ -245,10 +247,28 @@ def test_parameter_in_misaligned_memory_is_updated(name, num_rows):
     assert weights[0].any() and torch.equal(*weights)
 
 
-def test_traced_step_has_the_update(name):
+@pytest.mark.skipif(gq.engine_name != "native", reason="needs the native engine")
+@pytest.mark.parametrize("options", [{}, {"weight_decay": 0.1, "maximize": True}])
+def test_pytorch_without_the_dlpack_api_gets_the_same_single_call(name, options, monkeypatch):
+    results = []
+    for has_api in adam_steps._HAS_DLPACK_API, False:
+        monkeypatch.setattr(adam_steps, "_HAS_DLPACK_API", has_api)
+        unsupported = [torch.nn.Parameter(torch.ones(3, dtype=torch.bfloat16)), torch.nn.Parameter(torch.ones(3, 2).T)]
+        optimizer = getattr(optim, name)(make_parameters() + unsupported, **options)
+        for parameter in optimizer.param_groups[0]["params"]:
+            parameter.grad = torch.randn_like(parameter)
+        optimizer.step()  # This creates the states.
+        with mock.patch.object(adam_steps.AdamStepper, "_step_parameter", side_effect=AssertionError):
+            optimizer.step()
+        results.append((optimizer.param_groups[0]["params"], list(optimizer.state.values())))
+    torch.testing.assert_close(*results, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("fused", [None, True])
+def test_traced_step_has_the_update(name, fused):
     weight = torch.nn.Parameter(torch.ones(3))
     weight.grad = torch.ones(3)
-    optimizer = getattr(optim, name)([weight], lr=0.1, fused=True)
+    optimizer = getattr(optim, name)([weight], lr=0.1, fused=fused)
     optimizer.step()
     traced = make_fx(lambda: optimizer.step())()
     before = weight.detach().clone()

@@ -26,6 +26,7 @@ from gradquorum.core.system import pages
 from gradquorum.tables import optimizers
 from gradquorum.torch import _compat
 from gradquorum.torch.layouts import as_dense
+from gradquorum.torch.patches import TO_DLPACK
 from gradquorum.torch.report import ledger
 from gradquorum.torch.steps.arrays import as_matrix, gradient_of, is_supported, is_supported_gradient
 from gradquorum.torch.steps.stepper import AbstractStepper, Action, Group
@@ -45,6 +46,8 @@ _TABLES_AT_ONCE = 64
 
 `DeferredUpdates.step_together` recurses once per table, so many more tables could exceed Python's recursion limit.
 """
+_HAS_DLPACK_API = hasattr(Tensor, "__dlpack_c_exchange_api__")
+"""Whether the engine can read tensors directly. Otherwise it needs a DLPack capsule for each."""
 _LARGE = 1 << 20
 """A log message suggests `sparsify` for an unsparsified table with at least this many elements."""
 
@@ -214,7 +217,7 @@ class AdamStepper(AbstractStepper):
         try:
             for parameter, grad in sparse.items():
                 parameter.grad = as_dense("step: grad", grad).to(grad.device)
-            super()._step_unfused(groups)
+            super()._step_unfused(list(map(_traceable, groups)) if _compat.is_simulated() else groups)
         finally:
             for parameter, grad in sparse.items():
                 parameter.grad = grad
@@ -237,6 +240,12 @@ def _log_plain_tables(parameters: Sequence[Tensor], checked: set[tuple[int, int]
                 "gradquorum.torch.sparsify on its nn.Embedding or on the parameter, and again if you replace the table",
                 *one.shape,
             )
+
+
+def _traceable(group: Group) -> Group:
+    """Return the group with `fused` set if that fits. A tracer cannot follow the other steps, which read the count."""
+    is_plain = all(type(one) is torch.nn.Parameter and is_supported(one, []) for one in group["params"])
+    return {**group, "fused": True} if is_plain and not group["differentiable"] else group
 
 
 def _has_repeats(group: Group) -> bool:
@@ -266,7 +275,11 @@ def _try_add(batch: AdamBatch, parameter: Tensor, state: dict[str, Tensor], *, n
         return False
     if any(map(Tensor.is_neg, (parameter, grad, mean, square))):  # DLPack cannot describe a lazy negation.
         return False
-    return batch.add(parameter, mean, square, -grad if negate else grad, count)
+    tensors = parameter, mean, square, -grad if negate else grad, count
+    if _HAS_DLPACK_API:
+        return batch.add(*tensors)
+    is_exportable = all(one.is_cpu and one.layout is torch.strided and one.dtype in SUPPORTED_DTYPES for one in tensors)
+    return is_exportable and batch.add(*map(TO_DLPACK.original, tensors))
 
 
 def _is_still_deferring(parameter: Tensor, state: dict[str, Tensor]) -> bool:
