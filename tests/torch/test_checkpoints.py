@@ -247,6 +247,23 @@ def test_saving_and_loading_hold_one_file_at_a_time(large, with_optimizer, tmp_p
 
 
 @pytest.mark.linux
+def test_state_dict_hook_gets_a_copy_of_a_keyed_state_during_a_save(tmp_path):
+    table = gqt.KeyedEmbedding(2)
+    optimizer = optim.Adagrad(table.parameters())
+    models.train(lambda ids: table(ids).sum(), optimizer, [torch.tensor([7, 5])])
+    seen = []
+
+    def hook(_, saved):
+        seen.append(saved["state"][0]["ids"].tolist())
+        saved["state"][0]["sum"].zero_()
+
+    with optimizer.register_state_dict_post_hook(hook):
+        gqt.save_checkpoint(tmp_path, table, optimizer)
+    assert seen == [[5, 7]]
+    assert optimizer.state_dict()["state"][0]["sum"].tolist() == [[1, 1], [1, 1]]
+
+
+@pytest.mark.linux
 @pytest.mark.parametrize("part", [0, 1])
 def test_state_dict_suggests_save_checkpoint_when_out_of_memory(large, part, monkeypatch):
     def fail(*_):

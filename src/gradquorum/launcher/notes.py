@@ -52,7 +52,7 @@ _FINAL_MESSAGES = {
     USES_RAY: _NO_STEP + "; on a Ray cluster that is already running, call gradquorum.torch.enable() in the training "
     "function",
     ENABLED: _NO_STEP,
-    STARTED: _NOTHING + "the program never imported PyTorch",
+    STARTED: _NOTHING + "the program never imported PyTorch (gradquorum.keras.optimizers works without this command)",
 }
 """The final message for each kind of entry, from highest to lowest priority. The entry's detail fills the braces."""
 _NO_PYTHON = _NOTHING + "the command started no Python that reads our PYTHONPATH (-I, -E and -S disable gradquorum)"

@@ -231,6 +231,7 @@ def renew_gradient_hooks(parameter: Tensor) -> None:
 
 
 _num_dispatch_modes = _function("_C._len_torch_dispatch_stack", "sparsify")
+_num_pre_dispatch_modes = _function("_ops._len_torch_dispatch_stack_pre_dispatch", "Adam")
 _dispatch_mode = _function("_C._get_dispatch_mode", "Adam")
 _SIMULATING_MODES = [
     key for name in ("FAKE", "PROXY") if (key := _first(f"_C._TorchDispatchModeKey.{name}")) is not None
@@ -246,7 +247,7 @@ def is_transformed() -> bool:
 
 def is_simulated() -> bool:
     """Like `is_transformed`, but ignore the dispatch modes that only observe, such as `FlopCounterMode`."""
-    return bool(are_transforms_active() or any(map(_dispatch_mode, _SIMULATING_MODES)))
+    return bool(are_transforms_active() or _num_pre_dispatch_modes() or any(map(_dispatch_mode, _SIMULATING_MODES)))
 
 
 _scaler_states = _attribute("_per_optimizer_states", "MicroBatchAccumulator(scaler=)")
@@ -363,6 +364,8 @@ GROUP_METHOD = "_init_group"
 """The method that collects the tensors of a parameter group. `enable` skips an optimizer class that overrides it."""
 OPTIMIZER_LOAD_HOOKS = "_optimizer_load_state_dict_pre_hooks", "_optimizer_load_state_dict_post_hooks"
 """The attributes that hold an optimizer's pre-hooks and post-hooks for `load_state_dict`."""
+OPTIMIZER_SAVE_HOOKS = "_optimizer_state_dict_post_hooks"
+"""The attribute that holds an optimizer's post-hooks for `state_dict`."""
 
 
 # DistributedDataParallel. If any of these names is missing, DDP all-reduces whole tables as usual.

@@ -254,7 +254,8 @@ def test_pytorch_without_the_dlpack_api_gets_the_same_single_call(name, options,
     for has_api in adam_steps._HAS_DLPACK_API, False:
         monkeypatch.setattr(adam_steps, "_HAS_DLPACK_API", has_api)
         unsupported = [torch.nn.Parameter(torch.ones(3, dtype=torch.bfloat16)), torch.nn.Parameter(torch.ones(3, 2).T)]
-        optimizer = getattr(optim, name)(make_parameters() + unsupported, **options)
+        on_meta = torch.nn.Parameter(torch.ones(3, device="meta"))
+        optimizer = getattr(optim, name)([*make_parameters(), *unsupported, on_meta], **options)
         for parameter in optimizer.param_groups[0]["params"]:
             parameter.grad = torch.randn_like(parameter)
         optimizer.step()  # This creates the states.
@@ -264,17 +265,29 @@ def test_pytorch_without_the_dlpack_api_gets_the_same_single_call(name, options,
     torch.testing.assert_close(*results, rtol=0, atol=0)
 
 
+@pytest.mark.parametrize("pre_dispatch", [False, True])
 @pytest.mark.parametrize("fused", [None, True])
-def test_traced_step_has_the_update(name, fused):
+def test_traced_step_has_the_update(name, fused, pre_dispatch):
     weight = torch.nn.Parameter(torch.ones(3))
     weight.grad = torch.ones(3)
     optimizer = getattr(optim, name)([weight], lr=0.1, fused=fused)
     optimizer.step()
-    traced = make_fx(lambda: optimizer.step())()
+    traced = make_fx(lambda: optimizer.step(), pre_dispatch=pre_dispatch)()
     before = weight.detach().clone()
     with torch.no_grad():
         traced()
     assert (weight < before - 0.05).all()
+
+
+@pytest.mark.parametrize("transposed", ["grad", "exp_avg"])
+def test_tracing_a_step_with_transposed_tensors_raises_as_in_pytorch(name, transposed):
+    weight = torch.nn.Parameter(torch.ones(3, 3))
+    weight.grad = torch.ones(3, 3)
+    optimizer = getattr(optim, name)([weight])
+    optimizer.step()
+    (weight.grad if transposed == "grad" else optimizer.state[weight][transposed]).t_()
+    with pytest.raises(RuntimeError, match="tracing tensor"):
+        make_fx(lambda: optimizer.step())()
 
 
 def test_step_with_fake_tensors_changes_no_real_one(name):

@@ -24,6 +24,7 @@ from gradquorum.torch.checkpoints.trees import Decoder, Encoder, OwnRows, has_pl
 from gradquorum.torch.sharding.shard import FixedShard, per_row_entries
 from gradquorum.torch.sharding.weight import ShardedTable
 from gradquorum.torch.steps.kinds import counts_steps, state_rule
+from gradquorum.torch.weights.keyed import KeyedWeight
 from gradquorum.torch.weights.sparsified import flush_moments
 
 StateDict = dict[str, Any]
@@ -162,8 +163,11 @@ class OptimizerStates:
     def _without_columns(self) -> Iterator[None]:
         with contextlib.ExitStack() as undo:
             for optimizer in with_hooks(self._inner):
+                has_hooks = bool(vars(optimizer).get(_compat.OPTIMIZER_SAVE_HOOKS))
                 undo.enter_context(optimizer.register_state_dict_post_hook(self._drop_columns))
                 for weight in self._members.values():
+                    if has_hooks and type(weight) is KeyedWeight:
+                        continue  # The program's hooks may read or change the columns, so they need the copies.
                     if state := optimizer.state.get(weight):
                         # `state_dict` copies a keyed table's columns, unless it finds a copy of the attached dict.
                         undo.callback(optimizer.state.update, {weight: state})

@@ -217,10 +217,18 @@ class AdamStepper(AbstractStepper):
         try:
             for parameter, grad in sparse.items():
                 parameter.grad = as_dense("step: grad", grad).to(grad.device)
-            super()._step_unfused(list(map(_traceable, groups)) if _compat.is_simulated() else groups)
+            super()._step_unfused(list(map(self._traceable, groups)) if _compat.is_simulated() else groups)
         finally:
             for parameter, grad in sparse.items():
                 parameter.grad = grad
+
+    def _traceable(self, group: Group) -> Group:
+        """Return the group with `fused` set if that fits. The other steps read the count, which a tracer cannot."""
+        for one in group["params"]:
+            tensors = [one.grad, *(value for name, value in self.state.get(one, {}).items() if "exp_avg" in name)]
+            if type(one) is not torch.nn.Parameter or not is_supported(one, tensors):  # That kernel ignores strides.
+                return group
+        return group if group["differentiable"] else {**group, "fused": True}
 
 
 def _log_plain_tables(parameters: Sequence[Tensor], checked: set[tuple[int, int]]) -> None:
@@ -240,12 +248,6 @@ def _log_plain_tables(parameters: Sequence[Tensor], checked: set[tuple[int, int]
                 "gradquorum.torch.sparsify on its nn.Embedding or on the parameter, and again if you replace the table",
                 *one.shape,
             )
-
-
-def _traceable(group: Group) -> Group:
-    """Return the group with `fused` set if that fits. A tracer cannot follow the other steps, which read the count."""
-    is_plain = all(type(one) is torch.nn.Parameter and is_supported(one, []) for one in group["params"])
-    return {**group, "fused": True} if is_plain and not group["differentiable"] else group
 
 
 def _has_repeats(group: Group) -> bool:
@@ -278,8 +280,10 @@ def _try_add(batch: AdamBatch, parameter: Tensor, state: dict[str, Tensor], *, n
     tensors = parameter, mean, square, -grad if negate else grad, count
     if _HAS_DLPACK_API:
         return batch.add(*tensors)
-    is_exportable = all(one.is_cpu and one.layout is torch.strided and one.dtype in SUPPORTED_DTYPES for one in tensors)
-    return is_exportable and batch.add(*map(TO_DLPACK.original, tensors))
+    try:
+        return batch.add(*map(TO_DLPACK.original, tensors))
+    except (RuntimeError, BufferError):  # DLPack lacks a tensor's layout, dtype or device.
+        return False
 
 
 def _is_still_deferring(parameter: Tensor, state: dict[str, Tensor]) -> bool:
