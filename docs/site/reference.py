@@ -79,7 +79,8 @@ def on_files(files, config):
             for missing in undocumented(thing, path):
                 log.warning("the public name %s has no docstring", missing)
             rows += f"| [`{name}`]({path}.md) | {thing.docstring.lines[0] if thing.docstring else ''} |\n"
-            pages[path] = page_of(thing, path)
+            if not thing.is_module:  # A module gets its own section.
+                pages[path] = page_of(thing, path)
         pages = {module.path: f"{page_of(module, module.path)}\n## Names\n\n{rows}", **pages}
         for path, text in pages.items():
             files.append(File.generated(config, f"reference/{path}.md", content=text))
