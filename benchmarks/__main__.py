@@ -20,6 +20,7 @@ from gradquorum.core.engine import available_engines
 
 BENCHMARKS = (
     "real_data",
+    "last_release",
     "trainers",
     "overhead",
     "ddp",
@@ -68,7 +69,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument(
         "--write-docs",
         action="store_true",
-        help="write the results into README.md, docs/ and benchmarks/results/ (needs make bench RIVALS=1)",
+        help="write the results into the pages and benchmarks/results/ (needs make bench RIVALS=1)",
     )
     arguments = parser.parse_args()
     chosen = arguments.only or BENCHMARKS

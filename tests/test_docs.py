@@ -17,7 +17,7 @@ from tests import manual
 from tests.manual import ROOT, blocks_of
 
 DOCS = ROOT / "docs"
-PAGES = [*manual.PAGES, ROOT / "CONTRIBUTING.md", ROOT / "CHANGELOG.md"]
+PAGES = [*manual.PAGES, ROOT / "CONTRIBUTING.md", ROOT / "CHANGELOG.md", *sorted(ROOT.glob("benchmarks/**/*.md"))]
 
 
 def unnamed_blocks_of(page):
@@ -157,7 +157,7 @@ def broken_links(page):
     return broken
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.relative_to(ROOT).as_posix())
 def test_relative_links_and_anchors_resolve(page):
     assert broken_links(page) == []
 

@@ -21,6 +21,8 @@ PROJECT = {
     "CONTRIBUTING.md": "# Contributing\n",
     "CHANGELOG.md": "# Changelog\n",
     "docs/page.md": "# Page\n\n[a](../README.md#documentation) [b](../examples/one.py) `gq.adapter.Thing.run()`\n",
+    "benchmarks/one/README.md": "# One\n\n[a](../../docs/page.md) ![b](plot.svg)\n",
+    "benchmarks/one/plot.svg": "<svg/>",
     "examples/one.py": '"""An example."""\n',
     "src/gradquorum/__init__.py": '''"""A package."""
 from gradquorum import adapter as adapter
@@ -64,6 +66,7 @@ FAULTS = {
     "link": ("docs/page.md", "[c](gone.md)", "gone.md"),
     "link to an example": ("README.md", "\n[c](examples/gone.py)", "examples/gone"),
     "link in a docstring": ("src/gradquorum/adapter.py", '    def stop(self): "See `docs/gone.md`."', "gone.md"),
+    "link in a benchmark's page": ("benchmarks/one/README.md", "[c](../../docs/gone.md)", "gone.md"),
     "anchor": ("docs/page.md", "[c](../README.md#gone)", "#gone"),
     "page outside the table": ("docs/other.md", "# Other", "other.md"),
     "function": ("src/gradquorum/__init__.py", '__all__ += ["bare"]\ndef bare(): ...', "gradquorum.bare has no"),

@@ -43,7 +43,7 @@ def run(options: Options) -> Report:
     report.text.append(figures_tables(report.figures))
     if importlib.util.find_spec("matplotlib"):
         _PLOT.parent.mkdir(exist_ok=True)
-        report.text.append(draw(report.data, str(_PLOT)))
+        report.text.append(plot.draw_rows([curves(report.data)], str(_PLOT)))
     return report
 
 
@@ -60,8 +60,6 @@ def _columns(name: str, seconds: dict[str, list[float]]) -> tuple[str, dict[str,
     return "small steps" if FROZEN in seconds else "model", columns
 
 
-def draw(data: dict[str, dict[str, list[float]]], path: str) -> str:
-    """Plot step time vs. the number of rows in the table."""
-    labels = {PLAIN: "PyTorch unmodified", FUSED: "PyTorch tuned", SPARSIFY: "gradquorum"}
-    lines = {label: [1e3 * np.median(data[name][variant]) for name in CURVE] for variant, label in labels.items()}
-    return plot.draw_rows(list(CURVE.values()), lines, path)
+def curves(data: dict[str, dict[str, list[float]]]) -> plot.Curves:
+    lines = [[1e3 * np.median(data[name][variant]) for name in CURVE] for variant in (PLAIN, FUSED, SPARSIFY)]
+    return plot.Curves("PyTorch", "width 16, batches of 256", list(CURVE.values()), lines)

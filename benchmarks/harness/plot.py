@@ -1,15 +1,24 @@
-"""The plots of the README and of docs/benchmarks.md."""
+"""The plots of the README and of the benchmarks' pages."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 COLORS = "#b0b7c3", "#e8833a", "#2f6fde"
 """Gray, orange and blue."""
 
 Panels = dict[str, dict[str, dict[str, dict[int, float]]]]
 """Values by model, measurement, variant and number of ranks."""
+
+
+class Curves(NamedTuple):
+    """The time of a step at each size of a table, in milliseconds. `lines` has unmodified, tuned and ours, in order."""
+
+    framework: str
+    model: str
+    rows: list[int]
+    lines: list[list[float]]
 
 
 def load_pyplot() -> Any:
@@ -28,16 +37,18 @@ def save(figure: Any, path: str) -> str:
     return f"drawn: {path}"
 
 
-def draw_rows(rows: list[int], lines: dict[str, list[float]], path: str) -> str:
-    """Plot step time in milliseconds vs. the number of rows in a table."""
-    figure, axes = load_pyplot().subplots(figsize=(7, 4), layout="constrained")
-    for (label, milliseconds), color in zip(lines.items(), COLORS, strict=True):
-        axes.loglog(rows, milliseconds, "o-", color=color, label=label)
-    axes.set(xlabel="rows in the table (width 16, batches of 256)", ylabel="training step with Adam, ms")
-    for axis in axes.xaxis, axes.yaxis:
-        axis.set_major_formatter("{x:,.10g}")
-    axes.spines[["top", "right"]].set_visible(False)
-    axes.legend(frameon=False)
+def draw_rows(panels: Sequence[Curves], path: str) -> str:
+    """Plot step time vs. the number of rows in a table, with one panel for each framework."""
+    size = 4.6 * len(panels), 3.8
+    figure, grid = load_pyplot().subplots(1, len(panels), figsize=size, layout="constrained", squeeze=False)
+    for axes, curves in zip(grid.flat, panels, strict=True):
+        for label, line, color in zip(("unmodified", "tuned", "gradquorum"), curves.lines, COLORS, strict=True):
+            axes.loglog(curves.rows, line, "o-", color=color, label=label)
+        axes.set(title=curves.framework, xlabel=f"rows in the table ({curves.model})", ylabel="step with Adam, ms")
+        axes.xaxis.set_major_formatter(lambda rows, _: f"{rows / 1e6:g} M" if rows >= 1e6 else f"{rows:,.0f}")
+        axes.yaxis.set_major_formatter("{x:,.10g}")
+        axes.spines[["top", "right"]].set_visible(False)
+        axes.legend(frameon=False)
     return save(figure, path)
 
 

@@ -14,7 +14,6 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from benchmarks.harness import tuning
 from benchmarks.harness.measure import digits, quartiles
 from gradquorum import __version__
 
@@ -144,7 +143,6 @@ def environment(engines: Sequence[str]) -> dict[str, Any]:
         "num_cpus": num_cores(),
         "load": os.getloadavg()[0] if hasattr(os, "getloadavg") else None,
         "system": platform.platform(),
-        "tuned_malloc": tuning.MALLOC,
         "engines": list(engines),
         "versions": versions,
     }

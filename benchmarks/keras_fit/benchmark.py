@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 
+from benchmarks.harness import plot
 from benchmarks.harness.report import Figure, Options, Report, figures_tables
 from benchmarks.harness.variants import OURS, TUNED, UNMODIFIED
 from benchmarks.keras_fit.cases import CASES, NUM_LATE_TURNS, VARIANTS, Case
@@ -77,6 +78,13 @@ def figures_of(results: Results) -> list[Figure]:
         steps += _step_figures(name, runs)
         peaks += [Figure(one, runs[one]["peak_bytes"] / 1e6, None, name, "peak memory, MB") for one in VARIANTS]
     return trainings + steps + peaks
+
+
+def curves(results: Results) -> plot.Curves:
+    """Return Adam's late steps on the synthetic tables."""
+    cases = [result for result in results.values() if result["num_rows"] and result["optimizer"] == "Adam"]
+    lines = [[np.median(late_milliseconds(case["runs"][variant])) for case in cases] for variant in VARIANTS]
+    return plot.Curves("Keras", "width 32, batches of 1,024", [case["num_rows"] for case in cases], lines)
 
 
 def _training_figures(name: str, runs: Runs) -> list[Figure]:

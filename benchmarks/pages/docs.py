@@ -1,7 +1,8 @@
-"""Formats the summary of a run, and writes its results into the README, docs/ and benchmarks/results/."""
+"""Formats the summary of a run, and writes its results into the pages and benchmarks/results/."""
 
 from __future__ import annotations
 
+import collections
 import importlib.util
 import json
 import re
@@ -26,10 +27,12 @@ ROOT = Path(__file__).parents[2]
 STEPS, ROUNDS = "benchmarks/results/steps.json", "benchmarks/results/rounds.json"
 KEYED = "benchmarks/results/keyed.json"
 DENSE_ADAM = "benchmarks/results/dense_adam.json"
+KERAS = "benchmarks/results/keras.json"
 SHARDING = "benchmarks/results/sharding.json"
 REAL_DATA = "benchmarks/results/real_data.json"
 STANDALONE = {
     "real_data": REAL_DATA,
+    "last_release": "benchmarks/results/last_release.json",
     "trainers": "benchmarks/results/trainers.json",
     "overhead": "benchmarks/results/overhead.json",
     "ddp": "benchmarks/results/ddp.json",
@@ -41,7 +44,7 @@ STANDALONE = {
     "pool_cost": "benchmarks/results/pool_cost.json",
     "keyed": KEYED,
     "ray_step": "benchmarks/results/ray_steps.json",
-    "keras": "benchmarks/results/keras.json",
+    "keras": KERAS,
     "tf_checkpoint": "benchmarks/results/tf_checkpoint.json",
     "tf_cluster": "benchmarks/results/tf_cluster.json",
 }
@@ -50,6 +53,7 @@ _RESULTS = (*STANDALONE.values(), ROUNDS)
 BEGIN, END = "<!-- figures of make bench: {} -->", "<!-- end of figures -->"
 SECTIONS = {
     "Training on real data": "real_data",
+    "The last release": "last_release",
     "Larger tables": "trainers",
     "Overhead": "overhead",
     "DistributedDataParallel": "ddp",
@@ -69,11 +73,13 @@ SECTIONS = {
     "Ray": "ray",
     "Micro-batches": "micro_batches",
 }
-"""The benchmark under each heading of the summary and of docs/benchmarks.md."""
+"""The benchmark under each heading of the summary and of the pages."""
+MAIN_PAGE = "docs/benchmarks.md"
+_MAIN = "real_data", "keras", "shapes", "dense_adam", "trainers", "overhead", "ddp"
+"""The benchmarks on the main page. Each other one is in the README of its top folder."""
 _PICTURES = {
     "real_data": ["![Held-out metric vs. training time](real_data.svg)\n"],
     "sharding": ["![CPU time, bytes and memory per rank](sharding.svg)\n"],
-    "dense_adam": ["![Step time vs. table size](rows.svg)\n"],
     "step": ["![Step time by phase](steps.svg)\n", "![Loss vs. time](losses.svg)\n"],
     "shapes": ["![Speedup by shape](shapes.svg)\n"],
 }
@@ -84,7 +90,6 @@ OMITTED = {
     "ddp_overhead": ["growth of a rank's peak"],
     "dense_adam": [
         "one table of width 16",
-        "evaluation",
         ".* frozen tables",
         "26 small tables",
         "2 tables of .*",
@@ -103,8 +108,6 @@ OMITTED = {
     "ray": [".*pipelined vs. one NumPy actor"],
 }
 """Patterns for the tables, rows and columns that help no user decide. Only the summary and the results show them."""
-_ONLY_IN_OVERVIEW = {"ray_step", "tf_checkpoint"}
-"""The benchmarks that have a row under "Wins and losses", and no section of their own."""
 COMMAND = "make bench RIVALS=1 BENCH_ARGS=--write-docs"
 
 
@@ -179,32 +182,26 @@ def figures_by_benchmark(runs: dict[str, Any]) -> dict[str, list[Figure]]:
 
 def pages(runs: dict[str, Any]) -> dict[str, str]:
     """Return the text of each page, by path, with its generated blocks filled from `runs`."""
-    by_mark = {}
+    marks_by_page: dict[str, dict[str, str]] = collections.defaultdict(dict)
     runs_by_heading = {}
     for heading, benchmark in SECTIONS.items():
         run = runs.get(STANDALONE.get(benchmark, ROUNDS))
         if run is None:  # Missing results must not block the other sections.
             continue
         runs_by_heading[heading] = run
-        if benchmark not in _ONLY_IN_OVERVIEW:
-            by_mark[benchmark] = "\n".join([_tables(run, benchmark, is_brief=True), *_PICTURES.get(benchmark, [])])
-    by_mark["machine"] = _sources(runs_by_heading)
+        blocks = _tables(run, benchmark, is_brief=True), *_PICTURES.get(benchmark, [])
+        marks_by_page[_page_of(benchmark)][benchmark] = "\n".join(blocks)
     figures = figures_by_benchmark(runs)
-    by_mark["overview"] = readme.overview(figures) + _note_on_old_tuning(runs_by_heading)
-    headline = readme.describe(figures)
-    marks_by_page = {"README.md": {"headline": headline}, "docs/benchmarks.md": by_mark}
-    return {path: _filled(path, figures) for path, figures in marks_by_page.items()}
+    marks_by_page[MAIN_PAGE] |= {"overview": readme.overview(figures), "machine": _sources(runs_by_heading)}
+    marks_by_page["README.md"]["headline"] = readme.describe(figures)
+    return {path: _filled(path, marks) for path, marks in marks_by_page.items()}
 
 
-def _note_on_old_tuning(runs_by_heading: dict[str, Any]) -> str:
-    """Return a sentence that names the sections whose stored results predate the tuning of `malloc`, if any do."""
-    tuned = "real_data", "trainers", "overhead", "ddp", "sharding", "dlrm", "dense_adam", "step", "keyed"
-    old = [heading for heading, run in runs_by_heading.items() if "tuned_malloc" not in run["environment"]]
-    names = "; ".join(heading for heading in old if SECTIONS[heading] in tuned)
-    return (
-        names
-        and f"\nThese sections were measured without the `malloc` tuning, which may overstate our speedups: {names}.\n"
-    )
+def _page_of(benchmark: str) -> str:
+    if benchmark in _MAIN:
+        return MAIN_PAGE
+    folder = benchmark if benchmark in STANDALONE else "accumulator"
+    return f"benchmarks/{folder}/README.md"
 
 
 def _filled(path: str, figures_by_mark: dict[str, str]) -> str:
@@ -219,8 +216,10 @@ def _sources(runs_by_heading: dict[str, Any]) -> str:
     machines: dict[str, dict[str, list[str]]] = {}
     for heading, run in runs_by_heading.items():
         env = run["environment"]
-        label = f"{'Quick run' if run['quick'] else 'Run'} of {env['date'][:10]}, commit {env['commit']}"
-        machines.setdefault(machine_line(env), {}).setdefault(label, []).append(heading)
+        others = dict(env["versions"])
+        ours = f"gradquorum {others.pop('gradquorum')} at {env['commit']}"
+        label = f"{'Quick run' if run['quick'] else 'Run'} of {env['date'][:10]}, {ours}"
+        machines.setdefault(machine_line(env | {"versions": others}), {}).setdefault(label, []).append(heading)
     paragraphs = []
     for machine, runs in machines.items():
         items = [f"* {label}: {'; '.join(headings)}." for label, headings in runs.items()]
@@ -247,16 +246,20 @@ def write() -> list[str]:
     for path, text in files.items():
         (ROOT / path).write_text(text)
     comparisons = _data(runs[STEPS], "step")
+    curves = [
+        bench_dense_adam.curves(_data(runs[DENSE_ADAM], "dense_adam")),
+        bench_keras.curves(_data(runs[KERAS], "keras")),
+    ]
     pictures = {
-        "docs/rows.svg": (bench_dense_adam.draw, _data(runs[DENSE_ADAM], "dense_adam")),
-        "docs/steps.svg": (draw_steps, comparisons),
-        "docs/losses.svg": (draw_losses, comparisons),
+        "docs/rows.svg": (plot.draw_rows, curves),
+        "benchmarks/step/steps.svg": (draw_steps, comparisons),
+        "benchmarks/step/losses.svg": (draw_losses, comparisons),
         "docs/shapes.svg": (plot.draw, _data(runs[ROUNDS], "shapes")),
     }
     if REAL_DATA in runs:
         pictures["docs/real_data.svg"] = bench_real_data.draw, _data(runs[REAL_DATA], "real_data")
     if SHARDING in runs:
-        pictures["docs/sharding.svg"] = bench_sharding.draw, _data(runs[SHARDING], "sharding")
+        pictures["benchmarks/sharding/sharding.svg"] = bench_sharding.draw, _data(runs[SHARDING], "sharding")
     for path, (draw, data) in pictures.items():
         draw(data, str(ROOT / path))
     return [*files, *pictures]

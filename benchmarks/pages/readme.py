@@ -15,6 +15,7 @@ REPEATED = ("ddp", "shapes")
 """`--write-docs` runs these several times. `trainers` repeats its own runs."""
 MARGIN = 1.1
 """Two systems are level unless one is faster by more than this factor."""
+DDP = "PyTorch's DDP on two ranks (synthetic)"
 _VERDICTS = "win", "win or level", "level", "mixed", "level or lose", "lose"
 
 Figures = Mapping[str, Sequence[Figure]]
@@ -63,15 +64,18 @@ def overview(figures: Figures) -> str:
 
 
 def headline_speedups(figures: Figures) -> Iterator[Speedups]:
+    """Yield the README's comparisons. They leave out the DeepCTR program that was edited by our recipe."""
     for baseline, column in ("TensorFlow", "TF op / ours"), ("the best of four others", "best other / ours"):
-        yield Speedups("the accumulator alone", baseline, _medians(figures, "shapes", column=column))
-    for baseline in UNMODIFIED, TUNED:
-        ratios = _medians(figures, "real_data", column=f"vs. {baseline}")
-        yield Speedups("training on real data", baseline, ratios)
-    for baseline in UNMODIFIED, TUNED:
-        ratios = _medians(figures, "ddp", ".* rows", f"vs. {baseline}")
-        yield Speedups("DDP, matrix factorization with Adam", baseline, ratios)
-    yield from _dlrm_speedups(figures, STACKED)
+        yield Speedups("the accumulator alone (synthetic)", baseline, _medians(figures, "shapes", column=column))
+    for programs, benchmark, row, corner in [
+        ("PyTorch: a recommender and a text classifier", "real_data", "(?!.*DeepFM).*", ".*"),
+        ("PyTorch: two DeepFMs with L2 penalties", "real_data", ".*DeepFM", ".*"),
+        ("Keras: a recommender and a text classifier", "keras", "(?!.*L2).*", "training run"),
+        ("Keras: that classifier with an L2 penalty", "keras", ".*L2.*", "training run"),
+        (DDP, "ddp", ".* rows", ".*"),
+    ]:
+        for baseline in UNMODIFIED, TUNED:
+            yield Speedups(programs, baseline, _medians(figures, benchmark, row, f"vs. {baseline}", corner))
 
 
 def _dlrm_speedups(figures: Figures, ours: str) -> Iterator[Speedups]:
@@ -82,24 +86,26 @@ def _dlrm_speedups(figures: Figures, ours: str) -> Iterator[Speedups]:
 
 def other_speedups(figures: Figures) -> Iterator[Speedups]:
     """Yield the comparisons that the README has no room for."""
+    yield from _dlrm_speedups(figures, STACKED)
     yield from _dlrm_speedups(figures, SEPARATE)
     for programs, baseline, *source in [
+        ("PyTorch: a recommender and a text classifier", "our last release", "last_release", ".*", "speedup"),
         ("6 PyTorch libraries, 820,000 rows", TUNED, "trainers", "(?!geometric).*", f"speedup vs. {TUNED}"),
         ("DDP, dense gradients", TUNED, "ddp", ".*dense gradients", f"vs. {TUNED}"),
         ("DDP, small tables or huge batches", UNMODIFIED, "ddp_overhead", ".*", "speedup"),
         ("DLRM, 26 stacked tables", "TorchRec, eight ranks, CPU time", "dlrm", "8 ranks: stacked vs. TorchRec.*"),
         ("DLRM, 26 separate tables", "TorchRec, eight ranks, CPU time", "dlrm", "8 ranks: separate vs. TorchRec.*"),
-        ("DDP, matrix factorization with Adam", "ours in one process", "ddp", ".*", "vs. one process"),
+        (DDP, "ours in one process", "ddp", ".*", "vs. one process"),
         ("2 to 8 tables, large batches", "FBGEMM", "step", "our optimizer and `fuse` vs. FBGEMM"),
         ("a pool, 2 to 8 tables", "ours in one process", "step", "pool vs. one process with our .*"),
         ("small tables with Adam", TUNED, "dense_adam", "MovieLens.*|26 .*", "`sparsify` vs. .*fused.*"),
         ("our Adam without `sparsify`", TUNED, "dense_adam", ".*", "our optimizer alone vs. .*"),
         ("blocking applies of 32 kB on Ray", "one NumPy actor", "ray", "", "32 kB, speedup: blocking .*"),
         ("programs left to PyTorch", UNMODIFIED, "overhead", ".*", "speedup .*", "left to PyTorch"),
-        ("lookups in evaluation", "PyTorch", "overhead", "evaluation: .*", "speedup .*"),
+        ("evaluation lookups under `gradquorum run`", "PyTorch", "overhead", "evaluation: .*", "speedup .*"),
+        ("evaluation lookups after `sparsify`", "PyTorch", "dense_adam", "lookups of .*"),
         ("keyed tables", "a dict, TensorFlow, TorchRec", "keyed", "(Python|TensorFlow|torchrec).*", "time / ours"),
-        ("Keras, a late step", "tuned Keras", "keras", "(?!.*L2).*", f"vs. {TUNED}", "late step"),
-        ("Keras, with an L2 regularizer", "tuned Keras", "keras", ".*L2.*", f"vs. {TUNED}", "late step"),
+        ("Keras, 10,000 to 4,000,000 rows", TUNED, "keras", ".* rows", f"vs. {TUNED}", "late step"),
         ("`SyncReplicasOptimizer`", "TensorFlow", "tf_cluster", ".*", "speedup"),
         ("TensorFlow checkpoints with data", "without gradquorum", "tf_checkpoint", ".*", ".*", "speedup"),
     ]:
@@ -123,7 +129,7 @@ def _verdict(ratio: float) -> str:
 
 
 def _rounded(ratio: float) -> str:
-    if ratio < 1:
+    if round(ratio, 2) < 1:
         return f"{ratio:.2f}"
     if ratio < 10:
         return f"{ratio:.1f}"

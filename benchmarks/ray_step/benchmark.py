@@ -1,11 +1,4 @@
-"""How long does a step on Ray take with a pool, `SyncReplicas` and a bare actor, and how much memory does it need?
-
-The model `towers` trains with Adagrad. The bare actor holds both tables, without quorum, validation or recovery.
-Deduplicating a batch's ids is timed only for the pool.
-
-Memory is the resident size under `SyncReplicas` with two shards. For a shard, we subtract an idle actor's memory, and
-divide by the size of the shard's rows and optimizer state.
-"""
+"""How long does a step on Ray take with a pool, `SyncReplicas` and a bare actor, and how much memory does it need?"""
 
 from __future__ import annotations
 

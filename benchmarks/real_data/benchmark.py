@@ -30,17 +30,19 @@ Runs = dict[str, Run]
 """The runs of one program, by variant."""
 
 
-def train(program: str, share: float) -> Runs:
-    """Train once with each variant. The processes take turns, so that the machine's noise affects all equally."""
+def command(program: str, share: float) -> list[str]:
+    return ["-m", "benchmarks.real_data.train", program, str(share)]
+
+
+def train_in_turns(processes: dict[str, variants.Process]) -> Runs:
+    """Let each process train once. They take turns, so that the machine's noise affects all equally."""
     runs: Runs = {}
-    words = ["-m", "benchmarks.real_data.train", program, str(share)]
-    with variants.started(VARIANTS, words, environment.PYTHON) as processes:
-        for count in itertools.count():
-            for variant in variants.rotated(VARIANTS, count):
-                if variant not in runs and (measured := processes[variant].turn()):
-                    runs[variant] = measured
-            if len(runs) == len(VARIANTS):
-                return {variant: runs[variant] | {"report": processes[variant].report()} for variant in VARIANTS}
+    for count in itertools.count():
+        for name in variants.rotated(list(processes), count):
+            if name not in runs and (measured := processes[name].turn()):
+                runs[name] = measured
+        if len(runs) == len(processes):
+            return {name: runs[name] | {"report": process.report()} for name, process in processes.items()}
 
 
 def compare(program: str, share: float) -> Runs:
@@ -48,7 +50,8 @@ def compare(program: str, share: float) -> Runs:
     path = FINISHED / f"{program}, share {share}, code {_digest_of_code()}.json"
     if not path.exists():
         FINISHED.mkdir(parents=True, exist_ok=True)
-        _write_whole(path, json.dumps(train(program, share)))
+        with variants.started(VARIANTS, command(program, share), environment.PYTHON) as processes:
+            _write_whole(path, json.dumps(train_in_turns(processes)))
     runs = json.loads(path.read_text())
     print(f"{program}:", "; ".join(f"{variant} {run['seconds']:.1f} s" for variant, run in runs.items()), flush=True)
     return runs

@@ -5,7 +5,7 @@ import posixpath
 import re
 from pathlib import Path
 
-from mkdocs.structure.files import File
+from mkdocs.structure.files import File, InclusionLevel
 
 log = logging.getLogger("mkdocs.hooks.pages")
 
@@ -40,7 +40,7 @@ def pages_in(text):
 
 
 def on_files(files, config):
-    """Add the top-level pages and the examples, and build the navigation from the README's table."""
+    """Add the pages from outside docs/ and the examples, and build the navigation from the README's table."""
     root = Path(config.config_file_path).parent
     pages = {uri: (root / name).read_text(encoding="utf-8") for name, uri in TOP_PAGES.items()}
     pages["examples/index.md"] = "# Examples\n\nShort, complete programs, from the folder `examples`.\n\n"
@@ -53,6 +53,10 @@ def on_files(files, config):
         examples.append({file.name: uri})
     for uri, text in pages.items():
         files.append(File.generated(config, uri, content=text))
+    # The manual links to the pages of the minor benchmarks, which stand beside their code.
+    for file in sorted([*root.glob("benchmarks/*/README.md"), *root.glob("benchmarks/*/*.svg")]):
+        uri = file.relative_to(root).as_posix()
+        files.append(File.generated(config, uri, abs_src_path=str(file), inclusion=InclusionLevel.NOT_IN_NAV))
 
     config.nav = [{"Home": "index.md"}, *parts_of(pages["index.md"]), {"Examples": examples}]
     config.nav += [{"Contributing": "contributing.md"}, {"Changelog": "changelog.md"}]

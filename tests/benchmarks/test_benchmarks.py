@@ -114,7 +114,17 @@ def test_pages_show_the_figures_of_the_latest_run():
         BENCHMARKS
     )
     pages = docs.pages(runs)
-    assert pages == {path: (docs.ROOT / path).read_text() for path in ("README.md", "docs/benchmarks.md")}
+    files = [docs.ROOT / "README.md", docs.ROOT / docs.MAIN_PAGE, *docs.ROOT.glob("benchmarks/*/README.md")]
+    assert pages == {file.relative_to(docs.ROOT).as_posix(): file.read_text() for file in files}
+
+
+def test_readme_leaves_out_the_edited_program_and_keeps_the_losses():
+    speedups = {"recbole, BPR": 2.0, "deepctr, DeepFM": 0.5, "deepctr, DeepFM, recipe": 9.0}
+    figures = [Figure("vs. tuned", speedup, case=name) for name, speedup in speedups.items()]
+    assert [row[1] for row in cells(readme.describe({"real_data": figures}))[1:]] == [
+        "**2.0** vs. tuned",
+        "**0.50** vs. tuned",
+    ]
 
 
 def test_every_summary_row_and_every_omission_finds_its_figures():
@@ -131,7 +141,7 @@ def test_every_summary_row_and_every_omission_finds_its_figures():
     [
         ([20.4, 1.2], "1.2 to 20", "win"),
         ([0.95, 2], "0.95 to 2.0", "win or level"),
-        ([1.04], "1.0", "level"),
+        ([0.998, 1.04], "1.0", "level"),
         ([0.5, 2], "0.50 to 2.0", "mixed"),
         ([0.5, 1], "0.50 to 1.0", "level or lose"),
         ([0.9], "0.90", "lose"),
@@ -147,15 +157,6 @@ def test_page_names_the_run_once_if_all_figures_share_it():
     source = {"environment": runs[docs.STEPS]["environment"], "quick": False}
     page = docs.pages({path: run | source for path, run in runs.items()})["docs/benchmarks.md"]
     assert page.count("Run of ") == 1
-
-
-def test_page_names_only_the_sections_measured_without_the_malloc_tuning():
-    runs = {
-        path: run | {"environment": run["environment"] | {"tuned_malloc": {}}} for path, run in docs.stored().items()
-    }
-    assert "without the `malloc` tuning" not in docs.pages(runs)["docs/benchmarks.md"]
-    del runs[docs.STEPS]["environment"]["tuned_malloc"]
-    assert "overstate our speedups: Training steps.\n" in docs.pages(runs)["docs/benchmarks.md"]
 
 
 def test_store_writes_only_the_results_of_this_run(tmp_path, monkeypatch):

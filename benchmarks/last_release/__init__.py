@@ -1,0 +1,1 @@
+"""This code against the last release, on real data."""
