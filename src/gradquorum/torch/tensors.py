@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 
 from gradquorum.core.dtypes import is_bfloat16
 from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.system import pages
 from gradquorum.torch import _compat
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -46,6 +47,12 @@ def as_array(tensor: torch.Tensor) -> NDArray[Any]:
     typestr = _TYPESTRS[tensor.dtype]
     interface = {"version": 3, "data": (tensor.data_ptr(), False), "shape": tensor.shape, "typestr": typestr}
     return np.asarray(SimpleNamespace(__array_interface__=interface, owner=tensor))
+
+
+def with_huge_pages(tensor: torch.Tensor) -> torch.Tensor:
+    """Request huge pages for a new tensor that is not yet written, if it is large. Return the tensor."""
+    pages.prefer_huge(tensor.data_ptr(), tensor.nbytes)
+    return tensor
 
 
 def as_sparse(

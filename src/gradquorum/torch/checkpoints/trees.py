@@ -21,9 +21,9 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.core.system import pages
 from gradquorum.tables import checkpoint
 from gradquorum.torch.sharding.shard import FixedShard
+from gradquorum.torch.tensors import with_huge_pages
 
 Arrays = dict[str, NDArray[Any]]
 
@@ -266,9 +266,7 @@ class Decoder:
             if fits and current.data_ptr() not in self._reused_addresses:
                 self._reused_addresses.add(current.data_ptr())
                 return current.detach()
-        tensor = torch.empty(shape, dtype=dtype, device="cpu")
-        pages.prefer_huge(tensor.data_ptr(), tensor.nbytes)
-        return tensor
+        return with_huge_pages(torch.empty(shape, dtype=dtype, device="cpu"))
 
     def _decode(self, node: Any, current: object = None) -> Any:
         match node:

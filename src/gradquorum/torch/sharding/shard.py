@@ -16,14 +16,13 @@ from gradquorum.core.engine.dense_adam import Floats
 from gradquorum.core.engine.keys import INIT_CHUNK_ELEMENTS
 from gradquorum.core.engine.partition import parts_of
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.core.system import pages
 from gradquorum.tables.initializers import Initializer
 from gradquorum.tables.settings import TableSpec
 from gradquorum.tables.share import Share, Slots, slices
 from gradquorum.torch.report import ledger
 from gradquorum.torch.sharding.channel import Channel, Ints
 from gradquorum.torch.sharding.leftovers import Leftovers
-from gradquorum.torch.tensors import as_array, as_sparse
+from gradquorum.torch.tensors import as_array, as_sparse, with_huge_pages
 from gradquorum.torch.weights.gradients import KeyedGradient, TableGradient
 from gradquorum.torch.weights.keyed import OPTIMIZERS, KeyedWeight
 from gradquorum.torch.weights.module_table import ModuleTable, remove_from_state
@@ -119,8 +118,7 @@ class FixedShard(AbstractShard):
         self.is_sparse = is_sparse
         self.slots = Slots(len(weight), self.share)
         self.max_rows = len(self.slots)
-        memory = torch.empty(self.max_rows, weight.shape[1], dtype=weight.dtype, device="cpu")
-        pages.prefer_huge(memory.data_ptr(), memory.nbytes)
+        memory = with_huge_pages(torch.empty(self.max_rows, weight.shape[1], dtype=weight.dtype, device="cpu"))
         self.spec = TableSpec(tuple(weight.shape), as_array(memory).dtype)
         self.local = SparsifiedWeight.on(memory)
         self.local.policy.log.name = f"shard of {name}"

@@ -10,7 +10,7 @@ import logging
 import math
 import weakref
 from collections.abc import Sequence
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -22,7 +22,6 @@ from torch.optim.adamw import AdamW
 from gradquorum.core.engine import get_engine
 from gradquorum.core.engine.dense_adam import AdamStep, AdamTable, Floats
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.core.system import pages
 from gradquorum.tables import optimizers
 from gradquorum.torch import _compat
 from gradquorum.torch.layouts import as_dense
@@ -30,7 +29,7 @@ from gradquorum.torch.patches import TO_DLPACK
 from gradquorum.torch.report import ledger
 from gradquorum.torch.steps.arrays import as_matrix, gradient_of, is_supported, is_supported_gradient
 from gradquorum.torch.steps.stepper import AbstractStepper, Action, Group
-from gradquorum.torch.tensors import SUPPORTED_DTYPES
+from gradquorum.torch.tensors import SUPPORTED_DTYPES, with_huge_pages
 from gradquorum.torch.weights.deferred import DeferredUpdates
 from gradquorum.torch.weights.gradients import has_rows
 from gradquorum.torch.weights.keyed import is_keyed
@@ -111,21 +110,19 @@ class AdamStepper(AbstractStepper):
 
         Tables that need only their touched rows written share one engine call. The others are written one by one.
         """
-        coefficients: dict[float, AdamStep] = {}
+        coefficients = cache(partial(self._coefficients, group))
         sparse, steps = [], []
         with _compat.unguarded():
             torch.autograd.graph.increment_version(weights)
             for weight in weights:
-                count = _count_step(self.state[weight])
-                if count not in coefficients:
-                    coefficients[count] = self._coefficients(group, count)
+                step = coefficients(_count_step(self.state[weight]))
                 grad = weight.grad.content
-                step = coefficients[count], grad.ids, grad.rows.contiguous().numpy(force=True)
-                if weight.policy.why_full_update(weight, coefficients[count], grad.ids):
-                    self._apply_step(weight, *step)
+                values = grad.rows.contiguous().numpy(force=True)
+                if weight.policy.why_full_update(weight, step, grad.ids):
+                    self._apply_step(weight, step, grad.ids, values)
                 else:
                     sparse.append(weight)
-                    steps.append((weight.deferred, *step))
+                    steps.append((weight.deferred, step, grad.ids, values))
             for weight, row_step, is_done in zip(sparse, steps, DeferredUpdates.step_together(steps), strict=True):
                 if is_done:
                     weight.deferred.note_update()
@@ -135,9 +132,8 @@ class AdamStepper(AbstractStepper):
 
     def _step_batch(self, group: Group, parameters: list[Tensor], batch: AdamBatch) -> None:
         torch.autograd.graph.increment_version(parameters)
-        counts = batch.count_steps()
-        coefficients = {count: self._coefficients(group, count) for count in set(counts)}
-        batch.run([coefficients[count] for count in counts], torch.get_num_threads())
+        coefficients = cache(partial(self._coefficients, group))
+        batch.run([coefficients(count) for count in batch.count_steps()], torch.get_num_threads())
 
     def decouples_decay(self, group: Group) -> bool:
         """Return whether weight decay shrinks the weights directly, as in AdamW, instead of adding to the gradient."""
@@ -169,16 +165,13 @@ class AdamStepper(AbstractStepper):
             return partial(self._step_parameter, group, parameter, *gradient)
         return None
 
-    def _get_or_create_state(self, group: Group, parameter: Tensor) -> dict[str, Tensor]:
-        state: dict[str, Tensor] = self.state[parameter]
+    def _step_parameter(self, group: Group, parameter: Tensor, ids: NDArray[np.int64] | None, values: Floats) -> None:
+        state = self.state[parameter]
         if not state:
             dtype = torch.float32 if group["fused"] else torch.promote_types(torch.get_default_dtype(), torch.float32)
-            moments = {name: _new_moment(parameter) for name in MOMENTS}
+            moments = {name: with_huge_pages(torch.empty_like(parameter)).zero_() for name in MOMENTS}
             state.update(step=torch.zeros((), dtype=dtype, device="cpu"), **moments)
-        return state
-
-    def _step_parameter(self, group: Group, parameter: Tensor, ids: NDArray[np.int64] | None, values: Floats) -> None:
-        step = self._coefficients(group, _count_step(self._get_or_create_state(group, parameter)))
+        step = self._coefficients(group, _count_step(state))
         torch.autograd.graph.increment_version(parameter)  # Autograd must reject a graph that has saved the old values.
         self._apply_step(parameter, step, ids, values)
 
@@ -297,10 +290,3 @@ def _is_still_deferring(parameter: Tensor, state: dict[str, Tensor]) -> bool:
     if not has_rows(grad) or grad.dtype is not parameter.dtype or grad.shape != parameter.shape:
         return False
     return parameter.policy.is_deferring_with(parameter, state) and _is_count(state.get("step"))
-
-
-def _new_moment(parameter: Tensor) -> Tensor:
-    """Return zeros like the parameter. Request huge pages if the parameter is large."""
-    moment = torch.empty_like(parameter)
-    pages.prefer_huge(moment.data_ptr(), moment.nbytes)
-    return moment.zero_()
