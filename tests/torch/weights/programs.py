@@ -161,7 +161,7 @@ torch.inference_mode()(lambda: [F.embedding_bag(ids[None], w) for _ in range(70)
 [w.data[i].sum() for i in range(70)][-1]
 to_dlpack_and_back(w), to_dlpack_and_back(w.data), to_dlpack_and_back(w.detach())
 to_dlpack_and_back(state["exp_avg"])
-torch.index_select(w, axis=0, index=ids), torch.index_select(input=w, dim=0, index=ids)
+index_select(w, axis=0, index=ids), index_select(input=w, dim=0, index=ids)
 torch.testing.assert_close(w, w.detach()), torch.testing.assert_close(w.data, nn.Parameter(w.data.clone()))
 vars(new := nn.Parameter(noise)).update(vars(w)); reloaded(new), vars(new), copy.deepcopy(vars(w)) == {}
 w.tolist()
@@ -356,6 +356,8 @@ class Run:
 with warnings.catch_warnings(action="ignore"):
     _SCRIPTED = torch.jit.CompilationUnit("def rows(w, ids):\n    return w[ids] * 2\n").rows
 
+# Importing PyTorch Geometric, as other tests do, replaces `torch.index_select` with a function that rejects `axis`.
+index_select = torch._VF.index_select
 _NAMES = {**globals(), "F": functional, "scripted": _SCRIPTED, "checkpoint": checkpoint, "math": math, "pickle": pickle}
 
 
