@@ -303,7 +303,8 @@ def test_keyed_table_trains_on_after_a_change_of_dtype(optimizer):
         training.step()
         training.model.float()
         training.model[1].requires_grad_(False).zero_grad()
-    plain.optimizer.load_state_dict(plain.optimizer.state_dict())  # This casts the state.
+    for state in plain.optimizer.state.values():
+        state.update({name: value.float() for name, value in state.items() if torch.is_tensor(value)})
     for _ in range(3):
         torch.testing.assert_close(ours.step(), plain.step())
 

@@ -320,6 +320,7 @@ class Run:
         """Run a line of statements, and return the value of the last one."""
         weight = self.model[0].weight
         names = {
+            **globals(),
             **_NAMES,
             **vars(self),
             "run": self,
@@ -358,7 +359,7 @@ with warnings.catch_warnings(action="ignore"):
 
 # Importing PyTorch Geometric, as other tests do, replaces `torch.index_select` with a function that rejects `axis`.
 index_select = torch._VF.index_select
-_NAMES = {**globals(), "F": functional, "scripted": _SCRIPTED, "checkpoint": checkpoint, "math": math, "pickle": pickle}
+_NAMES = {"F": functional, "scripted": _SCRIPTED, "checkpoint": checkpoint, "math": math, "pickle": pickle}
 
 
 class Both:
