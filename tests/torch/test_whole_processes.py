@@ -41,7 +41,7 @@ with gq.torch.WorkerPool(model, 1, batches_per_step=1, optimizer=optimizer, {}) 
 """
 TABLE = "model = nn.Embedding(100_000, 4)"
 ADAM, ADAGRAD = (f"optimizer = gq.torch.optim.{name}(model.parameters())" for name in ("Adam", "Adagrad"))
-RAY_STARTING = re.compile(r"(?m)^.* (authentication_token_setup\.py:\d+ --|-- Started a local Ray instance).*\n")
+RAY_STARTING = re.compile(r"(?m)^.* (authentication_token_\w+\.(py|cc):\d+|-- Started a local Ray instance).*\n")
 LINUX = pytest.mark.linux
 
 PROGRAMS = [
