@@ -26,6 +26,11 @@ MODULES = {
 _SPECIAL = re.compile(r"__(a?enter|a?exit|call|[gs]etitem|iter|len|bool|array|iadd|isub)__")
 
 
+def framework_of(module_name):
+    """Return the framework that importing any of our modules needs, or None."""
+    return next((part for part in module_name.split(".")[1:2] if part in MODULES.values()), None)
+
+
 def public_objects(module_name):
     module = importlib.import_module(module_name)
     things = {name: getattr(module, name) for name in module.__all__}

@@ -75,7 +75,7 @@ def test_old_import_paths_resolve_to_the_public_objects(release, module):
     public = surface.public_objects(module)
     for path in read(release, "paths"):
         where, name = path.split()
-        if surface.MODULES.get(".".join(where.split(".")[:2])) == surface.MODULES[module]:  # They share a framework.
+        if surface.framework_of(where) == surface.MODULES[module]:
             found = getattr(importlib.import_module(where), name)
             assert found is public.get(name, found), path
 
