@@ -1,12 +1,15 @@
 """Run the examples and pages of a release whose own tests use private names. This file is copied beside those tests."""
 
 import runpy
+import subprocess
 import sys
 
 import pytest
 from harness import PLAN, ROOT
 
 pytestmark = pytest.mark.filterwarnings("default")
+
+TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--master-addr=127.0.0.1", "--nproc-per-node=2"]
 
 if PLAN["pages"]:
     from tests import manual, test_docs
@@ -21,7 +24,11 @@ if PLAN["examples"]:
 
     @pytest.mark.parametrize("example", PLAN["examples"])
     def test_example_runs(example, request, tmp_path, monkeypatch):
-        if "import ray" in (ROOT / example).read_text("utf-8"):
+        source = (ROOT / example).read_text("utf-8")
+        if "torchrun --nproc-per-node 2" in source:
+            subprocess.run([*TORCHRUN, ROOT / example], cwd=tmp_path, check=True)
+            return
+        if "import ray" in source:
             request.getfixturevalue("ray_cluster")
         monkeypatch.chdir(tmp_path)
         monkeypatch.setattr(sys, "argv", [example])
