@@ -120,3 +120,11 @@ def test_huge_pages_are_requested_from_malloc_unless_the_user_has_chosen(setting
     environment = command._environment([], "")
     assert environment.get("GLIBC_TUNABLES") == expected
     assert environment.get("THP_MEM_ALLOC_ENABLE") == users.get("THP_MEM_ALLOC_ENABLE")
+
+
+def test_huge_pages_are_not_requested_by_windows_python_although_wine_shows_the_setting(monkeypatch):
+    monkeypatch.delattr(os, "confstr", raising=False)
+    Path("enabled").write_text("always [madvise] never")
+    monkeypatch.setattr("gradquorum.core.system.huge_pages._SETTING", "enabled")
+    monkeypatch.setattr(os, "environ", {})
+    assert "GLIBC_TUNABLES" not in command._environment([], "")

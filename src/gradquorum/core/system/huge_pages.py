@@ -24,5 +24,5 @@ def is_supported_by_malloc() -> bool:
     try:
         version = (os.confstr("CS_GNU_LIBC_VERSION") or "").removeprefix("glibc ")
         return tuple(map(int, version.split(".")[:2])) >= (2, 35)
-    except (OSError, ValueError):  # This is another C library.
+    except (AttributeError, OSError, ValueError):  # This is another C library. Windows lacks `confstr`.
         return False
