@@ -54,8 +54,8 @@ def test_negative_ids_use_the_fast_path_only_for_keyed_members():
     pytest.importorskip("gradquorum._native", exc_type=ImportError)
     for member in KEYED, PLAIN:
         with gq.AccumulatorGroup({"emb": member}) as group:
-            block_of, *settings = fast_path(group._spec, make_reducers(group._spec)[0])
-        block = block_of(np.array(EXTREMES), np.ones((4, 16)), *settings, 1.0, False, False)
+            reducer, *settings = fast_path(group._spec, make_reducers(group._spec)[0])
+        block = reducer.plain_block(np.array(EXTREMES), np.ones((4, 16)), *settings, 1.0, False, False)
         assert (block is not None) == member.keyed
 
 

@@ -23,13 +23,10 @@ NUM_ROUNDS = 7
 
 
 @contextmanager
-def _clocked(host: AccumulatorHost, engine: str, spent: dict[str, float]) -> Iterator[None]:
+def _clocked(host: AccumulatorHost, spent: dict[str, float]) -> Iterator[None]:
     """Patch the library's functions within the context, so that they add their CPU time to `spent`."""
-    float32 = np.dtype(np.float32)
-    reducer = type(get_engine(engine).sparse_reducer(ReducerSpec(float32, float32, "MEAN")))
-    places: dict[str, Any] = dict.fromkeys(PHASES, reducer) | {"plain_block": host, "offer": AccumulatorState}
-    attributes = {name: "_plain_block" if name == "plain_block" else name for name in PHASES}
-    before = {name: getattr(place, attributes[name]) for name, place in places.items()}
+    places = dict.fromkeys(PHASES, host._fast_reducer) | {"offer": AccumulatorState}
+    before = {name: getattr(place, name) for name, place in places.items()}
 
     def clocked(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
         def call(*args: Any, **kwargs: Any) -> Any:
@@ -42,11 +39,11 @@ def _clocked(host: AccumulatorHost, engine: str, spent: dict[str, float]) -> Ite
 
     try:
         for name, place in places.items():
-            setattr(place, attributes[name], clocked(name, before[name]))
+            setattr(place, name, clocked(name, before[name]))
         yield
     finally:
         for name, place in places.items():
-            setattr(place, attributes[name], before[name])
+            setattr(place, name, before[name])
 
 
 def row(name: str, gradients: list[Gradient], engine: str, copy: bool) -> list[str]:
@@ -54,7 +51,7 @@ def row(name: str, gradients: list[Gradient], engine: str, copy: bool) -> list[s
     accumulator = SparseConditionalAccumulator(gradients[0][1].dtype, engine=engine)
     applies = takes = 0.0
     spent: dict[str, float] = defaultdict(float)
-    with _clocked(accumulator._target._host, engine, spent):
+    with _clocked(accumulator._target._host, spent):
         for i in range(NUM_ROUNDS + 1):
             if i == 1:  # The first round was the warm-up.
                 applies = takes = 0.0

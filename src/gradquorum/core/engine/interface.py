@@ -94,8 +94,8 @@ class AbstractSparseReducer(ABC):
 
     def plain_block(
         self,
-        indices: Any,
-        values: Any,
+        indices: object,
+        values: object,
         row_shape: tuple[int, ...],
         num_table_rows: int,
         weight: float,
@@ -126,7 +126,7 @@ class AbstractSparseReducer(ABC):
 
     def packed_block(
         self,
-        memory: Any,
+        memory: NDArray[np.uint8],
         num_rows: int,
         row_shape: tuple[int, ...],
         num_table_rows: int,

@@ -6,7 +6,8 @@
 from __future__ import annotations
 
 import atexit
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
+from functools import partial
 from typing import Any, cast
 
 import numpy as np
@@ -59,6 +60,8 @@ from gradquorum.core.system.forks import at_fork, may_be_forked_child
 atexit.register(end_calls)
 
 _INT64 = np.dtype(np.int64)
+_BlockOptions = tuple[tuple[int, ...], int, float, bool, bool]
+"""The arguments of `plain_block` after the gradient."""
 
 
 def _num_threads(asked: int | None) -> int:
@@ -102,12 +105,27 @@ class _NativeReducer:
         return num_bytes
 
 
+def _plain_block_of_bits(
+    native: SparseReducer, bfloat16: np.dtype[np.generic], indices: object, values: object, *options: *_BlockOptions
+) -> PlainBlock | None:
+    """Run `plain_block` on bfloat16 values. C++ reads them as uint16."""
+    if type(values) is not ndarray or values.dtype != bfloat16:
+        return None
+    return native.plain_block(indices, values.view(np.uint16), *options)
+
+
 class _SparseReducer(_NativeReducer, AbstractSparseReducer):
     __slots__ = ("_merge",)
 
     def __init__(self, spec: ReducerSpec) -> None:
         super().__init__(spec, SparseReducer)
         self._merge = self._native.merge
+        # The C++ functions themselves override these methods, because a Python wrapper would slow down the fast path.
+        native: SparseReducer = self._native
+        plain_block = partial(_plain_block_of_bits, native, spec.dtype) if self._as_bits else native.plain_block
+        self.plain_block = plain_block  # type: ignore[method-assign]
+        self.packed_block = native.packed_block  # type: ignore[method-assign]
+        self.pack = native.pack  # type: ignore[method-assign, assignment]
 
     def block(
         self,
@@ -123,30 +141,6 @@ class _SparseReducer(_NativeReducer, AbstractSparseReducer):
         zero_copy = zero_copy and values.flags.c_contiguous and values.flags.aligned
         block: Block = self._native.block(indices, readable, weight, zero_copy, check_finite)
         return block
-
-    def _plain_block_of_bits(self, indices: Any, values: Any, *options: Any) -> PlainBlock | None:
-        """Run `plain_block`, the fast path of `block`, on bfloat16 values. C++ reads them as uint16."""
-        if type(values) is not ndarray or values.dtype != self._dtype:
-            return None
-        block: PlainBlock | None = self._native.plain_block(indices, values.view(np.uint16), *options)
-        return block
-
-    # These properties return the C++ functions directly, because a Python wrapper would slow down the fast path.
-
-    @property
-    def plain_block(self) -> Callable[..., PlainBlock | None]:
-        plain_block: Callable[..., PlainBlock | None] = self._native.plain_block
-        return self._plain_block_of_bits if self._as_bits else plain_block
-
-    @property
-    def packed_block(self) -> Callable[..., PlainBlock | None]:
-        packed_block: Callable[..., PlainBlock | None] = self._native.packed_block
-        return packed_block
-
-    @property
-    def pack(self) -> Callable[[PlainBlock, Any], None]:
-        pack: Callable[[PlainBlock, Any], None] = self._native.pack
-        return pack
 
     def merge(
         self, blocks: Sequence[Block], row_shape: tuple[int, ...], num_gradients: int

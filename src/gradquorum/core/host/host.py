@@ -8,11 +8,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from numpy import ndarray
+from numpy import ndarray, uint8
 from numpy.typing import NDArray
 
 from gradquorum.core.dtypes import real_dtype, round_weight
 from gradquorum.core.engine import get_engine
+from gradquorum.core.engine.interface import Block
 from gradquorum.core.errors import (
     CancelledError,
     ClosedError,
@@ -23,6 +24,7 @@ from gradquorum.core.errors import (
 )
 from gradquorum.core.host.compaction import Compactor, trim_large
 from gradquorum.core.host.reducers import fast_path, make_reducers
+from gradquorum.core.inputs.array_types import TensorLike
 from gradquorum.core.inputs.specs import DenseSpec, RoundSpec, SparseSpec
 from gradquorum.core.inputs.validation import CheckedGradient, CheckedSparse, check_row_shape
 from gradquorum.core.rounds.membership import sort_workers, worker_key
@@ -78,8 +80,7 @@ class AccumulatorHost:
         self._by_worker = options.order == "worker"
         self._check_finite = options.on_nonfinite != "keep"
         self._raises_nonfinite = options.on_nonfinite == "raise"
-        self._plain_block, self._row_shape, self._num_table_rows = fast_path(spec, self._reducers[0])
-        self._packed_block: Any = None if self._plain_block is None else self._reducers[0].packed_block
+        self._fast_reducer, self._row_shape, self._num_table_rows = fast_path(spec, self._reducers[0])
         self.coroutines: set[Any] = set()
         """The `take_grad` calls that coroutines are awaiting, kept for cleanup in case their event loop is closed."""
         self.state = AccumulatorState(
@@ -143,45 +144,65 @@ class AccumulatorHost:
         return receipt
 
     def apply_plain(
-        self,
-        handle: Handle,
-        indices: Any,
-        values: Any,
-        options: ApplyOptions,
-        packed_shape: tuple[int, ...] | None = None,
+        self, handle: Handle, indices: TensorLike, values: TensorLike, options: ApplyOptions
     ) -> ApplyReceipt | None:
         """Run the fast path of `apply`. Return None, without side effects, if the input needs full validation.
 
         The fast path needs an accumulator with a single sparse member, and a valid gradient that needs no conversion.
-        The gradient may be *packed*, with its ids and rows in one buffer.
-
-        Args:
-            handle: the caller's handle.
-            indices: the gradient's ids; or, with `packed_shape`, the buffer that `AbstractSparseReducer.pack` wrote.
-            values: the gradient's rows; or, with `packed_shape`, the number of rows in that buffer.
-            options: the options of the `apply_grad` call.
-            packed_shape: the row shape of a packed gradient, or None if the gradient is not packed.
         """
-        make, row_shape = self._plain_block, self._row_shape
-        if make is None:
+        reducer, row_shape = self._fast_reducer, self._row_shape
+        if reducer is None:
             return None
-        if packed_shape is not None:
-            if row_shape is not None and row_shape != packed_shape:
-                return None
-            make, row_shape = self._packed_block, packed_shape
-        elif row_shape is None:
+        if row_shape is None:
             if type(values) is not ndarray:
                 return None
             row_shape = values.shape[1:]
-        weight = options.weight
-        if self._weight_dtypes[0] is not None:
-            weight = round_weight(weight, self._weight_dtypes[0])
-        rows, check = self._num_table_rows, self._check_finite
+        weight = 1.0 if options.weight == 1.0 else self._rounded(options.weight)
         try:
-            block = make(indices, values, row_shape, rows, weight, options.zero_copy, check)
+            block = reducer.plain_block(
+                indices, values, row_shape, self._num_table_rows, weight, options.zero_copy, self._check_finite
+            )
         except MemoryError as error:
             raise no_memory(error) from error
-        if block is None or (self._raises_nonfinite and not block.finite):
+        if block is None:
+            return None
+        receipt = self._offer_block(handle, block, row_shape, options)
+        del block  # Compaction frees a block only if nothing else refers to it.
+        if self.state.log_bytes > self.state.compact_above_bytes:  # Testing first avoids the cost of a call.
+            self._compactor.compact_if_large(self.state)
+        return receipt
+
+    def apply_packed(
+        self, handle: Handle, memory: NDArray[uint8], num_rows: int, row_shape: tuple[int, ...], options: ApplyOptions
+    ) -> ApplyReceipt | None:
+        """Like `apply_plain`, for a gradient that `AbstractSparseReducer.pack` has written to `memory`."""
+        reducer = self._fast_reducer
+        if reducer is None or self._row_shape not in (None, row_shape):
+            return None
+        weight = self._rounded(options.weight)
+        try:
+            block = reducer.packed_block(
+                memory, num_rows, row_shape, self._num_table_rows, weight, options.zero_copy, self._check_finite
+            )
+        except MemoryError as error:
+            raise no_memory(error) from error
+        if block is None:
+            return None
+        receipt = self._offer_block(handle, block, row_shape, options)
+        del block
+        self._compactor.compact_if_large(self.state)
+        return receipt
+
+    def _rounded(self, weight: float) -> float:
+        """Round a gradient's weight as the only member stores it."""
+        dtype = self._weight_dtypes[0]
+        return weight if dtype is None else round_weight(weight, dtype)
+
+    def _offer_block(
+        self, handle: Handle, block: Block, row_shape: tuple[int, ...], options: ApplyOptions
+    ) -> ApplyReceipt | None:
+        """Submit the only member's block. Return None if the gradient is invalid, so that `apply` reports why."""
+        if self._raises_nonfinite and not block.finite:
             return None
         contribution = Contribution(
             (block,),
@@ -189,19 +210,14 @@ class AccumulatorHost:
             block.num_bytes,
             options.worker,
             options.sequence,
-            not check or block.finite,
+            not self._check_finite or block.finite,
             options.zero_copy and block.is_zero_copy,
         )
         try:
             receipt = self.state.offer(handle, contribution, options.local_step)
-            if receipt is None:
-                receipt = self._offer(handle, contribution, options)
+            return self._offer(handle, contribution, options) if receipt is None else receipt
         except RowShapeConflict:
             return None
-        del block, contribution
-        if self.state.log_bytes > self.state.compact_above_bytes:  # Testing first avoids the cost of a call.
-            self._compactor.compact_if_large(self.state)
-        return receipt
 
     def _offer(
         self, handle: Handle, contribution: Contribution, options: ApplyOptions, deadline: Deadline | None = None

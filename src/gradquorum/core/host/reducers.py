@@ -5,11 +5,10 @@ A client of a remote accumulator has reducers too: they sum the rows of repeated
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 from gradquorum.core.engine import get_engine
-from gradquorum.core.engine.interface import AbstractEngine
+from gradquorum.core.engine.interface import AbstractEngine, AbstractSparseReducer
 from gradquorum.core.engine.records import ReducerSpec
 from gradquorum.core.inputs.arrays import MAX_INT64
 from gradquorum.core.inputs.specs import DenseSpec, RoundSpec, SparseSpec
@@ -54,13 +53,13 @@ def make_mergers(spec: RoundSpec, *, num_threads: int | None = None) -> list[Any
     ]
 
 
-def fast_path(spec: RoundSpec, reducer: Any) -> tuple[Callable[..., Any] | None, tuple[int, ...] | None, int]:
+def fast_path(spec: RoundSpec, reducer: object) -> tuple[AbstractSparseReducer | None, tuple[int, ...] | None, int]:
     """Return the settings for the fast path of `apply_grad`, given the first member's reducer.
 
-    The fast path validates and copies a sparse gradient in a single function call. It requires an accumulator with only
-    one member. The settings are:
+    The fast path validates and copies a sparse gradient in a single call of `plain_block`. It requires an accumulator
+    with only one member, whose reducer is in this process. The settings are:
 
-    * the function, or None if there is no fast path;
+    * the reducer, or None if there is no fast path;
     * the row shape, or None for any shape;
     * the number of rows in the table, or -1 for a keyed table.
     """
@@ -68,8 +67,9 @@ def fast_path(spec: RoundSpec, reducer: Any) -> tuple[Callable[..., Any] | None,
     rows, *row_shape = member.shape or (None,)
     if others or isinstance(member, DenseSpec) or (member.shape and None in row_shape):
         return None, None, 0
-    if spec.policy.weighs:  # The fast path cannot give a stale gradient less weight.
+    # The fast path cannot give a stale gradient less weight.
+    if spec.policy.weighs or not isinstance(reducer, AbstractSparseReducer):
         return None, None, 0
     known = tuple(size for size in row_shape if size is not None)
     num_rows = -1 if member.keyed else MAX_INT64 if rows is None else rows
-    return reducer.plain_block, known if member.shape else None, num_rows
+    return reducer, known if member.shape else None, num_rows

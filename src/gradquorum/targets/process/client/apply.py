@@ -15,6 +15,7 @@ from gradquorum.core.engine import TENSOR_MEMORY
 from gradquorum.core.engine.partition import aligned
 from gradquorum.core.errors import no_memory
 from gradquorum.core.host.reducers import fast_path, make_mergers
+from gradquorum.core.inputs.array_types import TensorLike
 from gradquorum.core.inputs.arrays import MAX_INT64
 from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
 from gradquorum.core.inputs.validation import CheckedDense, CheckedGradient, CheckedSparse, plain_sparse
@@ -45,11 +46,7 @@ class Sender:
         only = self._members[0]
         self._only_sparse = only if len(self._members) == 1 and isinstance(only, SparseSpec) else None
         """The spec of the accumulator's only member, if that member is sparse. If None, `apply_plain` does nothing."""
-        self._plain_block: Callable[..., Any] | None = None
-        """A function that validates and coalesces a gradient, or None. `_pack` serializes the coalesced gradient."""
-        if self._only_sparse is not None and self._mergers[0] is not None:
-            self._plain_block, self._row_shape, self._num_table_rows = fast_path(spec, self._mergers[0])
-            self._pack = self._mergers[0].pack
+        self._fast_reducer, self._row_shape, self._num_table_rows = fast_path(spec, self._mergers[0])
 
     def apply(self, gradients: CheckedGradient, options: ApplyOptions) -> ApplyReceipt:
         """Submit a gradient. The gradient is always copied, so the caller may reuse its arrays immediately.
@@ -75,11 +72,12 @@ class Sender:
 
         return self._send(tuple([piece.part for piece in pieces]), end, write_all, options)
 
-    def apply_plain(self, indices: Any, values: Any, options: ApplyOptions) -> ApplyReceipt | None:
+    def apply_plain(self, indices: TensorLike, values: TensorLike, options: ApplyOptions) -> ApplyReceipt | None:
         """Try the fast path of `apply`. Return None, without side effects, if the input needs full validation."""
         if self._only_sparse is None:
             return None
-        if self._plain_block is None:
+        reducer = self._fast_reducer
+        if reducer is None:
             gradient = plain_sparse(self._only_sparse, indices, values)
             return None if gradient is None else self._send_arrays((gradient,), options)
         row_shape = self._row_shape
@@ -93,13 +91,13 @@ class Sender:
             # If the ids are strictly increasing, this call only validates them. Otherwise it also coalesces the rows.
             # The last three arguments are `weight`, `zero_copy` and `check_finite`.
             # Despite its name, `block` is the coalesced gradient, not a buffer of shared memory.
-            block = self._plain_block(indices, values, row_shape, self._num_table_rows, 1.0, True, False)
+            block = reducer.plain_block(indices, values, row_shape, self._num_table_rows, 1.0, True, False)
         except MemoryError as error:
             raise no_memory(error) from error
         if block is None:
             return None
         parts = (m.Part(len(block), row_shape),)
-        return self._send(parts, block.packed_bytes, lambda memory: self._pack(block, memory), options)
+        return self._send(parts, block.packed_bytes, lambda memory: reducer.pack(block, memory), options)
 
     def _send_arrays(self, gradients: CheckedGradient, options: ApplyOptions) -> ApplyReceipt:
         parts, arrays, num_bytes = gradient_parts(gradients)

@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 
 from gradquorum.core.errors import ClosedError, GradQuorumError, UnavailableError
 from gradquorum.core.host.control import GetWaitStats, IsClosed, NumUndelivered, Operation
+from gradquorum.core.inputs.array_types import TensorLike
 from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
 from gradquorum.core.inputs.validation import CheckedGradient
 from gradquorum.core.rounds.records import ApplyOptions, Merged
@@ -104,7 +105,7 @@ class ProcessTarget(AbstractTarget):
     def apply(self, gradients: CheckedGradient, options: ApplyOptions) -> ApplyReceipt:
         return self._sender.apply(gradients, options)  # If the handle is closed, the server reports the error.
 
-    def apply_plain(self, indices: Any, values: Any, options: ApplyOptions) -> ApplyReceipt | None:
+    def apply_plain(self, indices: TensorLike, values: TensorLike, options: ApplyOptions) -> ApplyReceipt | None:
         return self._sender.apply_plain(indices, values, options)  # This fast path returns None if `apply` is needed.
 
     # Takes. With `exact`, a take uses only `num_required` gradients, even if more have arrived. `build` converts their

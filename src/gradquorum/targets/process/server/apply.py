@@ -104,6 +104,7 @@ def _apply(server: ServerContext, peer: Peer, message: m.Apply) -> ApplyReceipt 
         if zero_copy:
             peer.buffers.mark_zero_copy(message.block, num_gradient_bytes(hosted.members, message.parts, ids=False))
     options = ApplyOptions(message.local_step, worker, message.sequence, message.weight, zero_copy, message.timeout)
+    host: AccumulatorHost = hosted.host
     if (
         hosted.is_plain
         and (message.block is not None or server.budget.max_bytes is None)
@@ -112,11 +113,11 @@ def _apply(server: ServerContext, peer: Peer, message: m.Apply) -> ApplyReceipt 
     ):
         # Fast path: there is nothing to wait for, so validate and apply in one call.
         part = message.parts[0]
-        is_sound = part.shape is not None and len(part.shape) < MAX_DIMS and part.shape_error is None
-        if is_sound and part.num_rows is not None:
-            plain: ApplyReceipt | None = hosted.host.apply_plain(handle, memory, part.num_rows, options, part.shape)
-            if plain is not None:
-                return plain
+        num_rows, row_shape = part.num_rows, part.shape
+        if num_rows is not None and row_shape is not None and len(row_shape) < MAX_DIMS and part.shape_error is None:
+            receipt = host.apply_packed(handle, memory, num_rows, row_shape, options)
+            if receipt is not None:
+                return receipt
     arrays = arrays_of(memory, hosted.members, message.parts)
     gradients = _gradients(hosted, arrays, message.parts)
     deadline = deadline or Deadline(message.timeout)
@@ -124,7 +125,6 @@ def _apply(server: ServerContext, peer: Peer, message: m.Apply) -> ApplyReceipt 
         server.budget.wait(peer, hosted, handle, memory.nbytes, deadline, options)
     if worker is not None:
         peer.session.join(hosted, worker)
-    host: AccumulatorHost = hosted.host
     if hosted.spec.options.on_full != "block":
         return host.apply(handle, gradients, options)
     return wait_while_connected(peer.channel, deadline, lambda part: host.apply(handle, gradients, options, part))

@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 
 from gradquorum.core.errors import ClosedError, InvalidArgumentError, UnavailableError
 from gradquorum.core.host.control import IsClosed, LastSequence, NumUndelivered, Operation, PublishedStep
+from gradquorum.core.inputs.array_types import TensorLike
 from gradquorum.core.inputs.specs import DenseSpec, RoundSpec
 from gradquorum.core.inputs.staleness import serialize_policy
 from gradquorum.core.inputs.validation import CheckedGradient, plain_sparse
@@ -127,7 +128,7 @@ class RayTarget(AbstractTarget):
         self.check_open()
         self._sender.apply_together(offers)
 
-    def apply_plain(self, indices: Any, values: Any, options: ApplyOptions) -> ApplyReceipt | None:
+    def apply_plain(self, indices: TensorLike, values: TensorLike, options: ApplyOptions) -> ApplyReceipt | None:
         member = self._members[0]
         if self._closed or len(self._members) > 1 or isinstance(member, DenseSpec):
             return None

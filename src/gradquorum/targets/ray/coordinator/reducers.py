@@ -140,9 +140,6 @@ class Shards:
 class RemoteReducer:
     """Plans the sums of one member. A `Plan` lists the blocks that the shards must sum, or *merge*."""
 
-    plain_block = None
-    """An optional fast path for the `block` method. This class has none."""
-
     def __init__(self, spec: RoundSpec, member: int, shards: Shards) -> None:
         self._member = member
         self._is_sparse = isinstance(list(spec.members.values())[member], SparseSpec)
