@@ -4,10 +4,11 @@ import os
 import shutil
 import venv
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from gradquorum.launcher import command
+from gradquorum.launcher import command, notes
 from tests.launcher.support import PYTHON, RUN, finish, outcome
 
 WITH_CHILD = "import subprocess, sys; subprocess.run([sys.executable, '-c', 'import torch'], check=True); import torch"
@@ -105,6 +106,8 @@ def test_failure_to_enable_warns_once_and_the_program_still_runs():
             "glibc.malloc.hugetlb=0",
         ),
         ("always [madvise] never", "glibc 2.35", {"THP_MEM_ALLOC_ENABLE": "0"}, None),
+        ("always [madvise] never", "glibc 2.35", {"NUMPY_MADVISE_HUGEPAGE": "0"}, None),
+        ("always [madvise] never", "glibc 2.35", {"NUMPY_MADVISE_HUGEPAGE": "1"}, "glibc.malloc.hugetlb=1"),
         ("always [madvise] never", "glibc 2.4", {}, None),
         ("always [madvise] never", None, {}, None),
         ("always madvise [never]", "glibc 2.35", {}, None),
@@ -120,6 +123,30 @@ def test_huge_pages_are_requested_from_malloc_unless_the_user_has_chosen(setting
     environment = command._environment([], "")
     assert environment.get("GLIBC_TUNABLES") == expected
     assert environment.get("THP_MEM_ALLOC_ENABLE") == users.get("THP_MEM_ALLOC_ENABLE")
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize(
+    ("library", "machine", "variable", "reported"),
+    [
+        ("libc.so.6", "x86_64", "GLIBC_TUNABLES", [notes.TORCH_HUGE_PAGES, notes.KERAS_HUGE_PAGES]),
+        ("libjemalloc.so.2", "x86_64", "THP_MEM_ALLOC_ENABLE", [notes.TORCH_HUGE_PAGES]),
+        ("libtcmalloc_minimal.so.4", "x86_64", "THP_MEM_ALLOC_ENABLE", [notes.TORCH_HUGE_PAGES]),
+        ("libc.so.6", "aarch64", "GLIBC_TUNABLES", [notes.KERAS_HUGE_PAGES]),
+    ],
+)
+def test_huge_pages_are_requested_and_reported_as_the_allocator_allows(
+    library, machine, variable, reported, monkeypatch
+):
+    Path("maps").write_text(f"7f00-7f10 r-xp 00000000 fe:00 1 /usr/lib/{library}\n")
+    monkeypatch.setattr("gradquorum.core.system.huge_pages._MAPPINGS", "maps")
+    monkeypatch.setattr("gradquorum.core.system.huge_pages.mode", lambda: "madvise")
+    monkeypatch.setattr(os, "confstr", lambda _: "glibc 2.35")
+    monkeypatch.setattr(os, "uname", lambda: SimpleNamespace(machine=machine))
+    monkeypatch.setattr(os, "environ", {})
+    environment = command._environment([], "")
+    assert environment.keys() & {"GLIBC_TUNABLES", "THP_MEM_ALLOC_ENABLE"} == {variable}
+    assert environment[notes.OPTIONS_VARIABLE].split() == ["on", *reported]
 
 
 def test_huge_pages_are_not_requested_by_windows_python_although_wine_shows_the_setting(monkeypatch):

@@ -63,7 +63,7 @@ class Explanation:
     reason: str | None = None
 
     def __repr__(self) -> str:
-        suffix = notes.HUGE_PAGES_SUFFIX if notes.has_huge_pages() else ""
+        suffix = notes.HUGE_PAGES_SUFFIX if notes.has_option(notes.KERAS_HUGE_PAGES) else ""
         if self.reason:
             return f"gradquorum: no table was sped up, because {printable(self.reason)}{suffix}"
         tables = sorted(self.tables, key=lambda table: (not table.reason, -math.prod(table.shape)))

@@ -28,6 +28,7 @@ Options:
               a table's memory without going through PyTorch.
   --help      Show this message and exit."""
 
+_TORCH_VARIABLE = "THP_MEM_ALLOC_ENABLE"
 _TUNABLES_VARIABLE = "GLIBC_TUNABLES"
 _HUGE_PAGES_TUNABLE = "glibc.malloc.hugetlb"
 _STARTUP_FOLDER = os.path.join(os.path.dirname(os.path.abspath(__file__)), "startup")
@@ -61,12 +62,14 @@ def _launch(command: list[str], options: list[str]) -> int:
     report, print the likely reason.
     """
     notes_path = _create_notes()
+    environment = _environment(options, notes_path)
+    has_huge_pages = notes.TORCH_HUGE_PAGES in environment[notes.OPTIONS_VARIABLE].split()
     status = None
     try:
-        status = program.start(command, _environment(options, notes_path))
+        status = program.start(command, environment)
         return status
     finally:
-        notes.conclude(notes_path, quiet="--quiet" in options or status != 0, huge_pages=_wants_huge_pages())
+        notes.conclude(notes_path, quiet="--quiet" in options or status != 0, huge_pages=has_huge_pages)
 
 
 def _create_notes() -> str:
@@ -84,30 +87,38 @@ def _create_notes() -> str:
 
 def _environment(options: list[str], notes_path: str) -> dict[str, str]:
     """Return the environment variables that enable gradquorum in each Python process of the program."""
+    page_variables, page_options = _huge_pages()
     environment = {
         **os.environ,
+        **page_variables,
         "PYTHONPATH": os.pathsep.join(filter(None, [_STARTUP_FOLDER, os.environ.get("PYTHONPATH")])),
-        notes.OPTIONS_VARIABLE: " ".join(["on", *options]),
+        notes.OPTIONS_VARIABLE: " ".join(["on", *options, *page_options]),
         notes.PATH_VARIABLE: notes_path,
         notes.PROCESS_VARIABLE: str(os.getpid()),
     }
-    if _wants_huge_pages():
-        tunables = os.environ.get(_TUNABLES_VARIABLE), f"{_HUGE_PAGES_TUNABLE}=1"
-        environment[_TUNABLES_VARIABLE] = ":".join(filter(None, tunables))
-        environment[notes.OPTIONS_VARIABLE] += f" {notes.HUGE_PAGES}"
     if _has_replaced_c_locale():
         del environment["LC_CTYPE"]
     return environment
 
 
-def _wants_huge_pages() -> bool:
-    """Return whether to make `malloc` request huge pages, which Linux may provide only on request.
+def _huge_pages() -> tuple[dict[str, str], list[str]]:
+    """Return the variables that request huge pages, and the options that say which frameworks then get them.
 
-    PyTorch's own switch, `THP_MEM_ALLOC_ENABLE`, also aligns tensors to pages. `malloc` then fails to reuse freed
-    tensors, and Linux must zero new huge pages in every step, which can make a program five times slower.
+    PyTorch's own switch also aligns tensors to pages. glibc's `malloc` then fails to reuse freed tensors, and Linux
+    must zero new huge pages in every step, which can make a program five times slower. So that switch is only for
+    other allocators, which ignore glibc's tunable.
     """
-    has_chosen = "THP_MEM_ALLOC_ENABLE" in os.environ or _HUGE_PAGES_TUNABLE in os.environ.get(_TUNABLES_VARIABLE, "")
-    return not has_chosen and huge_pages.mode() == "madvise" and huge_pages.is_supported_by_malloc()
+    tunables = os.environ.get(_TUNABLES_VARIABLE, "")
+    if _TORCH_VARIABLE in os.environ or _HUGE_PAGES_TUNABLE in tunables or huge_pages.mode() != "madvise":
+        return {}, []
+    for_torch = [notes.TORCH_HUGE_PAGES] if huge_pages.torch_uses_malloc() else []
+    if huge_pages.is_malloc_replaced():
+        return {_TORCH_VARIABLE: "1"}, for_torch
+    # The tunable would also give huge pages to NumPy.
+    if os.environ.get("NUMPY_MADVISE_HUGEPAGE") == "0" or not huge_pages.is_supported_by_malloc():
+        return {}, []
+    tunables = ":".join(filter(None, [tunables, f"{_HUGE_PAGES_TUNABLE}=1"]))
+    return {_TUNABLES_VARIABLE: tunables}, [*for_torch, notes.KERAS_HUGE_PAGES]
 
 
 def _has_replaced_c_locale() -> bool:

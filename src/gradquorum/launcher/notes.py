@@ -13,8 +13,9 @@ import os
 import sys
 
 OPTIONS_VARIABLE = "GRADQUORUM_RUN"
-"""An environment variable with "on" and the options of `gradquorum run`. Enabling huge pages appends `HUGE_PAGES`."""
-HUGE_PAGES = "huge-pages"
+"""An environment variable with "on" and the options of `gradquorum run`."""
+TORCH_HUGE_PAGES, KERAS_HUGE_PAGES = "huge-pages", "keras-huge-pages"
+"""The command appends these options if it has enabled huge pages for that framework's tensors."""
 HUGE_PAGES_SUFFIX = "; huge pages were switched on"
 PATH_VARIABLE = "GRADQUORUM_RUN_NOTES"
 """Holds the path of the status file."""
@@ -65,9 +66,9 @@ def is_writable() -> bool:
     return os.access(PATH, os.W_OK)
 
 
-def has_huge_pages() -> bool:
-    """Return whether `gradquorum run` has enabled huge pages for this process."""
-    return HUGE_PAGES in os.environ.get(OPTIONS_VARIABLE, "").split()
+def has_option(option: str) -> bool:
+    """Return whether `gradquorum run` has passed an option to this process."""
+    return option in os.environ.get(OPTIONS_VARIABLE, "").split()
 
 
 def add(kind: str, detail: str = "") -> bool:

@@ -375,7 +375,8 @@ def explain(*, clear: bool = False) -> Explanation:
     keyed = tuple(table for table in tables if not table.shape[0])
     reason = None if fixed else ledger.why_empty()
     exchange = ledger.traffic.report(ledger.why_no_exchange)
-    explanation = Explanation(fixed, ledger.has_stepped, reason, notes.has_huge_pages(), exchange, keyed)
+    has_huge_pages = notes.has_option(notes.TORCH_HUGE_PAGES)
+    explanation = Explanation(fixed, ledger.has_stepped, reason, has_huge_pages, exchange, keyed)
     if clear:
         ledger.clear()
     return explanation

@@ -140,7 +140,7 @@ def test_example_gives_the_same_result_under_gradquorum_run(num_steps, least):
 
 
 def requests_huge_pages():
-    return huge_pages.mode() == "madvise" and huge_pages.is_supported_by_malloc()
+    return huge_pages.mode() == "madvise" and huge_pages.is_supported_by_malloc() and huge_pages.torch_uses_malloc()
 
 
 @pytest.mark.linux

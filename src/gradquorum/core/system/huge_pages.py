@@ -1,4 +1,4 @@
-"""Linux's setting for transparent huge pages.
+"""Linux's setting for transparent huge pages, and which allocators can request them.
 
 `gradquorum run` reads the setting before it starts the program. This module imports little, to keep that start fast.
 """
@@ -8,6 +8,8 @@ from __future__ import annotations
 import os
 
 _SETTING = "/sys/kernel/mm/transparent_hugepage/enabled"
+_MAPPINGS = "/proc/self/maps"
+_ALLOCATORS = b"/libjemalloc", b"/libtcmalloc", b"/libmimalloc", b"/libtbbmalloc_proxy"
 
 
 def mode() -> str:
@@ -26,3 +28,18 @@ def is_supported_by_malloc() -> bool:
         return tuple(map(int, version.split(".")[:2])) >= (2, 35)
     except (AttributeError, OSError, ValueError):  # This is another C library. Windows lacks `confstr`.
         return False
+
+
+def is_malloc_replaced() -> bool:
+    """Return whether this process has loaded another allocator than the C library's, as through `LD_PRELOAD`."""
+    try:
+        with open(_MAPPINGS, "rb") as file:
+            mappings = file.read()
+    except OSError:
+        return False
+    return any(name in mappings for name in _ALLOCATORS)
+
+
+def torch_uses_malloc() -> bool:
+    """Return whether all versions of PyTorch get their tensors from `malloc`. On Arm, 2.10 has its own allocator."""
+    return hasattr(os, "uname") and os.uname().machine != "aarch64"

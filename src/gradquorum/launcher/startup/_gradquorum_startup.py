@@ -130,7 +130,7 @@ def _conclude(first_process: str | None) -> None:
         # uncaught exception sets `sys.last_value`.
         lacks_module = sys.argv[:1] == ["-m"]
         quiet = "--quiet" in _OPTIONS or lacks_module or hasattr(sys, "last_value")
-        notes.conclude(notes.PATH, quiet=quiet, huge_pages=notes.HUGE_PAGES in _OPTIONS)
+        notes.conclude(notes.PATH, quiet=quiet, huge_pages=notes.TORCH_HUGE_PAGES in _OPTIONS)
 
 
 def _start() -> None:
