@@ -12,6 +12,7 @@ from tests.released import surface
 BY_ACCUMULATOR = "The type depends on the accumulator, and a union would make each caller narrow it."
 PYTREE = "A pytree is any nest of containers, including the user's own classes."
 LIKE_NUMPY = "As in NumPy, the index decides whether the result is an array or a scalar."
+OVERRIDDEN = "Users subclass modules, and an override may accept only tensors."
 MUST_STAY = {
     "gradquorum": {
         "attach: return": BY_ACCUMULATOR,
@@ -24,7 +25,17 @@ MUST_STAY = {
         "ConsistentTable.__getitem__: return": LIKE_NUMPY,
         "SharedTable.__getitem__: return": LIKE_NUMPY,
     },
-    "gradquorum.torch": {"load_checkpoint: return": "It returns whatever the caller saved as `extra`."},
+    "gradquorum.torch": {
+        "AbstractKeyedEmbedding.assign: ids rows": OVERRIDDEN,
+        "AbstractKeyedEmbedding.contains: ids": OVERRIDDEN,
+        "AbstractKeyedEmbedding.from_pretrained: ids rows options": OVERRIDDEN,
+        "AbstractKeyedEmbedding.remove: ids": OVERRIDDEN,
+        "Embedding.forward: input": OVERRIDDEN,
+        "EmbeddingBag.forward: input offsets": OVERRIDDEN,
+        "KeyedEmbedding.forward: input": OVERRIDDEN,
+        "KeyedEmbeddingBag.forward: input offsets": OVERRIDDEN,
+        "load_checkpoint: return": "It returns whatever the caller saved as `extra`.",
+    },
     "gradquorum.torch.optim": {
         "FusedOptimizer.step: return": "It returns the closure's result, and a subclass may declare any type for that.",
     },
@@ -85,6 +96,8 @@ def signatures_of(thing):
         if base.__module__.startswith("gradquorum"):
             yield base.__name__, [base]
             for name, member in vars(base).items():
+                if getattr(member, "hooked", False):  # PyTorch adds this wrapper of `step` with the first instance.
+                    continue
                 # The constructor of a named tuple repeats the fields.
                 if is_public(name) and not (name == "__new__" and "_fields" in vars(base)):
                     yield f"{base.__name__}.{name}", functions_of(member)

@@ -58,6 +58,14 @@ def test_tensors_and_dtypes_of_frameworks_are_accepted(cache):
 
 
 @pytest.mark.slow
+@pytest.mark.frameworks
+@pytest.mark.timeout(600)
+def test_subclasses_and_lists_of_optimizers_are_accepted(cache):
+    pytest.importorskip("torch")
+    assert mypy(HERE / "subclasses.py", cache) == ""
+
+
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_mypy_flags_exactly_the_lines_marked_as_wrong(cache):
     expected = {n for n, line in enumerate((HERE / "wrong.py").read_text().splitlines(), 1) if "# wrong" in line}

@@ -7,7 +7,6 @@ from typing import Any
 
 import torch
 
-from gradquorum.api.argument_types import TensorLike
 from gradquorum.api.parameters import Parameters
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.arrays import as_integer
@@ -109,7 +108,7 @@ class Embedding(AbstractEmbedding):
         super().__init__(TableWeight(params, name), padding_idx)
 
     @not_compiled
-    def forward(self, input: TensorLike) -> torch.Tensor:
+    def forward(self, input: Any) -> torch.Tensor:
         """Look up the ids in `input`, which may have any shape. The result has shape `[*input.shape, dim]`.
 
         Raises:
@@ -145,9 +144,7 @@ class EmbeddingBag(AbstractEmbedding):
         self.mode, self.include_last_offset = check_mode(mode), include_last_offset
 
     @not_compiled
-    def forward(
-        self, input: TensorLike, offsets: TensorLike | None = None, per_sample_weights: torch.Tensor | None = None
-    ) -> torch.Tensor:
+    def forward(self, input: Any, offsets: Any = None, per_sample_weights: torch.Tensor | None = None) -> torch.Tensor:
         """Return one row for each bag, `[bags, dim]`.
 
         Args:

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import functools
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any, ParamSpec, Self
 
 import numpy as np
 import torch
 
-from gradquorum.api.argument_types import TensorLike
 from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
 from gradquorum.core.inputs.arguments import check_count
 from gradquorum.core.inputs.arrays import as_integer, as_values
@@ -60,7 +59,7 @@ class AbstractKeyedEmbedding(AbstractEmbedding):
     """The name of the attribute that holds the `FrozenTable`, or None if the module is not frozen."""
 
     @classmethod
-    def from_pretrained(cls, ids: TensorLike, rows: TensorLike, *, freeze: bool = True, **options: object) -> Self:
+    def from_pretrained(cls, ids: Any, rows: Any, *, freeze: bool = True, **options: Any) -> Self:
         """Create a module that holds copies of the given rows.
 
         Args:
@@ -78,21 +77,21 @@ class AbstractKeyedEmbedding(AbstractEmbedding):
             raise InvalidArgumentError(f"from_pretrained: rows: expected the shape [n, dim], got {list(rows.shape)}")
         if rows.dtype is torch.float64:
             options.setdefault("dtype", torch.float64)
-        module = cls(rows.shape[1], **options)  # type: ignore[arg-type]
+        module = cls(rows.shape[1], **options)
         module.assign(ids, rows)
         return module.requires_grad_(not freeze)
 
     def __contains__(self, id_: object) -> bool:
         """Return whether an id currently has a row."""
-        found = self.contains(id_)  # type: ignore[arg-type]
+        found = self.contains(id_)
         if found.numel() != 1:
             raise InvalidArgumentError(f"in: expected one id, got {found.numel()}; use contains() for several ids")
         return bool(found)
 
-    def contains(self, ids: TensorLike) -> torch.Tensor:
+    def contains(self, ids: Any) -> torch.Tensor:
         """Return a bool tensor that says which ids have a row. An id gets one by appearing in `admit_after` steps."""
         if frozen := self._frozen_table():
-            return frozen.contains(ids)  # type: ignore[arg-type]
+            return frozen.contains(ids)
         return contains(self.weight, ids)
 
     def __len__(self) -> int:
@@ -131,7 +130,7 @@ class AbstractKeyedEmbedding(AbstractEmbedding):
         table = self._frozen_table() or self.weight
         return table.export_rows(None if since is None else as_integer("since", since))
 
-    def assign(self, ids: TensorLike, rows: TensorLike) -> None:
+    def assign(self, ids: Any, rows: Any) -> None:
         """Set the rows of some ids, for example for a warm start.
 
         Each id gets its row at once, regardless of `admit_after`. For `evict_after`, the id counts as just seen.
@@ -148,7 +147,7 @@ class AbstractKeyedEmbedding(AbstractEmbedding):
         else:
             self.weight.assign(ids, rows)
 
-    def remove(self, ids: TensorLike | Iterable[object]) -> None:
+    def remove(self, ids: Any) -> None:
         """Remove ids, together with their rows, their optimizer state and their counts toward `admit_after`.
 
         If a removed id appears in a later step, it is treated as new. Earlier checkpoints and exports still contain the
@@ -299,10 +298,10 @@ class KeyedEmbedding(AbstractKeyedEmbedding):
     ) -> None:
         super().__init__(_new_weight(embedding_dim, init, seed, admit_after, evict_after, dtype, device), padding_idx)
 
-    def forward(self, input: TensorLike) -> torch.Tensor:
+    def forward(self, input: Any) -> torch.Tensor:
         """Return the rows of integer ids of any shape, `[*input.shape, dim]`. uint64 is reinterpreted as int64."""
         if frozen := self._frozen_table():
-            return frozen.embed(input, self.padding_idx)  # type: ignore[arg-type]
+            return frozen.embed(input, self.padding_idx)
         return self._embed_from_weight(input)
 
     @not_compiled
@@ -341,13 +340,11 @@ class KeyedEmbeddingBag(AbstractKeyedEmbedding):
         super().__init__(_new_weight(embedding_dim, init, seed, admit_after, evict_after, dtype, device), padding_idx)
         self.mode, self.include_last_offset = check_mode(mode), include_last_offset
 
-    def forward(
-        self, input: TensorLike, offsets: TensorLike | None = None, per_sample_weights: torch.Tensor | None = None
-    ) -> torch.Tensor:
+    def forward(self, input: Any, offsets: Any = None, per_sample_weights: torch.Tensor | None = None) -> torch.Tensor:
         """Return one row for each bag, `[bags, dim]`. The arguments are as for `EmbeddingBag.forward`."""
         options = self.mode, self.include_last_offset, self.padding_idx
         if frozen := self._frozen_table():
-            return frozen.embed_bags(input, offsets, per_sample_weights, *options)  # type: ignore[arg-type]
+            return frozen.embed_bags(input, offsets, per_sample_weights, *options)
         return self._embed_from_weight(input, offsets, per_sample_weights)
 
     @not_compiled

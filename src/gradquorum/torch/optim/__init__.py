@@ -21,8 +21,9 @@ from __future__ import annotations
 import logging
 import sys
 from abc import ABCMeta
+from collections.abc import Iterable
 from types import ModuleType
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch.optim.optimizer import ParamsT
@@ -45,7 +46,7 @@ def __getattr__(name: str) -> Any:
     return getattr(torch.optim, name)
 
 
-class GradQuorumSGD(FusedOptimizer, torch.optim.SGD):  # type: ignore[misc]
+class GradQuorumSGD(FusedOptimizer, torch.optim.SGD):
     """`torch.optim.SGD`, fused unless it has momentum or weight decay.
 
     Example:
@@ -62,7 +63,7 @@ class GradQuorumSGD(FusedOptimizer, torch.optim.SGD):  # type: ignore[misc]
     _stepper_class = SGDStepper  # The class that implements the fused step.
 
 
-class GradQuorumAdagrad(FusedOptimizer, torch.optim.Adagrad):  # type: ignore[misc]
+class GradQuorumAdagrad(FusedOptimizer, torch.optim.Adagrad):
     """`torch.optim.Adagrad`, fused unless it has weight decay, which PyTorch rejects for sparse gradients."""
 
     _stepper_class = AdagradStepper
@@ -94,7 +95,7 @@ class _StandIn(type(Protocol)):  # type: ignore[misc]
         return type.__subclasscheck__(cls._identity(), other) or ABCMeta.__subclasscheck__(cls, other)
 
 
-class GradQuorumAdam(FusedOptimizer, torch.optim.Adam, metaclass=_StandIn):  # type: ignore[misc]
+class GradQuorumAdam(FusedOptimizer, torch.optim.Adam, metaclass=_StandIn):
     """`torch.optim.Adam`, fused, and extended to accept sparse gradients.
 
     A sparse gradient gives the same result as the equivalent dense gradient, so every row changes. After
@@ -108,13 +109,13 @@ class GradQuorumAdam(FusedOptimizer, torch.optim.Adam, metaclass=_StandIn):  # t
     _stepper_class = AdamStepper
 
 
-class GradQuorumAdamW(FusedOptimizer, torch.optim.AdamW, metaclass=_StandIn):  # type: ignore[misc]
+class GradQuorumAdamW(FusedOptimizer, torch.optim.AdamW, metaclass=_StandIn):
     """`torch.optim.AdamW`, fused. See `Adam`."""
 
     _stepper_class = AdamStepper
 
 
-class GradQuorumSparseAdam(FusedOptimizer, torch.optim.SparseAdam):  # type: ignore[misc]
+class GradQuorumSparseAdam(FusedOptimizer, torch.optim.SparseAdam):
     """`torch.optim.SparseAdam`, extended to handle dense gradients as `torch.optim.Adam` does.
 
     So one optimizer can train a whole model.
@@ -169,7 +170,7 @@ class GradQuorumSparseAdam(FusedOptimizer, torch.optim.SparseAdam):  # type: ign
             )
 
 
-class RowWiseAdagrad(FusedOptimizer, torch.optim.Optimizer):  # type: ignore[misc]
+class RowWiseAdagrad(FusedOptimizer, torch.optim.Optimizer):
     """Adagrad with one state value per row: ``s += mean(g ** 2)``, then ``w -= lr * g / (sqrt(s) + eps)``.
 
     Rows are along the first dimension of a parameter. In a vector, each element is a row. The state of a float16 or
@@ -192,10 +193,18 @@ class RowWiseAdagrad(FusedOptimizer, torch.optim.Optimizer):  # type: ignore[mis
     _stepper_class = RowWiseAdagradStepper
 
     def __init__(
-        self, params: ParamsT, lr: float = 1e-2, eps: float = 1e-8, weight_decay: float = 0, *, maximize: bool = False
+        self,
+        params: Iterable[object],
+        lr: float = 1e-2,
+        eps: float = 1e-8,
+        weight_decay: float = 0,
+        *,
+        maximize: bool = False,
     ) -> None:
         optimizers.RowWiseAdagrad(lr, eps, weight_decay)  # This validates the hyperparameters.
-        super().__init__(params, {"lr": lr, "eps": eps, "weight_decay": weight_decay, "maximize": maximize})
+        super().__init__(
+            cast(ParamsT, params), {"lr": lr, "eps": eps, "weight_decay": weight_decay, "maximize": maximize}
+        )
 
     def _state_dtypes(self, parameter: torch.Tensor) -> dict[str, torch.dtype]:
         return super()._state_dtypes(parameter) or {"sum": wide_dtype(parameter)}

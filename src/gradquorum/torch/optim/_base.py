@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
@@ -20,11 +20,16 @@ from gradquorum.torch.weights.keyed import OPTIMIZERS, KeyedWeight
 from gradquorum.torch.weights.module_table import check_optimizer_state
 from gradquorum.torch.weights.sparsified import state_to_save
 
+if TYPE_CHECKING:  # A type checker infers `list[FusedOptimizer]` for a list of our optimizers.
+    _Base = Optimizer
+else:
+    _Base = object
 
-class FusedOptimizer:
+
+class FusedOptimizer(_Base):
     """Base class of our optimizers. A subclass sets the stepper class, and has PyTorch's class as its second base.
 
-    This class must not derive from `Optimizer`, or importing the pykeen library would fail. pykeen walks the subclasses
+    This class must not derive from `Optimizer` at run time, or importing pykeen would fail. pykeen walks the subclasses
     of `Optimizer` and requires unique names, so it must not find both our ``Adagrad`` and PyTorch's. Its walk skips any
     subclass that is in a different package than its parent. That hides our ``Adagrad``, as long as the only path to it
     leads through PyTorch's class.
@@ -32,7 +37,7 @@ class FusedOptimizer:
 
     param_groups: list[Group]
     """The parameter groups, each with its options, as in PyTorch."""
-    state: dict[Any, dict[str, Any]]
+    state: dict[Any, dict[str, Any]]  # type: ignore[assignment]
     """The state of each parameter, as in PyTorch."""
 
     _stepper_class: type[AbstractStepper]
@@ -53,11 +58,10 @@ class FusedOptimizer:
 
     def _step_unfused(self, groups: Sequence[Group]) -> None:
         """Update these groups with the `step` of the PyTorch class that this class replaces."""
-        step = super(FusedOptimizer, type(self)).step  # type: ignore[misc] # PyTorch's class defines it.
+        step = super(FusedOptimizer, type(self)).step
         if getattr(step, "hooked", False):  # Skip PyTorch's wrapper, or the step hooks would run twice.
-            step = step.__wrapped__
-        optimizer = cast(Optimizer, self)
-        step(with_groups(type(optimizer), optimizer, groups))
+            step = step.__wrapped__  # type: ignore[attr-defined]
+        step(with_groups(type(self), self, groups))
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Update all parameters that have a gradient, and return the closure's result.
@@ -79,7 +83,7 @@ class FusedOptimizer:
     def _step_parameters(self) -> None:
         """Validate all parameters first, and then update them."""
         self._warn_of_options()
-        stepper = self._stepper_class(cast(Optimizer, self), self._step_unfused)
+        stepper = self._stepper_class(self, self._step_unfused)
         find_tables_if_enabled(stepper)
         with groups_with_shards(stepper.optimizer) as groups:
             for action in stepper.prepare(groups):
@@ -91,7 +95,7 @@ class FusedOptimizer:
 
     # Saving and loading. The next two methods do their work in hooks, so that the user's post-hooks see the result.
 
-    def state_dict(self: Any) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, Any]:
         """Return the state as PyTorch does. A keyed table's state is a copy, with its rows sorted by id."""
 
         def complete(_: Any, saved: dict[str, Any]) -> None:
@@ -99,9 +103,9 @@ class FusedOptimizer:
                 saved["state"][key] = self._saved_state(parameter, saved["state"][key])
 
         with self.register_state_dict_post_hook(complete, prepend=True):
-            return super().state_dict()  # type: ignore[misc, no-any-return] # PyTorch's class defines it.
+            return super().state_dict()
 
-    def load_state_dict(self: Any, state_dict: dict[str, Any]) -> None:
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load a state as PyTorch does, but preserve the dtype of some entries.
 
         PyTorch casts the state to the parameter's dtype. We do not cast a keyed table's ids. The rest of its state gets
@@ -128,7 +132,7 @@ class FusedOptimizer:
             self.register_load_state_dict_pre_hook(check),
             self.register_load_state_dict_post_hook(restore, prepend=True),
         ):
-            super().load_state_dict(state_dict)  # type: ignore[misc] # PyTorch's class defines it.
+            super().load_state_dict(state_dict)
 
     def _check_keyed_states(self, saved: dict[str, Any]) -> None:
         stepper = self._stepper_class
@@ -161,7 +165,7 @@ class FusedOptimizer:
 
     def _saved_state(self, parameter: Tensor, state: dict[str, Any]) -> dict[str, Any]:
         """Return a parameter's whole state in plain tensors, after applying any deferred updates."""
-        state = whole_state(cast(Optimizer, self), parameter, state)
+        state = whole_state(self, parameter, state)
         if type(parameter) is KeyedWeight:
             if parameter.passes_for_meta and parameter.own.is_copy_of_attached(state):
                 return state  # The checkpoint takes the columns from the table, part by part.
@@ -195,7 +199,7 @@ class FusedOptimizer:
         return {**attributes, "state": states}
 
     def __setstate__(self, attributes: dict[str, Any]) -> None:
-        super().__setstate__(attributes)  # type: ignore[misc] # PyTorch's class defines it.
+        super().__setstate__(attributes)
         OPTIMIZERS.add(self)
 
 

@@ -1,0 +1,68 @@
+"""A typed PyTorch program that subclasses our modules and optimizers, checked by mypy --strict."""
+
+from collections.abc import Callable
+from typing import Any, Self
+
+import torch
+from torch import Tensor
+
+import gradquorum as gq
+from gradquorum.torch import optim
+
+
+class Hashed(gq.torch.KeyedEmbedding):
+    @classmethod
+    def from_pretrained(cls, ids: Tensor, rows: Tensor, *, freeze: bool = False, **options: int) -> Self:
+        return super().from_pretrained(ids % 97, rows, freeze=freeze, **options)
+
+    def forward(self, input: Tensor) -> Tensor:
+        return super().forward(input % 97)
+
+    def contains(self, ids: Tensor) -> Tensor:
+        return super().contains(ids % 97)
+
+    def assign(self, ids: Tensor, rows: Tensor) -> None:
+        super().assign(ids % 97, rows)
+
+    def remove(self, ids: Tensor) -> None:
+        super().remove(ids % 97)
+
+
+class KeyedBag(gq.torch.KeyedEmbeddingBag):
+    def forward(self, input: Tensor, offsets: Tensor | None = None, per_sample_weights: Tensor | None = None) -> Tensor:
+        return super().forward(input, offsets, per_sample_weights).relu()
+
+
+class Scaled(gq.torch.Embedding):
+    def forward(self, input: Tensor) -> Tensor:
+        return 2 * super().forward(input)
+
+
+class Bag(gq.torch.EmbeddingBag):
+    def forward(self, input: Tensor, offsets: Tensor | None = None, per_sample_weights: Tensor | None = None) -> Tensor:
+        return super().forward(input, offsets, per_sample_weights).relu()
+
+
+class Counting(optim.SparseAdam):
+    num_steps = 0
+
+    def step(self, closure: Callable[[], float] | None = None) -> Any:
+        self.num_steps += 1
+        return super().step(closure)
+
+
+table, head = Hashed(4), torch.nn.Linear(4, 1)
+model = torch.nn.Sequential(table, head)
+group, _ = gq.torch.make_parameters(model, gq.optim.SGD(0.1))
+
+# mypy infers a list's type from the common base of its elements.
+ours = [optim.SparseAdam(table.parameters()), optim.Adam(head.parameters())]
+mixed = [Counting(table.parameters()), torch.optim.SGD(head.parameters())]
+gq.torch.WorkerPool(model, 2, target="ray", optimizer=ours)
+gq.torch.WorkerPool(model, 2, target="ray", optimizer=ours[0])
+gq.torch.WorkerPool(model, 2, target="ray", optimizer=mixed)
+gq.SyncReplicas(group, 1, num_workers=1, update=ours)
+gq.SyncReplicas(group, 1, num_workers=1, update=ours[0])
+
+groups = [{"params": table.parameters(), "lr": 0.1}, {"params": head.parameters()}]
+optim.RowWiseAdagrad(groups)
