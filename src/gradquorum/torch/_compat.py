@@ -85,6 +85,8 @@ swap_contents: Callable[[Tensor, Tensor], None] = _function("_C._swap_tensor_imp
 """Swaps the contents of two tensors. Unlike `torch.utils.swap_tensors`, it allows them to have views and graphs."""
 num_holders: Callable[[Tensor], int] = _function("Tensor._use_count", "sparsify")
 """Returns the C++ reference count of a tensor. All Python references together count as one."""
+index_select = _first("_C._VariableFunctions.index_select", "index_select")
+"""The function that `__torch_function__` receives, even if PyTorch Geometric has replaced `torch.index_select`."""
 is_alias_of: Callable[[Tensor, Tensor], bool] = _function("_C._is_alias_of", "replicas and sparsify")
 """Returns whether two tensors share a storage."""
 undispatched: Callable[[], AbstractContextManager[None]] = _function("_C._DisableTorchDispatch", "sparsify")

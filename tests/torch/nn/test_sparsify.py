@@ -16,6 +16,7 @@ import weakref
 import pytest
 
 import gradquorum as gq
+from tests.interpreters import run_python
 
 torch = pytest.importorskip("torch")
 torchscript = pytest.importorskip("tests.torch.torchscript")
@@ -545,6 +546,25 @@ def test_bare_parameter_defers_updates_and_its_gradient_can_be_deleted():
     train(lambda ids: weight.index_select(0, ids), optimizer)
     del weight.grad
     assert weight.grad is None and is_deferring(weight)
+
+
+WRAPPED_INDEX_SELECT = """
+import torch
+
+original = torch.index_select
+torch.index_select = lambda *arguments: original(*arguments)  # PyTorch Geometric does this when it is imported.
+
+from gradquorum.torch import sparsify
+from gradquorum.torch.weights.gradients import has_rows
+
+weight = sparsify(torch.nn.Parameter(torch.ones(9000, 4)), min_numel=1)
+torch.index_select(weight, 0, torch.tensor([3])).sum().backward()
+print(has_rows(weight.grad))
+"""
+
+
+def test_index_select_stays_sparse_if_it_was_wrapped_before_our_import():
+    assert run_python("-c", WRAPPED_INDEX_SELECT).stdout == "True\n"
 
 
 def test_log_names_a_replaced_weight_and_a_slow_option(caplog):

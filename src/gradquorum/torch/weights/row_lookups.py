@@ -204,7 +204,7 @@ LOOKUPS: dict[object, tuple[int, Callable[..., Tensor | None]]] = {
     functional.embedding_bag: (1, _embedding_bag),
     Tensor.__getitem__: (0, _getitem),
     Tensor.index_select: (0, _index_select),
-    torch.index_select: (0, _index_select),
+    _compat.index_select: (0, _index_select),
 }
 """Maps each PyTorch function to the position of the table among its arguments, and to our implementation."""
 
