@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 
 from gradquorum.core.engine import engine_name, get_engine
 from gradquorum.core.engine.records import IdGroups
+from gradquorum.core.inputs.frameworks import with_memory
 from gradquorum.torch.tensors import SUPPORTED_DTYPES, as_sparse, for_numpy, not_compiled, take_saved
 
 
@@ -49,7 +50,7 @@ class Bags(NamedTuple):
 
     def sum(self, rows: Any) -> NDArray[Any]:
         """Return each bag's sum, given the rows as a tensor `[n, dim]`."""
-        table, threads = np.ascontiguousarray(rows.numpy(force=True)), torch.get_num_threads()
+        table, threads = np.ascontiguousarray(with_memory(rows).numpy(force=True)), torch.get_num_threads()
         if self.bounds is None:
             return get_engine().gather_rows(table, self.ids, threads)
         return get_engine().sum_bags(table, self.ids, self.bounds, self.weights, threads)
@@ -105,5 +106,5 @@ def coalesced(grad: Any) -> Any:
 
 def merged(ids: NDArray[np.int64], rows: torch.Tensor) -> tuple[NDArray[np.int64], torch.Tensor]:
     """Return the unique ids in ascending order, and a new tensor with the sum of each id's rows."""
-    distinct, sums = get_engine().merge_rows(ids, rows.numpy(force=True), torch.get_num_threads())
+    distinct, sums = get_engine().merge_rows(ids, with_memory(rows).numpy(force=True), torch.get_num_threads())
     return distinct, torch.from_numpy(sums)

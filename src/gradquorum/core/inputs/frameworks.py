@@ -6,12 +6,14 @@ This module imports no framework: a caller who passes a framework's array has al
 from __future__ import annotations
 
 import sys
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
 from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
+
+T = TypeVar("T")
 
 
 def _loaded(module: str, name: str) -> Any:
@@ -27,6 +29,17 @@ def is_torch(value: Any) -> bool:
 def is_tensorflow(value: Any) -> bool:
     """Return whether the value is a TensorFlow tensor."""
     return isinstance(value, _loaded("tensorflow", "Tensor"))
+
+
+def with_memory(tensor: T) -> T:
+    """Return a PyTorch tensor, or ordinary zeros in place of a `ZeroTensor`, such as the gradient of `sgn`.
+
+    A `ZeroTensor` has no memory. Older versions of PyTorch convert it to an uninitialized array.
+    """
+    torch = sys.modules["torch"]
+    if type(tensor) is torch.Tensor and hasattr(tensor, "_is_zerotensor") and tensor._is_zerotensor():
+        tensor = torch.clone(tensor)
+    return tensor
 
 
 def from_torch(what: str, tensor: Any) -> tuple[NDArray[Any], bool]:
@@ -47,6 +60,7 @@ def from_torch(what: str, tensor: Any) -> tuple[NDArray[Any], bool]:
                 f"{what}: expected a dense tensor, got one of layout {_layout_name(tensor.layout)}; "
                 "pass a sparse gradient to apply_indexed_slices_grad"
             )
+        tensor = with_memory(tensor)
         here = tensor.is_cpu
         if not here:
             tensor = tensor.detach().cpu()

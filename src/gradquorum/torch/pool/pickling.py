@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch.nn.utils.parametrize import is_parametrized
 
+from gradquorum.core.inputs.frameworks import with_memory
 from gradquorum.torch import _compat
 from gradquorum.torch.pool.captures import ForeignTensorError
 from gradquorum.torch.pool.compiled import load_script, reduce_compiled
@@ -38,7 +39,7 @@ def by_value(thing: Any) -> Any:
 def bytes_of(tensor: Any) -> Any:
     """Return a dense tensor's elements as a NumPy vector of bytes, without a copy if it is contiguous."""
     if type(tensor) is torch.Tensor and tensor.dtype in _NUMPY_DTYPES and tensor.is_contiguous():
-        return tensor.numpy(force=True).ravel().view("B")
+        return with_memory(tensor).numpy(force=True).ravel().view("B")
     flat = tensor.detach().resolve_conj().resolve_neg().contiguous()
     return flat.as_strided((flat.numel(),), (1,)).view(torch.uint8).numpy()
 

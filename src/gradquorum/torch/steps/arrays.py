@@ -15,6 +15,7 @@ from gradquorum.core.engine import get_engine
 from gradquorum.core.engine.dense_adam import Floats
 from gradquorum.core.engine.row_updates import RowUpdate
 from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.inputs.frameworks import with_memory
 from gradquorum.tables.keyed import KeyedTable
 from gradquorum.torch.bags import merged
 from gradquorum.torch.tensors import DTYPES, SUPPORTED_DTYPES, as_array, for_numpy
@@ -77,7 +78,7 @@ def gradient_of(
     assert grad is not None
     if as_rows and has_rows(grad):
         return grad.ids, as_matrix(-grad.rows if negate else grad.rows.contiguous())
-    ids = None
+    ids, grad = None, with_memory(grad)
     if grad.is_sparse:
         grad = for_numpy(grad)
         ids = np.ascontiguousarray(grad._indices().numpy()[0])
