@@ -28,6 +28,14 @@ REFUSED = {
     ),
     "exact": (lambda acc: acc.take_grad(1, exact=True), "exact=True is not supported with compact=True"),
     "step": (lambda acc: acc.apply_grad([1], [[1.0]], local_step=[1]), "local_step must be scalar, got [1]; pass one"),
+    "slices and a step": (
+        lambda acc: acc.apply_grad(gq.IndexedSlices([[1.0]], [1], (10, 1)), 0),
+        "expected the ids and the rows as two arrays, got IndexedSlices; pass it to apply_indexed_slices_grad",
+    ),
+    "ids and slices": (
+        lambda acc: acc.apply_grad([1], gq.IndexedSlices([[1.0]], [1], (10, 1))),
+        "expected the ids and the rows as two arrays, got IndexedSlices; pass it to apply_indexed_slices_grad",
+    ),
     "ragged": (lambda acc: acc.apply_grad([1, 2], [[1], [2, 3]]), "grad_values: expected an array, got a ragged list"),
 }
 

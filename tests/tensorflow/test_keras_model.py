@@ -180,3 +180,15 @@ def test_accumulator_of_the_first_step_is_created_again_after_loading_a_saved_mo
         assert count_after_fit(tf.keras.models.load_model(str(tmp_path), {"Lazy": Lazy})) == 1
     tf.saved_model.save(model, str(tmp_path))
     assert not {"acc", "pair"} & vars(tf.saved_model.load(str(tmp_path))).keys()
+
+
+def test_plain_accumulator_accepts_the_optimizers_iterations_as_a_step(tf):
+    optimizer = tf.keras.optimizers.SGD()
+    optimizer.iterations.assign(3)
+    with gq.SparseConditionalAccumulator("float32") as acc:
+        acc.set_global_step(optimizer.iterations)
+        assert acc.apply_grad([0], [[1.0]], local_step=optimizer.iterations).step == 3
+        optimizer.iterations.assign(2)
+        assert acc.apply_grad([0], [[1.0]], local_step=optimizer.iterations).lag == 1
+        with pytest.raises(gq.InvalidDTypeError, match="local_step: expected an integer"):
+            acc.apply_grad([0], [[1.0]], local_step=optimizer.learning_rate)

@@ -284,8 +284,9 @@ def as_integer(what: str, number: Any, remedy: str = "pass a single integer") ->
         try:
             if is_bool:
                 raise TypeError
-            number = operator.index(number)
-        except (TypeError, ValueError):
+            is_variable = hasattr(number, "numpy") and not hasattr(number, "__index__")  # Keras's lack `__index__`.
+            number = operator.index(number.numpy() if is_variable else number)
+        except (TypeError, ValueError, NotImplementedError):
             raise InvalidDTypeError(f"{what}: expected an integer, got {number!r}") from None
     if not -MAX_INT64 - 1 <= number <= MAX_INT64:
         raise InvalidArgumentError(f"{what}: expected an int64, got {number}")

@@ -25,6 +25,7 @@ from gradquorum.core.inputs.arrays import (
 )
 from gradquorum.core.inputs.frameworks import is_torch
 from gradquorum.core.inputs.specs import MAX_BYTES, DenseSpec, SparseSpec
+from gradquorum.core.values.gradients import SparseGradient
 
 Dims = Sequence[int | None]
 _INT64 = np.dtype(np.int64)
@@ -125,8 +126,15 @@ def check_sparse(
         array, borrowed = as_values(f"{where}grad_values", values, spec.dtype)  # check 1
         step = check_step(local_step)  # check 2
         ids = as_index_vector(indices, keyed=spec.keyed)
-    except InvalidDTypeError:
-        check_order(where, indices, values, spec.dtype)
+    except InvalidArgumentError as error:
+        for argument in indices, values:
+            if hasattr(argument, "dense_shape") or isinstance(argument, SparseGradient):
+                raise type(error)(
+                    f"{where}expected the ids and the rows as two arrays, got {type(argument).__name__}; "
+                    "pass it to apply_indexed_slices_grad"
+                ) from None
+        if isinstance(error, InvalidDTypeError):
+            check_order(where, indices, values, spec.dtype)
         raise
     if ids.ndim != 1:  # check 3
         # Guess whether the caller passed the ids as `values`. The dtype of `array` does not settle that, because
