@@ -51,6 +51,8 @@ def test_invalid_ray_resources_raise_invalid_argument(ray_cluster, name):
 def test_killing_the_coordinator_or_a_shard_for_good_ends_all_actors(ray_cluster, name):
     killed = sparse(name, lifetime="detached")
     ray_cluster.kill(killed._target._client.coordinator)
+    # `kill` returns before the actor has died, and a live coordinator would reject another spec.
+    wait_until(lambda: len(named(ray_cluster, name)) < 2, "the end of the coordinator")
     with sparse(name, "MEAN") as acc:
         check_mean(acc)
         ray_cluster.kill(acc._target._client.coordinator)

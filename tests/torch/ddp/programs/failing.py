@@ -5,6 +5,7 @@ import json
 import os
 import signal
 import sys
+import time
 from pathlib import Path
 
 import common
@@ -41,6 +42,8 @@ def batches(model, failure):
 def work(failure):
     Path(f"{failure}.{dist.get_rank()}").write_text("0")
     if dist.get_rank() == 1 and failure == "killed before wrapping":
+        while not Path(f"{failure}.0").exists():  # Rank 0 may still be connecting.
+            time.sleep(0.01)
         kill()
     model = torch.nn.parallel.DistributedDataParallel(common.Classifier())
     common.train(model, batches(model, failure))
