@@ -68,4 +68,4 @@ jobs:
           python -m pip install --upgrade "pip>=25.1"
           python -m pip install ".[cli]" --group test --group torch
       # The folders are those of SYSTEM_TESTS in make/systems.mk. JAX and TensorFlow are not installed here.
-      - run: python -m pytest -n auto --tier ci tests --ignore=tests/jax --ignore=tests/tensorflow
+      - run: python -m pytest -n auto --tier ci tests --ignore=tests/jax --ignore=tests/keras --ignore=tests/tensorflow
