@@ -40,7 +40,7 @@ BENCHMARKS = (
     "shapes",
     "micro_batches",
 )
-"""The order of a run. Only the last two load frameworks into this process. The others use subprocesses."""
+"""The order of a run. Only the last one loads frameworks into this process. The others use subprocesses."""
 FOLDERS = {
     "keras": "keras_fit",
     "process": "accumulator.process",

@@ -148,14 +148,11 @@ def environment(engines: Sequence[str]) -> dict[str, Any]:
     }
 
 
-def machine_line(env: dict[str, Any]) -> str:
-    versions = ", ".join(f"{name} {version}" for name, version in env["versions"].items())
-    return f"{env['cpu']}, {env['num_cpus']} cores; {versions}; engine {', '.join(env['engines'])}"
-
-
 def environment_line(env: dict[str, Any]) -> str:
+    versions = ", ".join(f"{name} {version}" for name, version in env["versions"].items())
+    machine = f"{env['cpu']}, {env['num_cpus']} cores; {versions}; engine {', '.join(env['engines'])}"
     load = "" if env["load"] is None else f"; load {env['load']:.1f}"
-    return f"{machine_line(env)}; commit {env['commit']}{load}"
+    return f"{machine}; commit {env['commit']}{load}"
 
 
 def _commit() -> str | None:

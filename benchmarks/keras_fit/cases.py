@@ -26,7 +26,8 @@ class Case(NamedTuple):
 
     Attributes:
         steps_per_turn: the length of a turn. Without `num_steps`, it applies only to Keras's variants.
-        num_steps: the length of a training run, or 0 to time only late steps.
+        num_steps: the length of a training run, which is one epoch rounded up to whole turns; or 0 to time only late
+            steps.
         num_rows: the size of a synthetic table.
         l2: the factor of the tables' L2 regularizer, or None.
         tunes_ours: whether our variant gets the tuned `malloc` too.
@@ -54,10 +55,10 @@ class Case(NamedTuple):
 
 
 CASES = (
-    Case(PURCHASES, "Adam", steps_per_turn=50, num_steps=1000),
-    Case(TEXT, "Adam", steps_per_turn=10, num_steps=450),
-    Case(TEXT, "Adam", steps_per_turn=10, num_steps=450, l2=1e-6),
-    Case(TEXT, "Adagrad", steps_per_turn=10, num_steps=450),
+    Case(TEXT, "Adagrad", steps_per_turn=20, num_steps=860),
+    Case(PURCHASES, "Adam", steps_per_turn=50, num_steps=5650),
+    Case(TEXT, "Adam", steps_per_turn=20, num_steps=860),
+    Case(TEXT, "Adam", steps_per_turn=20, num_steps=860, l2=1e-6),
     Case(TEXT, "Adam", steps_per_turn=8, l2=1e-6, tunes_ours=True),
     Case(TEXT, "Adam", steps_per_turn=4, l2=0.0),
     Case(TEXT, "Adagrad", steps_per_turn=4, l2=1e-6),
@@ -75,6 +76,11 @@ class Dataset(NamedTuple):
     held_out: Examples
     table_sizes: list[int]
 
+    def constant_accuracy(self) -> float:
+        """Return the held-out accuracy of always guessing the most frequent training label."""
+        guess = np.bincount(self.training.labels.astype(int)).argmax()
+        return float(np.mean(self.held_out.labels == guess))
+
 
 def turns_of(case: Case, variant: str, *, quick: bool) -> list[int]:
     """Return the number of steps in each turn. The first turn is the one step that traces the model."""
@@ -90,12 +96,12 @@ def turns_of(case: Case, variant: str, *, quick: bool) -> list[int]:
 
 
 def dataset_of(case: Case, num_steps: int) -> Dataset:
-    """Return one batch for each step, so that a run is a single epoch."""
+    """Return one batch for each step. Real data starts over at the end of an epoch."""
     size = num_steps * BATCH_SIZES[case.data]
     if case.data == SYNTHETIC:
         return _split(_zipf(case.num_rows, NUM_HELD_OUT + size), [case.num_rows])
     training, held_out, table_sizes = _real(case.data)
-    return Dataset(training.select(slice(size)), held_out.select(slice(NUM_HELD_OUT)), table_sizes)
+    return Dataset(training.select(np.arange(size) % len(training.ids)), held_out, table_sizes)
 
 
 @functools.cache

@@ -15,7 +15,7 @@ from benchmarks.harness.variants import OURS, SETTLE_SECONDS, TUNED, rotated
 from benchmarks.keras_fit.cases import VARIANTS, Case, Dataset, dataset_of, turns_of
 
 Run = dict[str, Any]
-"""The `steps` and `seconds` of each turn, `total_seconds` and `peak_bytes`. On real data it also has the `loss`."""
+"""The `steps` and `seconds` of each turn, `total_seconds` and `peak_bytes`. A training run adds held-out metrics."""
 Runs = dict[str, Run]
 """The runs of one case, by variant."""
 

@@ -16,7 +16,8 @@ from benchmarks.keras_fit.cases import BATCH_SIZES, TEXT, Case, Dataset
 from benchmarks.real_data.data import Examples
 
 DIM, NUM_CATEGORIES = 32, 45
-LEARNING_RATES = {"Adam": 0.003, "Adagrad": 0.3, "SGD": 0.1}
+LEARNING_RATES = {"Adam": 0.003, "Adagrad": 10.0, "SGD": 0.1}
+"""Adagrad's is large because a row's squared gradients stay far below the initial accumulator of 0.1."""
 
 
 class TurnTaker(keras.callbacks.Callback):
@@ -45,7 +46,7 @@ class TurnTaker(keras.callbacks.Callback):
 
 
 def train(connection: Connection, case: Case, variant: str, dataset: Dataset) -> None:
-    """Train in turns. A last turn without steps ends `fit`, and is followed by the held-out loss and peak memory."""
+    """Train in turns. A last turn without steps ends `fit`, and is followed by held-out metrics and peak memory."""
     model, batch_size = compiled_model(case, variant, dataset), BATCH_SIZES[case.data]
     batches, turn_taker = _batches(dataset.training, batch_size), TurnTaker(connection)
     connection.send("ready")
@@ -54,7 +55,8 @@ def train(connection: Connection, case: Case, variant: str, dataset: Dataset) ->
     turn_taker.end_turn()
     result = {"peak_bytes": _peak_bytes()}
     if case.num_steps:
-        result["loss"] = model.evaluate(*dataset.held_out, batch_size, verbose=0, return_dict=True)["loss"]
+        result |= model.evaluate(*dataset.held_out, batch_size, verbose=0, return_dict=True)
+        result["constant_accuracy"] = dataset.constant_accuracy()
     connection.send(result)
 
 

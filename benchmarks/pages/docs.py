@@ -14,7 +14,7 @@ from benchmarks.accumulator import rivals
 from benchmarks.dense_adam import benchmark as bench_dense_adam
 from benchmarks.harness import plot
 from benchmarks.harness.network import NOT_CONFINED, is_confined
-from benchmarks.harness.report import Figure, figures_tables, machine_line
+from benchmarks.harness.report import Figure, figures_tables
 from benchmarks.keras_fit import benchmark as bench_keras
 from benchmarks.pages import readme
 from benchmarks.real_data import benchmark as bench_real_data
@@ -30,6 +30,7 @@ DENSE_ADAM = "benchmarks/results/dense_adam.json"
 KERAS = "benchmarks/results/keras.json"
 SHARDING = "benchmarks/results/sharding.json"
 REAL_DATA = "benchmarks/results/real_data.json"
+SHAPES = "benchmarks/results/shapes.json"
 STANDALONE = {
     "real_data": REAL_DATA,
     "last_release": "benchmarks/results/last_release.json",
@@ -47,6 +48,7 @@ STANDALONE = {
     "keras": KERAS,
     "tf_checkpoint": "benchmarks/results/tf_checkpoint.json",
     "tf_cluster": "benchmarks/results/tf_cluster.json",
+    "shapes": SHAPES,
 }
 """The results file of each benchmark that can be rerun alone. The other benchmarks share the file `ROUNDS`."""
 _RESULTS = (*STANDALONE.values(), ROUNDS)
@@ -212,19 +214,19 @@ def _filled(path: str, figures_by_mark: dict[str, str]) -> str:
 
 
 def _sources(runs_by_heading: dict[str, Any]) -> str:
-    """Return each machine with its versions, followed by a list of its runs and their sections."""
-    machines: dict[str, dict[str, list[str]]] = {}
-    for heading, run in runs_by_heading.items():
-        env = run["environment"]
-        others = dict(env["versions"])
-        ours = f"gradquorum {others.pop('gradquorum')} at {env['commit']}"
-        label = f"{'Quick run' if run['quick'] else 'Run'} of {env['date'][:10]}, {ours}"
-        machines.setdefault(machine_line(env | {"versions": others}), {}).setdefault(label, []).append(heading)
-    paragraphs = []
-    for machine, runs in machines.items():
-        items = [f"* {label}: {'; '.join(headings)}." for label, headings in runs.items()]
-        paragraphs += [f"{machine}.", "\n".join(items)]
-    return "\n\n".join(paragraphs)
+    """Return the machines and the other libraries' versions. Each results file has its own, with our commit."""
+    environments = [run["environment"] for run in runs_by_heading.values()]
+    machines = sorted({f"{env['cpu']}, {env['num_cpus']} cores" for env in environments})
+    versions: dict[str, set[str]] = collections.defaultdict(set)
+    for env in environments:
+        for name, version in env["versions"].items():
+            versions[name].add(version)
+    del versions["gradquorum"]
+    libraries = [f"{name} {' or '.join(sorted(numbers))}" for name, numbers in versions.items()]
+    text = f"{' or '.join(machines)}; {', '.join(libraries)}."
+    if quick := [heading for heading, run in runs_by_heading.items() if run["quick"]]:
+        text += f" These figures are from a quick run: {'; '.join(quick)}."
+    return text
 
 
 def store(result: dict[str, Any]) -> list[str]:
@@ -254,7 +256,7 @@ def write() -> list[str]:
         "docs/rows.svg": (plot.draw_rows, curves),
         "benchmarks/step/steps.svg": (draw_steps, comparisons),
         "benchmarks/step/losses.svg": (draw_losses, comparisons),
-        "docs/shapes.svg": (plot.draw, _data(runs[ROUNDS], "shapes")),
+        "docs/shapes.svg": (plot.draw, _data(runs[SHAPES], "shapes")),
     }
     if REAL_DATA in runs:
         pictures["docs/real_data.svg"] = bench_real_data.draw, _data(runs[REAL_DATA], "real_data")

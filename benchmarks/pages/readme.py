@@ -71,7 +71,7 @@ def headline_speedups(figures: Figures) -> Iterator[Speedups]:
         ("PyTorch: a recommender and a text classifier", "real_data", "(?!.*DeepFM).*", ".*"),
         ("PyTorch: two DeepFMs with L2 penalties", "real_data", ".*DeepFM", ".*"),
         ("Keras: a recommender and a text classifier", "keras", "(?!.*L2).*", "training run"),
-        ("Keras: that classifier with an L2 penalty", "keras", ".*L2.*", "training run"),
+        ("Keras: a text classifier with an L2 penalty", "keras", ".*L2.*", "training run"),
         (DDP, "ddp", ".* rows", ".*"),
     ]:
         for baseline in UNMODIFIED, TUNED:

@@ -112,7 +112,7 @@ def details(trainings: dict[str, Runs]) -> str:
     rows = []
     for program, runs in trainings.items():
         labels = [name_of(program, runs), f"{runs[OURS]['num_steps']:,} steps", PROGRAMS[program].metric]
-        labels += ["" if agrees(runs) else "**our metric differs**", ""]
+        labels += ["" if agrees(runs) else "our metric differs", ""]
         for label, (variant, run) in zip(labels, _trained(runs).items(), strict=False):
             slowdown = max(run["step_seconds"]) / run["step_seconds"][0]
             cells = f"{run['seconds']:.0f}", f"{run['peak_bytes'][-1] >> 20:,}", f"{metric_of(run):.4f}"

@@ -152,11 +152,13 @@ def test_verdict_covers_the_best_and_the_worst_program(ratios, span, verdict):
     assert (speedups.span(), speedups.verdict()) == (span, verdict)
 
 
-def test_page_names_the_run_once_if_all_figures_share_it():
+def test_page_names_each_version_once_and_marks_quick_runs():
     runs = docs.stored()
-    source = {"environment": runs[docs.STEPS]["environment"], "quick": False}
-    page = docs.pages({path: run | source for path, run in runs.items()})["docs/benchmarks.md"]
-    assert page.count("Run of ") == 1
+    runs[docs.KERAS]["quick"] = True
+    for path, run in runs.items():
+        run["environment"]["versions"]["numpy"] = "2.1" if path == docs.KERAS else "2.0"
+    page = docs.pages(runs)["docs/benchmarks.md"]
+    assert page.count("numpy 2.0 or 2.1,") == page.count("from a quick run: Keras.") == 1
 
 
 def test_store_writes_only_the_results_of_this_run(tmp_path, monkeypatch):

@@ -5,6 +5,7 @@ import multiprocessing
 import sys
 import threading
 
+import numpy as np
 import pytest
 
 from benchmarks.harness import crew, tuning
@@ -12,12 +13,14 @@ from benchmarks.harness.variants import OURS, TUNED, UNMODIFIED
 from benchmarks.keras_fit import benchmark as bench_keras
 from benchmarks.keras_fit import cases, timing
 from benchmarks.keras_fit.cases import CASES, NUM_LATE_TURNS, VARIANTS
+from benchmarks.real_data.data import Examples
 
 
 def run_with(step_seconds, loss=1.0):
     seconds = [3.0] + [10 * step_seconds] * NUM_LATE_TURNS
     steps = [1] + [10] * NUM_LATE_TURNS
-    return {"steps": steps, "seconds": seconds, "total_seconds": sum(seconds), "peak_bytes": 2e9, "loss": loss}
+    metrics = {"loss": loss, "accuracy": 0.75, "constant_accuracy": 0.5}
+    return {"steps": steps, "seconds": seconds, "total_seconds": sum(seconds), "peak_bytes": 2e9, **metrics}
 
 
 def test_tracing_counts_toward_the_run_but_not_toward_a_late_step():
@@ -44,6 +47,11 @@ def test_our_late_turns_follow_400_steps(case):
     assert len({len(steps) for steps in turns.values()}) == 1
     if case.num_steps:
         assert {sum(steps) for steps in turns.values()} == {case.num_steps}
+
+
+def test_constant_guess_is_the_most_frequent_training_label():
+    training, held_out = (Examples(np.zeros(4), np.array(labels)) for labels in ([2, 2, 0, 1], [2, 1, 1, 1]))
+    assert cases.Dataset(training, held_out, []).constant_accuracy() == 0.25
 
 
 def test_only_tuned_keras_has_its_memory_tuned(monkeypatch):

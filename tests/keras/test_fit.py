@@ -32,10 +32,10 @@ def test_fit_matches_keras(name, kernels):
 def test_documented_import_replaces_keras_optimizers(diff):
     found = []
     for code in manual.sides_of(diff):
-        names = {"model": make_model()}
+        names = {"model": make_model(), "keras": keras}
         exec(code, names)
-        found.append(names["optimizers"])
-    assert found == [keras.optimizers, optimizers]
+        found.append(type(names.get("optimizer") or names["model"].optimizer))
+    assert found == [keras.optimizers.Adam, optimizers.Adam]
 
 
 @pytest.mark.parametrize(

@@ -14,6 +14,7 @@ import gradquorum as gq
 from benchmarks.accumulator import rivals
 from benchmarks.accumulator.cases import CASES, Case, Gradient
 from benchmarks.accumulator.shapes import phases
+from benchmarks.harness import tuning
 from benchmarks.harness.measure import Timing, interleave, ratios
 from benchmarks.harness.report import Figure, Options, Report, table
 
@@ -110,6 +111,12 @@ def measure(case: Case, jobs: Mapping[str, rivals.Job], options: Options) -> Mea
 
 
 def run(options: Options) -> Report:
+    # Ours reuses freed memory by itself. Without the tuned `malloc`, only the rivals would pay for page faults.
+    with tuning.process(is_tuned=True) as process:
+        return process.submit(_compare, options).result()
+
+
+def _compare(options: Options) -> Report:
     report = Report("Applying a round of gradients and taking their mean: milliseconds, median (quartiles)")
     prepare_rival, missing = rivals.load()
     report.text += missing

@@ -8,13 +8,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-import numpy as np
-
 from benchmarks.accumulator.cases import Gradient
 from benchmarks.harness.measure import digits
 from gradquorum import SparseConditionalAccumulator
-from gradquorum.core.engine import get_engine
-from gradquorum.core.engine.records import ReducerSpec
 from gradquorum.core.host.host import AccumulatorHost
 from gradquorum.core.rounds.state import AccumulatorState
 

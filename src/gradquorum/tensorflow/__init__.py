@@ -1,6 +1,6 @@
 """TensorFlow 1's conditional accumulators and `SyncReplicasOptimizer`, with correct means for ids in any order.
 
-The manual's pages are `docs/from-tensorflow.md`, `docs/keras.md` and `docs/tensorflow-differences.md`.
+The manual's pages are `docs/from-tensorflow.md`, `docs/tensorflow-2.md` and `docs/tensorflow-differences.md`.
 
 Terms of this package:
 

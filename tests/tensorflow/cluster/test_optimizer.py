@@ -483,12 +483,14 @@ def test_cluster_example_in_the_manual_trains(v1, tf_cluster):
             np.testing.assert_allclose(session.run(names["table"]), [-(6**-0.5), -2 / 3], rtol=1e-5)
 
 
-def test_readme_import_replaces_tensorflows_optimizer_with_ours(v1, gqtf):
+def test_readme_import_replaces_tensorflows_classes_with_ours(v1, gqtf):
     before, after = {}, {}
     for code, names in zip(manual.sides_of(manual.block("readme-tensorflow")), (before, after), strict=True):
         exec(code, names)
     assert before["SyncReplicasOptimizer"] is v1.train.SyncReplicasOptimizer
     assert after["SyncReplicasOptimizer"] is gqtf.SyncReplicasOptimizer
+    assert before["SparseConditionalAccumulator"] is v1.sparse.SparseConditionalAccumulator
+    assert after["SparseConditionalAccumulator"] is gqtf.SparseConditionalAccumulator
 
 
 def test_gradients_are_summed_in_the_order_of_the_workers(worker, monitored, threads):
