@@ -106,6 +106,7 @@ def other_speedups(figures: Figures) -> Iterator[Speedups]:
         ("evaluation lookups after `sparsify`", "PyTorch", "dense_adam", "lookups of .*"),
         ("keyed tables", "a dict, TensorFlow, TorchRec", "keyed", "(Python|TensorFlow|torchrec).*", "time / ours"),
         ("Keras, 10,000 to 4,000,000 rows", TUNED, "keras", ".* rows", f"vs. {TUNED}", "late step"),
+        ("Keras, late steps with L2 penalties", TUNED, "keras", ".*L2 .*", f"vs. {TUNED}", "late step"),
         ("`SyncReplicasOptimizer`", "TensorFlow", "tf_cluster", ".*", "speedup"),
         ("TensorFlow checkpoints with data", "without gradquorum", "tf_checkpoint", ".*", ".*", "speedup"),
     ]:

@@ -13,6 +13,7 @@ from benchmarks.harness.variants import OURS, TUNED, UNMODIFIED
 from benchmarks.keras_fit import benchmark as bench_keras
 from benchmarks.keras_fit import cases, timing
 from benchmarks.keras_fit.cases import CASES, NUM_LATE_TURNS, VARIANTS
+from benchmarks.pages import docs
 from benchmarks.real_data.data import Examples
 
 
@@ -52,6 +53,12 @@ def test_our_late_turns_follow_400_steps(case):
 def test_constant_guess_is_the_most_frequent_training_label():
     training, held_out = (Examples(np.zeros(4), np.array(labels)) for labels in ([2, 2, 0, 1], [2, 1, 1, 1]))
     assert cases.Dataset(training, held_out, []).constant_accuracy() == 0.25
+
+
+def test_published_trainings_are_far_better_than_a_constant_guess():
+    results = docs.stored()[docs.KERAS]["questions"]["keras"]
+    runs = [run for case in CASES if case.num_steps for run in results[case.name]["runs"].values()]
+    assert min(run["accuracy"] - run["constant_accuracy"] for run in runs) > 0.2
 
 
 def test_only_tuned_keras_has_its_memory_tuned(monkeypatch):
