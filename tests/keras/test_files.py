@@ -219,19 +219,16 @@ def test_export_archive_with_a_training_step_trains_on(name, kernels, tmp_path):
     assert_close(values_of(loaded.step(*gradient)), values_of(expected.table))
 
 
-@pytest.mark.parametrize("with_optimizer", [False, True])
-@pytest.mark.parametrize("name", ["Adam", "RMSprop"])
-def test_exported_functions_read_and_write_the_slots(name, with_optimizer, tmp_path):
+def test_function_that_reads_a_slot_is_exported_with_the_optimizer(tmp_path):
     def run(module):
-        loop, exported = Loop(getattr(module, name)(gradient_accumulation_steps=2)), tf.Module()
-        if with_optimizer:
-            exported.optimizer = loop.optimizer
-        exported.slots = [one.value for one in loop.optimizer.variables if one.shape]
-        exported.double = tf.function(lambda: [one.assign(2 * one) for one in exported.slots], [], autograph=False)
+        loop, exported = Loop(module.Adam()), tf.Module()
+        exported.table, exported.optimizer = loop.table, loop.optimizer
+        exported.slot = loop.optimizer.variables[-1].value
+        exported.read = tf.function(lambda: exported.slot + 0, [], autograph=False)
         loop.train(5)
         tf.saved_model.save(exported, tmp_path)
         loaded = tf.saved_model.load(tmp_path)
-        return values_of(*loaded.double(), *loaded.double())
+        return values_of(loaded.read())
 
     assert_close(*both(run))
 

@@ -15,19 +15,11 @@ class WatchedSlot(BaseResourceVariable):
 
     settle: Callable[[], None]
     read_settled: Callable[[], tf.Tensor]
-    captured: Callable[[], list[tf.Variable]]
-    """Returns the variables that a traced access to the slot uses."""
 
     @classmethod
-    def watch(
-        cls,
-        slot: tf.Variable,
-        settle: Callable[[], None],
-        read_settled: Callable[[], tf.Tensor],
-        captured: Callable[[], list[tf.Variable]],
-    ) -> None:
+    def watch(cls, slot: tf.Variable, settle: Callable[[], None], read_settled: Callable[[], tf.Tensor]) -> None:
         """Turn a variable that our optimizer has created into a watched slot."""
-        slot.settle, slot.read_settled, slot.captured = settle, read_settled, captured
+        slot.settle, slot.read_settled = settle, read_settled
         slot.__class__ = cls
 
     @property
@@ -60,9 +52,6 @@ class WatchedSlot(BaseResourceVariable):
         result._read_variable_op = self._read_variable_op  # noqa: SLF001
         return self if tf.executing_eagerly() else result
 
-    def _trackable_children(self, save_type: str = "checkpoint", **kwargs: object) -> dict[str, object]:
+    def _trackable_children(self, *args: object, **kwargs: object) -> dict[str, object]:
         self.settle()  # A SavedModel may read the scale before the slot.
-        children = dict(super()._trackable_children(save_type, **kwargs))
-        if save_type == "savedmodel":
-            children |= {f"_lazy_state_{place}": one for place, one in enumerate(self.captured()) if one is not self}
-        return children
+        return dict(super()._trackable_children(*args, **kwargs))

@@ -9,7 +9,7 @@ import keras
 import tensorflow as tf
 
 from gradquorum.keras import _compat, native
-from gradquorum.keras.ops import Ref, Slices, record_use, variables_of, when
+from gradquorum.keras.ops import Ref, Slices, record_use, variables_of
 from gradquorum.keras.slots import WatchedSlot
 from gradquorum.keras.state import AdamState, Buffer, Moment, RowSet, read_moment, settle_adam, settle_moment
 
@@ -42,13 +42,13 @@ class Table:
                 self.buffer = Buffer(Ref.to(buffer), RowSet.create(weights.shape[0]))
             self.settle()  # If this TensorFlow cannot run our functions, fail before any slot depends on them.
         for slot, moment in zip(moments, self._moments(), strict=True):
-            WatchedSlot.watch(slot, self.settle, functools.partial(self._read_moment, moment), self.variables)
+            WatchedSlot.watch(slot, self.settle, functools.partial(self._read_moment, moment))
         if buffer is not None:
-            WatchedSlot.watch(buffer, self._forget_touched_rows, self._read_buffer, self.variables)
+            WatchedSlot.watch(buffer, self._forget_touched_rows, self._read_buffer)
 
     def variables(self) -> list[tf.Variable]:
-        """Return the variables that the updates use."""
-        return variables_of([self.ref, self.state, self.buffer, self._scratch])
+        """Return the variables that the updates use, other than the weights."""
+        return variables_of([self.state, self.buffer, self._scratch])
 
     def slices(self, gradient: tf.IndexedSlices) -> Slices:
         """Convert a gradient for the table functions."""
@@ -79,9 +79,9 @@ class Table:
             record_use(self.state)
             self.state.settle()
         elif isinstance(self.state, Moment):
-            when(self._has_state(), functools.partial(settle_moment, self.ref, self.state))
+            settle_moment(self.ref, self.state)
         else:
-            when(self._has_state(), functools.partial(settle_adam, self.ref, self.state))
+            settle_adam(self.ref, self.state)
 
     @contextlib.contextmanager
     def settled(self) -> Iterator[None]:
@@ -105,13 +105,6 @@ class Table:
             return [self.state.first, self.state.second]
         return [self.state] if self.state else []
 
-    def _has_state(self) -> tf.Tensor:
-        """Return False in a loaded SavedModel that holds a settled slot without its optimizer.
-
-        `tf.saved_model.load` does not restore a variable that only another variable refers to.
-        """
-        return tf.raw_ops.VarIsInitializedOp(resource=self._moments()[0].scale.handle)
-
     def _needs_no_settling(self) -> bool:
         return self._settled_graph is tf.compat.v1.get_default_graph() or _is_exporting()
 
@@ -123,7 +116,7 @@ class Table:
         self.settle()  # A run that saves then continues bit for bit like one that loads.
         if self._needs_no_settling() or self._is_forked() or _compat.is_under_xla():
             return moment.values.read()
-        values = tf.cond(self._has_state(), lambda: read_moment(self.ref, moment), moment.values.read)
+        values = read_moment(self.ref, moment)
         if not tf.executing_eagerly():
             values.set_shape(self.weights.shape)
         return values
