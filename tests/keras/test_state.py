@@ -189,6 +189,14 @@ def test_values_that_were_read_never_change(only_our_updates):
     np.testing.assert_equal(values_of(*kept), copies)
 
 
+@pytest.mark.parametrize("shape", [(4,), (1, 4)])
+@pytest.mark.parametrize("name", ["SGD", "Adagrad", "RMSprop"])
+def test_each_column_can_have_its_own_learning_rate(name, shape, only_our_updates):
+    loop = Loop(getattr(optimizers, name)(lambda: tf.constant([0.1, 0.1, 0.3, 0.3], shape=shape))).train(3)
+    slow, fast = (Loop(getattr(optimizers, name)(rate)).train(3).table.numpy() for rate in (0.1, 0.3))
+    assert_close([loop.table.numpy()], [np.hstack([slow[:, :2], fast[:, 2:]])])
+
+
 def test_what_keras_broadcasts_gets_keras_result():
     def run(module):
         loop = Loop(module.Adam(lambda: tf.constant([0.1, 0.2, 0.3, 0.4]), weight_decay=0.1)).train(3)
@@ -226,8 +234,25 @@ def test_tensorflow_variable_that_was_kept_works_as_in_keras(name, only_our_upda
     assert_close(*both(run))
 
 
-def test_another_thread_never_reads_a_scaled_slot(only_our_updates):
+def test_function_that_reads_a_slot_can_be_differentiated_and_vectorized():
+    def run(module):
+        loop = Loop(module.Adam()).train(5)
+        slot = loop.optimizer.variables[-1].value
+        loss_of = tf.function(lambda: tf.reduce_sum(slot * loop.table**2), autograph=False)
+        with tf.GradientTape() as tape:
+            loss = loss_of()
+        gradient = tape.gradient(loss, loop.table)
+        loop.train(5)
+        return values_of(gradient, tf.vectorized_map(lambda factor: slot * factor, tf.range(3.0)))
+
+    assert_close(*both(run))
+
+
+@pytest.mark.parametrize("is_traced", [False, True])
+def test_another_thread_never_reads_a_scaled_slot(is_traced, only_our_updates):
     loop, done = Loop(optimizers.RMSprop(rho=0.5)).train(1), threading.Event()
+    slot = loop.optimizer.variables[-1]
+    read = tf.function(slot.value.read_value, autograph=False) if is_traced else slot.numpy
 
     def train():
         while not done.is_set():
@@ -236,7 +261,7 @@ def test_another_thread_never_reads_a_scaled_slot(only_our_updates):
     trainer = threading.Thread(target=train)
     trainer.start()
     try:
-        velocities = [loop.optimizer.variables[-1].numpy()[0, 0] for _ in range(200)]
+        velocities = [float(read()[0, 0]) for _ in range(200)]
     finally:
         done.set()
         trainer.join()

@@ -36,14 +36,14 @@ class TableFunction(Generic[*_Arguments, _Result]):
         """Decorate a function whose name and arguments are those of a kernel in `cpp/bind/keras.cpp`."""
         return cls(body, has_native_kernel=True)
 
-    def __call__(self, *arguments: *_Arguments) -> _Result:
-        """Run the function, or add a call of it to the function that is being traced."""
+    def __call__(self, *arguments: *_Arguments, stock: bool = False) -> _Result:
+        """Run the function, or add a call of it to the current trace. `stock` rules out the native kernel."""
         leaves = tf.nest.flatten(arguments)
         tensors = [leaf.handle if isinstance(leaf, Ref) else leaf for leaf in leaves]
         table = leaves[0].variable()
         record_use(leaves)
         with tf.device(table.device), _compat.without_gradient_tapes():
-            if self._has_native_kernel and native.is_enabled:
+            if self._has_native_kernel and native.is_enabled and not stock:
                 tensors.append(native.key_of(table))
                 # This name is global to the process, which may load the SavedModels of other releases.
                 name = f"gradquorum_{__version__}_{self.body.__name__}_{table.dtype.name}"

@@ -63,6 +63,13 @@ class Moment(NamedTuple):
         """Return the scale in the dtype of the values."""
         return tf.cast(self.scale.read(), self.values.dtype)
 
+    def read(self) -> tf.Tensor:
+        """Return the true values. The scale is read last, so a concurrent step can only decay them, as in Keras."""
+        values = self.values.read()
+        with tf.control_dependencies([values]):
+            factor = self.factor()
+        return tf.cond(factor < 1, lambda: values * factor, lambda: values)
+
     def update(self, ids: tf.Tensor, rows: tf.Tensor, rate: tf.Tensor) -> tf.Tensor:
         """Average with a tensor that is zero outside of some distinct rows. Return the new `values` of those rows."""
         values = self.values.gather(ids)
@@ -143,5 +150,4 @@ def settle_adam(table: Ref, state: AdamState) -> None:
 @TableFunction
 def read_moment(table: Ref, moment: Moment) -> tf.Tensor:
     """Return a moment's true values. No step can fall between reading the values and reading the scale."""
-    values = moment.values.read()
-    return tf.cond(moment.scale.read() < 1, lambda: values * moment.factor(), lambda: values)
+    return moment.read()

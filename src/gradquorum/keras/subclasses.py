@@ -56,7 +56,8 @@ class TableOptimizer(keras.optimizers.Optimizer):
         """Update a variable as Keras does, up to rounding."""
         dispatcher = self._gradquorum
         if dispatcher and (table := dispatcher.choose(self, gradient, variable, learning_rate)):
-            dispatcher.rule.update(self, table, gradient, table.scalar(learning_rate))
+            rate = table.scalar(learning_rate) if is_scalar(learning_rate) else table.cast(learning_rate)
+            dispatcher.rule.update(self, table, gradient, rate)
         elif dispatcher and (table := dispatcher.table_of(variable)):
             with table.settled():
                 super().update_step(gradient, variable, learning_rate)

@@ -40,6 +40,11 @@ def is_scalar(option: tf.Tensor | keras.Variable | float) -> bool:
     return _shape_of(option).num_elements() in (1, None)
 
 
+def is_row(option: tf.Tensor | float, variable: tf.Variable) -> bool:
+    """Return whether an option has one element for each column of a table."""
+    return _shape_of(option) in (variable.shape[1:], [1, *variable.shape[1:]])
+
+
 def fits(gradient: _compat.Gradient, variable: tf.Variable) -> bool:
     """Return False if a gradient has a shape that Keras would broadcast or reject."""
     if not isinstance(gradient, tf.IndexedSlices):

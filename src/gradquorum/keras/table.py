@@ -116,10 +116,9 @@ class Table:
         self.settle()  # A run that saves then continues bit for bit like one that loads.
         if self._needs_no_settling() or self._is_forked() or _compat.is_under_xla():
             return moment.values.read()
-        values = read_moment(self.ref, moment)
-        if not tf.executing_eagerly():
-            values.set_shape(self.weights.shape)
-        return values
+        if tf.executing_eagerly():
+            return read_moment(self.ref, moment)
+        return moment.read()  # TensorFlow can neither differentiate nor vectorize a table function.
 
     def _read_buffer(self) -> tf.Tensor:
         assert self.buffer is not None

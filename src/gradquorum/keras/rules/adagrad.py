@@ -23,7 +23,7 @@ class AdagradRule(Rule):
         if isinstance(gradient, Penalized):
             penalized_adagrad(table.ref, accumulator, gradient, rate, epsilon)
         else:
-            adagrad(table.ref, accumulator, table.slices(gradient), rate, epsilon)
+            adagrad(table.ref, accumulator, table.slices(gradient), rate, epsilon, stock=rate.shape.rank != 0)
 
 
 @TableFunction.with_native_kernel

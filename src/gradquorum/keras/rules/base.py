@@ -18,6 +18,8 @@ class Rule(abc.ABC):
     """The optimizer's attributes that hold its slots."""
     moment_lists: ClassVar[tuple[str, ...]] = ()
     """Those whose slots decay in every step."""
+    supports_column_rates: ClassVar[bool] = True
+    """Whether a sparse update takes one learning rate for each column. Only stock operations broadcast it."""
 
     def supports_dense(self, optimizer: keras.Optimizer, table: Table) -> bool:
         """Return whether `update` also takes dense gradients."""

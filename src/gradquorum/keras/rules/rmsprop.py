@@ -18,7 +18,7 @@ class RMSpropRule(Rule):
     def update(self, optimizer: keras.Optimizer, table: Table, gradient: Gradient, rate: tf.Tensor) -> None:
         assert isinstance(table.state, Moment)
         rho, epsilon = float64(optimizer.rho), table.scalar(optimizer.epsilon)
-        rmsprop(table.ref, table.state, table.slices(gradient), rate, rho, epsilon)
+        rmsprop(table.ref, table.state, table.slices(gradient), rate, rho, epsilon, stock=rate.shape.rank != 0)
 
 
 @TableFunction.with_native_kernel

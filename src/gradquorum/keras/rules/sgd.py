@@ -12,7 +12,7 @@ from gradquorum.keras.table import Table
 
 class SGDRule(Rule):
     def update(self, optimizer: keras.Optimizer, table: Table, gradient: Gradient, rate: tf.Tensor) -> None:
-        sgd(table.ref, table.slices(gradient), rate)
+        sgd(table.ref, table.slices(gradient), rate, stock=rate.shape.rank != 0)
 
 
 @TableFunction.with_native_kernel
