@@ -66,3 +66,4 @@ gq.SyncReplicas(group, 1, num_workers=1, update=ours[0])
 
 groups = [{"params": table.parameters(), "lr": 0.1}, {"params": head.parameters()}]
 optim.RowWiseAdagrad(groups)
+optim.SparseAdam(groups)

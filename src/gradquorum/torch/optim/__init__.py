@@ -136,7 +136,7 @@ class GradQuorumSparseAdam(FusedOptimizer, torch.optim.SparseAdam):
 
     def __init__(
         self,
-        params: ParamsT,
+        params: Iterable[object],
         lr: float = 1e-3,
         betas: tuple[float, float] = (0.9, 0.999),
         eps: float = 1e-8,
@@ -146,7 +146,7 @@ class GradQuorumSparseAdam(FusedOptimizer, torch.optim.SparseAdam):
     ) -> None:
         if weight_decay is not None:
             optimizers.SparseAdam(weight_decay=weight_decay)  # This validates `weight_decay`.
-        super().__init__(params, lr, betas, eps, maximize)
+        super().__init__(cast(ParamsT, params), lr, betas, eps, maximize)
         self.defaults["weight_decay"] = weight_decay
         self._fill_groups()
 
