@@ -197,6 +197,35 @@ def test_each_column_can_have_its_own_learning_rate(name, shape, only_our_update
     assert_close([loop.table.numpy()], [np.hstack([slow[:, :2], fast[:, 2:]])])
 
 
+def hide_shape(value):
+    return tf.numpy_function(lambda: np.float32(value), [], tf.float32)
+
+
+@pytest.mark.parametrize("name", ["SGD", "Adagrad", "RMSprop"])
+@pytest.mark.parametrize("shape", [(ROWS, 4), (ROWS, 2, 4)])
+@pytest.mark.parametrize("convert", [tf.constant, hide_shape])
+def test_learning_rate_of_a_column_also_scales_its_weight_decay(name, shape, convert, only_our_updates):
+    def train(rate):
+        return Loop(getattr(optimizers, name)(rate, weight_decay=0.1), shape).train(3).table.numpy()
+
+    expected = np.concatenate([train(0.1)[..., :2], train(0.3)[..., 2:]], axis=-1)
+    assert_close([train(lambda: convert([0.1, 0.1, 0.3, 0.3]))], [expected])
+
+
+@pytest.mark.parametrize("name", ["RMSprop", "AdamW"])
+def test_scalar_learning_rate_can_have_an_unknown_shape(name, only_our_updates):
+    kind = getattr(optimizers, name)
+    assert_close(*([Loop(kind(rate)).train(3).table.numpy()] for rate in (lambda: hide_shape(0.1), 0.1)))
+
+
+def test_learning_rate_that_turns_out_to_differ_between_rows_raises_and_changes_no_weight():
+    loop = Loop(optimizers.SGD(lambda: hide_shape([[0.1], [0.2]])))
+    before = values_of(loop.table)
+    with pytest.raises(tf.errors.InvalidArgumentError, match="broadcast"):
+        loop.sparse_step(np.array([5, 3]), loop.rows(2))
+    np.testing.assert_equal(values_of(loop.table), before)
+
+
 def test_what_keras_broadcasts_gets_keras_result():
     def run(module):
         loop = Loop(module.Adam(lambda: tf.constant([0.1, 0.2, 0.3, 0.4]), weight_decay=0.1)).train(3)

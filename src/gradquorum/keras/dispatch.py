@@ -79,7 +79,7 @@ class Dispatcher:
         reason = self._check(optimizer, weights)
         if reason or table is None:
             reason = reason or _OTHER_KERAS
-        elif not support.fits(gradient, weights) or not self._supports_rate(rate, weights):
+        elif not support.fits(gradient, weights) or not support.supports_rate(optimizer, rate, weights):
             reason = "its gradient or the learning rate must be broadcast"
         elif kind == "sparse" or self.rule.supports_dense(optimizer, table):
             reason = self._check_step(optimizer, table, kind)
@@ -125,9 +125,6 @@ class Dispatcher:
         if kind == "dense":
             reason = "; also, ".join(filter(None, [reason, log.dense_reason]))
         log.record(report.UPDATES[kind] if is_ours else report.KERAS, reason, self._logged)
-
-    def _supports_rate(self, rate: tf.Tensor | float, weights: tf.Variable) -> bool:
-        return support.is_scalar(rate) or (self.rule.supports_column_rates and support.is_row(rate, weights))
 
     def _is_large(self, weights: tf.Variable) -> bool:
         return bool(self._is_self_check or (weights.shape.num_elements() or 0) >= MIN_TABLE_SIZE)

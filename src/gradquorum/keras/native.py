@@ -73,8 +73,8 @@ def why_stock(count: Callable[[], int]) -> str | None:
     if count():
         return None
     return why_unavailable() or (
-        "no update has run yet, or TensorFlow has not swapped them in; keep its graph optimizer on, and in a "
-        "tf.function loop over iter(dataset)"
+        "no update has run yet, or TensorFlow has not swapped them in; keep its graph optimizer on, give the "
+        "learning rate the static shape [], and in a tf.function loop over iter(dataset)"
     )
 
 

@@ -8,7 +8,7 @@ import tensorflow as tf
 from gradquorum.keras import _compat, accumulation, weight_decay
 from gradquorum.keras._compat import Gradient, Variable
 from gradquorum.keras.ops import Slices
-from gradquorum.keras.support import is_scalar
+from gradquorum.keras.support import is_scalar, is_scalar_rate
 from gradquorum.keras.table import Table
 
 
@@ -51,7 +51,7 @@ def update(
 
     if optimizer.weight_decay is not None:
         rate = optimizer.learning_rate
-        ours = tables if is_scalar(rate) and is_scalar(optimizer.weight_decay) else {}
+        ours = tables if is_scalar_rate(optimizer, rate) and is_scalar(optimizer.weight_decay) else {}
         _compat.decay(optimizer, [one for place, one in enumerate(variables) if place not in ours])
         for place, table in ours.items():
             if _compat.decays(optimizer, table.weights):

@@ -15,7 +15,7 @@ from gradquorum.keras.rules.adam import AdamRule
 from gradquorum.keras.rules.base import Rule
 from gradquorum.keras.rules.rmsprop import RMSpropRule
 from gradquorum.keras.rules.sgd import SGDRule
-from gradquorum.keras.support import is_scalar
+from gradquorum.keras.support import is_scalar_rate
 
 
 class TableOptimizer(keras.optimizers.Optimizer):
@@ -56,7 +56,7 @@ class TableOptimizer(keras.optimizers.Optimizer):
         """Update a variable as Keras does, up to rounding."""
         dispatcher = self._gradquorum
         if dispatcher and (table := dispatcher.choose(self, gradient, variable, learning_rate)):
-            rate = table.scalar(learning_rate) if is_scalar(learning_rate) else table.cast(learning_rate)
+            rate = table.scalar(learning_rate) if is_scalar_rate(self, learning_rate) else table.row(learning_rate)
             dispatcher.rule.update(self, table, gradient, rate)
         elif dispatcher and (table := dispatcher.table_of(variable)):
             with table.settled():
@@ -84,7 +84,7 @@ class TableOptimizer(keras.optimizers.Optimizer):
     ) -> None:
         # Keras's method passes all gradients through one operation, which would compute the penalized ones too.
         penalized = {}
-        if self._gradquorum and is_scalar(learning_rate):
+        if self._gradquorum and is_scalar_rate(self, learning_rate):
             penalized = self._gradquorum.choose_penalized(self, grads, trainable_variables)
         for table, gradient in penalized.values():
             self._gradquorum_rule.update(self, table, gradient, table.scalar(learning_rate))

@@ -36,13 +36,23 @@ _OPAQUE_OPERATIONS = {"Placeholder", "RealDiv", "PartitionedCall", "StatefulPart
 
 
 def is_scalar(option: tf.Tensor | keras.Variable | float) -> bool:
-    """Return False if an option has several elements, which Keras would broadcast."""
-    return _shape_of(option).num_elements() in (1, None)
+    """Return False if an option may have several elements, which Keras would broadcast."""
+    return bool(_shape_of(option).num_elements() == 1)
 
 
-def is_row(option: tf.Tensor | float, variable: tf.Variable) -> bool:
-    """Return whether an option has one element for each column of a table."""
-    return _shape_of(option) in (variable.shape[1:], [1, *variable.shape[1:]])
+def is_scalar_rate(optimizer: keras.Optimizer, rate: tf.Tensor | float) -> bool:
+    """Return whether a learning rate counts as a scalar. Adam's step checks one of unknown shape when it runs."""
+    is_unknown = not _shape_of(rate).is_fully_defined()
+    return is_scalar(rate) or (is_unknown and isinstance(optimizer, keras.optimizers.Adam))
+
+
+def supports_rate(optimizer: keras.Optimizer, rate: tf.Tensor | float, variable: tf.Variable) -> bool:
+    """Return False if a learning rate differs between rows or, with Adam, between columns."""
+    if is_scalar_rate(optimizer, rate):
+        return True
+    shape = _shape_of(rate)
+    is_row = not shape.is_fully_defined() or shape.rank < variable.shape.rank or shape[0] == 1
+    return is_row and not isinstance(optimizer, keras.optimizers.Adam)
 
 
 def fits(gradient: _compat.Gradient, variable: tf.Variable) -> bool:

@@ -64,6 +64,10 @@ class Table:
         value = self.cast(value)
         return value if value.shape.rank == 0 else tf.reshape(value, [])
 
+    def row(self, value: tf.Tensor) -> tf.Tensor:
+        """Broadcast an option to one row of the table."""
+        return tf.broadcast_to(self.cast(value), [1, *self.weights.shape[1:]])
+
     def cast(self, value: tf.Tensor | keras.Variable | float) -> tf.Tensor:
         """Convert to the table's dtype."""
         return tf.cast(tf.convert_to_tensor(value, dtype_hint=self.weights.dtype), self.weights.dtype)

@@ -34,7 +34,6 @@ class AdamOptions(NamedTuple):
 
 class AdamRule(Rule):
     slot_lists = moment_lists = (_compat.MOMENTUMS, _compat.VELOCITIES)
-    supports_column_rates = False
 
     def supports_dense(self, optimizer: keras.Optimizer, table: Table) -> bool:
         # TensorFlow's fused operation rounds beta before it subtracts it from 1, and Keras afterwards.

@@ -18,8 +18,6 @@ class Rule(abc.ABC):
     """The optimizer's attributes that hold its slots."""
     moment_lists: ClassVar[tuple[str, ...]] = ()
     """Those whose slots decay in every step."""
-    supports_column_rates: ClassVar[bool] = True
-    """Whether a sparse update takes one learning rate for each column. Only stock operations broadcast it."""
 
     def supports_dense(self, optimizer: keras.Optimizer, table: Table) -> bool:
         """Return whether `update` also takes dense gradients."""
@@ -31,4 +29,4 @@ class Rule(abc.ABC):
 
     @abc.abstractmethod
     def update(self, optimizer: keras.Optimizer, table: Table, gradient: Gradient | Penalized, rate: tf.Tensor) -> None:
-        """Apply a gradient. `rate` is the learning rate, in the table's dtype."""
+        """Apply a gradient. `rate` is the learning rate: a scalar, or a row, which needs the stock operations."""
