@@ -1,10 +1,12 @@
 """Training resumes from each kind of file, which holds the slots as Keras would."""
 
 import copy
+import gc
 import pickle
 import shutil
 from pathlib import Path
 
+import cloudpickle
 import numpy as np
 import pytest
 
@@ -231,6 +233,59 @@ def test_function_that_reads_a_slot_is_exported_with_the_optimizer(tmp_path):
         return values_of(loaded.read())
 
     assert_close(*both(run))
+
+
+def reloaded(exported, folder, **options):
+    tf.saved_model.save(exported, folder, **options)
+    return tf.saved_model.load(folder)
+
+
+@pytest.mark.parametrize("jit_compile", [False, True])
+@pytest.mark.parametrize("holds_keras_variables", [False, True])
+@pytest.mark.parametrize("name", ["Adam", "RMSprop"])
+def test_function_that_uses_slots_is_exported_without_the_optimizer(name, holds_keras_variables, jit_compile, tmp_path):
+    def run(module):
+        loop, exported = Loop(getattr(module, name)(gradient_accumulation_steps=2)), tf.Module()
+        slots = [one for one in loop.optimizer.variables if one.shape]
+        kept = [one.value for one in slots]
+        exported.slots = slots if holds_keras_variables else kept
+        exported.double = tf.function(
+            lambda: [one.assign(2 * one) for one in kept], [], autograph=False, jit_compile=jit_compile
+        )
+        loop.train(5)
+        first = reloaded(exported, tmp_path / "first")
+        doubled = first.double()
+        second = reloaded(first, tmp_path / "second")
+        return values_of(*doubled, *second.double())
+
+    assert_close(*both(run))
+
+
+def test_signature_that_reads_a_slot_is_exported_after_its_optimizer_is_gone(tmp_path):
+    def run(module):
+        exported = tf.Module()
+        exported.slot = Loop(module.Adam()).train(5).optimizer.variables[-1].value
+        gc.collect()
+        read = tf.function(lambda: {"slot": exported.slot + 0}, autograph=False).get_concrete_function()
+        loaded = reloaded(exported, tmp_path, signatures=read)
+        return values_of(loaded.signatures["serving_default"]()["slot"])
+
+    assert_close(*both(run))
+
+
+def test_export_of_a_slot_that_no_function_uses_holds_nothing_else(tmp_path):
+    def run(module):
+        loop = Loop(module.Adam()).train(5)
+        tf.saved_model.save(tf.train.Checkpoint(slot=loop.optimizer.variables[-1].value), tmp_path)
+        return tf.train.list_variables(tmp_path / "variables" / "variables")
+
+    ours, theirs = both(run)
+    assert ours == theirs
+
+
+@pytest.mark.parametrize("dumps", [pickle.dumps, cloudpickle.dumps])
+def test_pickled_slot_does_not_name_gradquorum(dumps):
+    assert b"gradquorum" not in dumps(Loop(optimizers.Adam()).optimizer.variables[-1])
 
 
 @pytest.mark.posix

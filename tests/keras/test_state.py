@@ -263,6 +263,16 @@ def test_tensorflow_variable_that_was_kept_works_as_in_keras(name, only_our_upda
     assert_close(*both(run))
 
 
+@LAZY
+def test_compiled_function_can_return_a_slot(name):
+    def run(module):
+        loop = Loop(getattr(module, name)()).train(5)
+        slot = loop.optimizer.variables[-1].value
+        return values_of(tf.function(lambda: slot, autograph=False, jit_compile=True)())
+
+    assert_close(*both(run))
+
+
 def test_function_that_reads_a_slot_can_be_differentiated_and_vectorized():
     def run(module):
         loop = Loop(module.Adam()).train(5)

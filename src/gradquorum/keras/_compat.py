@@ -10,6 +10,8 @@ optional name each in `report.py` and `switch.py`, which must work without Tenso
 # ruff: noqa: SLF001, TID251
 
 import contextlib
+import sys
+import traceback
 from collections.abc import Iterator, Sequence
 from typing import TypeAlias
 
@@ -37,6 +39,20 @@ UPDATE_METHODS = frozenset(
 def unwrap(variable: Variable) -> tf.Variable:
     """Return the TensorFlow variable. In early releases of Keras 3, a layer's weights are no `keras.Variable`s."""
     return variable if isinstance(variable, tf.Variable) else variable.value
+
+
+def stored_variable(saved: object) -> object:
+    """Return the TensorFlow variable that a save stores for a Keras variable. Return any other object as it is."""
+    from keras.src.backend import Variable
+
+    return saved._value if isinstance(saved, Variable) else saved
+
+
+def variable_from_handle(handle: tf.Tensor, like: tf.Variable) -> tf.Variable:
+    """Return a variable for an existing resource, with the shape and dtype of another."""
+    from tensorflow.python.ops.resource_variable_ops import ResourceVariable
+
+    return ResourceVariable(trainable=False, shape=like.shape, dtype=like.dtype, handle=handle)
 
 
 def slot_of(optimizer: keras.Optimizer, slot_list: str, variable: Variable) -> keras.Variable:
@@ -81,7 +97,14 @@ def is_distributed(variable: tf.Variable) -> bool:
 
 def is_under_xla() -> bool:
     """Return whether the function that is being traced will be compiled."""
-    return tf.__internal__.get_enclosing_xla_context() is not None
+    if tf.__internal__.get_enclosing_xla_context() is not None:
+        return True
+    if tf.executing_eagerly():
+        return False
+    # TensorFlow reads the variables that a function returns after it has left that context.
+    options = _local_of_caller("_create_concrete_function", "tracing_options")
+    attributes = getattr(options, "attributes", None)
+    return bool(attributes and attributes.get("_XlaMustCompile"))
 
 
 def without_gradient_tapes() -> contextlib.AbstractContextManager[None]:
@@ -111,6 +134,17 @@ def record_read(handle: tf.Tensor, value: tf.Tensor) -> None:
     record.record_operation("ReadVariableOp", [value], [handle], lambda one: [one], lambda one: [one])
 
 
+def saved_model_in_progress() -> tuple[list[object], dict[str, object]]:
+    """Return the objects that the calling `tf.saved_model.save` stores, and its root's children, which can be added to.
+
+    TensorFlow tells an object nothing about the export, so this searches the stack. Both are empty if that fails.
+    """
+    view = _local_of_caller("list_children", "self")
+    if isinstance(view, tf.train.TrackableView) and hasattr(view, "_children_cache"):
+        return view.descendants(), view._children_cache[view.root]
+    return [], {}
+
+
 def is_traced_before(first: tf.Operation, second: tf.Operation) -> bool:
     """Return whether an operation was added to its graph before another."""
     return bool(first._id < second._id)
@@ -129,3 +163,11 @@ def outside_of_traces() -> Iterator[None]:
 
     with tf.init_scope(), tf.variable_creator_scope(lambda _, **options: default_variable_creator_v2(**options)):
         yield
+
+
+def _local_of_caller(function: str, name: str) -> object:
+    """Return a local variable of the innermost running call of a function, or None."""
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        if frame.f_code.co_name == function:
+            return frame.f_locals.get(name)
+    return None

@@ -47,10 +47,10 @@ class Dispatcher:
                 self.logs[id(weights)] = TableLog(report.name_of(variable), tuple(weights.shape), stock_reason)
             if self._is_large(weights) and self._check(optimizer, weights) is None:
                 try:
-                    slots = {name: _slot(optimizer, name, weights) for name in rule.slot_lists}
+                    slots = {name: _compat.slot_of(optimizer, name, weights) for name in rule.slot_lists}
                     moments = [slots[name] for name in rule.moment_lists]
                     accumulates = optimizer.gradient_accumulation_steps
-                    buffer = _slot(optimizer, _compat.BUFFERS, weights) if accumulates else None
+                    buffer = _compat.slot_of(optimizer, _compat.BUFFERS, weights) if accumulates else None
                     self.tables[id(weights)] = Table(weights, moments, buffer)
                 except Exception:  # A later Keras or TensorFlow may fail in any way.
                     _logger.debug(_OTHER_KERAS, exc_info=True)
@@ -147,7 +147,7 @@ class Dispatcher:
         buffers = [_compat.BUFFERS] if optimizer.gradient_accumulation_steps else []
         watched = set(map(id, table.variables()))
         for name in *self.rule.slot_lists, *buffers:
-            slot = _slot(optimizer, name, table.weights)
+            slot = unwrap(_compat.slot_of(optimizer, name, table.weights))
             if slot.device != table.weights.device:
                 return "its slots are on another device"
             if name in (*self.rule.moment_lists, *buffers) and id(slot) not in watched:
@@ -157,7 +157,3 @@ class Dispatcher:
 
 def _has_duplicates(variables: Sequence[Variable]) -> bool:
     return len({id(unwrap(variable)) for variable in variables}) < len(variables)
-
-
-def _slot(optimizer: keras.Optimizer, slot_list: str, weights: tf.Variable) -> tf.Variable:
-    return unwrap(_compat.slot_of(optimizer, slot_list, weights))

@@ -9,6 +9,7 @@ import keras
 import tensorflow as tf
 
 from gradquorum.keras import _compat, native
+from gradquorum.keras._compat import unwrap
 from gradquorum.keras.ops import Ref, Slices, record_use, variables_of
 from gradquorum.keras.slots import WatchedSlot
 from gradquorum.keras.state import AdamState, Buffer, Moment, RowSet, read_moment, settle_adam, settle_moment
@@ -23,7 +24,9 @@ class Table:
         buffer: Keras's slot for gradient accumulation, if there is one.
     """
 
-    def __init__(self, weights: tf.Variable, moments: Sequence[tf.Variable], buffer: tf.Variable | None = None) -> None:
+    def __init__(
+        self, weights: tf.Variable, moments: Sequence[keras.Variable], buffer: keras.Variable | None = None
+    ) -> None:
         self.weights = weights
         self.ref = Ref.to(weights)
         self.state: Moment | AdamState | None = None
@@ -35,16 +38,17 @@ class Table:
 
         with _compat.outside_of_traces(), tf.device(weights.device):
             if len(moments) == 1:
-                self.state = Moment.create(moments[0])
+                self.state = Moment.create(unwrap(moments[0]))
             elif moments:
-                self.state = AdamState.create(*moments)
+                self.state = AdamState.create(*map(unwrap, moments))
             if buffer is not None:
-                self.buffer = Buffer(Ref.to(buffer), RowSet.create(weights.shape[0]))
+                self.buffer = Buffer(Ref.to(unwrap(buffer)), RowSet.create(weights.shape[0]))
             self.settle()  # If this TensorFlow cannot run our functions, fail before any slot depends on them.
+        refs = [leaf for leaf in tf.nest.flatten([self.ref, self.state, self.buffer]) if isinstance(leaf, Ref)]
         for slot, moment in zip(moments, self._moments(), strict=True):
-            WatchedSlot.watch(slot, self.settle, functools.partial(self._read_moment, moment))
+            WatchedSlot.watch(slot, self.settle, functools.partial(self._read_moment, moment), refs)
         if buffer is not None:
-            WatchedSlot.watch(buffer, self._forget_touched_rows, self._read_buffer)
+            WatchedSlot.watch(buffer, self._forget_touched_rows, self._read_buffer, refs)
 
     def variables(self) -> list[tf.Variable]:
         """Return the variables that the updates use, other than the weights."""
