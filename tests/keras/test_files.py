@@ -273,6 +273,19 @@ def test_signature_that_reads_a_slot_is_exported_after_its_optimizer_is_gone(tmp
     assert_close(*both(run))
 
 
+@pytest.mark.parametrize("steps", [None, 2])
+def test_training_step_is_not_exported_with_slots_in_place_of_the_optimizer(steps, kernels, tmp_path):
+    loop, exported = Loop(optimizers.Adam(gradient_accumulation_steps=steps)).train(1), tf.Module()
+    exported.state = [loop.table, *loop.optimizer.variables]
+
+    def step():
+        return loop.train(1).table.read_value()
+
+    exported.step = tf.function(step, [], autograph=False)
+    with pytest.raises(AssertionError, match="untracked"):
+        tf.saved_model.save(exported, tmp_path)
+
+
 def test_export_of_a_slot_that_no_function_uses_holds_nothing_else(tmp_path):
     def run(module):
         loop = Loop(module.Adam()).train(5)

@@ -156,6 +156,11 @@ def operation_types(graph: tf.Graph) -> set[str]:
     return nested | {operation.type for operation in graph.get_operations()}
 
 
+def function_names(graph: tf.Graph) -> list[str]:
+    """Return the names of all functions that a graph calls, at any depth."""
+    return list(graph._functions)
+
+
 @contextlib.contextmanager
 def outside_of_traces() -> Iterator[None]:
     """Run a block eagerly, and let it create variables even while a function is traced for the second time."""

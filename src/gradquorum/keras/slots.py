@@ -6,6 +6,7 @@ import keras
 import tensorflow as tf
 
 from gradquorum.keras import _compat
+from gradquorum.keras.functions import trains
 from gradquorum.keras.ops import Ref
 
 
@@ -96,6 +97,8 @@ def _export_dependencies() -> None:
     objects, children = _compat.saved_model_in_progress()
     variables = [_compat.stored_variable(one) for one in objects]
     functions = [one for one in objects if isinstance(one, tf.types.experimental.ConcreteFunction)]
+    if any(trains(function.graph) for function in functions):
+        return  # The loaded slots would become scaled. So without the optimizer, TensorFlow should refuse the export.
     captured = {id(tensor) for function in functions for tensor in function.captured_inputs}
     stored = set(map(id, variables))
     for slot in variables:
