@@ -22,6 +22,8 @@ LOSS_TOLERANCE = 1e-3
 """The relative difference between two held-out losses that rounding may explain."""
 PURCHASES_TOLERANCE = 0.03
 """The hidden layer amplifies rounding: initial weights that differ by 2e-7 change the loss after an epoch by 1 %."""
+NUM_STRICT_STEPS = 1000
+"""So a second run on the purchases stops here, where `LOSS_TOLERANCE` still holds. Its times are not used."""
 QUICK_MAX_ROWS = 100_000
 
 Results = dict[str, dict[str, Any]]
@@ -53,6 +55,8 @@ def measure(cases: Sequence[Case], *, quick: bool) -> Results:
         print(f"{case.name}: {steps}", flush=True)
         if case.num_steps:
             check_losses(case.name, runs, PURCHASES_TOLERANCE if case.data == PURCHASES else LOSS_TOLERANCE)
+        if case.num_steps and case.data == PURCHASES:
+            check_losses(case.name, runs if quick else compare(case._replace(num_steps=NUM_STRICT_STEPS), quick=False))
         results[case.name] = case._asdict() | {"runs": runs}
     return results
 
