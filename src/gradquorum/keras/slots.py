@@ -95,13 +95,13 @@ def _export_dependencies() -> None:
     They become children of the root, because `tf.saved_model.load` does not restore the children of a variable.
     """
     objects, children = _compat.saved_model_in_progress()
-    variables = [_compat.stored_variable(one) for one in objects]
+    objects = [_compat.stored_variable(one) for one in objects]
     functions = [one for one in objects if isinstance(one, tf.types.experimental.ConcreteFunction)]
     if any(trains(function.graph) for function in functions):
         return  # The loaded slots would become scaled. So without the optimizer, TensorFlow should refuse the export.
     captured = {id(tensor) for function in functions for tensor in function.captured_inputs}
-    stored = set(map(id, variables))
-    for slot in variables:
+    stored = set(map(id, objects))
+    for slot in objects:
         for ref in slot.dependencies if isinstance(slot, WatchedSlot) else ():
             variable = ref.variable()
             if id(ref.handle) in captured and id(variable) not in stored:
