@@ -204,7 +204,7 @@ def hide_shape(value):
 @pytest.mark.parametrize("name", ["SGD", "Adagrad", "RMSprop"])
 @pytest.mark.parametrize("shape", [(ROWS, 4), (ROWS, 2, 4)])
 @pytest.mark.parametrize("convert", [tf.constant, hide_shape])
-def test_learning_rate_of_a_column_also_scales_its_weight_decay(name, shape, convert, only_our_updates):
+def test_learning_rate_of_a_column_also_scales_its_weight_decay(name, shape, convert, only_our_updates, needs_our_step):
     def train(rate):
         return Loop(getattr(optimizers, name)(rate, weight_decay=0.1), shape).train(3).table.numpy()
 
