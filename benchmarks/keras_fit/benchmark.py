@@ -23,7 +23,7 @@ LOSS_TOLERANCE = 1e-3
 PURCHASES_TOLERANCE = 0.03
 """The hidden layer amplifies rounding: initial weights that differ by 2e-7 change the loss after an epoch by 1 %."""
 NUM_STRICT_STEPS = 1000
-"""So a second run on the purchases stops here, where `LOSS_TOLERANCE` still holds. Its times are not used."""
+"""The length of an untimed second run on the purchases. It is short enough for `LOSS_TOLERANCE` to hold."""
 QUICK_MAX_ROWS = 100_000
 
 Results = dict[str, dict[str, Any]]
