@@ -6,6 +6,7 @@
 
 #include <nanobind/stl/string.h>
 
+#include <iterator>
 #include <mutex>
 #include <unordered_map>
 
@@ -52,6 +53,7 @@ class Call {
     const T lr = scalar("learning_rate");
     const double rho = scalar<double>("rho");
     keras::rmsprop(table_, scale, gradient, lr, rho, scalar("epsilon"), num_threads_);
+    settle_plain_moments();
   }
 
   void sparse_adam() {
@@ -59,6 +61,7 @@ class Call {
     const AdamState state = adam_state();
     const Slices<T> gradient = slices(/*skip_negative=*/true);
     keras::adam(table_, state, gradient, adam_step(), num_threads_);
+    settle_plain_moments();
   }
 
   void dense_adam() {
@@ -84,6 +87,7 @@ class Call {
     AdamStep step = adam_step();
     step.penalty = penalty;
     keras::penalized_adam(table_, state, gradient, step, num_threads_);
+    settle_plain_moments();
   }
 
   void decay() {
@@ -134,13 +138,22 @@ class Call {
   /// Reads a `Moment`, and returns its scale.
   double& read_moment(std::size_t number) {
     read_slot(number);
-    return scalar<double>("scale");
+    double& scale = scalar<double>("scale");
+    if (!scalar<bool>("is_watched")) plain_scales_[number] = &scale;
+    return scale;
+  }
+
+  /// Settles the moments that are not watched. The variables are still locked, so no read finds them scaled.
+  void settle_plain_moments() {
+    for (std::size_t i = 0; i < std::size(plain_scales_); ++i)
+      if (plain_scales_[i] != nullptr) settle(static_cast<T*>(table_.state[i]), table_.size(), *plain_scales_[i], num_threads_);
   }
 
   /// Settles a `Moment`. The values of a settled one are not accessed.
   void settle_next_moment() {
     const std::size_t values = next_++;
     double& scale = scalar<double>("scale");
+    ++next_;  // Whether it is watched.
     if (scale == 1) return;
     read_shape(values);
     settle(inputs_.array<T>(values, shape_, "the optimizer's slot"), table_.size(), scale, num_threads_);
@@ -172,6 +185,8 @@ class Call {
   std::size_t num_threads_;  ///< The threads that this call may use.
   tf::Shape shape_;          ///< The shape of the weights and of each slot.
   Table table_;              ///< The weights and slots that have been read.
+
+  double* plain_scales_[2] = {};  ///< The scale of each moment that is not watched, or null.
 };
 
 template <class T, void (Call<T>::*kernel)()>
@@ -185,15 +200,15 @@ void define_operations(std::string prefix) {
   prefix = prefix + "_" + tf::data_type<T>().name + "_";
   tf::define_operation(prefix + "sgd", tf::compute<run<T, &Call<T>::sgd>, 1>);
   tf::define_operation(prefix + "adagrad", tf::compute<run<T, &Call<T>::adagrad>, 2>);
-  tf::define_operation(prefix + "rmsprop", tf::compute<run<T, &Call<T>::rmsprop>, 3>);
-  tf::define_operation(prefix + "sparse_adam", tf::compute<run<T, &Call<T>::sparse_adam>, 9>);
-  tf::define_operation(prefix + "dense_adam", tf::compute<run<T, &Call<T>::dense_adam>, 9>);
+  tf::define_operation(prefix + "rmsprop", tf::compute<run<T, &Call<T>::rmsprop>, 4>);
+  tf::define_operation(prefix + "sparse_adam", tf::compute<run<T, &Call<T>::sparse_adam>, 11>);
+  tf::define_operation(prefix + "dense_adam", tf::compute<run<T, &Call<T>::dense_adam>, 11>);
   tf::define_operation(prefix + "penalized_adagrad", tf::compute<run<T, &Call<T>::penalized_adagrad>, 2>);
-  tf::define_operation(prefix + "penalized_adam", tf::compute<run<T, &Call<T>::penalized_adam>, 9>);
+  tf::define_operation(prefix + "penalized_adam", tf::compute<run<T, &Call<T>::penalized_adam>, 11>);
   tf::define_operation(prefix + "decay", tf::compute<run<T, &Call<T>::decay>, 1>);
   tf::define_operation(prefix + "decay_in_place", tf::compute<run<T, &Call<T>::decay>, 1>);
-  tf::define_operation(prefix + "settle_moment", tf::compute<run<T, &Call<T>::settle_moment>, 3>);
-  tf::define_operation(prefix + "settle_adam", tf::compute<run<T, &Call<T>::settle_adam>, 9>);
+  tf::define_operation(prefix + "settle_moment", tf::compute<run<T, &Call<T>::settle_moment>, 4>);
+  tf::define_operation(prefix + "settle_adam", tf::compute<run<T, &Call<T>::settle_adam>, 11>);
 }
 
 std::string define_all_operations() {

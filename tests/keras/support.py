@@ -49,6 +49,12 @@ def address_of(variable):
     return np.asarray(memoryview(tensor)).ctypes.data
 
 
+def getter_of(slot, is_kept):
+    """Return a function that returns a slot's `tf.Variable`: one that was kept, or else that of the Keras variable."""
+    kept = slot.value
+    return lambda: kept if is_kept else slot.value
+
+
 def values_of(*variables):
     return [variable.numpy() for variable in variables]
 

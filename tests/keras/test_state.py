@@ -16,6 +16,7 @@ from tests.keras.support import (
     Loop,
     assert_close,
     both,
+    getter_of,
     optimizers,
     slices,
     tf,
@@ -24,6 +25,7 @@ from tests.keras.support import (
 
 pytestmark = [WITHOUT_DEPRECATIONS, pytest.mark.usefixtures("kernels")]
 LAZY = pytest.mark.parametrize("name", ["RMSprop", "Adam"])
+KEPT_OR_NOT = pytest.mark.parametrize("is_kept", [False, True])
 
 
 @LAZY
@@ -243,12 +245,12 @@ def test_tensorflow_variable_that_was_kept_works_as_in_keras(name, only_our_upda
         np.array,
         tf.square,
         copy.deepcopy,
-        tf.function(lambda slot: slot + 0, autograph=False),
         lambda slot: tf.gather(slot, [7919]),
         lambda slot: tf.gather_nd(slot, [[7919, 0]]),
         lambda slot: tf.raw_ops.ReadVariableOp(resource=slot.handle, dtype=slot.dtype),
         lambda slot: slot.scatter_nd_add([[5, 0]], [1.0]),
         lambda slot: slot[6].assign(tf.ones([4])),
+        tf.function(lambda slot: slot + 0, autograph=False),  # This comes last, because it ends the watch.
     ]
 
     def run(module):
@@ -264,34 +266,36 @@ def test_tensorflow_variable_that_was_kept_works_as_in_keras(name, only_our_upda
 
 
 @LAZY
-def test_compiled_function_can_return_a_slot(name):
+@KEPT_OR_NOT
+def test_compiled_function_can_return_a_slot(name, is_kept):
     def run(module):
         loop = Loop(getattr(module, name)()).train(5)
-        slot = loop.optimizer.variables[-1].value
-        return values_of(tf.function(lambda: slot, autograph=False, jit_compile=True)())
+        slot = getter_of(loop.optimizer.variables[-1], is_kept)
+        return values_of(tf.function(slot, autograph=False, jit_compile=True)())
 
     assert_close(*both(run))
 
 
-def test_function_that_reads_a_slot_can_be_differentiated_and_vectorized():
+@KEPT_OR_NOT
+def test_function_that_reads_a_slot_can_be_differentiated_and_vectorized(is_kept):
     def run(module):
         loop = Loop(module.Adam()).train(5)
-        slot = loop.optimizer.variables[-1].value
-        loss_of = tf.function(lambda: tf.reduce_sum(slot * loop.table**2), autograph=False)
+        slot = getter_of(loop.optimizer.variables[-1], is_kept)
+        loss_of = tf.function(lambda: tf.reduce_sum(slot() * loop.table**2), autograph=False)
         with tf.GradientTape() as tape:
             loss = loss_of()
         gradient = tape.gradient(loss, loop.table)
         loop.train(5)
-        return values_of(gradient, tf.vectorized_map(lambda factor: slot * factor, tf.range(3.0)))
+        return values_of(gradient, tf.vectorized_map(lambda factor: slot() * factor, tf.range(3.0)))
 
     assert_close(*both(run))
 
 
-@pytest.mark.parametrize("is_traced", [False, True])
-def test_another_thread_never_reads_a_scaled_slot(is_traced, only_our_updates):
+@pytest.mark.parametrize(("is_traced", "is_kept"), [(False, False), (True, False), (True, True)])
+def test_another_thread_never_reads_a_scaled_slot(is_traced, is_kept, only_our_updates):
     loop, done = Loop(optimizers.RMSprop(rho=0.5)).train(1), threading.Event()
     slot = loop.optimizer.variables[-1]
-    read = tf.function(slot.value.read_value, autograph=False) if is_traced else slot.numpy
+    read = tf.function(getter_of(slot, is_kept), autograph=False) if is_traced else slot.numpy
 
     def train():
         while not done.is_set():
@@ -348,13 +352,15 @@ def test_nan_is_accepted_again_after_the_check_of_numerics_is_disabled(monkeypat
     assert np.isnan(loop.table[0]).all()
 
 
-def test_slot_has_a_gradient_and_the_result_of_a_traced_write_stays_watched(only_our_updates):
+@KEPT_OR_NOT
+def test_slot_has_a_gradient_and_the_result_of_a_traced_write_is_never_scaled(is_kept, only_our_updates):
     def run(module):
         loop = Loop(module.RMSprop()).train(3)
         slot = loop.optimizer.variables[-1].value
+        get_slot = getter_of(loop.optimizer.variables[-1], is_kept)
 
         def write_and_train():
-            result = slot.assign(2 * slot)
+            result = get_slot().assign(2 * slot)
             loop.sparse_step.python_function(np.arange(8), loop.rows(8))
             return result + 0
 

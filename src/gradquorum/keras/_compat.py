@@ -41,19 +41,6 @@ def unwrap(variable: Variable) -> tf.Variable:
     return variable if isinstance(variable, tf.Variable) else variable.value
 
 
-def stored_variable(saved: object) -> object:
-    """Return the TensorFlow variable that a save stores for a Keras variable. Return any other object as it is."""
-    # The self-check exports nothing, so this must not raise with any release of Keras.
-    return getattr(saved, "_value", saved) if hasattr(type(saved), "value") else saved
-
-
-def variable_from_handle(handle: tf.Tensor, like: tf.Variable) -> tf.Variable:
-    """Return a variable for an existing resource, with the shape and dtype of another."""
-    from tensorflow.python.ops.resource_variable_ops import ResourceVariable
-
-    return ResourceVariable(trainable=False, shape=like.shape, dtype=like.dtype, handle=handle)
-
-
 def slot_of(optimizer: keras.Optimizer, slot_list: str, variable: Variable) -> keras.Variable:
     """Return a variable's entry in one of the lists of slots."""
     return getattr(optimizer, slot_list)[optimizer._get_variable_index(variable)]
@@ -133,15 +120,14 @@ def record_read(handle: tf.Tensor, value: tf.Tensor) -> None:
     record.record_operation("ReadVariableOp", [value], [handle], lambda one: [one], lambda one: [one])
 
 
-def saved_model_in_progress() -> tuple[list[object], dict[str, object]]:
-    """Return the objects that the calling `tf.saved_model.save` stores, and its root's children, which can be added to.
-
-    TensorFlow tells an object nothing about the export, so this searches the stack. Both are empty if that fails.
-    """
-    view = _local_of_caller("list_children", "self")
-    if isinstance(view, tf.train.TrackableView) and hasattr(view, "_children_cache"):
-        return view.descendants(), view._children_cache[view.root]
-    return [], {}
+def traced_function() -> tf.Graph | None:
+    """Return the graph of the function that is being traced, or None. Its branches and loops count as a part of it."""
+    if tf.executing_eagerly() or not tf.inside_function():
+        return None
+    graph = tf.compat.v1.get_default_graph()
+    while graph.is_control_flow_graph and graph.outer_graph.building_function:
+        graph = graph.outer_graph
+    return graph
 
 
 def is_traced_before(first: tf.Operation, second: tf.Operation) -> bool:
@@ -153,11 +139,6 @@ def operation_types(graph: tf.Graph) -> set[str]:
     """Return the types of the operations in a graph, and in all functions that it calls, at any depth."""
     nested = {node.op for function in graph._functions.values() for node in function.cached_definition.node_def}
     return nested | {operation.type for operation in graph.get_operations()}
-
-
-def function_names(graph: tf.Graph) -> list[str]:
-    """Return the names of all functions that a graph calls, at any depth."""
-    return list(graph._functions)
 
 
 @contextlib.contextmanager

@@ -48,5 +48,5 @@ def _take(buffer: Buffer) -> Slices:
 
 
 def _find_touched_rows(buffer: Buffer) -> None:
-    sums, touched = buffer
-    when(~touched.is_known.read(), lambda: touched.replace(nonzero(sums.nonzero_rows())))
+    sums, touched, is_watched = buffer
+    when(~(touched.is_known.read() & is_watched.read()), lambda: touched.replace(nonzero(sums.nonzero_rows())))

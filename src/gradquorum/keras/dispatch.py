@@ -51,7 +51,8 @@ class Dispatcher:
                     moments = [slots[name] for name in rule.moment_lists]
                     accumulates = optimizer.gradient_accumulation_steps
                     buffer = _compat.slot_of(optimizer, _compat.BUFFERS, weights) if accumulates else None
-                    self.tables[id(weights)] = Table(weights, moments, buffer)
+                    log = self.logs.get(id(weights))
+                    self.tables[id(weights)] = Table(weights, moments, buffer, log.record_plain_slot if log else None)
                 except Exception:  # A later Keras or TensorFlow may fail in any way.
                     _logger.debug(_OTHER_KERAS, exc_info=True)
 

@@ -1,6 +1,5 @@
 """Table functions: traced functions that all tables share, and that a native kernel may replace."""
 
-import re
 from collections.abc import Callable
 from typing import Generic, Self, TypeVar, TypeVarTuple
 
@@ -94,8 +93,3 @@ class TableFunction(Generic[*_Arguments, _Result]):
         with tf.init_scope():
             trace = function.get_concrete_function(tf.TensorSpec(None, tf.resource), *specs)
         return self._traces.setdefault(key, trace)
-
-
-def trains(graph: tf.Graph) -> bool:
-    """Return whether a graph calls a table function that does more than settle."""
-    return any(re.match(r"__inference_gradquorum_(?!settle_)", name) for name in _compat.function_names(graph))

@@ -23,6 +23,10 @@ UPDATES = {"sparse": "sparse updates", "penalized": "fused updates with an L2 pe
 NAMES = "SGD", "Adagrad", "RMSprop", "Adam", "AdamW"
 
 _NO_TABLE = f"no variable with at least {MIN_TABLE_SIZE:,} elements got a sparse gradient"
+_PLAIN_SLOT = (
+    "a traced function uses a slot's tf.Variable, so that slot gets dense updates from now on; "
+    "let the function capture the Keras variable instead"
+)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -87,6 +91,7 @@ class TableLog:
     """What to say if its update gets a dense gradient. It is None unless rows are looked up in the variable."""
     update: str | None = None
     reason: str | None = None
+    has_plain_slot: bool = False
 
     def record(self, update: str, reason: str | None, logged: set[str]) -> None:
         """Record a decision. Log its reason, unless the optimizer has `logged` that."""
@@ -97,10 +102,19 @@ class TableLog:
             action = "leaves the update of %r to Keras" if update == KERAS else "updates all rows of %r"
             logging.getLogger("gradquorum").warning(f"gradquorum {action}, because %s.", self.name, reason)
 
+    def record_plain_slot(self) -> None:
+        """Record that a slot is no longer lazy, and log that once."""
+        if not self.has_plain_slot:
+            logging.getLogger("gradquorum").warning(
+                "gradquorum updates %r more slowly, because %s.", self.name, _PLAIN_SLOT
+            )
+        self.has_plain_slot = True
+
     def report(self) -> TableReport:
         """Return the last decision."""
         stock_reason = None if self.update == KERAS else self.stock_reason()
-        return TableReport(self.name, self.shape, self.update or KERAS, self.reason, stock_reason)
+        reason = self.reason or (_PLAIN_SLOT if self.has_plain_slot else None)
+        return TableReport(self.name, self.shape, self.update or KERAS, reason, stock_reason)
 
 
 _logs: dict[TableLog, None] = {}

@@ -1,25 +1,29 @@
 """The slots that hide a table's lazy state from all other code."""
 
-from collections.abc import Callable, MutableMapping
+import weakref
+from collections.abc import Callable
+from typing import Self, SupportsIndex
 
 import keras
 import tensorflow as tf
 
 from gradquorum.keras import _compat
-from gradquorum.keras.functions import trains
-from gradquorum.keras.ops import Ref
 
 
 class WatchedSlot(_compat.BaseResourceVariable):
     """The TensorFlow variable of a slot. It is settled before other code uses it, eagerly or in a traced function.
 
     It must not be a `ResourceVariable`, which eager operations read without calling any of these methods.
+
+    A function that settles cannot be frozen, or exported without the optimizer. So only a function that uses the Keras
+    variable settles. For any other, the slot becomes a plain variable for good, which each step leaves settled.
     """
 
     settle: Callable[[], None]
     read_settled: Callable[[], tf.Tensor]
-    dependencies: list[Ref]
-    """The variables that a traced function may capture if it uses the slot."""
+    keep_settled: Callable[[], None]
+    plain_class: type[tf.Variable]
+    settling_functions: weakref.WeakSet[tf.Graph]
 
     @classmethod
     def watch(
@@ -27,19 +31,21 @@ class WatchedSlot(_compat.BaseResourceVariable):
         slot: keras.Variable,
         settle: Callable[[], None],
         read_settled: Callable[[], tf.Tensor],
-        dependencies: list[Ref],
+        keep_settled: Callable[[], None],
     ) -> None:
         """Turn a variable that our optimizer has created into a watched slot."""
         variable = _compat.unwrap(slot)
-        variable.settle, variable.read_settled, variable.dependencies = settle, read_settled, dependencies
+        variable.settle, variable.read_settled, variable.keep_settled = settle, read_settled, keep_settled
+        variable.plain_class, variable.settling_functions = type(variable), weakref.WeakSet()
         variable.__class__ = cls
         if slot is not variable:
-            slot._trackable_children = _ForwardedChildren(variable)  # noqa: SLF001
+            slot.__class__ = _KerasSlot
 
     @property
     def handle(self) -> tf.Tensor:
         """The resource, through which the slot is written."""
-        self.settle()
+        if not _unwatch_if_captured(self):
+            self.settle()
         return self._handle
 
     @property
@@ -55,57 +61,73 @@ class WatchedSlot(_compat.BaseResourceVariable):
         """Return elements or slices."""
         return tf.gather_nd(self.value(), indices, name=name)
 
+    # These methods avoid `super()`, which fails if the slot has become plain since the method was looked up.
+
     def _read_variable_op(self, no_copy: bool = False) -> tf.Tensor:
+        if _unwatch_if_captured(self):
+            return self.plain_class._read_variable_op(self, no_copy)  # noqa: SLF001
         value = self.read_settled()
         _compat.record_read(self._handle, value)
         return value
 
     def _lazy_read(self, op: tf.Operation | None) -> tf.Variable:
         """Return the result of a write. This settles again, in case another thread has made a step meanwhile."""
-        result = super()._lazy_read(op)
-        result._read_variable_op = self._read_variable_op  # noqa: SLF001
+        result = self.plain_class._lazy_read(self, op)  # noqa: SLF001
+        if isinstance(self, WatchedSlot):
+            result._read_variable_op = self._read_variable_op  # noqa: SLF001
         return self if tf.executing_eagerly() else result
+
+    def __tf_tracing_type__(self, context: object) -> tf.types.experimental.TraceType:
+        _unwatch(self)  # As an argument, the slot may reach a trace that was made for another variable.
+        return self.plain_class.__tf_tracing_type__(self, context)
+
+    def _copy_trackable_to_cpu(self, object_map: object) -> None:
+        _allow_settling(self)  # An asynchronous checkpoint traces this, and only ever calls that function.
+        self.plain_class._copy_trackable_to_cpu(self, object_map)  # noqa: SLF001
 
     def _trackable_children(self, *args: object, **kwargs: object) -> dict[str, object]:
         self.settle()  # A SavedModel may read the scale before the slot.
-        cache = kwargs.get("cache")  # Each SavedModel has one.
-        if isinstance(cache, MutableMapping) and WatchedSlot not in cache:
-            cache[WatchedSlot] = True
-            _export_dependencies()
-        return dict(super()._trackable_children(*args, **kwargs))
+        return dict(self.plain_class._trackable_children(self, *args, **kwargs))  # noqa: SLF001
 
 
-class _ForwardedChildren:
-    """A Keras variable's `_trackable_children`. Keras forwards the rest of a save to the TensorFlow variable itself."""
-
-    def __init__(self, slot: WatchedSlot) -> None:
-        self._slot = slot
-
-    def __call__(self, *args: object, **kwargs: object) -> dict[str, object]:
-        return self._slot._trackable_children(*args, **kwargs)  # noqa: SLF001
-
-    def __reduce__(self) -> tuple[object, ...]:
-        """Keep copies and pickles free of our code, unlike a bound method."""
-        return getattr, (self._slot, "_trackable_children")
+def _allow_settling(slot: tf.Variable) -> None:
+    """Let the function that is being traced settle a slot."""
+    if (function := _compat.traced_function()) and isinstance(slot, WatchedSlot):
+        slot.settling_functions.add(function)
 
 
-def _export_dependencies() -> None:
-    """Add to the SavedModel in progress the dependencies of its slots that it lacks, if its functions capture them.
+def _unwatch_if_captured(slot: WatchedSlot) -> bool:
+    """Make a slot plain if it is used by a traced function that may not settle it. Return whether that is so."""
+    function = _compat.traced_function()
+    return function is not None and function not in slot.settling_functions and _unwatch(slot)
 
-    They become children of the root, because `tf.saved_model.load` does not restore the children of a variable.
-    """
-    objects, children = _compat.saved_model_in_progress()
-    objects = [_compat.stored_variable(one) for one in objects]
-    functions = [one for one in objects if isinstance(one, tf.types.experimental.ConcreteFunction)]
-    if any(trains(function.graph) for function in functions):
-        return  # The loaded slots would become scaled. So without the optimizer, TensorFlow should refuse the export.
-    captured = {id(tensor) for function in functions for tensor in function.captured_inputs}
-    stored = set(map(id, objects))
-    for slot in objects:
-        for ref in slot.dependencies if isinstance(slot, WatchedSlot) else ():
-            variable = ref.variable()
-            if id(ref.handle) in captured and id(variable) not in stored:
-                if variable is None:  # Only the memory of the table's other slots outlives their optimizer.
-                    variable = _compat.variable_from_handle(ref.handle, like=slot)
-                children[f"_lazy_state_{len(children)}"] = variable
-                captured.remove(id(ref.handle))
+
+def _unwatch(slot: WatchedSlot) -> bool:
+    """Make a slot plain, and return whether that was possible."""
+    with tf.init_scope():
+        if not tf.executing_eagerly():
+            return False  # An export is in progress, whose graph cannot use the variables.
+        slot.keep_settled()
+    slot.__class__ = slot.plain_class
+    return True
+
+
+class _KerasSlot(keras.Variable):
+    """The Keras variable of a watched slot. It lets the traced functions that use it settle the slot."""
+
+    @property
+    def value(self) -> tf.Variable:
+        """The TensorFlow variable. Keras reads, saves and restores the slot through it."""
+        _allow_settling(self._value)
+        return super().value
+
+    def _direct_assign(self, value: tf.Tensor) -> None:
+        _allow_settling(self._value)
+        super()._direct_assign(value)
+
+    def __copy__(self) -> Self:
+        return self  # A shallow copy would share the TensorFlow variable anyway.
+
+    def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[object, ...]:
+        """Make deep copies and pickles plain Keras variables."""
+        return object.__new__, (keras.Variable,), vars(self)

@@ -53,11 +53,13 @@ class Moment(NamedTuple):
     """The slot's variable."""
     scale: Ref
     """A float64 scalar. It is 1 if the slot is settled."""
+    is_watched: Ref
+    """False once the slot is a plain variable. No read of it may then find scaled values, even during a step."""
 
     @classmethod
     def create(cls, slot: tf.Variable) -> Self:
         """Return the moment that a settled slot holds."""
-        return cls(Ref.to(slot), Ref.create(tf.constant(1, tf.float64)))
+        return cls(Ref.to(slot), Ref.create(tf.constant(1, tf.float64)), Ref.create(tf.constant(True)))
 
     def factor(self) -> tf.Tensor:
         """Return the scale in the dtype of the values."""
@@ -77,6 +79,13 @@ class Moment(NamedTuple):
             scale = self.scale.read() * rate
             self.scale.assign(scale)
         values += tf.cast((1 - rate) / scale, rows.dtype) * rows
+
+        def settle() -> tf.Tensor:
+            self.values.disable_copy_on_read()
+            self.settle()
+            return values * tf.cast(scale, rows.dtype)
+
+        values = tf.cond(self.is_watched.read(), lambda: values, settle)
         self.values.scatter(ids, values)
         return values
 
@@ -133,6 +142,13 @@ class Buffer(NamedTuple):
 
     sums: Ref
     touched: RowSet
+    is_watched: Ref
+    """False once the slot is a plain variable. Each step then searches it."""
+
+    @classmethod
+    def create(cls, slot: tf.Variable) -> Self:
+        """Return the buffer that a slot holds."""
+        return cls(Ref.to(slot), RowSet.create(slot.shape[0]), Ref.create(tf.constant(True)))
 
 
 @TableFunction.with_native_kernel

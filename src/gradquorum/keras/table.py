@@ -3,7 +3,7 @@
 import contextlib
 import functools
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 import keras
 import tensorflow as tf
@@ -12,7 +12,7 @@ from gradquorum.keras import _compat, native
 from gradquorum.keras._compat import unwrap
 from gradquorum.keras.ops import Ref, Slices, record_use, variables_of
 from gradquorum.keras.slots import WatchedSlot
-from gradquorum.keras.state import AdamState, Buffer, Moment, RowSet, read_moment, settle_adam, settle_moment
+from gradquorum.keras.state import AdamState, Buffer, Moment, read_moment, settle_adam, settle_moment
 
 
 class Table:
@@ -22,15 +22,21 @@ class Table:
         weights: The table's variable.
         moments: The slots that decay in every step. Those are none, RMSprop's velocity, or Adam's two moments.
         buffer: Keras's slot for gradient accumulation, if there is one.
+        on_plain_slot: What to call when a slot stops being lazy.
     """
 
     def __init__(
-        self, weights: tf.Variable, moments: Sequence[keras.Variable], buffer: keras.Variable | None = None
+        self,
+        weights: tf.Variable,
+        moments: Sequence[keras.Variable],
+        buffer: keras.Variable | None,
+        on_plain_slot: Callable[[], None] | None,
     ) -> None:
         self.weights = weights
         self.ref = Ref.to(weights)
         self.state: Moment | AdamState | None = None
         self._settled_graph: tf.Graph | None = None
+        self._on_plain_slot = on_plain_slot
         self._process = os.getpid()
         self.buffer: Buffer | None = None
         self._scratch: Ref | None = None
@@ -42,13 +48,14 @@ class Table:
             elif moments:
                 self.state = AdamState.create(*map(unwrap, moments))
             if buffer is not None:
-                self.buffer = Buffer(Ref.to(unwrap(buffer)), RowSet.create(weights.shape[0]))
+                self.buffer = Buffer.create(unwrap(buffer))
             self.settle()  # If this TensorFlow cannot run our functions, fail before any slot depends on them.
-        refs = [leaf for leaf in tf.nest.flatten([self.ref, self.state, self.buffer]) if isinstance(leaf, Ref)]
         for slot, moment in zip(moments, self._moments(), strict=True):
-            WatchedSlot.watch(slot, self.settle, functools.partial(self._read_moment, moment), refs)
-        if buffer is not None:
-            WatchedSlot.watch(buffer, self._forget_touched_rows, self._read_buffer, refs)
+            read = functools.partial(self._read_moment, moment)
+            WatchedSlot.watch(slot, self.settle, read, functools.partial(self._keep_settled, moment))
+        if self.buffer is not None:
+            keep_settled = functools.partial(self._keep_settled, self.buffer)
+            WatchedSlot.watch(buffer, self._forget_touched_rows, self._read_buffer, keep_settled)
 
     def variables(self) -> list[tf.Variable]:
         """Return the variables that the updates use, other than the weights."""
@@ -119,6 +126,13 @@ class Table:
     def _is_forked(self) -> bool:
         """Return whether TensorFlow's threads are gone, without which a table function would hang."""
         return os.getpid() != self._process
+
+    def _keep_settled(self, slot: Moment | Buffer) -> None:
+        """Settle a slot now and in each later step, also in the steps that are already traced."""
+        slot.is_watched.assign(False)  # This comes first, because another thread may make a step after the settling.
+        self.settle()
+        if self._on_plain_slot:
+            self._on_plain_slot()
 
     def _read_moment(self, moment: Moment) -> tf.Tensor:
         self.settle()  # A run that saves then continues bit for bit like one that loads.

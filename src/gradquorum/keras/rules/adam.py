@@ -86,6 +86,7 @@ def sparse_adam(table: Ref, state: AdamState, gradient: Slices, options: AdamOpt
     ids, sums, squares = gradient.merge(skip_negative=True)
     second.make_room(squares)
     moving.add(ids)
+    moving.is_known.assign(first.is_watched.read())  # A plain variable may be written at any time.
     first.update(ids, sums, options.beta_1)
     second.update(ids, squares, options.beta_2)
 
