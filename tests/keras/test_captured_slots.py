@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 from tests.keras.support import (
+    ROWS,
     WITHOUT_DEPRECATIONS,
     Loop,
     assert_close,
@@ -75,6 +76,17 @@ def test_step_that_was_traced_earlier_respects_reads_and_writes(name, place, ker
         return values_of(*results) + loop.state()
 
     assert_close(*both(run))
+
+
+def test_write_after_a_failed_step_counts(kernels):
+    ours, theirs = both(lambda module: Loop(module.Adam(epsilon=0.01)).train(1))
+    traced(ours.optimizer.variables[-2].value.read_value)()
+    with pytest.raises(tf.errors.InvalidArgumentError, match="is not in"):
+        ours.sparse_step(np.full(8, ROWS), np.ones((8, 4), "float32"))
+    for loop in ours, theirs:
+        loop.optimizer.iterations.assign(1)  # As in Keras, a failed step may have counted.
+        loop.optimizer.variables[-2].value.scatter_nd_add([[100, 0]], [0.1])
+    assert_close(ours.train(1).state(), theirs.train(1).state())
 
 
 def test_slot_can_be_the_argument_of_a_trace_for_another_variable():

@@ -82,11 +82,11 @@ def dense_adam(table: Ref, state: AdamState, gradient: tf.Tensor, options: AdamO
 def sparse_adam(table: Ref, state: AdamState, gradient: Slices, options: AdamOptions, max_moving: tf.Tensor) -> None:
     """Apply a sparse gradient with Adam. Update the rows in motion, or all rows if over `max_moving` are in motion."""
     first, second, _, moving = state
+    moving.is_known.assign(moving.is_known.read() & first.is_watched.read())  # A plain variable may have been written.
     when(~moving.is_known.read() | (first.scale.read() < _MIN_FIRST_SCALE), lambda: _drop_rows_at_rest(state))
     ids, sums, squares = gradient.merge(skip_negative=True)
     second.make_room(squares)
     moving.add(ids)
-    moving.is_known.assign(first.is_watched.read())  # A plain variable may be written at any time.
     first.update(ids, sums, options.beta_1)
     second.update(ids, squares, options.beta_2)
 
