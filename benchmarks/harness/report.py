@@ -35,7 +35,8 @@ class Figure:
     Attributes:
         what: the name of the result, with its unit unless it is a ratio.
         median: the median of the samples, or the only value.
-        quartiles: the lower and upper quartile, or None if there are fewer than three samples.
+        quartiles: the lower and upper quartile, or None if there are fewer than three samples. Beside a mean, these
+            are the minimum and the maximum.
         case: the row label, in a table with one column for each `what`. It is empty in a two-column table.
         corner: the table's top-left header. It tells apart the tables of one benchmark.
         num_runs: how often the whole benchmark ran. With several runs, the samples are the medians of the runs.

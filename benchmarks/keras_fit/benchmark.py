@@ -9,7 +9,6 @@ from typing import Any
 import numpy as np
 
 from benchmarks.harness import plot
-from benchmarks.harness.measure import quartiles
 from benchmarks.harness.report import Figure, Options, Report, figures_tables
 from benchmarks.harness.variants import OURS, TUNED, UNMODIFIED
 from benchmarks.keras_fit.cases import CASES, NUM_LATE_TURNS, PURCHASES, VARIANTS, Case
@@ -114,6 +113,7 @@ def _step_figures(name: str, runs: Runs) -> list[Figure]:
     ]
     for baseline in BASELINES:
         speedup = float(times[baseline].mean() / times[OURS].mean())  # A median would hide periodic work.
-        spread = quartiles((times[baseline] / times[OURS]).tolist())
+        ratios = (times[baseline] / times[OURS]).tolist()
+        spread = min(ratios), max(ratios)  # A ratio of means can lie outside the quartiles.
         figures.append(Figure(f"vs. {baseline}", speedup, spread, name, "late step"))
     return figures

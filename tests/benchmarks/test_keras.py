@@ -34,6 +34,13 @@ def test_tracing_counts_toward_the_run_but_not_toward_a_late_step():
     assert medians["peak memory, MB", OURS] == 2000
 
 
+def test_late_speedup_lies_within_its_range_after_one_slow_turn():
+    runs = {UNMODIFIED: run_with(0.5), TUNED: run_with(0.1), OURS: run_with(0.02)}
+    runs[OURS]["seconds"][-1] *= 2
+    figures = bench_keras.figures_of({"case": {"num_steps": 0, "num_rows": 0, "runs": runs}})
+    assert [figure.cell() for figure in figures if figure.what == "vs. tuned"] == ["4.17 (2.50-5.00)"]
+
+
 @pytest.mark.parametrize("loss", [1.01, float("nan")])
 def test_variant_with_another_loss_is_rejected(loss):
     runs = {UNMODIFIED: run_with(1), TUNED: run_with(1), OURS: run_with(1, loss)}
