@@ -106,6 +106,21 @@ def test_slot_can_be_the_argument_of_a_trace_for_another_variable():
     assert_close(*both(run))
 
 
+@pytest.mark.parametrize("name", ["RMSprop", "Adam"])
+def test_checkpoint_from_before_a_slot_became_plain_resumes(name, kernels, tmp_path):
+    def run(module):
+        loop = Loop(getattr(module, name)(epsilon=0.01)).train(5)
+        checkpoint = tf.train.Checkpoint(optimizer=loop.optimizer, table=loop.table)
+        path = checkpoint.save(tmp_path / "checkpoint")
+        read = traced(loop.train(3).optimizer.variables[-1].value.read_value)
+        read()
+        checkpoint.restore(path).assert_consumed()
+        loop.train(2)
+        return values_of(read()) + loop.state()
+
+    assert_close(*both(run))
+
+
 def test_penalty_of_zero_leaves_the_slot_settled(kernels):
     def run(module):
         model = fit(make_model(module.Adam(), embeddings_regularizer=keras.regularizers.L2(0.0)), 2)
