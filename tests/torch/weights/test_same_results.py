@@ -6,6 +6,8 @@ import pytest
 
 programs = pytest.importorskip("tests.torch.weights.programs")
 
+SOAK_SEEDS = [pytest.param(range(first, first + 60), marks=pytest.mark.soak) for first in range(40, 400, 60)]
+
 
 @pytest.fixture
 def both():
@@ -57,10 +59,11 @@ def test_raising_beta1_close_to_one_matches_pytorch(both):
     both.finish()
 
 
-def test_random_programs_match_pytorch(repeats):
+@pytest.mark.parametrize("seeds", [range(40), *SOAK_SEEDS], ids=str)
+def test_random_programs_match_pytorch(seeds):
     programs.torch.compiler.reset()
     waited = []
-    for seed in range(repeats(400)):
+    for seed in seeds:
         rng, both = random.Random(seed), programs.Both(seed)
         if seed % 2:
             both.do("run.best = model.state_dict()")
