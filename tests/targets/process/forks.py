@@ -52,7 +52,7 @@ def children_apply_while_the_parent_waits(server, target):
     group = gq.AccumulatorGroup(
         {"a": gq.SparseSpec("float32", (5, 1)), "b": gq.DenseSpec("float32", ())}, target=target
     )
-    dense.apply_grad(np.full(20000, 2, "float32"))  # This gives the parent a block of shared memory.
+    dense.apply_grad(np.full(20000, 2, "float32"))  # This gives the parent a buffer of shared memory.
     future = acc.submit_take(4)
 
     def work(value):

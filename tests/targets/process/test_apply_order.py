@@ -89,7 +89,7 @@ def test_group_is_borrowed_or_copied_as_a_whole(server, sent):
     np.testing.assert_array_equal(alone, ids)
 
 
-def test_small_gradients_in_a_large_block_respect_the_server_budget():
+def test_small_gradients_in_a_large_buffer_respect_the_server_budget():
     most = 1 << 20
     rows, ids = np.ones((LARGE, DIM), np.float32), ids_of(LARGE // 4, repeated=False)
     with gq.Server(max_bytes=most) as server:
@@ -97,20 +97,20 @@ def test_small_gradients_in_a_large_block_respect_the_server_budget():
         with gq.attach("small", server.address) as worker:
             assert worker.apply_grad(np.arange(LARGE), rows)
             acc.take_grad(1)
-            assert worker.apply_grad([0], rows[:1], local_step=None)  # The reply frees the block.
+            assert worker.apply_grad([0], rows[:1], local_step=None)  # The reply frees the buffer.
             with pytest.raises(gq.ResourceExhaustedError):
                 for _ in range(100):
                     worker.apply_grad(ids, rows[: len(ids)], local_step=None)
-            assert server._service.budget.held_bytes <= most + rows.nbytes  # The block in use counts only once.
+            assert server._service.budget.held_bytes <= most + rows.nbytes  # The buffer in use counts only once.
 
 
 @pytest.mark.parametrize("num_rows", [SMALL + 1, LARGE])
 @pytest.mark.parametrize("options", [{}, {"on_full": "block", "max_bytes": 1 << 24}])
-def test_gradients_reusing_one_block_do_not_overwrite_each_other(engine, num_rows, options):
+def test_gradients_reusing_one_buffer_do_not_overwrite_each_other(engine, num_rows, options):
     ids = np.arange(num_rows)
     specs = {"table": gq.SparseSpec("float32", (None, DIM)), "bias": gq.DenseSpec("float32", (num_rows, DIM))}
     with (
-        gq.Server() as server,  # A new server has no larger blocks from earlier tests.
+        gq.Server() as server,  # A new server has no larger buffers from earlier tests.
         gq.ConditionalAccumulator("float32", (num_rows, DIM), engine=engine, target=server.address, **options) as dense,
         gq.SparseConditionalAccumulator("float32", (None, DIM), engine=engine, target=server.address, **options) as acc,
         gq.AccumulatorGroup(specs, engine=engine, target=server.address, **options) as group,

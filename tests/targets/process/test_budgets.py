@@ -28,7 +28,7 @@ def test_server_rejects_gradients_over_max_bytes_and_loses_nothing(tmp_path):
                 accept(acc, np.arange(1000), ROWS)
                 count += 1
         assert 1 <= count < 10
-        assert server._service.budget.held_bytes <= 100_000  # This includes the last gradient's source block.
+        assert server._service.budget.held_bytes <= 100_000  # This includes the last gradient's source buffer.
         with pytest.raises(gq.ResourceExhaustedError):
             other.apply_grad(np.arange(1000), ROWS)
         assert acc.num_accumulated() == count
@@ -69,13 +69,13 @@ def test_copied_ids_of_zero_copy_gradients_count_toward_the_budget(tmp_path):
         assert server._service.budget.held_bytes >= server._service.budget.memory.num_bytes + 3 * 20_000 * 8
 
 
-def test_budget_counts_copies_in_addition_to_shared_blocks(server, run_thread):
+def test_budget_counts_copies_in_addition_to_shared_buffers(server, run_thread):
     service, rows = server._service, np.ones((100_000, 4), np.float32)
     acc, other = (sparse(server.address, compact=False) for _ in range(2))
     run_thread(accept, other, np.arange(4000), rows[:4000]).result()
     copied = service.budget.held_bytes - service.budget.memory.num_bytes
     assert copied >= 4000 * (8 + 16)
-    for size in (100_000, 1, 6000):  # The last gradient reuses the block of the first.
+    for size in (100_000, 1, 6000):  # The last gradient reuses the buffer of the first.
         accept(acc, np.arange(size), rows[:size])
         assert service.budget.held_bytes >= service.budget.memory.num_bytes + copied
         acc.take_grad(1)
@@ -87,7 +87,7 @@ def test_budget_counts_copies_in_addition_to_shared_blocks(server, run_thread):
 def test_gradient_arriving_during_memory_accounting_counts_once(server, monkeypatch):
     service, rows, calls = server._service, np.ones((20_000, 4), np.float32), []
     acc, all_rounds = sparse(server.address), service.registry.all
-    for size in (20_000, 1):  # This leaves a block for the next gradient to reuse.
+    for size in (20_000, 1):  # This leaves a buffer for the next gradient to reuse.
         accept(acc, np.arange(size), rows[:size])
         acc.take_grad(1)
 
@@ -122,7 +122,7 @@ def test_apply_fails_at_once_if_waiting_for_pending_takes_cannot_help(tmp_path, 
     assert looks == []
 
 
-def test_blocked_apply_resumes_after_a_take_on_another_accumulator(tmp_path, run_thread):
+def test_buffered_apply_resumes_after_a_take_on_another_accumulator(tmp_path, run_thread):
     rows = np.ones((20_000, 4), np.float32)
     with gq.Server(tmp_path / "server", max_bytes=800_000) as server:
         full, empty = (sparse(server.address, shared_name=name, on_full="block") for name in ("full", "empty"))
@@ -214,7 +214,7 @@ def test_apply_interrupted_while_waiting_for_server_memory_never_counts(tmp_path
 
 
 @pytest.mark.slow
-def test_blocks_cached_by_idle_connections_are_reclaimed_for_a_blocked_apply(tmp_path, run_thread):
+def test_buffers_cached_by_idle_connections_are_reclaimed_for_a_blocked_apply(tmp_path, run_thread):
     rows = np.ones((20_000, 4), np.float32)
     with gq.Server(tmp_path / "server", max_bytes=1_200_000) as server:
         acc = sparse(server.address, on_full="block")
@@ -230,11 +230,11 @@ def test_blocks_cached_by_idle_connections_are_reclaimed_for_a_blocked_apply(tmp
 
 
 @pytest.mark.parametrize("on_full", ["raise", "block"])
-def test_block_cached_by_an_idle_worker_does_not_starve_others(tmp_path, on_full):
+def test_buffer_cached_by_an_idle_worker_does_not_starve_others(tmp_path, on_full):
     rows = np.ones((20_000, 4), np.float32)
     with gq.Server(tmp_path / "server", max_bytes=1_000_000) as server:
         acc = sparse(server.address, on_full=on_full)
-        for size in (20_000, 1):  # The second reply tells the client that the first block is free.
+        for size in (20_000, 1):  # The second reply tells the client that the first buffer is free.
             accept(acc, np.arange(size), rows[:size])
             assert acc.take_grad(1).num_gradients == 1
         idle = session.client_of(server.address).check_out()
@@ -242,14 +242,14 @@ def test_block_cached_by_an_idle_worker_does_not_starve_others(tmp_path, on_full
         accept(acc, np.arange(20_000), rows, timeout=TIMEOUT)
         session.client_of(server.address).check_in(idle)
         assert acc.take_grad(1).num_gradients == 1
-        accept(acc, np.arange(20_000), rows, timeout=TIMEOUT)  # This connection's block was reclaimed.
+        accept(acc, np.arange(20_000), rows, timeout=TIMEOUT)  # This connection's buffer was reclaimed.
         np.testing.assert_array_equal(acc.take_grad(1).values, rows)
 
 
-def test_zero_copy_gradient_needs_no_memory_beyond_its_block(tmp_path, monkeypatch):
+def test_zero_copy_gradient_needs_no_memory_beyond_its_buffer(tmp_path, monkeypatch):
     rows, offered, offer = np.ones((20_000, 4), np.float32), [], Sender._offer
     monkeypatch.setattr(Sender, "_offer", lambda *arguments: offered.append(1) or offer(*arguments))
-    with gq.Server(tmp_path / "server", max_bytes=1_200_000) as server:  # Two blocks fit.
+    with gq.Server(tmp_path / "server", max_bytes=1_200_000) as server:  # Two buffers fit.
         acc = sparse(server.address)
         for _ in range(5):
             accept(acc, np.arange(20_000), rows)
@@ -258,18 +258,18 @@ def test_zero_copy_gradient_needs_no_memory_beyond_its_block(tmp_path, monkeypat
 
 
 @pytest.mark.parametrize("size", [2000, 20_000], ids=["copied", "borrowed"])
-def test_gradient_is_resent_if_its_block_is_reclaimed_during_the_write(server, monkeypatch, size):
+def test_gradient_is_resent_if_its_buffer_is_reclaimed_during_the_write(server, monkeypatch, size):
     acc, rows = sparse(server.address), np.arange(4.0 * size, dtype=np.float32).reshape(size, 4)
     for count in (size, 1):
         accept(acc, np.arange(count), rows[:count])
         acc.take_grad(1)
     offered, offer = [], Sender._offer
 
-    def offer_too_late(sender, connection, options, parts, block, inline):
+    def offer_too_late(sender, connection, options, parts, buffer, inline):
         if not offered:
             server._service.budget.recall()
-        offered.append(block)
-        return offer(sender, connection, options, parts, block, inline)
+        offered.append(buffer)
+        return offer(sender, connection, options, parts, buffer, inline)
 
     monkeypatch.setattr(Sender, "_offer", offer_too_late)
     accept(acc, np.arange(size), rows)
@@ -280,13 +280,13 @@ def test_gradient_is_resent_if_its_block_is_reclaimed_during_the_write(server, m
     np.testing.assert_array_equal(taken.values, rows)
 
 
-def test_state_is_resent_if_its_block_is_reclaimed_during_the_write(server, monkeypatch):
+def test_state_is_resent_if_its_buffer_is_reclaimed_during_the_write(server, monkeypatch):
     acc = sparse(server.address, compact=False)
     for _ in range(2):
         accept(acc, np.arange(1000), ROWS)
     state, calls = acc.state_dict(), []
     acc.take_grad(2)
-    accept(acc, np.arange(4000), np.ones((4000, 4), np.float32))  # This leaves a large enough block.
+    accept(acc, np.arange(4000), np.ones((4000, 4), np.float32))  # This leaves a large enough buffer.
     acc.take_grad(1)
     write = client_state.write
 
@@ -338,7 +338,7 @@ def test_apply_succeeds_if_another_apply_disconnects_during_the_budget_check(tmp
         take = run_thread(acc.take_grad, 2)
         wait_until(lambda: service.registry.all()[0].state._queue, "a waiting take")
         other = session.client_of(server.address).check_out()
-        acc._target._sender.block(other, rows.nbytes, ApplyOptions(None))
+        acc._target._sender.buffer(other, rows.nbytes, ApplyOptions(None))
         held = service.budget.held_bytes
 
         def look_late(self, room):
@@ -395,7 +395,7 @@ def test_take_becomes_final_although_the_taker_keeps_sending_requests(tmp_path):
         )
 
 
-def test_blocked_apply_waits_until_a_take_frees_memory(server, run_thread):
+def test_buffered_apply_waits_until_a_take_frees_memory(server, run_thread):
     acc = sparse(server.address, max_bytes=100_000, on_full="block", compact=False)
     for _ in range(4):
         accept(acc, np.arange(1000), ROWS)

@@ -249,7 +249,7 @@ def test_client_out_of_descriptors_raises_and_its_session_continues(hosts):
         resource.setrlimit(resource.RLIMIT_NOFILE, (3, limits[1]))  # Open descriptors stay open.
         errors = []
         try:
-            for _ in range(2):  # The first call needs a descriptor for a block, the second for a new connection.
+            for _ in range(2):  # The first call needs a descriptor for a buffer, the second for a new connection.
                 try:
                     acc.apply_grad(range(1000), ROWS)
                 except gq.GradQuorumError as error:

@@ -1,4 +1,4 @@
-"""Shared memory is sealed, counted, and freed with its last user. A block is never reused while it is being read."""
+"""Shared memory is sealed, counted, and freed with its last user. A buffer is never reused while it is being read."""
 
 import fcntl
 import gc
@@ -115,118 +115,118 @@ def test_failed_mmap_leaks_no_descriptor(monkeypatch):
     assert [path for path in descriptors() if "memfd" in path] == before
 
 
-def test_small_block_is_freed_with_the_reply_and_never_borrowed():
-    blocks = BufferPool()
-    number = blocks.add(mmap.mmap(-1, MIN_ZERO_COPY_BYTES - 1))
-    memory = blocks.read(number)
-    assert (blocks.num_in_use, blocks.zero_copy_bytes) == (0, 0)
-    blocks.mark_zero_copy(number, 96)  # This is a no-op, because small blocks are always copied.
-    blocks.reclaim()  # Another thread may call this while the block is still being read.
-    assert (blocks.num_in_use, blocks.zero_copy_bytes, blocks.reclaimed()) == (0, 0, ())
-    assert (blocks.freed(), blocks.freed()) == ((number,), ())
-    assert np.shares_memory(blocks.read(number), memory)
+def test_small_buffer_is_freed_with_the_reply_and_never_borrowed():
+    buffers = BufferPool()
+    number = buffers.add(mmap.mmap(-1, MIN_ZERO_COPY_BYTES - 1))
+    memory = buffers.read(number)
+    assert (buffers.num_in_use, buffers.zero_copy_bytes) == (0, 0)
+    buffers.mark_zero_copy(number, 96)  # This is a no-op, because small buffers are always copied.
+    buffers.reclaim()  # Another thread may call this while the buffer is still being read.
+    assert (buffers.num_in_use, buffers.zero_copy_bytes, buffers.reclaimed()) == (0, 0, ())
+    assert (buffers.freed(), buffers.freed()) == ((number,), ())
+    assert np.shares_memory(buffers.read(number), memory)
     memory[5] = 7
-    copy = blocks.take_back(number)
+    copy = buffers.take_back(number)
     assert copy[5] == 7 and not np.shares_memory(copy, memory)
-    for call in (blocks.read, blocks.take_back):
+    for call in (buffers.read, buffers.take_back):
         with pytest.raises(ValueError):
             call(number)
 
 
-def test_dropped_small_block_cannot_be_read():
-    blocks = BufferPool()
-    number = blocks.add(mmap.mmap(-1, 4096))
-    blocks.drop([number, 99])
+def test_dropped_small_buffer_cannot_be_read():
+    buffers = BufferPool()
+    number = buffers.add(mmap.mmap(-1, 4096))
+    buffers.drop([number, 99])
     with pytest.raises(ValueError):
-        blocks.read(number)
+        buffers.read(number)
 
 
-def test_block_is_free_once_nothing_reads_it():
-    blocks = BufferPool()
-    number = blocks.add(mmap.mmap(-1, MIN_ZERO_COPY_BYTES))
-    view = blocks.read(number)[64:128].view(np.float32).reshape(4, 4)
+def test_buffer_is_free_once_nothing_reads_it():
+    buffers = BufferPool()
+    number = buffers.add(mmap.mmap(-1, MIN_ZERO_COPY_BYTES))
+    view = buffers.read(number)[64:128].view(np.float32).reshape(4, 4)
     gc.collect()
-    assert (blocks.freed(), blocks.num_in_use, blocks.zero_copy_bytes) == ((), 1, 0)  # The block may still be copied.
-    blocks.mark_zero_copy(number, 96)
-    assert blocks.zero_copy_bytes == 96
+    assert (buffers.freed(), buffers.num_in_use, buffers.zero_copy_bytes) == ((), 1, 0)  # It may still be copied.
+    buffers.mark_zero_copy(number, 96)
+    assert buffers.zero_copy_bytes == 96
     del view
-    blocks.mark_zero_copy(number, 96)  # This is a no-op, because the reader is gone.
-    assert (blocks.num_in_use, blocks.zero_copy_bytes) == (0, 0)
-    assert blocks.freed() == (number,)
-    assert blocks.freed() == ()
+    buffers.mark_zero_copy(number, 96)  # This is a no-op, because the reader is gone.
+    assert (buffers.num_in_use, buffers.zero_copy_bytes) == (0, 0)
+    assert buffers.freed() == (number,)
+    assert buffers.freed() == ()
 
 
-def test_borrow_limit_grows_from_four_to_eight_blocks_by_one_per_16_copies():
-    blocks, borrowed, num_copied, copied_before = BufferPool(), [], 0, []
+def test_borrow_limit_grows_from_four_to_eight_buffers_by_one_per_16_copies():
+    buffers, borrowed, num_copied, copied_before = BufferPool(), [], 0, []
     for _ in range(200):
-        memory = blocks.read(blocks.add(mmap.mmap(-1, MIN_ZERO_COPY_BYTES)))
-        if blocks.admit_zero_copy():
+        memory = buffers.read(buffers.add(mmap.mmap(-1, MIN_ZERO_COPY_BYTES)))
+        if buffers.admit_zero_copy():
             borrowed.append(memory)
             copied_before.append(num_copied)
         else:
             num_copied += 1
         del memory
     assert copied_before == [0, 0, 0, 0, 16, 32, 48, 64]
-    borrowed.clear()  # Simulate a take. The next round may borrow all eight blocks at once.
+    borrowed.clear()  # Simulate a take. The next round may borrow all eight buffers at once.
     for _ in range(8):
-        borrowed.append(blocks.read(blocks.add(mmap.mmap(-1, MIN_ZERO_COPY_BYTES))))
-        assert blocks.admit_zero_copy()
+        borrowed.append(buffers.read(buffers.add(mmap.mmap(-1, MIN_ZERO_COPY_BYTES))))
+        assert buffers.admit_zero_copy()
 
 
-def test_block_in_use_cannot_be_resubmitted_or_taken_back():
-    blocks = BufferPool()
-    number = blocks.add(mmap.mmap(-1, MIN_ZERO_COPY_BYTES))
-    memory = blocks.read(number)
-    for call in (blocks.read, blocks.take_back):
+def test_buffer_in_use_cannot_be_resubmitted_or_taken_back():
+    buffers = BufferPool()
+    number = buffers.add(mmap.mmap(-1, MIN_ZERO_COPY_BYTES))
+    memory = buffers.read(number)
+    for call in (buffers.read, buffers.take_back):
         with pytest.raises(ValueError):
             call(number)
-    blocks.drop([number, 99])
+    buffers.drop([number, 99])
     del memory
-    assert blocks.freed() == (number,)
-    blocks.drop([number])
+    assert buffers.freed() == (number,)
+    buffers.drop([number])
     with pytest.raises(ValueError):
-        blocks.read(number)
+        buffers.read(number)
 
 
-def test_reclaim_removes_a_block_and_frees_its_pages():
-    blocks = BufferPool()
+def test_reclaim_removes_a_buffer_and_frees_its_pages():
+    buffers = BufferPool()
     descriptor = make_memory(MIN_ZERO_COPY_BYTES)
     clients = map_shared(descriptor, MIN_ZERO_COPY_BYTES)
     clients[0] = 7
     number, kept = (
-        blocks.add(map_shared(descriptor, MIN_ZERO_COPY_BYTES)),
-        blocks.add(mmap.mmap(-1, MIN_ZERO_COPY_BYTES)),
+        buffers.add(map_shared(descriptor, MIN_ZERO_COPY_BYTES)),
+        buffers.add(mmap.mmap(-1, MIN_ZERO_COPY_BYTES)),
     )
-    reading = blocks.read(kept)
-    del reading  # The client is told that this block is free, so it may be writing to it.
-    assert blocks.freed() == (kept,)
-    memory = blocks.read(number)
-    blocks.reclaim()  # This skips the block, which is being read.
+    reading = buffers.read(kept)
+    del reading  # The client is told that this buffer is free, so it may be writing to it.
+    assert buffers.freed() == (kept,)
+    memory = buffers.read(number)
+    buffers.reclaim()  # This skips the buffer, which is being read.
     assert memory[0] == 7
     del memory
-    blocks.reclaim()
-    assert (blocks.freed(), blocks.reclaimed(), blocks.reclaimed()) == ((), (number,), ())
+    buffers.reclaim()
+    assert (buffers.freed(), buffers.reclaimed(), buffers.reclaimed()) == ((), (number,), ())
     assert os.fstat(descriptor).st_blocks == 0
     assert clients[0] == 0
-    assert blocks.read(kept).nbytes == MIN_ZERO_COPY_BYTES
+    assert buffers.read(kept).nbytes == MIN_ZERO_COPY_BYTES
     os.close(descriptor)
 
 
 @pytest.mark.parametrize("num_bytes", [4096, MIN_ZERO_COPY_BYTES])
-def test_recall_removes_a_block_unless_it_is_requested_or_being_read(num_bytes):
-    blocks = BufferPool()
-    asked_for, read, free = (blocks.add(mmap.mmap(-1, num_bytes)) for _ in range(3))
-    memory = blocks.read(free)
+def test_recall_removes_a_buffer_unless_it_is_requested_or_being_read(num_bytes):
+    buffers = BufferPool()
+    asked_for, read, free = (buffers.add(mmap.mmap(-1, num_bytes)) for _ in range(3))
+    memory = buffers.read(free)
     del memory
-    assert blocks.freed() == (free,)
-    reading = blocks.read(read)
-    blocks.recall()
-    assert blocks.is_awaited
-    assert (blocks.read(free), blocks.take_back(free)) == (None, None)
-    assert blocks.reclaimed() == (free,)
-    for call in (blocks.read, blocks.take_back):
-        with pytest.raises(ValueError):  # The client has been told that the block is gone.
+    assert buffers.freed() == (free,)
+    reading = buffers.read(read)
+    buffers.recall()
+    assert buffers.is_awaited
+    assert (buffers.read(free), buffers.take_back(free)) == (None, None)
+    assert buffers.reclaimed() == (free,)
+    for call in (buffers.read, buffers.take_back):
+        with pytest.raises(ValueError):  # The client has been told that the buffer is gone.
             call(free)
-    assert blocks.read(asked_for) is not None
-    assert not blocks.is_awaited
+    assert buffers.read(asked_for) is not None
+    assert not buffers.is_awaited
     assert reading.nbytes == num_bytes

@@ -299,27 +299,27 @@ def test_client_with_a_wrong_key_is_rejected(host, tmp_path):
     gq.connect("local")
 
 
-def test_client_overwriting_its_block_corrupts_only_its_own_gradient(server, monkeypatch):
-    """The client overwrites the block after the commit. The ids stay valid, and other gradients stay intact."""
+def test_client_overwriting_its_buffer_corrupts_only_its_own_gradient(server, monkeypatch):
+    """The client overwrites the buffer after the commit. The ids stay valid, and other gradients stay intact."""
     from gradquorum.targets.process.client.session import Client
 
     honest = gq.SparseConditionalAccumulator("float32", (2000, 4), "h6", target=server.address, compact=False)
     acc = gq.attach("h6", server.address)
-    blocks, send = [], Client.send
+    buffers, send = [], Client.send
 
     def keeping(self, connection, message):
-        if isinstance(message, messages.Apply) and message.block is not None:
-            blocks.append(connection.in_use[message.block])
+        if isinstance(message, messages.Apply) and message.buffer is not None:
+            buffers.append(connection.in_use[message.buffer])
         send(self, connection, message)
 
     monkeypatch.setattr(Client, "send", keeping)
     assert acc.apply_grad(np.arange(1000), np.ones((1000, 4), np.float32))
     monkeypatch.undo()
     assert honest.apply_grad(np.arange(1000, 2000), np.ones((1000, 4), np.float32))
-    for block in blocks:
-        np.frombuffer(block, np.uint8)[:] = 0xFF
+    for buffer in buffers:
+        np.frombuffer(buffer, np.uint8)[:] = 0xFF
         with pytest.raises((OSError, SystemError, ValueError, BufferError)):
-            block.resize(1)
+            buffer.resize(1)
     taken = honest.take_grad(2, timeout=0)
     np.testing.assert_array_equal(taken.indices, np.arange(2000))
     np.testing.assert_array_equal(taken.values[1000:], np.ones((1000, 4)))

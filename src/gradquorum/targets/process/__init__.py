@@ -6,9 +6,9 @@ describes the wire format.
 Terms used in this package:
 
 * A session's first connection is its *anchor*. The session ends when the anchor closes.
-* A *block* is a numbered buffer of shared memory that the server allocates for one connection. When the server is done
-  with a block, a reply reports it as either *freed* or *reclaimed*. The client may write to a freed block again. A
-  reclaimed block's memory has been returned to the system.
+* A *buffer* is a numbered piece of shared memory that the server allocates for one connection. When the server is done
+  with a buffer, a reply reports it as either *freed* or *reclaimed*. The client may write to a freed buffer again. A
+  reclaimed buffer's memory has been returned to the system.
 * A client acknowledges the result of a take. For a short time, it can still *retract* the take, for example on Ctrl-C.
   The server then *rolls the take back*: the round goes to the next take. Otherwise the take becomes *final*, and the
   round is freed.

@@ -1,6 +1,6 @@
 """Client side of `apply_grad`: coalesces the gradient and writes it once, to memory that the server reads.
 
-A small gradient travels inside the request. A larger one is written to a block.
+A small gradient travels inside the request. A larger one is written to a buffer.
 """
 
 from __future__ import annotations
@@ -90,7 +90,6 @@ class Sender:
         try:
             # If the ids are strictly increasing, this call only validates them. Otherwise it also coalesces the rows.
             # The last three arguments are `weight`, `zero_copy` and `check_finite`.
-            # Despite its name, `block` is the coalesced gradient, not a buffer of shared memory.
             block = reducer.plain_block(indices, values, row_shape, self._num_table_rows, 1.0, True, False)
         except MemoryError as error:
             raise no_memory(error) from error
@@ -117,21 +116,21 @@ class Sender:
         num_bytes: int,
         write_to: Callable[[Any], None],
     ) -> Any:
-        """Write the gradient to the request or to a block, send the request, and return the reply."""
+        """Write the gradient to the request or to a buffer, send the request, and return the reply."""
         if num_bytes <= INLINE_BYTES:
             inline = bytearray(num_bytes)
             write_to(inline)
             return self._offer(connection, options, parts, None, bytes(inline))
         while True:
-            block = self.block(connection, num_bytes, options)
-            if isinstance(block, m.Failure):
-                return block
-            write_to(connection.free[block])
-            connection.in_use[block] = connection.free.pop(block)
-            reply = self._offer(connection, options, parts, block, None)
-            # `Reclaimed` means that the server has meanwhile released this connection's free blocks, including this
-            # one. The retry allocates a new block. The server never releases a block before its first use, so one retry
-            # is enough.
+            buffer = self.buffer(connection, num_bytes, options)
+            if isinstance(buffer, m.Failure):
+                return buffer
+            write_to(connection.free[buffer])
+            connection.in_use[buffer] = connection.free.pop(buffer)
+            reply = self._offer(connection, options, parts, buffer, None)
+            # `Reclaimed` means that the server has meanwhile released this connection's free buffers, including this
+            # one. The retry allocates a new buffer. The server never releases a buffer before its first use, so one
+            # retry is enough.
             if type(reply) is not m.Reclaimed:
                 return reply
 
@@ -140,14 +139,14 @@ class Sender:
         connection: Connection,
         options: ApplyOptions,
         parts: tuple[m.Part, ...],
-        block: int | None,
+        buffer: int | None,
         inline: bytes | None,
     ) -> Any:
         """Send the `Apply` request for a gradient that has been written, and return the reply."""
         worker = None if options.worker is None else to_worker(options.worker)
         message = m.Apply(
             self._handle,
-            block,
+            buffer,
             inline,
             parts,
             options.local_step,
@@ -157,14 +156,14 @@ class Sender:
             options.timeout,
         )
         reply = self._client.exchange(connection, message, outcome_known=False, ahead=True)
-        if type(reply) is m.ApplyReply:  # This is the normal reply. It lists the blocks that the server is done with.
+        if type(reply) is m.ApplyReply:  # This is the normal reply. It lists the buffers that the server is done with.
             connection.give_back(reply.freed, reply.reclaimed)
         elif type(reply) is m.Reclaimed:
             connection.give_back((), reply.reclaimed)
         return reply
 
-    def block(self, connection: Connection, num_bytes: int, options: ApplyOptions) -> Any:
-        """Return the number of the smallest free block that fits. If none fits, request a new block.
+    def buffer(self, connection: Connection, num_bytes: int, options: ApplyOptions) -> Any:
+        """Return the number of the smallest free buffer that fits. If none fits, request a new buffer.
 
         If the server rejects the request, return its `Failure`.
         """
@@ -175,18 +174,18 @@ class Sender:
                 best = number
         if best is not None:
             return best
-        # All free blocks are too small. Release them, because later gradients will be about as large as this one.
+        # All free buffers are too small. Release them, because later gradients will be about as large as this one.
         spare = tuple(list(free)[: m.MAX_IDS])
         worker = None if options.worker is None else to_worker(options.worker)
         identity = options.local_step, worker, options.sequence
         reply = self._client.exchange(
-            connection, m.Allocate(self._handle, _block_size_for(num_bytes), options.timeout, spare, *identity)
+            connection, m.Allocate(self._handle, _buffer_size_for(num_bytes), options.timeout, spare, *identity)
         )
         for number in spare:
             del free[number]
         if type(reply) is m.Failure:
             return reply
-        return connection.add_block(reply)
+        return connection.add_buffer(reply)
 
 
 class _Piece(NamedTuple):
@@ -226,6 +225,6 @@ def _piece(merger: Any, gradient: CheckedSparse | CheckedDense, copied: bool) ->
     return _Piece(part, num_bytes, lambda memory: write(memory, arrays))
 
 
-def _block_size_for(num_bytes: int) -> int:
-    """Add an eighth to a size and round up to whole pages, so that gradients of similar size can reuse a block."""
+def _buffer_size_for(num_bytes: int) -> int:
+    """Add an eighth to a size and round up to whole pages, so that gradients of similar size can reuse a buffer."""
     return -(-num_bytes * 9 // (8 * 4096)) * 4096

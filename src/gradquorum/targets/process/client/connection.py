@@ -17,16 +17,16 @@ from gradquorum.targets.process.protocol.memory import as_bytes
 
 
 class Connection:
-    """One connection with its blocks of shared memory. Only one request at a time may use it."""
+    """One connection with its buffers of shared memory. Only one request at a time may use it."""
 
     __slots__ = ("channel", "free", "in_use", "retract", "take")
 
     def __init__(self, channel: Channel) -> None:
         self.channel = channel
         self.free: dict[int, NDArray[np.uint8]] = {}
-        """The blocks that the client may write to, by number."""
+        """The buffers that the client may write to, by number."""
         self.in_use: dict[int, NDArray[np.uint8]] = {}
-        """The blocks that the server still reads, by number."""
+        """The buffers that the server still reads, by number."""
         self.take = 0
         """The number of the latest take. Takes are numbered from 1 on each connection."""
         self.retract: Callable[[], Any] = _nothing
@@ -42,7 +42,7 @@ class Connection:
         return self.take
 
     def give_back(self, freed: Sequence[int], reclaimed: Sequence[int] = ()) -> None:
-        """Make the `freed` blocks writable again, and unmap the `reclaimed` blocks, which the server deallocated."""
+        """Make the `freed` buffers writable again, and unmap the `reclaimed` buffers, which the server deallocated."""
         for number in reclaimed:
             self.in_use.pop(number, None)
             self.free.pop(number, None)
@@ -51,15 +51,15 @@ class Connection:
             if memory is not None:
                 self.free[number] = memory
 
-    def add_block(self, reply: m.Allocated) -> int:
-        """Map the new block that the server's message `reply` announces, and return the block's number."""
+    def add_buffer(self, reply: m.Allocated) -> int:
+        """Map the new buffer that the server's message `reply` announces, and return the buffer's number."""
         descriptor = self.channel.receive_descriptor()
         try:
-            self.free[reply.block] = as_bytes(map_shared(descriptor, reply.num_bytes))
+            self.free[reply.buffer] = as_bytes(map_shared(descriptor, reply.num_bytes))
         finally:
             os.close(descriptor)
         self.give_back(reply.freed, reply.reclaimed)
-        return reply.block
+        return reply.buffer
 
 
 def _nothing() -> None:

@@ -60,11 +60,11 @@ def send_state(client: Client, handle: int, sender: Sender, state: Mapping[str, 
     def send(connection: Connection) -> Any:
         while True:
             # Get the number of a shared buffer: an unused one from an earlier request, or a new one.
-            block = sender.block(connection, num_bytes_of(arrays), ApplyOptions(None, timeout=_ROOM_SECONDS))
-            if isinstance(block, m.Failure):
-                return block
-            write(connection.free.pop(block), arrays)
-            reply = client.exchange(connection, m.LoadState(handle, block, len(arrays[0])), outcome_known=False)
+            buffer = sender.buffer(connection, num_bytes_of(arrays), ApplyOptions(None, timeout=_ROOM_SECONDS))
+            if isinstance(buffer, m.Failure):
+                return buffer
+            write(connection.free.pop(buffer), arrays)
+            reply = client.exchange(connection, m.LoadState(handle, buffer, len(arrays[0])), outcome_known=False)
             # `Reclaimed` means that the server had already released that unused buffer. The loop retries at most once,
             # because a new buffer is never released before its first use.
             if type(reply) is not m.Reclaimed:

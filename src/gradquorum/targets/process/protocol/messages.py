@@ -32,7 +32,7 @@ when the server closes.
 
 `Apply` submits a gradient, with one request and one reply. The client validates the gradient, and sums the rows of
 duplicate ids. If the accumulator sums in a wider dtype than the gradient's, the server sums those rows instead. The
-client writes the gradient to a block. The accumulator uses large gradients in place, and copies small ones.
+client writes the gradient to a buffer. The accumulator uses large gradients in place, and copies small ones.
 
 The result of a take is written to new shared memory, which the client maps copy-on-write. Small gradients and results
 are sent inside the message instead of in shared memory.
@@ -55,7 +55,7 @@ MAX_MESSAGE_BYTES = 1 << 20
 MAX_TEXT_BYTES = 1 << 18
 MAX_MEMBERS = 4096
 MAX_IDS = 4096
-"""The maximum number of handles or blocks in one message."""
+"""The maximum number of handles or buffers in one message."""
 
 Int64 = Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]
 Size = Annotated[int, Meta(ge=0, le=2**63 - 1)]
@@ -149,7 +149,7 @@ class Release(_Message, tag=4):
 
 
 class Allocate(_Message, tag=5):
-    """Ask for a block of shared memory to write a gradient to."""
+    """Ask for a buffer of shared memory to write a gradient to."""
 
     handle: Size
     num_bytes: Size
@@ -166,10 +166,10 @@ class Allocate(_Message, tag=5):
 
 
 class Apply(_Message, tag=6):
-    """Submit a gradient that is stored in a block or `inline`. The fields after `parts` are as in `apply_grad`."""
+    """Submit a gradient that is stored in a buffer or `inline`. The fields after `parts` are as in `apply_grad`."""
 
     handle: Size
-    block: Size | None
+    buffer: Size | None
     inline: bytes | None
     parts: Parts
     local_step: Int64 | None
@@ -257,12 +257,12 @@ class Goodbye(_Message, tag=16):
 
 
 class LoadState(_Message, tag=18):
-    """Restore the accumulator from the state that the client wrote to a block, and free the block."""
+    """Restore the accumulator from the state that the client wrote to a buffer, and free the buffer."""
 
     handle: Size
-    block: Size
+    buffer: Size
     table_bytes: Size
-    """The length of the table of contents at the start of the block. See `state.py`."""
+    """The length of the table of contents at the start of the buffer. See `state.py`."""
 
 
 class GetOverviews(_Message, tag=19):
@@ -291,16 +291,16 @@ class Opened(_Message, tag=33):
 
 
 class Allocated(_Message, tag=34):
-    """The reply to `Allocate`: a new block, whose descriptor follows. For the other fields, see `ApplyReply`."""
+    """The reply to `Allocate`: a new buffer, whose descriptor follows. For the other fields, see `ApplyReply`."""
 
-    block: Size
+    buffer: Size
     num_bytes: Size
     freed: Ids
     reclaimed: Ids
 
 
 class ApplyReply(_Message, tag=35):
-    """The reply to `Apply`: the fields of the `ApplyReceipt`, and changes to the connection's blocks."""
+    """The reply to `Apply`: the fields of the `ApplyReceipt`, and changes to the connection's buffers."""
 
     status: Annotated[int, Meta(ge=0, le=15)]
     """Whether the gradient was accepted, and if not, why. It is an index into `ApplyStatus`."""
@@ -376,7 +376,7 @@ class State(_Message, tag=46):
 
 
 class Reclaimed(_Message, tag=47):
-    """The request was ignored, because it named a block that the server had released. Retry with a new block."""
+    """The request was ignored, because it named a buffer that the server had released. Retry with a new buffer."""
 
     reclaimed: Ids
     """Blocks whose memory the server has released. The client must unmap them."""

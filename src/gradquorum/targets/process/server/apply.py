@@ -1,7 +1,7 @@
 """Server side of `apply_grad`: allocates shared memory for a gradient, then validates and accumulates the gradient.
 
-The client can write to its block at any time, so nothing in the block is trusted. Sizes are checked against the memory
-that the server allocated, ids are copied before they are validated, and values are only used in arithmetic.
+The client can write to its buffer at any time, so nothing in the buffer is trusted. Sizes are checked against the
+memory that the server allocated, ids are copied before they are validated, and values are only used in arithmetic.
 """
 
 from __future__ import annotations
@@ -43,10 +43,10 @@ from gradquorum.targets.process.server.waits import wait_while_connected
 
 
 def handle_allocate(server: ServerContext, peer: Peer, message: m.Allocate) -> tuple[m.Allocated, int]:
-    """Allocate a block once it fits within the server's memory limit. Return the reply and a file descriptor."""
+    """Allocate a buffer once it fits within the server's memory limit. Return the reply and a file descriptor."""
     hosted, handle = peer.session.get(message.handle)
     peer.buffers.drop(message.spare)
-    m.check(message.num_bytes > 0, "expected a block of at least one byte")
+    m.check(message.num_bytes > 0, "expected a buffer of at least one byte")
     # A small gradient is copied, so it briefly needs twice its size.
     needed = message.num_bytes if message.num_bytes >= MIN_ZERO_COPY_BYTES else 2 * message.num_bytes
     deadline = Deadline(message.timeout)
@@ -61,24 +61,23 @@ def handle_allocate(server: ServerContext, peer: Peer, message: m.Allocate) -> t
 
 
 def handle_apply(server: ServerContext, peer: Peer, message: m.Apply) -> m.ApplyReply | m.Reclaimed:
-    """Apply a gradient. The reply also tells the client which of its blocks are freed or reclaimed."""
-    # `_apply` is a separate function so that its views of the block are deleted on return. The block is then reusable,
-    # unless the accumulator uses it in place.
+    """Apply a gradient. The reply also tells the client which of its buffers are freed or reclaimed."""
+    # `_apply` is a separate function so that its views of the buffer are deleted on return. The buffer is then
+    # reusable, unless the accumulator uses it in place.
     receipt = _apply(server, peer, message)
     if receipt is None:
         return m.Reclaimed(peer.buffers.reclaimed())
-    if server.budget.waiting:  # Other requests are waiting for memory, so this client must not keep unused blocks.
+    if server.budget.waiting:  # Other requests are waiting for memory, so this client must not keep unused buffers.
         peer.buffers.reclaim()
     return m.ApplyReply(*pack_receipt(receipt), peer.buffers.freed(), peer.buffers.reclaimed())
 
 
 def _apply(server: ServerContext, peer: Peer, message: m.Apply) -> ApplyReceipt | None:
-    """Validate a gradient and pass it to its accumulator. Return None if its block has been reclaimed."""
+    """Validate a gradient and pass it to its accumulator. Return None if its buffer has been reclaimed."""
     deadline, peer.deadline = peer.deadline, None
-    # Call `_read` before anything can raise, because only a block that has been read is later reported as freed.
-    memory = (
-        np.frombuffer(message.inline or b"", np.uint8) if message.block is None else _read(server, peer, message.block)
-    )
+    # Call `_read` before anything can raise, because only a buffer that has been read is later reported as freed.
+    buffer = message.buffer
+    memory = np.frombuffer(message.inline or b"", np.uint8) if buffer is None else _read(server, peer, buffer)
     if memory is None:
         return None
     hosted, handle = peer.session.get(message.handle)
@@ -96,18 +95,18 @@ def _apply(server: ServerContext, peer: Peer, message: m.Apply) -> ApplyReceipt 
             is_empty = part.shape is None or part.num_rows == 0 or part.shape_error is not None
             m.check(is_empty or spec.reduction_type != "MEAN_BY_WEIGHT", "expected no values with a weight of 0")
     zero_copy = False  # Whether the accumulator may use the values in place. Only large gradients qualify.
-    if message.block is not None and len(memory) >= MIN_ZERO_COPY_BYTES and peer.buffers.admit_zero_copy():
+    if buffer is not None and len(memory) >= MIN_ZERO_COPY_BYTES and peer.buffers.admit_zero_copy():
         zero_copy = is_zero_copy(hosted.members, message.parts)
         # Values used in place would count against the memory limit twice: as shared memory and as a gradient. Mark them
         # so that they count once. The ids are always copied, so they are not marked. If the accumulator copies the
         # values after all, `memory` is deleted when this function returns, and that removes the mark.
         if zero_copy:
-            peer.buffers.mark_zero_copy(message.block, num_gradient_bytes(hosted.members, message.parts, ids=False))
+            peer.buffers.mark_zero_copy(buffer, num_gradient_bytes(hosted.members, message.parts, ids=False))
     options = ApplyOptions(message.local_step, worker, message.sequence, message.weight, zero_copy, message.timeout)
     host: AccumulatorHost = hosted.host
     if (
         hosted.is_plain
-        and (message.block is not None or server.budget.max_bytes is None)
+        and (buffer is not None or server.budget.max_bytes is None)
         and (worker is None or peer.session.has_joined(hosted, worker))
         and len(message.parts) == 1
     ):
@@ -121,7 +120,7 @@ def _apply(server: ServerContext, peer: Peer, message: m.Apply) -> ApplyReceipt 
     arrays = arrays_of(memory, hosted.members, message.parts)
     gradients = _gradients(hosted, arrays, message.parts)
     deadline = deadline or Deadline(message.timeout)
-    if message.block is None:
+    if message.buffer is None:
         server.budget.wait(peer, hosted, handle, memory.nbytes, deadline, options)
     if worker is not None:
         peer.session.join(hosted, worker)
@@ -130,14 +129,14 @@ def _apply(server: ServerContext, peer: Peer, message: m.Apply) -> ApplyReceipt 
     return wait_while_connected(peer.channel, deadline, lambda part: host.apply(handle, gradients, options, part))
 
 
-def _read(server: ServerContext, peer: Peer, block: int) -> NDArray[np.uint8] | None:
-    """Return a block's memory, or None if the block was reclaimed, for example to stay within the memory limit."""
+def _read(server: ServerContext, peer: Peer, buffer: int) -> NDArray[np.uint8] | None:
+    """Return a buffer's memory, or None if the buffer was reclaimed, for example to stay within the memory limit."""
     budget = server.budget
-    if budget.max_bytes is not None and not budget.has(peer.buffers.kept_bytes(block)):
-        # The client is reusing this block, so it skipped the memory check in `handle_allocate`. There is no room to
-        # copy the gradient out of the block. Reclaim all of the client's reusable blocks, including this one.
+    if budget.max_bytes is not None and not budget.has(peer.buffers.kept_bytes(buffer)):
+        # The client is reusing this buffer, so it skipped the memory check in `handle_allocate`. There is no room to
+        # copy the gradient out of the buffer. Reclaim all of the client's reusable buffers, including this one.
         peer.buffers.recall()
-    return peer.buffers.read(block)
+    return peer.buffers.read(buffer)
 
 
 def _gradients(

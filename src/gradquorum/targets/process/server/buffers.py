@@ -1,7 +1,7 @@
-"""The server's pool of blocks for one connection.
+"""The server's pool of buffers for one connection.
 
-The client sends a gradient by writing it to a block. If the block is *small* (below `MIN_ZERO_COPY_BYTES`), the server
-copies the gradient out. A large block can instead be *zero-copy*: an accumulator uses the gradient in place.
+The client sends a gradient by writing it to a buffer. If the buffer is *small* (below `MIN_ZERO_COPY_BYTES`), the
+server copies the gradient out. A large buffer can instead be *zero-copy*: an accumulator uses the gradient in place.
 """
 
 from __future__ import annotations
@@ -19,23 +19,23 @@ from gradquorum.core.system.locks import new_rlock
 from gradquorum.targets.process.protocol.layout import MIN_ZERO_COPY_BYTES
 from gradquorum.targets.process.protocol.memory import as_bytes
 
-_INITIAL_ZERO_COPY_BLOCKS, _MAX_ZERO_COPY_BLOCKS = 4, 8
-"""The initial and the largest limit on a connection's zero-copy blocks. See `admit_zero_copy`."""
-_COPIES_PER_BLOCK = 16
-"""Allocating a block takes about as long as copying its gradient this many times."""
+_INITIAL_ZERO_COPY_BUFFERS, _MAX_ZERO_COPY_BUFFERS = 4, 8
+"""The initial and the largest limit on a connection's zero-copy buffers. See `admit_zero_copy`."""
+_COPIES_PER_BUFFER = 16
+"""Allocating a buffer takes about as long as copying its gradient this many times."""
 
 
 class _Reader(weakref.ref[Any]):
-    """A block's *reader*: a weak reference to the array through which the block is read."""
+    """A buffer's *reader*: a weak reference to the array through which the buffer is read."""
 
     __slots__ = ("number", "zero_copy_bytes")
     number: int
     zero_copy_bytes: int
-    """How many bytes of the block an accumulator uses in place."""
+    """How many bytes of the buffer an accumulator uses in place."""
 
 
 class BufferPool:
-    """The blocks of one connection.
+    """The buffers of one connection.
 
     One thread serves the connection. Other threads may only use `zero_copy_bytes`, `is_awaited`, `reclaim` and
     `recall`.
@@ -47,58 +47,58 @@ class BufferPool:
     def __init__(self) -> None:
         self._lock = new_rlock()
         self._reclaimed: list[int] = []
-        """Reclaimed blocks that have not been reported to the client yet."""
-        self._blocks: dict[int, mmap.mmap] = {}
+        """Reclaimed buffers that have not been reported to the client yet."""
+        self._buffers: dict[int, mmap.mmap] = {}
         self._next = 0
         self._awaited: set[int] = set()
         """Blocks that the client has requested and is still writing to."""
         self._readers: dict[int, _Reader] = {}
-        """The readers of the large blocks in use. A block is unused once its array is garbage-collected."""
+        """The readers of the large buffers in use. A buffer is unused once its array is garbage-collected."""
         self._dead: deque[Any] = deque()
         """Readers whose arrays were garbage-collected. Any thread can add one, because `append` is atomic."""
         self._copied: tuple[int, ...] = ()
-        """The small block from which a gradient is being copied. It is reusable once the request is answered."""
+        """The small buffer from which a gradient is being copied. It is reusable once the request is answered."""
         self._num_copied = 0
-        """The number of gradients that were copied because too many blocks were in use."""
+        """The number of gradients that were copied because too many buffers were in use."""
 
     def add(self, mapping: mmap.mmap) -> int:
-        """Add a block that the client is about to write to, and return its number."""
+        """Add a buffer that the client is about to write to, and return its number."""
         with self._lock:
             number, self._next = self._next, self._next + 1
-            self._blocks[number] = mapping
+            self._buffers[number] = mapping
             self._awaited.add(number)
             return number
 
     def drop(self, numbers: Iterable[int]) -> None:
-        """Remove blocks that the client no longer needs, unless they are in use."""
+        """Remove buffers that the client no longer needs, unless they are in use."""
         with self._lock:
             for number in numbers:
                 if number not in self._readers:
-                    self._blocks.pop(number, None)
+                    self._buffers.pop(number, None)
                     self._awaited.discard(number)
 
     def kept_bytes(self, number: int) -> int:
-        """Return how many bytes must be free under the server's memory limit before this block is read.
+        """Return how many bytes must be free under the server's memory limit before this buffer is read.
 
-        A small block that the client reuses needs its own size, because its gradient will be copied. A large block
-        needs 0, because it is normally used in place. A new block also needs 0, because the limit was checked when the
-        block was allocated.
+        A small buffer that the client reuses needs its own size, because its gradient will be copied. A large buffer
+        needs 0, because it is normally used in place. A new buffer also needs 0, because the limit was checked when the
+        buffer was allocated.
         """
         with self._lock:
-            num_bytes = 0 if number in self._awaited or number not in self._blocks else len(self._blocks[number])
+            num_bytes = 0 if number in self._awaited or number not in self._buffers else len(self._buffers[number])
         return num_bytes if num_bytes < MIN_ZERO_COPY_BYTES else 0
 
     def read(self, number: int) -> NDArray[np.uint8] | None:
-        """Return a block's memory, or None if the block has been reclaimed.
+        """Return a buffer's memory, or None if the buffer has been reclaimed.
 
-        A large block stays in use while the returned array or a view of it lives. For a small block, the caller must
-        copy the gradient before replying, because the next call of `freed` reports the block as reusable.
+        A large buffer stays in use while the returned array or a view of it lives. For a small buffer, the caller must
+        copy the gradient before replying, because the next call of `freed` reports the buffer as reusable.
 
         Raises:
-            ValueError: this connection has no such block, or the block is still in use.
+            ValueError: this connection has no such buffer, or the buffer is still in use.
         """
         with self._lock:
-            mapping = self._find_block(number)
+            mapping = self._find_buffer(number)
             if mapping is None:
                 return None
             memory = as_bytes(mapping)
@@ -111,46 +111,46 @@ class BufferPool:
             self._awaited.discard(number)
             return memory
 
-    def _find_block(self, number: int) -> mmap.mmap | None:
-        """Return a block that the client names, or None if it was reclaimed and the client does not know yet."""
-        mapping = self._blocks.get(number)
+    def _find_buffer(self, number: int) -> mmap.mmap | None:
+        """Return a buffer that the client names, or None if it was reclaimed and the client does not know yet."""
+        mapping = self._buffers.get(number)
         if mapping is None and number in self._reclaimed:
             return None
         if mapping is None or number in self._readers:
-            raise ValueError("the block does not exist or is in use")
+            raise ValueError("the buffer does not exist or is in use")
         return mapping
 
     def admit_zero_copy(self) -> bool:
-        """Return whether the block that was just read may be used in place.
+        """Return whether the buffer that was just read may be used in place.
 
-        While a block is used in place, the client needs another block for its next gradient. So the number of zero-copy
-        blocks is limited, and gradients beyond the limit are copied. The limit grows by one whenever those copies have
-        cost as much as allocating a block. This avoids allocating blocks for a client that rarely exceeds the limit.
+        While a buffer is used in place, the client needs another one for its next gradient. So the number of zero-copy
+        buffers is limited, and gradients beyond the limit are copied. The limit grows by one whenever those copies have
+        cost as much as allocating a buffer. This avoids allocating buffers for a client that rarely exceeds the limit.
         """
         admits = self.num_in_use <= min(
-            _INITIAL_ZERO_COPY_BLOCKS + self._num_copied // _COPIES_PER_BLOCK, _MAX_ZERO_COPY_BLOCKS
+            _INITIAL_ZERO_COPY_BUFFERS + self._num_copied // _COPIES_PER_BUFFER, _MAX_ZERO_COPY_BUFFERS
         )
         self._num_copied += not admits
         return admits
 
     def mark_zero_copy(self, number: int, num_bytes: int) -> None:
-        """Record that an accumulator uses `num_bytes` of a block in place, while the array from `read` lives."""
+        """Record that an accumulator uses `num_bytes` of a buffer in place, while the array from `read` lives."""
         with self._lock:
             if number in self._readers:
                 self._readers[number].zero_copy_bytes = num_bytes
 
     def take_back(self, number: int) -> NDArray[np.uint8] | None:
-        """Remove a block from the pool and return a private copy of it. Return None if it was reclaimed.
+        """Remove a buffer from the pool and return a private copy of it. Return None if it was reclaimed.
 
         Raises:
             ValueError: as for `read`.
             MemoryError: the copy cannot be allocated.
         """
         with self._lock:
-            mapping = self._find_block(number)
+            mapping = self._find_buffer(number)
             if mapping is None:
                 return None
-            del self._blocks[number]
+            del self._buffers[number]
             self._awaited.discard(number)
         return as_bytes(mapping).copy()
 
@@ -161,18 +161,18 @@ class BufferPool:
             self._reclaimed += reclaimed
 
     def end(self) -> None:
-        """Drop the blocks after the connection has closed. A block stays alive while an accumulator uses it."""
+        """Drop the buffers after the connection has closed. A buffer stays alive while an accumulator uses it."""
         with self._lock:
-            self._blocks.clear()
+            self._buffers.clear()
             self._awaited.clear()
 
     def freed(self) -> tuple[int, ...]:
-        """Return the blocks that the client may write to again. Each block is reported once."""
+        """Return the buffers that the client may write to again. Each buffer is reported once."""
         numbers, self._copied = self._copied, ()
         return numbers + self._pop_unused() if self._dead else numbers
 
     def _pop_unused(self) -> tuple[int, ...]:
-        """Return the blocks whose arrays have been garbage-collected. Each block is reported once."""
+        """Return the buffers whose arrays have been garbage-collected. Each buffer is reported once."""
         numbers = []
         with self._lock:
             while self._dead:
@@ -182,28 +182,28 @@ class BufferPool:
         return tuple(numbers)
 
     def reclaim(self) -> None:
-        """Release the memory of blocks that are no longer read and have not yet been reported as reusable."""
+        """Release the memory of buffers that are no longer read and have not yet been reported as reusable."""
         with self._lock:
             self._free(self._pop_unused())
 
     def recall(self) -> None:
-        """Release the memory of the freed blocks, which the client keeps for future gradients.
+        """Release the memory of the freed buffers, which the client keeps for future gradients.
 
-        The client may have started to reuse such a block without the server's knowledge. Its request then gets the
-        reply `Reclaimed`, and it retries with another block.
+        The client may have started to reuse such a buffer without the server's knowledge. Its request then gets the
+        reply `Reclaimed`, and it retries with another buffer.
         """
         with self._lock:
-            self._free(self._blocks.keys() - self._readers.keys() - self._awaited - {*self._copied})
+            self._free(self._buffers.keys() - self._readers.keys() - self._awaited - {*self._copied})
 
     def _free(self, numbers: Iterable[int]) -> None:
         for number in numbers:
-            mapping = self._blocks.pop(number, None)
+            mapping = self._buffers.pop(number, None)
             if mapping is not None:  # The connection may have just ended.
-                mapping.madvise(mmap.MADV_REMOVE)  # The client still maps the block, so release the pages explicitly.
+                mapping.madvise(mmap.MADV_REMOVE)  # The client still maps the buffer, so release the pages explicitly.
                 self._reclaimed.append(number)
 
     def reclaimed(self) -> tuple[int, ...]:
-        """Return the blocks whose memory has been released. Each block is reported once."""
+        """Return the buffers whose memory has been released. Each buffer is reported once."""
         if not self._reclaimed:
             return ()
         with self._lock:
@@ -212,16 +212,16 @@ class BufferPool:
 
     @property
     def is_awaited(self) -> bool:
-        """Whether the client is writing to a block that it has requested."""
+        """Whether the client is writing to a buffer that it has requested."""
         return bool(self._awaited)
 
     @property
     def num_in_use(self) -> int:
-        """The number of blocks that are being read."""
+        """The number of buffers that are being read."""
         return len(self._readers) - len(self._dead)
 
     @property
     def zero_copy_bytes(self) -> int:
-        """The total number of bytes in the blocks that accumulators use in place."""
+        """The total number of bytes in the buffers that accumulators use in place."""
         with self._lock:
             return sum(reader.zero_copy_bytes for reader in self._readers.values() if reader() is not None)

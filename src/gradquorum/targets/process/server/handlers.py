@@ -113,7 +113,7 @@ def _load_state(server: ServerContext, peer: Peer, message: m.LoadState) -> m.Re
     # The client has written the state to shared memory, which it may just have requested with `Allocate`.
     peer.deadline = None  # `Allocate` leaves its deadline here, but only `Apply` needs it.
     hosted, handle = peer.session.get(message.handle)
-    memory = peer.buffers.take_back(message.block)
+    memory = peer.buffers.take_back(message.buffer)
     if memory is None:  # The server has already freed this shared memory, so the client must send the state again.
         return m.Reclaimed(peer.buffers.reclaimed())
     state = unpack(memory, message.table_bytes)

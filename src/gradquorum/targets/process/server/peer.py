@@ -48,7 +48,7 @@ class Peer:
 
     @property
     def is_applying(self) -> bool:
-        """Whether an apply is in progress, from the request for its block until the reply to `Apply`."""
+        """Whether an apply is in progress, from the request for its buffer until the reply to `Apply`."""
         return self.buffers.is_awaited or self.request in (Allocate, Apply)
 
     def send_heartbeat(self) -> None:
