@@ -38,6 +38,8 @@ BENCHMARKS = (
     "process",
     "ray",
     "shapes",
+    "forms",
+    "drop_in",
     "micro_batches",
 )
 """The order of a run. Only the last one loads frameworks into this process. The others use subprocesses."""
@@ -46,6 +48,8 @@ FOLDERS = {
     "process": "accumulator.process",
     "ray": "accumulator.ray",
     "shapes": "accumulator.shapes",
+    "forms": "accumulator.forms",
+    "drop_in": "accumulator.drop_in",
     "micro_batches": "accumulator.micro_batches",
 }
 """The package of each benchmark whose folder does not simply have its name."""

@@ -10,6 +10,8 @@ from numpy.typing import NDArray
 
 Gradient = tuple[NDArray[np.int64], NDArray[Any]]
 """Ids `[n]` and values `[n, dim]`."""
+FUTURE_STEP = 2**62
+"""A `local_step` so large that a gradient is never stale."""
 
 
 @dataclass(frozen=True)

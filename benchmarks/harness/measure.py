@@ -123,6 +123,7 @@ def interleave(
     quick: bool,
     first: Mapping[str, float] | None = None,
     anchors: Collection[str] = (),
+    collect_garbage: bool = False,
 ) -> dict[str, Timing]:
     """Time jobs in several passes, each in a different order, within a time budget.
 
@@ -135,11 +136,12 @@ def interleave(
         quick: whether to use fewer passes.
         first: the duration of each job's first call, if the caller has already made it.
         anchors: the jobs that the others are compared with. They run before and after each turn of another job.
+        collect_garbage: whether to leave the garbage collector on, for jobs whose reference cycles may hold memory.
     """
     num_passes, least = (5, 1) if quick else (15, 3)
     timings = {name: Timing() for name in jobs}
     shuffle = random.Random(2021).shuffle
-    with no_garbage_collection():
+    with contextlib.nullcontext() if collect_garbage else no_garbage_collection():
         expected = {}
         for name, job in jobs.items():
             seconds = first[name] if first else seconds_of(job)

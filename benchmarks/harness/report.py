@@ -128,6 +128,7 @@ def environment(engines: Sequence[str]) -> dict[str, Any]:
         "tensorflow",
         "tensorflow_cpu",
         "keras",
+        "jax",
         "ray",
         "fbgemm-gpu-cpu",
         "torchrec",

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.accumulator import rivals
+from benchmarks.accumulator.forms import benchmark as bench_forms
 from benchmarks.dense_adam import benchmark as bench_dense_adam
 from benchmarks.harness import plot
 from benchmarks.harness.network import NOT_CONFINED, is_confined
@@ -49,6 +50,8 @@ STANDALONE = {
     "tf_checkpoint": "benchmarks/results/tf_checkpoint.json",
     "tf_cluster": "benchmarks/results/tf_cluster.json",
     "shapes": SHAPES,
+    "forms": "benchmarks/results/forms.json",
+    "drop_in": "benchmarks/results/drop_in.json",
 }
 """The results file of each benchmark that can be rerun alone. The other benchmarks share the file `ROUNDS`."""
 _RESULTS = (*STANDALONE.values(), ROUNDS)
@@ -71,13 +74,15 @@ SECTIONS = {
     "TensorFlow checkpoints": "tf_checkpoint",
     "TensorFlow parameter servers": "tf_cluster",
     "Accumulator rounds": "shapes",
+    "Forms of a gradient": "forms",
+    "The TensorFlow drop-in": "drop_in",
     "Worker processes": "process",
     "Ray": "ray",
     "Micro-batches": "micro_batches",
 }
 """The benchmark under each heading of the summary and of the pages."""
 MAIN_PAGE = "docs/benchmarks.md"
-_MAIN = "real_data", "keras", "shapes", "dense_adam", "trainers", "overhead", "ddp"
+_MAIN = "real_data", "keras", "shapes", "forms", "drop_in", "dense_adam", "trainers", "overhead", "ddp"
 """The benchmarks on the main page. Each other one is in the README of its top folder."""
 _PICTURES = {
     "real_data": ["![Held-out metric vs. training time](real_data.svg)\n"],
@@ -115,7 +120,11 @@ COMMAND = "make bench RIVALS=1 BENCH_ARGS=--write-docs"
 
 def missing(benchmarks: Collection[str]) -> list[str]:
     """Return a message for each thing that `--write-docs` lacks for these benchmarks."""
-    lines = rivals.missing() + bench_dense_adam.missing()
+    lines = rivals.missing()
+    if set(benchmarks) - {"forms", "drop_in"}:  # These two need no models and no data.
+        lines += bench_dense_adam.missing()
+    if "forms" in benchmarks:
+        lines += bench_forms.missing().values()
     if importlib.util.find_spec("matplotlib") is None:
         lines.append("matplotlib is not installed")
     if {"step", "dlrm"} & set(benchmarks) and importlib.util.find_spec("fbgemm_gpu") is None:

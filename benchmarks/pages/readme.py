@@ -107,6 +107,8 @@ def other_speedups(figures: Figures) -> Iterator[Speedups]:
         ("keyed tables", "a dict, TensorFlow, TorchRec", "keyed", "(Python|TensorFlow|torchrec).*", "time / ours"),
         ("Keras, 10,000 to 4,000,000 rows", TUNED, "keras", ".* rows", f"vs. {TUNED}", "late step"),
         ("Keras, late steps with L2 penalties", TUNED, "keras", ".*L2 .*", f"vs. {TUNED}", "late step"),
+        ("the TensorFlow drop-in, eagerly", "TensorFlow", "drop_in", ".*", "eager vs. .*"),
+        ("the drop-in in a `tf.function` or session", "TensorFlow", "drop_in", ".*", "(`tf.function`|session) vs. .*"),
         ("`SyncReplicasOptimizer`", "TensorFlow", "tf_cluster", ".*", "speedup"),
         ("TensorFlow checkpoints with data", "without gradquorum", "tf_checkpoint", ".*", ".*", "speedup"),
     ]:

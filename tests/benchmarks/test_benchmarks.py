@@ -1,5 +1,6 @@
 """Tests of the benchmarks' timing, tables and generated pages."""
 
+import gc
 import itertools
 import json
 import subprocess
@@ -42,6 +43,13 @@ def test_interleave_runs_an_anchor_before_and_after_every_other_job(quick, least
     assert len(timings["a"].samples) >= least
     assert len(timings["b"].samples) >= least
     assert len(timings["ours"].samples) == len(timings["a"].samples) + len(timings["b"].samples) + 1
+
+
+@pytest.mark.parametrize("collect_garbage", [False, True])
+def test_interleave_collects_garbage_only_if_asked(collect_garbage):
+    seen = set()
+    interleave({"job": lambda: seen.add(gc.isenabled())}, budget=0.01, quick=True, collect_garbage=collect_garbage)
+    assert seen == {collect_garbage}
 
 
 def cells(table):

@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import importlib
 import importlib.util
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
+
+import numpy as np
 
 from benchmarks.accumulator.cases import Gradient
 
@@ -53,3 +55,12 @@ def load() -> tuple[dict[str, Prepare], list[str]]:
                 raise
             skipped.append(_skipped(name, package))
     return found, skipped
+
+
+def check_equal(jobs: Mapping[str, Job]) -> None:
+    """Run each job once. Raise `AssertionError` unless its ids and rows equal those of the first job."""
+    results = {name: job() for name, job in jobs.items()}
+    expected_ids, expected_values = next(iter(results.values()))
+    for name, (ids, values) in results.items():
+        np.testing.assert_array_equal(ids, expected_ids, err_msg=name)
+        np.testing.assert_array_equal(values, expected_values, err_msg=name)

@@ -10,11 +10,8 @@ os.environ.setdefault("TF_ENABLE_ONEDNN_OPTS", "1")
 
 import tensorflow as tf
 
-from benchmarks.accumulator.cases import Gradient
+from benchmarks.accumulator.cases import FUTURE_STEP, Gradient
 from benchmarks.accumulator.rivals import Job
-
-FUTURE_STEP = 2**62
-"""A `local_step` so large that a gradient is never stale."""
 
 
 def prepare(gradients: list[Gradient]) -> Job:

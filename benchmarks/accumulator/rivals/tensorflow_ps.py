@@ -9,11 +9,8 @@ from collections.abc import Callable
 from multiprocessing.connection import Connection
 from typing import Any
 
-from benchmarks.accumulator.cases import Case
+from benchmarks.accumulator.cases import FUTURE_STEP, Case
 from benchmarks.harness.network import NOT_CONFINED, is_confined
-
-FUTURE_STEP = 2**62
-"""A `local_step` so large that a gradient is never stale."""
 
 
 def reason_to_skip() -> str | None:

@@ -1,0 +1,1 @@
+"""The sparse accumulator of `gradquorum.tensorflow` vs. the one that it replaces."""

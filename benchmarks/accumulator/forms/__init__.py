@@ -1,0 +1,1 @@
+"""The cost of each form in which a gradient can be passed."""
