@@ -12,6 +12,7 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.cli import main
+from tests.forms import counted_checks
 from tests.support import TEXT
 
 QUICK = ["--dim", "8", "--epochs", "2", "--straggler", "1", "--compare", "0"]
@@ -222,3 +223,10 @@ def test_interrupted_demo_prints_one_line_and_exits_with_130(text):
         finally:
             process.kill()
     assert (process.returncode, err) == (130, "gradquorum: interrupted\n")
+
+
+def test_demo_applies_its_gradients_on_the_fast_path(text):
+    with counted_checks(in_all_threads=True) as counts:
+        assert main(["demo", "--text", str(text), *QUICK]) == 0
+    assert counts["full"] == 0
+    assert counts["plain"] == 0 or gq.engine_name == "reference"

@@ -9,7 +9,7 @@ import pytest
 import gradquorum as gq
 from gradquorum.core.engine import get_engine
 from gradquorum.core.engine.partition import parts_of
-from gradquorum.core.host.reducers import fast_path, make_reducers
+from gradquorum.core.host.reducers import fast_paths, make_reducers
 from tests.support import TIMEOUT
 
 KEYED, PLAIN = (gq.SparseSpec("float64", (None, 16), "SUM", keyed=keyed) for keyed in (True, False))
@@ -54,7 +54,7 @@ def test_negative_ids_use_the_fast_path_only_for_keyed_members():
     pytest.importorskip("gradquorum._native", exc_type=ImportError)
     for member in KEYED, PLAIN:
         with gq.AccumulatorGroup({"emb": member}) as group:
-            reducer, *settings = fast_path(group._spec, make_reducers(group._spec)[0])
+            ((reducer, *settings),) = fast_paths(group._spec, make_reducers(group._spec))
         block = reducer.plain_block(np.array(EXTREMES), np.ones((4, 16)), *settings, 1.0, False, False)
         assert (block is not None) == member.keyed
 

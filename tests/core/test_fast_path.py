@@ -4,17 +4,30 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from gradquorum.core.inputs.validation import check_sparse, plain_sparse
+from gradquorum.core.inputs.validation import _check_fully, plain_sparse
 
 SPEC = gq.SparseSpec("float32", (9, 4))
 IDS, VALUES = np.array([8, 0, 8]), np.ones((3, 4), np.float32)
 
 
+@pytest.mark.parametrize(
+    "ids",
+    [
+        pytest.param(IDS, id="int64 ids"),
+        pytest.param(IDS.astype(np.int32), id="int32 ids"),
+        pytest.param(IDS.astype(">i8"), id="ids of another byte order"),
+        pytest.param(np.repeat(IDS, 2)[::2], id="strided ids"),
+        pytest.param(np.frombuffer(b"-" + IDS.tobytes(), np.int64, offset=1), id="unaligned ids"),
+    ],
+)
 @pytest.mark.parametrize("spec", [SPEC, gq.SparseSpec("float32", (None, 4)), gq.SparseSpec("float32", None)])
-def test_fast_path_matches_full_validation(spec):
-    plain = plain_sparse(spec, IDS, VALUES)
+def test_fast_path_matches_full_validation(spec, ids):
+    plain = plain_sparse(spec, ids, VALUES)
     assert plain is not None
-    checked, _ = check_sparse(spec, "", IDS, VALUES)
+    checked, _ = _check_fully(spec, "", ids, VALUES, None, 0)
+    assert plain.indices.dtype == np.int64
+    assert plain.indices.flags.carray
+    assert not np.shares_memory(plain.indices, ids)
     np.testing.assert_array_equal(plain.indices, checked.indices)
     np.testing.assert_array_equal(plain.values, checked.values)
     assert plain[2:] == checked[2:]
@@ -25,11 +38,7 @@ def test_fast_path_matches_full_validation(spec):
     [
         pytest.param([8, 0, 8], VALUES, id="a list of ids"),
         pytest.param(IDS, VALUES.tolist(), id="a list of values"),
-        pytest.param(IDS.astype(np.int32), VALUES, id="int32 ids"),
-        pytest.param(IDS.astype(">i8"), VALUES, id="ids of another byte order"),
-        pytest.param(np.repeat(IDS, 2)[::2], VALUES, id="strided ids"),
         pytest.param(IDS[:, None], VALUES, id="ids in two dims"),
-        pytest.param(np.frombuffer(b"-" + IDS.tobytes(), np.int64, offset=1), VALUES, id="unaligned ids"),
         pytest.param(IDS, VALUES.astype(np.float64), id="another dtype"),
         pytest.param(IDS, VALUES.astype(">f4"), id="values of another byte order"),
         pytest.param(IDS, np.asfortranarray(VALUES), id="values in another order"),

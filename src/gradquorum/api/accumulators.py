@@ -14,7 +14,8 @@ from gradquorum.api.argument_types import DTypeLike, ShapeLike, SparseGradientLi
 from gradquorum.api.base import AbstractAccumulator
 from gradquorum.api.workers import AbstractWorker, DenseWorker, SparseWorker
 from gradquorum.core.inputs.arguments import check_timeout
-from gradquorum.core.inputs.slices import check_slices
+from gradquorum.core.inputs.plain import plain_gradient
+from gradquorum.core.inputs.slices import check_slices, split_slices
 from gradquorum.core.inputs.specs import DenseSpec, Options, Reduction, RoundSpec, SparseSpec
 from gradquorum.core.inputs.staleness import Staleness
 from gradquorum.core.inputs.validation import check_dense, check_sparse, check_step
@@ -356,10 +357,10 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase[SparseGradient]):
         Source:
             The TensorFlow equivalent is `SparseAccumulatorApplyGradient`, which drops stale gradients silently.
         """
-        if grad_shape is None:
-            receipt = self._apply_plain(grad_indices, grad_values, local_step, worker, sequence, weight, copy, timeout)
-            if receipt is not None:
-                return receipt
+        plain = plain_gradient(self._member, grad_indices, grad_values, grad_shape)
+        receipt = self._apply_plain(plain, local_step, worker, sequence, weight, copy, timeout)
+        if receipt is not None:
+            return receipt
         gradient, step = check_sparse(self._member, "", grad_indices, grad_values, grad_shape, local_step)
         return self._apply((gradient,), step, worker, sequence, weight, copy, timeout)
 
@@ -406,6 +407,12 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase[SparseGradient]):
             >>> acc.take_grad(1).values.ravel()
             array([1., 2., 1.], dtype=float32)
         """
+        if not isinstance(grad, list):
+            grad = split_slices("", grad)
+            plain = plain_gradient(self._member, *grad)
+            receipt = self._apply_plain(plain, local_step, worker, sequence, weight, copy, timeout)
+            if receipt is not None:
+                return receipt
         gradient, step = check_slices(self._member, "", grad, local_step)
         return self._apply((gradient,), step, worker, sequence, weight, copy, timeout)
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Generic, Protocol, Self, SupportsFloat, T
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
-from gradquorum.api.argument_types import TargetLike, TensorLike
+from gradquorum.api.argument_types import TargetLike
 from gradquorum.api.reattaching import reattach, reattach_after_fork, reattach_arguments
 from gradquorum.api.receiver import AbstractReceiver
 from gradquorum.core.errors import (
@@ -38,6 +38,7 @@ from gradquorum.core.inputs.arguments import (
     check_worker,
 )
 from gradquorum.core.inputs.arrays import MAX_INT64, as_integer, in_native_order
+from gradquorum.core.inputs.plain import PlainGradient
 from gradquorum.core.inputs.specs import REDUCTIONS, EngineName, RoundSpec
 from gradquorum.core.inputs.validation import CheckedGradient, without_weighted
 from gradquorum.core.inputs.zero_copy import all_allow_zero_copy, allows_zero_copy
@@ -509,8 +510,7 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
 
     def _apply_plain(
         self,
-        indices: TensorLike,
-        values: TensorLike,
+        gradient: PlainGradient | None,
         local_step: int | None,
         worker: int | str | None,
         sequence: int | None,
@@ -519,16 +519,18 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
         timeout: float | None,
         warn_stale: bool = True,
     ) -> ApplyReceipt | None:
-        """Try the fast path of `apply_grad`. Return None, without side effects, if the input needs full validation."""
-        if local_step is not None and (type(local_step) is not int or not -MAX_INT64 <= local_step <= MAX_INT64):
+        """Try the fast path of `_apply`. Return None, without side effects, if the input needs full validation."""
+        if gradient is None:
             return None
         try:
+            if type(local_step) is not int or not -MAX_INT64 <= local_step <= MAX_INT64:
+                local_step = None if local_step is None else as_integer("local_step", local_step)
             options = self._check_options(local_step, worker, sequence, weight, copy, timeout)
             if not options.weight:
                 return None
-            if copy is not True and not allows_zero_copy(values):
+            if copy is not True and not all(allows_zero_copy(values) for _, values in gradient):
                 options = replace(options, zero_copy=False)
-            receipt = self._target.apply_plain(indices, values, options)
+            receipt = self._target.apply_plain(gradient, options)
         except InvalidArgumentError:
             return None  # Let the slow path raise, so that a bad gradient is reported before a bad option.
         if local_step == 0 and warn_stale and receipt is not None and receipt.status is ApplyStatus.STALE:

@@ -11,7 +11,7 @@ from gradquorum.api.argument_types import DTypeLike, TargetLike
 from gradquorum.api.base import AbstractAccumulator
 from gradquorum.api.workers import GroupWorker
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.core.inputs.slices import check_group
+from gradquorum.core.inputs.slices import check_group, plain_group
 from gradquorum.core.inputs.specs import AbstractSpec, DenseSpec, Options, RoundSpec, SparseSpec
 from gradquorum.core.inputs.staleness import Staleness
 from gradquorum.core.inputs.validation import check_step
@@ -140,6 +140,10 @@ class AccumulatorGroup(AbstractAccumulator[GroupGradient]):
                 has changed for any member.
         """
         step = check_step(local_step)
+        plain = plain_group(self._spec.members, gradients)
+        receipt = self._apply_plain(plain, step, worker, sequence, weight, copy, timeout)
+        if receipt is not None:
+            return receipt
         return self._apply(check_group(self._spec.members, gradients), step, worker, sequence, weight, copy, timeout)
 
     def take(self, num_required: int, *, timeout: float | None = None, exact: bool = False) -> GroupGradient:

@@ -14,7 +14,8 @@ from gradquorum.api.base import AbstractAccumulator
 from gradquorum.api.receiver import AbstractReceiver
 from gradquorum.core.errors import ClosedError, InvalidArgumentError
 from gradquorum.core.inputs.arguments import check_worker
-from gradquorum.core.inputs.slices import check_group, check_slices
+from gradquorum.core.inputs.plain import PlainGradient, plain_gradient
+from gradquorum.core.inputs.slices import check_group, check_slices, plain_group, split_slices
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
 from gradquorum.core.inputs.validation import CheckedGradient, check_dense, check_sparse
 from gradquorum.core.rounds.dedup import WINDOW
@@ -110,6 +111,15 @@ class AbstractWorker(AbstractReceiver):
                 "the child instead"
             )
 
+    def _apply_plain(
+        self, gradient: PlainGradient | None, weight: SupportsFloat, copy: bool, timeout: float | None
+    ) -> ApplyReceipt | None:
+        """Try the fast path of `_apply_next`. Return None, without side effects, if `_apply_next` must run."""
+        accumulator = self._accumulator
+        if not self._live or self._target is not accumulator._target:
+            return None
+        return accumulator._apply_plain(gradient, self._step, self._name, self._sequence, weight, copy, timeout, False)
+
     def _apply_next(
         self, gradients: CheckedGradient, weight: SupportsFloat, copy: bool, timeout: float | None
     ) -> ApplyReceipt:
@@ -181,21 +191,10 @@ class SparseWorker(AbstractWorker):
 
         The arguments, result and errors are the same as for `SparseConditionalAccumulator.apply_grad`.
         """
-        self._check_live()
-        receipt = None
-        if grad_shape is None:
-            receipt = self._accumulator._apply_plain(
-                grad_indices,
-                grad_values,
-                self._step,
-                self._name,
-                self._sequence,
-                weight,
-                copy,
-                timeout,
-                warn_stale=False,
-            )
+        plain = plain_gradient(self._member, grad_indices, grad_values, grad_shape)
+        receipt = self._apply_plain(plain, weight, copy, timeout)
         if receipt is None:
+            self._check_live()
             gradient, _ = check_sparse(self._member, "", grad_indices, grad_values, grad_shape)
             receipt = self._apply_next((gradient,), weight, copy, timeout)
         return self._record(receipt)
@@ -208,8 +207,14 @@ class SparseWorker(AbstractWorker):
         `grad` is an object such as `IndexedSlices` or a sparse COO tensor. A list of such objects is summed, and counts
         as one gradient.
         """
-        gradient, _ = check_slices(self._member, "", grad, 0)
-        return self._record(self._apply_next((gradient,), weight, copy, timeout))
+        receipt = None
+        if not isinstance(grad, list):
+            grad = split_slices("", grad)
+            receipt = self._apply_plain(plain_gradient(self._member, *grad), weight, copy, timeout)
+        if receipt is None:
+            gradient, _ = check_slices(self._member, "", grad, 0)
+            receipt = self._apply_next((gradient,), weight, copy, timeout)
+        return self._record(receipt)
 
     def _receive(self, gradient: Any, /, **options: Any) -> ApplyReceipt:
         return self.apply_indexed_slices_grad(gradient, **options)
@@ -245,7 +250,10 @@ class GroupWorker(AbstractWorker):
         timeout: float | None = None,
     ) -> ApplyReceipt:
         """Apply the gradients of the group's parameters, given by name, with `self.step` as their `local_step`."""
-        return self._record(self._apply_next(check_group(self._spec.members, gradients), weight, copy, timeout))
+        receipt = self._apply_plain(plain_group(self._spec.members, gradients), weight, copy, timeout)
+        if receipt is None:
+            receipt = self._apply_next(check_group(self._spec.members, gradients), weight, copy, timeout)
+        return self._record(receipt)
 
     def _receive(self, gradient: Any, /, **options: Any) -> ApplyReceipt:
         return self.apply(gradient, **options)

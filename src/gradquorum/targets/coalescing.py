@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 from numpy.typing import NDArray
 
+from gradquorum.core.engine.interface import AbstractSparseReducer
 from gradquorum.core.inputs.validation import CheckedSparse
 
 
@@ -15,7 +14,9 @@ def is_coalesced(indices: NDArray[np.int64]) -> bool:
     return len(indices) < 2 or bool((indices[1:] > indices[:-1]).all())
 
 
-def coalesce(merger: Any, gradient: CheckedSparse) -> tuple[Any, Any]:
+def coalesce(
+    merger: AbstractSparseReducer | None, gradient: CheckedSparse
+) -> tuple[NDArray[np.int64], NDArray[np.generic]]:
     """Return a gradient's indices and values, sorted and with duplicates summed.
 
     A gradient that is already coalesced is returned without a copy.

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from gradquorum.core.errors import ClosedError, GradQuorumError, UnavailableError
 from gradquorum.core.host.control import Operation
-from gradquorum.core.inputs.array_types import TensorLike
+from gradquorum.core.inputs.plain import PlainGradient
 from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.inputs.validation import CheckedGradient
 from gradquorum.core.rounds.records import ApplyOptions, Merged
@@ -72,8 +72,8 @@ class InheritedTarget(AbstractTarget):
     def apply(self, gradients: CheckedGradient, options: ApplyOptions) -> ApplyReceipt:
         return self._attached().apply(gradients, options)
 
-    def apply_plain(self, indices: TensorLike, values: TensorLike, options: ApplyOptions) -> ApplyReceipt | None:
-        return None if self._own_handle is None else self._own_handle.apply_plain(indices, values, options)
+    def apply_plain(self, gradient: PlainGradient, options: ApplyOptions) -> ApplyReceipt | None:
+        return None if self._own_handle is None else self._own_handle.apply_plain(gradient, options)
 
     def take(self, num_required: int, timeout: float | None, exact: bool, build: Callable[[Merged], T]) -> T:
         return self._attached().take(num_required, timeout, exact, build)

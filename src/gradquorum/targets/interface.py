@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from numpy.typing import NDArray
 
 from gradquorum.core.host.control import Operation
-from gradquorum.core.inputs.array_types import TensorLike
+from gradquorum.core.inputs.plain import PlainGradient
 from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.inputs.validation import CheckedGradient
 from gradquorum.core.rounds.records import ApplyOptions, Merged
@@ -56,7 +56,7 @@ class AbstractTarget(ABC):
     def apply(self, gradients: CheckedGradient, options: ApplyOptions) -> ApplyReceipt:
         """Submit a validated gradient, which has one entry for each of the accumulator's tensors."""
 
-    def apply_plain(self, indices: TensorLike, values: TensorLike, options: ApplyOptions) -> ApplyReceipt | None:
+    def apply_plain(self, gradient: PlainGradient, options: ApplyOptions) -> ApplyReceipt | None:
         """Try the fast path of `apply`. Return None, without side effects, if the input needs full validation.
 
         Overriding this is optional, because `apply` with a validated gradient has the same effect.

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from gradquorum.core.errors import ClosedError, InvalidArgumentError
 from gradquorum.core.host.control import Operation
 from gradquorum.core.host.host import AccumulatorHost
-from gradquorum.core.inputs.array_types import TensorLike
+from gradquorum.core.inputs.plain import PlainGradient
 from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.inputs.validation import CheckedGradient
 from gradquorum.core.rounds.records import ApplyOptions, Merged, Snapshot
@@ -139,10 +139,10 @@ class LocalTarget(AbstractTarget):
     def apply(self, gradients: CheckedGradient, options: ApplyOptions) -> ApplyReceipt:
         return self._checked_host().apply(self._handle, gradients, options)
 
-    def apply_plain(self, indices: TensorLike, values: TensorLike, options: ApplyOptions) -> ApplyReceipt | None:
+    def apply_plain(self, gradient: PlainGradient, options: ApplyOptions) -> ApplyReceipt | None:
         if self._num_forks_at_open != _num_forks:
             return None  # The caller falls back from this fast path to `apply`, which raises the error.
-        return self._host.apply_plain(self._handle, indices, values, options)
+        return self._host.apply_plain(self._handle, gradient, options)
 
     # Takes. An interrupted take must not lose its gradients:
     # - On any exception, append the ticket to `state.abandoned`. The accumulator passes the gradients of those tickets

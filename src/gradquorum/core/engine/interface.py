@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -214,6 +214,10 @@ class AbstractDenseReducer(ABC):
     @abstractmethod
     def import_block(self, parts: DenseParts, num_gradients: int) -> Block:
         """Make a block from a copy of validated `parts`, like the sparse reducer."""
+
+
+Reducer: TypeAlias = AbstractSparseReducer | AbstractDenseReducer
+"""The arithmetic of one member. `native.py`, `reference.py` and `weighting.py` have the implementations."""
 
 
 class AbstractEngine(ABC):

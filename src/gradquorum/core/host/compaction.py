@@ -8,9 +8,9 @@ far by their sum.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
 from gradquorum.core.engine import trim_memory
+from gradquorum.core.engine.interface import Block, Reducer
 from gradquorum.core.inputs.specs import DenseSpec, RoundSpec
 from gradquorum.core.rounds.records import CONTRIBUTION_BYTES, Contribution, Prefix
 from gradquorum.core.rounds.state import AccumulatorState
@@ -38,7 +38,7 @@ class Compactor:
     Any thread may call the methods. After `__init__`, only `low_memory` changes any attribute.
     """
 
-    def __init__(self, spec: RoundSpec, reducers: Sequence[Any], *, merges_late: bool = False) -> None:
+    def __init__(self, spec: RoundSpec, reducers: Sequence[Reducer], *, merges_late: bool = False) -> None:
         """Create a compactor.
 
         Args:
@@ -133,8 +133,8 @@ class Compactor:
         return merged if growth is None or merged.num_bytes < prefix.num_bytes else None, threshold
 
     def _merged_logs(
-        self, logs: Sequence[list[Any]], num_bytes: int, growth: float
-    ) -> tuple[tuple[Any, ...] | None, int]:
+        self, logs: Sequence[list[Block]], num_bytes: int, growth: float
+    ) -> tuple[tuple[Block, ...] | None, int]:
         """Sum each parameter's blocks in `logs`. Return the sums, and the total distinct size in bytes.
 
         The sums are None unless `num_bytes`, the size of all logs, exceeds `growth` times the distinct size.

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from gradquorum.core.dtypes import real_dtype, round_weight
 from gradquorum.core.engine import get_engine
-from gradquorum.core.engine.interface import Block
+from gradquorum.core.engine.interface import AbstractSparseReducer, Block, Reducer
 from gradquorum.core.errors import (
     CancelledError,
     ClosedError,
@@ -23,8 +23,8 @@ from gradquorum.core.errors import (
     no_memory,
 )
 from gradquorum.core.host.compaction import Compactor, trim_large
-from gradquorum.core.host.reducers import fast_path, make_reducers
-from gradquorum.core.inputs.array_types import TensorLike
+from gradquorum.core.host.reducers import fast_paths, make_reducers
+from gradquorum.core.inputs.plain import PlainGradient
 from gradquorum.core.inputs.specs import DenseSpec, RoundSpec, SparseSpec
 from gradquorum.core.inputs.validation import CheckedGradient, CheckedSparse, check_row_shape
 from gradquorum.core.rounds.membership import sort_workers, worker_key
@@ -52,7 +52,7 @@ class AccumulatorHost:
     """
 
     def __init__(
-        self, spec: RoundSpec, reducers: Sequence[Any] | None = None, compactor: Compactor | None = None
+        self, spec: RoundSpec, reducers: Sequence[Reducer] | None = None, compactor: Compactor | None = None
     ) -> None:
         """Create an `AccumulatorState` and its reducers.
 
@@ -70,7 +70,7 @@ class AccumulatorHost:
         """The staleness policy, which drops, down-weights or defers a late gradient."""
         self._defers = self._policy.defers
         self._reducer_specs = spec.reducer_specs()
-        self._reducers: list[Any] = list(reducers) if reducers is not None else make_reducers(spec)
+        self._reducers = list(reducers) if reducers is not None else make_reducers(spec)
         self._compactor = compactor or Compactor(spec, self._reducers)
         self._weight_dtypes = spec.weight_dtypes()
         # Whether each member scales a gradient by the `weight` argument of `apply_grad`.
@@ -80,7 +80,7 @@ class AccumulatorHost:
         self._by_worker = options.order == "worker"
         self._check_finite = options.on_nonfinite != "keep"
         self._raises_nonfinite = options.on_nonfinite == "raise"
-        self._fast_reducer, self._row_shape, self._num_table_rows = fast_path(spec, self._reducers[0])
+        self._fast_paths = fast_paths(spec, self._reducers)
         self.coroutines: set[Any] = set()
         """The `take_grad` calls that coroutines are awaiting, kept for cleanup in case their event loop is closed."""
         self.state = AccumulatorState(
@@ -143,31 +143,32 @@ class AccumulatorHost:
         self._compactor.compact_if_large(self.state)
         return receipt
 
-    def apply_plain(
-        self, handle: Handle, indices: TensorLike, values: TensorLike, options: ApplyOptions
-    ) -> ApplyReceipt | None:
-        """Run the fast path of `apply`. Return None, without side effects, if the input needs full validation.
-
-        The fast path needs an accumulator with a single sparse member, and a valid gradient that needs no conversion.
-        """
-        reducer, row_shape = self._fast_reducer, self._row_shape
-        if reducer is None:
+    def apply_plain(self, handle: Handle, gradient: PlainGradient, options: ApplyOptions) -> ApplyReceipt | None:
+        """Run the fast path of `apply`. Return None, without side effects, if the input needs full validation."""
+        if not self._fast_paths:
             return None
-        if row_shape is None:
-            if type(values) is not ndarray:
+        zero_copy, check_finite = options.zero_copy, self._check_finite
+        entry = Contribution((), (), 0, options.worker, options.sequence)
+        member = 0
+        for indices, values in gradient:  # `enumerate` and `zip` would slow down small gradients.
+            reducer, row_shape, num_table_rows = self._fast_paths[member]
+            if row_shape is None:
+                if type(values) is not ndarray:
+                    return None
+                row_shape = values.shape[1:]
+            weight = 1.0 if options.weight == 1.0 else self._rounded(options.weight, member)
+            try:
+                block = reducer.plain_block(indices, values, row_shape, num_table_rows, weight, zero_copy, check_finite)
+            except MemoryError as error:
+                raise no_memory(error) from error
+            if block is None:
                 return None
-            row_shape = values.shape[1:]
-        weight = 1.0 if options.weight == 1.0 else self._rounded(options.weight)
-        try:
-            block = reducer.plain_block(
-                indices, values, row_shape, self._num_table_rows, weight, options.zero_copy, self._check_finite
-            )
-        except MemoryError as error:
-            raise no_memory(error) from error
-        if block is None:
-            return None
-        receipt = self._offer_block(handle, block, row_shape, options)
-        del block  # Compaction frees a block only if nothing else refers to it.
+            entry.blocks += (block,)
+            entry.row_shapes += (row_shape,)
+            entry.num_bytes += block.num_bytes
+            member += 1  # noqa: SIM113
+        receipt = self._offer_plain(handle, entry, options)
+        del entry, block  # Compaction frees a block only if nothing else refers to it.
         if self.state.log_bytes > self.state.compact_above_bytes:  # Testing first avoids the cost of a call.
             self._compactor.compact_if_large(self.state)
         return receipt
@@ -175,47 +176,43 @@ class AccumulatorHost:
     def apply_packed(
         self, handle: Handle, memory: NDArray[uint8], num_rows: int, row_shape: tuple[int, ...], options: ApplyOptions
     ) -> ApplyReceipt | None:
-        """Like `apply_plain`, for a gradient that `AbstractSparseReducer.pack` has written to `memory`."""
-        reducer = self._fast_reducer
-        if reducer is None or self._row_shape not in (None, row_shape):
+        """Like `apply_plain`, for one member's gradient that `AbstractSparseReducer.pack` has written to `memory`."""
+        if len(self._fast_paths) != 1:
             return None
-        weight = self._rounded(options.weight)
+        reducer, declared, num_table_rows = self._fast_paths[0]
+        if declared not in (None, row_shape):
+            return None
+        weight = self._rounded(options.weight, 0)
         try:
             block = reducer.packed_block(
-                memory, num_rows, row_shape, self._num_table_rows, weight, options.zero_copy, self._check_finite
+                memory, num_rows, row_shape, num_table_rows, weight, options.zero_copy, self._check_finite
             )
         except MemoryError as error:
             raise no_memory(error) from error
         if block is None:
             return None
-        receipt = self._offer_block(handle, block, row_shape, options)
-        del block
+        entry = Contribution((block,), (row_shape,), block.num_bytes, options.worker, options.sequence)
+        receipt = self._offer_plain(handle, entry, options)
+        del entry, block
         self._compactor.compact_if_large(self.state)
         return receipt
 
-    def _rounded(self, weight: float) -> float:
-        """Round a gradient's weight as the only member stores it."""
-        dtype = self._weight_dtypes[0]
-        return weight if dtype is None else round_weight(weight, dtype)
+    def _rounded(self, weight: float, member: int) -> float:
+        """Round a gradient's weight as a member stores it. A member without a weighted mean ignores the weight."""
+        dtype = self._weight_dtypes[member]
+        return 1.0 if dtype is None else round_weight(weight, dtype)
 
-    def _offer_block(
-        self, handle: Handle, block: Block, row_shape: tuple[int, ...], options: ApplyOptions
-    ) -> ApplyReceipt | None:
-        """Submit the only member's block. Return None if the gradient is invalid, so that `apply` reports why."""
-        if self._raises_nonfinite and not block.finite:
-            return None
-        contribution = Contribution(
-            (block,),
-            (row_shape,),
-            block.num_bytes,
-            options.worker,
-            options.sequence,
-            not self._check_finite or block.finite,
-            options.zero_copy and block.is_zero_copy,
-        )
+    def _offer_plain(self, handle: Handle, entry: Contribution, options: ApplyOptions) -> ApplyReceipt | None:
+        """Complete a log entry and submit it. Return None if the gradient is invalid, so that `apply` reports why."""
+        if self._check_finite:
+            entry.finite = all(block.finite for block in entry.blocks)
+            if self._raises_nonfinite and not entry.finite:
+                return None
+        if options.zero_copy:
+            entry.is_zero_copy = any(block.is_zero_copy for block in entry.blocks)
         try:
-            receipt = self.state.offer(handle, contribution, options.local_step)
-            return self._offer(handle, contribution, options) if receipt is None else receipt
+            receipt = self.state.offer(handle, entry, options.local_step)
+            return self._offer(handle, entry, options) if receipt is None else receipt
         except RowShapeConflict:
             return None
 
@@ -242,7 +239,7 @@ class AccumulatorHost:
     def _contribution(self, gradients: CheckedGradient, options: ApplyOptions, lag: int) -> Contribution:
         """Return a gradient's log entry, with one weighted block per member. The gradient is `lag` steps late."""
         lateness = self._lag_weight(options, lag) if lag else 1.0
-        blocks: list[Any] = []
+        blocks: list[Block] = []
         num_bytes, finite, is_zero_copy, vanishes = 0, True, False, False
         for i, (reducer, gradient) in enumerate(zip(self._reducers, gradients, strict=True)):
             weight, weight_dtype = 1.0, self._weight_dtypes[i]
@@ -252,7 +249,7 @@ class AccumulatorHost:
                 vanishes = vanishes or (weight == 0 and own != 0)  # The weight has underflowed.
             # A second copy is unnecessary if validation has already copied the array.
             zero_copy = options.zero_copy or not gradient.borrowed
-            values = gradient[:2] if isinstance(gradient, CheckedSparse) else gradient[:1]
+            values: tuple[Any, ...] = gradient[:2] if isinstance(gradient, CheckedSparse) else gradient[:1]
             block = reducer.block(*values, weight=weight, zero_copy=zero_copy, check_finite=self._check_finite)
             blocks.append(block)
             num_bytes += block.num_bytes
@@ -364,17 +361,18 @@ class AccumulatorHost:
             members: list[Any] = []
             left_out: tuple[int, ...] = ()
             for i, shape in enumerate(batch.row_shapes):
+                reducer = self._reducers[i]
                 blocks = [contribution.blocks[i] for contribution in contributions]
                 if shape is None:
                     shape = _empty_shape(self._specs[i])
                     left_out += (i,)
-                if is_low_memory and isinstance(self._specs[i], SparseSpec):
+                if is_low_memory and isinstance(reducer, AbstractSparseReducer):
                     batch.kept = batch.kept or {}
                     # `consume` merges the blocks and frees them. It also stores the result in `kept`, for a retry.
                     kept = batch.kept.setdefault(i, [])
-                    members.append(self._reducers[i].consume(blocks, shape, batch.num_gradients, kept))
+                    members.append(reducer.consume(blocks, shape, batch.num_gradients, kept))
                 else:
-                    members.append(self._reducers[i].merge(blocks, shape, batch.num_gradients))
+                    members.append(reducer.merge(blocks, shape, batch.num_gradients))
         except MemoryError as error:
             raise ResourceExhaustedError(
                 f"no memory for the result: {describe_memory_error(error)}; the round is kept for the next "

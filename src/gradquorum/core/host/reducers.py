@@ -5,16 +5,17 @@ A client of a remote accumulator has reducers too: they sum the rows of repeated
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Sequence
+from typing import NamedTuple
 
 from gradquorum.core.engine import get_engine
-from gradquorum.core.engine.interface import AbstractEngine, AbstractSparseReducer
+from gradquorum.core.engine.interface import AbstractEngine, AbstractSparseReducer, Reducer
 from gradquorum.core.engine.records import ReducerSpec
 from gradquorum.core.inputs.arrays import MAX_INT64
 from gradquorum.core.inputs.specs import DenseSpec, RoundSpec, SparseSpec
 
 
-def make_reducers(spec: RoundSpec, *, num_threads: int | None = None) -> list[Any]:
+def make_reducers(spec: RoundSpec, *, num_threads: int | None = None) -> list[Reducer]:
     """Return a reducer for each member. `num_threads` applies unless the spec sets a thread count."""
     engine, weighs = get_engine(spec.options.engine), spec.policy.weighs
     reducers = spec.reducer_specs()
@@ -26,7 +27,7 @@ def make_reducers(spec: RoundSpec, *, num_threads: int | None = None) -> list[An
     ]
 
 
-def _reducer(engine: AbstractEngine, member: SparseSpec | DenseSpec, spec: ReducerSpec, *, weighs: bool) -> Any:
+def _reducer(engine: AbstractEngine, member: SparseSpec | DenseSpec, spec: ReducerSpec, *, weighs: bool) -> Reducer:
     """Return the reducer of a member. `weighs` means that it weights each gradient by how late it is."""
     if not weighs:
         return engine.sparse_reducer(spec) if isinstance(member, SparseSpec) else engine.dense_reducer(spec)
@@ -35,7 +36,7 @@ def _reducer(engine: AbstractEngine, member: SparseSpec | DenseSpec, spec: Reduc
     return (weighted_sparse_reducer if isinstance(member, SparseSpec) else weighted_dense_reducer)(engine, spec)
 
 
-def make_mergers(spec: RoundSpec, *, num_threads: int | None = None) -> list[Any]:
+def make_mergers(spec: RoundSpec, *, num_threads: int | None = None) -> list[AbstractSparseReducer | None]:
     """Return a client's reducers, one per member. None means that the member's gradients are sent unchanged.
 
     A dense member gets None. So does a member that accumulates in a wider dtype, such as float16 gradients in float32.
@@ -53,23 +54,26 @@ def make_mergers(spec: RoundSpec, *, num_threads: int | None = None) -> list[Any
     ]
 
 
-def fast_path(spec: RoundSpec, reducer: object) -> tuple[AbstractSparseReducer | None, tuple[int, ...] | None, int]:
-    """Return the settings for the fast path of `apply_grad`, given the first member's reducer.
+class FastPath(NamedTuple):
+    """The settings with which `plain_block` validates and copies one member's gradient in a single call."""
 
-    The fast path validates and copies a sparse gradient in a single call of `plain_block`. It requires an accumulator
-    with only one member, whose reducer is in this process. The settings are:
+    reducer: AbstractSparseReducer
+    row_shape: tuple[int, ...] | None
+    """The declared row shape, or None for any shape."""
+    num_table_rows: int
+    """The number of rows in the table, or -1 for a keyed table."""
 
-    * the reducer, or None if there is no fast path;
-    * the row shape, or None for any shape;
-    * the number of rows in the table, or -1 for a keyed table.
-    """
-    member, *others = spec.members.values()
-    rows, *row_shape = member.shape or (None,)
-    if others or isinstance(member, DenseSpec) or (member.shape and None in row_shape):
-        return None, None, 0
-    # The fast path cannot give a stale gradient less weight.
-    if spec.policy.weighs or not isinstance(reducer, AbstractSparseReducer):
-        return None, None, 0
-    known = tuple(size for size in row_shape if size is not None)
-    num_rows = -1 if member.keyed else MAX_INT64 if rows is None else rows
-    return reducer, known if member.shape else None, num_rows
+
+def fast_paths(spec: RoundSpec, reducers: Sequence[Reducer | None]) -> list[FastPath]:
+    """Return each member's fast path, or an empty list unless all have one. It needs a reducer in this process."""
+    if spec.policy.weighs:  # The fast path cannot give a stale gradient less weight.
+        return []
+    paths = []
+    for member, reducer in zip(spec.members.values(), reducers, strict=True):
+        rows, *row_shape = member.shape or (None,)
+        if not isinstance(reducer, AbstractSparseReducer) or None in row_shape:
+            return []
+        known = tuple(size for size in row_shape if size is not None)
+        num_rows = -1 if member.keyed else MAX_INT64 if rows is None else rows
+        paths.append(FastPath(reducer, known if member.shape else None, num_rows))
+    return paths

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from gradquorum.core.dtypes import convert, is_bfloat16
 from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError, no_memory
-from gradquorum.core.inputs.frameworks import check_concrete, from_torch, is_tensorflow, is_torch
+from gradquorum.core.inputs.frameworks import check_concrete, from_torch, is_tensorflow, is_torch, view_of
 
 MAX_INT64 = 2**63 - 1
 _HASHES = (
@@ -286,7 +286,7 @@ def as_integer(what: str, number: Any, remedy: str = "pass a single integer") ->
                 raise TypeError
             is_variable = hasattr(number, "numpy") and not hasattr(number, "__index__")  # Keras's lack `__index__`.
             number = operator.index(number.numpy() if is_variable else number)
-        except (TypeError, ValueError, NotImplementedError):
+        except (TypeError, ValueError, NotImplementedError, AttributeError):  # A float `tf.Tensor` raises the last.
             raise InvalidDTypeError(f"{what}: expected an integer, got {number!r}") from None
     if not -MAX_INT64 - 1 <= number <= MAX_INT64:
         raise InvalidArgumentError(f"{what}: expected an int64, got {number}")
@@ -324,7 +324,8 @@ def as_dims(what: str, dims: Any, *, unknown: tuple[Any, ...]) -> tuple[int | No
     is_vector = getattr(dims, "ndim", 1) == 1 and hasattr(dims, "__getitem__") and hasattr(dims, "__len__")
     if not is_vector or isinstance(dims, (str, bytes, Mapping)):
         raise InvalidArgumentError(f"{what}: expected a vector of sizes, got {dims!r}")
-    entries = list(dims)
+    array = view_of(dims)  # Iterating over a tensor would run one operation for each entry.
+    entries = array.tolist() if array is not None and array.dtype.kind == "i" else list(dims)
     sizes: list[int | None] = []
     for i, entry in enumerate(entries):
         size = None if entry is None else as_integer(f"{what}[{i}]", getattr(entry, "value", entry))

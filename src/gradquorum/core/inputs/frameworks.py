@@ -1,17 +1,22 @@
-"""Conversion of PyTorch and JAX arrays to NumPy. It is zero-copy for arrays in CPU memory.
+"""Conversion of PyTorch, JAX and TensorFlow arrays to NumPy. It is zero-copy for arrays in CPU memory.
 
 This module imports no framework: a caller who passes a framework's array has already imported that framework.
 """
 
 from __future__ import annotations
 
+import functools
 import sys
-from typing import Any, TypeVar
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
 from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
+
+if TYPE_CHECKING:
+    import torch
 
 T = TypeVar("T")
 
@@ -29,6 +34,32 @@ def is_torch(value: Any) -> bool:
 def is_tensorflow(value: Any) -> bool:
     """Return whether the value is a TensorFlow tensor."""
     return isinstance(value, _loaded("tensorflow", "Tensor"))
+
+
+def view_of(tensor: object) -> NDArray[np.generic] | None:
+    """Return a framework's ordinary tensor as an array, without a copy. Return None for anything else."""
+    kind: type = type(tensor)
+    try:
+        view = _viewer_of(kind)
+        return None if view is None else view(tensor)
+    except (TypeError, ValueError, BufferError, RuntimeError):  # For example, the tensor is traced or was deleted.
+        return None
+
+
+@functools.lru_cache(64)
+def _viewer_of(kind: type) -> Callable[..., NDArray[np.generic] | None] | None:
+    if kind is _loaded("torch", "Tensor"):  # A subclass may be a parameter, or have no memory of its own.
+        return _view_of_torch
+    return np.asarray if issubclass(kind, (_loaded("tensorflow", "Tensor"), _loaded("jax", "Array"))) else None
+
+
+def _view_of_torch(tensor: torch.Tensor) -> NDArray[np.generic] | None:
+    if not tensor.is_cpu or not tensor.data_ptr():
+        return None
+    try:
+        return tensor.numpy()
+    except (TypeError, RuntimeError):  # For example, it has the dtype bfloat16, or requires gradients.
+        return from_torch("", tensor)[0]
 
 
 def with_memory(tensor: T) -> T:
@@ -140,7 +171,9 @@ def _split_torch(what: str, tensor: Any) -> tuple[Any, Any, Any]:
         )
     if tensor.requires_grad:
         tensor = tensor.detach()
-    indices, _ = from_torch(f"{what}.indices", tensor._indices())
+    indices = view_of(tensor._indices())
+    if indices is None:
+        indices, _ = from_torch(f"{what}.indices", tensor._indices())
     return indices[0], tensor._values(), tuple(tensor.shape)
 
 

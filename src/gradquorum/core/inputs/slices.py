@@ -15,6 +15,7 @@ from gradquorum.core.errors import InvalidArgumentError, no_memory
 from gradquorum.core.inputs.arrays import as_dims
 from gradquorum.core.inputs.frameworks import is_torch, split_sparse
 from gradquorum.core.inputs.names import renamed
+from gradquorum.core.inputs.plain import PlainGradient, plain_arrays
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
 from gradquorum.core.inputs.validation import (
     CheckedDense,
@@ -27,6 +28,26 @@ from gradquorum.core.inputs.validation import (
     empty_sparse,
 )
 from gradquorum.core.values.gradients import GroupGradient, SparseGradient
+
+
+def plain_group(members: Mapping[str, SparseSpec | DenseSpec], gradients: object) -> PlainGradient | None:
+    """Unwrap a group's gradient for the fast path, if each member is sparse and has rows. Otherwise return None."""
+    if type(gradients) is not dict or len(gradients) != len(members):
+        return None
+    plain = []
+    for member, spec in members.items():
+        gradient = gradients.get(member)
+        if type(spec) is not SparseSpec or gradient is None or isinstance(gradient, list):
+            return None
+        try:
+            arrays = plain_arrays(spec, *split_slices("", gradient))
+        except InvalidArgumentError:
+            return None
+        # If `plain_block` declined a valid member, the earlier members would be copied twice.
+        if arrays is None or not arrays[1].size or not arrays[1].flags.c_contiguous:
+            return None
+        plain.append(arrays)
+    return plain
 
 
 def check_group(members: Mapping[str, SparseSpec | DenseSpec], gradients: Any) -> list[CheckedSparse | CheckedDense]:
@@ -70,7 +91,7 @@ def check_slices(spec: SparseSpec, where: str, gradient: Any, local_step: Any) -
         InvalidArgumentError: the gradient has an unsupported type, or a check fails (docs/guarantees.md, "Checks").
     """
     if not isinstance(gradient, list):
-        return check_sparse(spec, where, *_split(where, gradient), local_step)
+        return check_sparse(spec, where, *split_slices(where, gradient), local_step)
     if not gradient:
         raise InvalidArgumentError(f"{where}expected at least one part, got an empty list")
     if len(gradient) == 1:
@@ -79,7 +100,7 @@ def check_slices(spec: SparseSpec, where: str, gradient: Any, local_step: Any) -
     known: Dims = ()
     for i, one in enumerate(gradient):
         here = f"{where}part {i}: "
-        indices, values, shape = _split(here, one)
+        indices, values, shape = split_slices(here, one)
         part, step = check_sparse(spec, here, indices, values, shape, local_step)
         parts.append(part)
         # An empty part without a row shape does not constrain the others.
@@ -90,8 +111,10 @@ def check_slices(spec: SparseSpec, where: str, gradient: Any, local_step: Any) -
     return _joined(spec, where, parts), step
 
 
-def _split(where: str, gradient: Any) -> tuple[Any, Any, Any]:
-    """Return a sparse gradient's indices, values and shape."""
+def split_slices(where: str, gradient: Any) -> tuple[Any, Any, Any]:
+    """Return the indices, values and shape of a sparse gradient that is not a list. They are not validated yet."""
+    if type(gradient) is tuple and len(gradient) == 2:  # This is the most common form, so it comes first.
+        return gradient[0], gradient[1], None
     if isinstance(gradient, SparseGradient):
         return gradient.indices, gradient.values, gradient.shape
     if hasattr(gradient, "dense_shape") and hasattr(gradient, "indices") and hasattr(gradient, "values"):

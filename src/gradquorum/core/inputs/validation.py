@@ -24,11 +24,11 @@ from gradquorum.core.inputs.arrays import (
     check_order,
 )
 from gradquorum.core.inputs.frameworks import is_torch
+from gradquorum.core.inputs.plain import in_range, plain_arrays
 from gradquorum.core.inputs.specs import MAX_BYTES, DenseSpec, SparseSpec
 from gradquorum.core.values.gradients import SparseGradient
 
 Dims = Sequence[int | None]
-_INT64 = np.dtype(np.int64)
 _SURELY_FITS = 2**55
 """An array with this many elements has fewer than 2**63 bytes, even in the widest dtype."""
 _MAX_EMPTY_ROW_DIMS = 2**24
@@ -47,7 +47,7 @@ class CheckedSparse(NamedTuple):
     """A validated sparse gradient."""
 
     indices: NDArray[np.int64]
-    """The ids, `[n]`. This is a private copy, except that `plain_sparse` keeps the caller's array."""
+    """The ids, `[n]`. This is a private copy."""
     values: NDArray[Any]
     """The rows, `[n, *row]`, in the member's dtype."""
     row_shape: tuple[int, ...] | None
@@ -122,6 +122,15 @@ def check_sparse(
     Raises:
         InvalidArgumentError: a check failed. A wrong row shape does not raise here, but sets `shape_error`.
     """
+    plain = plain_sparse(spec, indices, values, shape)
+    if plain is None:
+        return _check_fully(spec, where, indices, values, shape, local_step)
+    return plain, check_step(local_step)
+
+
+def _check_fully(
+    spec: SparseSpec, where: str, indices: object, values: object, shape: object, local_step: object
+) -> tuple[CheckedSparse, int | None]:
     try:
         array, borrowed = as_values(f"{where}grad_values", values, spec.dtype)  # check 1
         step = check_step(local_step)  # check 2
@@ -172,22 +181,23 @@ def check_sparse(
     return CheckedSparse(ids, array, row_shape, borrowed, late), step
 
 
-def plain_sparse(spec: SparseSpec, indices: Any, values: Any) -> CheckedSparse | None:
+def plain_sparse(spec: SparseSpec, indices: object, values: object, shape: object = None) -> CheckedSparse | None:
     """Run the fast path of `check_sparse`. Return None if the input needs full validation."""
-    if type(indices) is not np.ndarray or type(values) is not np.ndarray:
+    arrays = plain_arrays(spec, indices, values, shape)
+    if arrays is None:
         return None
-    shape, declared = values.shape, spec.shape
-    if indices.dtype != _INT64 or values.dtype != spec.dtype or indices.shape != shape[:1]:
+    try:
+        ids, rows = arrays[0].copy(), arrays[1][...]  # Other threads can neither change the copy nor reshape the view.
+    except MemoryError:
         return None
-    if declared and declared[1:] != shape[1:]:
+    declared, row_shape, flags = spec.shape, rows.shape[1:], rows.flags
+    if rows.dtype != spec.dtype or not rows.ndim or len(rows) != len(ids) or (declared and declared[1:] != row_shape):
         return None
-    if not 0 < values.size <= _SURELY_FITS or not values.flags.c_contiguous:
+    if not 0 < rows.size <= _SURELY_FITS or not flags.c_contiguous or not flags.aligned:
         return None
-    if not indices.flags.c_contiguous or not indices.flags.aligned:
+    if not spec.keyed and not in_range(ids, declared[0] if declared else None):
         return None
-    if not spec.keyed and not _in_range(indices, _known_rows(declared, None)):
-        return None
-    return CheckedSparse(indices, values, shape[1:], borrowed=True)
+    return CheckedSparse(ids, rows, row_shape, True)
 
 
 def _check_size(where: str, spec: SparseSpec, shape: tuple[int, ...]) -> None:
@@ -222,13 +232,8 @@ def _known_rows(declared: Dims, dims: Dims | None) -> int | None:
     return dims[0] if dims else None
 
 
-def _in_range(ids: NDArray[np.int64], rows: int | None) -> bool:
-    # Viewed as unsigned, a negative id is larger than any valid id, so one pass checks both bounds.
-    return not len(ids) or int(np.maximum.reduce(ids.view(np.uint64))) < (2**63 if rows is None else rows)
-
-
 def _check_range(where: str, ids: NDArray[np.int64], rows: int | None) -> None:
-    if _in_range(ids, rows):
+    if in_range(ids, rows):
         return
     if rows is not None and int(ids.max()) >= rows:
         i = int(np.argmax(ids >= rows))

@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 
 import numpy as np
 
+from gradquorum.core.engine.interface import AbstractDenseReducer
 from gradquorum.core.engine.records import DenseParts, SparseParts
 from gradquorum.core.errors import (
     ClosedError,
@@ -255,7 +256,7 @@ class Shard:
         if incarnation != self._incarnation:
             return Aborted("a shard was restarted")
         try:
-            block = self._reducers[member].import_block(parts, num_gradients)
+            block = self._reducers[member].import_block(parts, num_gradients)  # type: ignore[arg-type]  # Same kind.
         except (GradQuorumError, MemoryError) as error:
             return _failure(error)
         self._held.setdefault(key, {})[member] = block
@@ -299,7 +300,7 @@ class Shard:
         weighted mean, and the mean may divide by the total weight of all gradients.
         """
         reducer, spec = self._reducers[plan.member], self._specs[plan.member]
-        if not isinstance(spec, SparseSpec):
+        if isinstance(reducer, AbstractDenseReducer):
             if found is None or isinstance(found, Rows):
                 return reducer.block(None if found is None else found.values, weight=entry.weight, zero_copy=True)
             return found

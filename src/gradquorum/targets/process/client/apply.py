@@ -11,14 +11,14 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from gradquorum.core.engine import TENSOR_MEMORY
+from gradquorum.core.engine.interface import AbstractSparseReducer, PlainBlock
 from gradquorum.core.engine.partition import aligned
 from gradquorum.core.errors import no_memory
-from gradquorum.core.host.reducers import fast_path, make_mergers
-from gradquorum.core.inputs.array_types import TensorLike
+from gradquorum.core.host.reducers import fast_paths, make_mergers
 from gradquorum.core.inputs.arrays import MAX_INT64
-from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
-from gradquorum.core.inputs.validation import CheckedDense, CheckedGradient, CheckedSparse, plain_sparse
+from gradquorum.core.inputs.plain import PlainGradient
+from gradquorum.core.inputs.specs import RoundSpec
+from gradquorum.core.inputs.validation import CheckedDense, CheckedGradient, CheckedSparse
 from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.system.cores import num_cores
 from gradquorum.core.values.receipts import ApplyReceipt
@@ -43,10 +43,7 @@ class Sender:
         share = num_cores() // (spec.options.expected_workers or 1)
         self._mergers = make_mergers(spec, num_threads=max(share, 1))
         self._members = tuple(spec.members.values())
-        only = self._members[0]
-        self._only_sparse = only if len(self._members) == 1 and isinstance(only, SparseSpec) else None
-        """The spec of the accumulator's only member, if that member is sparse. If None, `apply_plain` does nothing."""
-        self._fast_reducer, self._row_shape, self._num_table_rows = fast_path(spec, self._mergers[0])
+        self._fast_paths = fast_paths(spec, self._mergers)
 
     def apply(self, gradients: CheckedGradient, options: ApplyOptions) -> ApplyReceipt:
         """Submit a gradient. The gradient is always copied, so the caller may reuse its arrays immediately.
@@ -55,11 +52,34 @@ class Sender:
             GradQuorumError: any error that an in-process accumulator would raise.
             UnavailableError: the server is gone.
         """
-        copied = not is_zero_copy(self._members, gradient_parts(gradients)[0])
+        copied = any(self._mergers) and not is_zero_copy(self._members, gradient_parts(gradients)[0])
         try:
             pieces = [_piece(*one, copied) for one in zip(self._mergers, gradients, strict=True)]
         except MemoryError as error:
             raise no_memory(error) from error
+        return self._send_pieces(pieces, options)
+
+    def apply_plain(self, gradient: PlainGradient, options: ApplyOptions) -> ApplyReceipt | None:
+        """Try the fast path of `apply`. Return None, without side effects, if the input needs full validation."""
+        pieces = []
+        for (reducer, row_shape, num_table_rows), (indices, values) in zip(self._fast_paths, gradient, strict=False):
+            if row_shape is None:
+                row_shape = np.asarray(values).shape[1:]
+            try:
+                # If the ids are strictly increasing, this call only validates them. Otherwise it also coalesces the
+                # rows. The last three arguments are `weight`, `zero_copy` and `check_finite`.
+                block = reducer.plain_block(indices, values, row_shape, num_table_rows, 1.0, True, False)
+            except MemoryError as error:
+                raise no_memory(error) from error
+            if block is None:
+                return None
+            pieces.append(_packed_piece(reducer, block, row_shape))
+        return self._send_pieces(pieces, options) if pieces else None
+
+    def _send_pieces(self, pieces: list[_Piece], options: ApplyOptions) -> ApplyReceipt:
+        if len(pieces) == 1:
+            part, num_bytes, write_to = pieces[0]
+            return self._send((part,), num_bytes, write_to, options)
         starts, end = [], 0
         for piece in pieces:
             starts.append(aligned(end))
@@ -71,36 +91,6 @@ class Sender:
                     piece.write_to(view[start:])
 
         return self._send(tuple([piece.part for piece in pieces]), end, write_all, options)
-
-    def apply_plain(self, indices: TensorLike, values: TensorLike, options: ApplyOptions) -> ApplyReceipt | None:
-        """Try the fast path of `apply`. Return None, without side effects, if the input needs full validation."""
-        if self._only_sparse is None:
-            return None
-        reducer = self._fast_reducer
-        if reducer is None:
-            gradient = plain_sparse(self._only_sparse, indices, values)
-            return None if gradient is None else self._send_arrays((gradient,), options)
-        row_shape = self._row_shape
-        if type(values) is not np.ndarray:
-            if not isinstance(values, TENSOR_MEMORY):
-                return None
-            indices, values = np.asarray(indices), np.asarray(values)
-        if row_shape is None:
-            row_shape = values.shape[1:]
-        try:
-            # If the ids are strictly increasing, this call only validates them. Otherwise it also coalesces the rows.
-            # The last three arguments are `weight`, `zero_copy` and `check_finite`.
-            block = reducer.plain_block(indices, values, row_shape, self._num_table_rows, 1.0, True, False)
-        except MemoryError as error:
-            raise no_memory(error) from error
-        if block is None:
-            return None
-        parts = (m.Part(len(block), row_shape),)
-        return self._send(parts, block.packed_bytes, lambda memory: reducer.pack(block, memory), options)
-
-    def _send_arrays(self, gradients: CheckedGradient, options: ApplyOptions) -> ApplyReceipt:
-        parts, arrays, num_bytes = gradient_parts(gradients)
-        return self._send(parts, num_bytes, lambda memory: write(memory, arrays), options)
 
     def _send(
         self, parts: tuple[m.Part, ...], num_bytes: int, write_to: Callable[[Any], None], options: ApplyOptions
@@ -196,7 +186,11 @@ class _Piece(NamedTuple):
     write_to: Callable[[Any], None]
 
 
-def _piece(merger: Any, gradient: CheckedSparse | CheckedDense, copied: bool) -> _Piece:
+def _packed_piece(reducer: AbstractSparseReducer, block: PlainBlock, row_shape: tuple[int, ...]) -> _Piece:
+    return _Piece(m.Part(len(block), row_shape), block.packed_bytes, functools.partial(reducer.pack, block))
+
+
+def _piece(merger: AbstractSparseReducer | None, gradient: CheckedSparse | CheckedDense, copied: bool) -> _Piece:
     """Prepare one member's gradient for writing.
 
     A sparse gradient is coalesced here, because the server can use rows in place only if the ids are sorted and unique.
@@ -216,9 +210,7 @@ def _piece(merger: Any, gradient: CheckedSparse | CheckedDense, copied: bool) ->
     ):
         block = merger.plain_block(*gradient[:2], gradient.row_shape, MAX_INT64, 1.0, True, False)
         if block is not None:
-            return _Piece(
-                m.Part(len(block), gradient.row_shape), block.packed_bytes, functools.partial(merger.pack, block)
-            )
+            return _packed_piece(merger, block, gradient.row_shape)
         indices, values = coalesce(merger, gradient)
         gradient = gradient._replace(indices=indices, values=values)
     (part,), arrays, num_bytes = gradient_parts((gradient,))

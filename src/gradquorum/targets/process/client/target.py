@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from gradquorum.core.errors import ClosedError, GradQuorumError, UnavailableError
 from gradquorum.core.host.control import GetWaitStats, IsClosed, NumUndelivered, Operation
-from gradquorum.core.inputs.array_types import TensorLike
+from gradquorum.core.inputs.plain import PlainGradient
 from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
 from gradquorum.core.inputs.validation import CheckedGradient
 from gradquorum.core.rounds.records import ApplyOptions, Merged
@@ -105,8 +105,8 @@ class ProcessTarget(AbstractTarget):
     def apply(self, gradients: CheckedGradient, options: ApplyOptions) -> ApplyReceipt:
         return self._sender.apply(gradients, options)  # If the handle is closed, the server reports the error.
 
-    def apply_plain(self, indices: TensorLike, values: TensorLike, options: ApplyOptions) -> ApplyReceipt | None:
-        return self._sender.apply_plain(indices, values, options)  # This fast path returns None if `apply` is needed.
+    def apply_plain(self, gradient: PlainGradient, options: ApplyOptions) -> ApplyReceipt | None:
+        return self._sender.apply_plain(gradient, options)  # This fast path returns None if `apply` is needed.
 
     # Takes. With `exact`, a take uses only `num_required` gradients, even if more have arrived. `build` converts their
     # mean or sum to the caller's result.

@@ -155,7 +155,7 @@ class Allocate(_Message, tag=5):
     num_bytes: Size
     timeout: Seconds
     spare: Ids
-    """Blocks that the client no longer needs, and that the server may free."""
+    """Buffers that the client no longer needs, and that the server may free."""
     local_step: Int64 | None = None
     worker: Text | None = None
     sequence: Size | None = None
@@ -311,9 +311,9 @@ class ApplyReply(_Message, tag=35):
     first_status: Annotated[int, Meta(ge=0, le=15)] | None
     """If the gradient was sent before, its status at that time, if still known."""
     freed: Ids
-    """Blocks that this connection may write to again."""
+    """Buffers that this connection may write to again."""
     reclaimed: Ids
-    """Blocks whose memory the server has released. The client must unmap them."""
+    """Buffers whose memory the server has released. The client must unmap them."""
 
 
 class Taken(_Message, tag=36):
@@ -365,7 +365,7 @@ class Failure(_Message, tag=44):
     left: tuple[Text, ...] = ()
     """The error's `left` attribute: the workers that have left."""
     freed: Ids = ()
-    """Blocks that this connection may write to again."""
+    """Buffers that this connection may write to again."""
 
 
 class State(_Message, tag=46):
@@ -379,7 +379,7 @@ class Reclaimed(_Message, tag=47):
     """The request was ignored, because it named a buffer that the server had released. Retry with a new buffer."""
 
     reclaimed: Ids
-    """Blocks whose memory the server has released. The client must unmap them."""
+    """Buffers whose memory the server has released. The client must unmap them."""
 
 
 class AccumulatorOverview(_Message):

@@ -21,7 +21,6 @@ from gradquorum.core.inputs.validation import (
     check_dense,
     check_sparse,
     empty_sparse,
-    plain_sparse,
 )
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.records import ApplyOptions
@@ -155,7 +154,7 @@ def _gradients(
             if part.shape is None or shape_error is not None:
                 gradient = empty_sparse(spec)._replace(row_shape=part.shape, shape_error=shape_error)
             else:
-                gradient = _sparse(spec, where, next(arrays), next(arrays))
+                gradient, _ = check_sparse(spec, where, next(arrays), next(arrays))
         elif part.shape is None:
             gradient = CheckedDense(None)
         elif shape_error is not None:
@@ -164,9 +163,3 @@ def _gradients(
             gradient = check_dense(spec, where, next(arrays))
         gradients.append(gradient)
     return gradients
-
-
-def _sparse(spec: SparseSpec, where: str, indices: Any, values: Any) -> CheckedSparse:
-    """Validate a sparse gradient. The slow check runs only if the fast check does not accept the gradient."""
-    ids = indices.copy()  # The client cannot change the copy.
-    return plain_sparse(spec, ids, values) or check_sparse(spec, where, ids, values)[0]

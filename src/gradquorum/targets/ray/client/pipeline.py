@@ -11,7 +11,7 @@ from collections import deque
 from typing import Any, NamedTuple
 
 from gradquorum.core.errors import ClosedError, GradQuorumError, UnavailableError
-from gradquorum.core.inputs.array_types import TensorLike
+from gradquorum.core.inputs.plain import PlainGradient
 from gradquorum.core.inputs.validation import CheckedGradient
 from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.system.locks import Condition
@@ -63,7 +63,7 @@ class SubmittingTarget:
         self._thread = Daemon(self._run, "submit")
         self._thread.start()
 
-    def apply_plain(self, indices: TensorLike, values: TensorLike, options: ApplyOptions) -> None:
+    def apply_plain(self, gradient: PlainGradient, options: ApplyOptions) -> None:
         """Return None: a pipeline has no fast path. The accumulator then validates the gradient and calls `apply`."""
 
     def apply(self, gradients: CheckedGradient, options: ApplyOptions) -> PendingApply:

@@ -18,10 +18,9 @@ from numpy.typing import NDArray
 
 from gradquorum.core.errors import ClosedError, InvalidArgumentError, UnavailableError
 from gradquorum.core.host.control import IsClosed, LastSequence, NumUndelivered, Operation, PublishedStep
-from gradquorum.core.inputs.array_types import TensorLike
-from gradquorum.core.inputs.specs import DenseSpec, RoundSpec
+from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.inputs.staleness import serialize_policy
-from gradquorum.core.inputs.validation import CheckedGradient, plain_sparse
+from gradquorum.core.inputs.validation import CheckedGradient
 from gradquorum.core.rounds.records import ApplyOptions, Merged
 from gradquorum.core.system.threads import Daemon
 from gradquorum.core.values.receipts import ApplyReceipt
@@ -97,7 +96,6 @@ class RayTarget(AbstractTarget):
         self.shared_name = client.shared_name
         self.num_workers_found = opened.num_workers
         self.spec = spec = opened.spec
-        self._members = tuple(spec.members.values())
         self._sender = Sender(client, number, spec)
         self._taker = Taker(client, number, spec)
         weakref.finalize(self, drop, client, number).atexit = False
@@ -127,13 +125,6 @@ class RayTarget(AbstractTarget):
         """Submit the gradients of several workers together. See `Sender.apply_together`."""
         self.check_open()
         self._sender.apply_together(offers)
-
-    def apply_plain(self, indices: TensorLike, values: TensorLike, options: ApplyOptions) -> ApplyReceipt | None:
-        member = self._members[0]
-        if self._closed or len(self._members) > 1 or isinstance(member, DenseSpec):
-            return None
-        gradient = plain_sparse(member, indices, values)
-        return None if gradient is None else self.apply((gradient,), options)
 
     def new_pipeline(self, max_in_flight: int) -> SubmittingTarget:
         """Return a proxy for this handle. The proxy's `apply` returns a future."""

@@ -26,7 +26,7 @@ from gradquorum.targets.ray.cluster import was_restarted
 from gradquorum.targets.ray.coordinator.binding import Binding
 from gradquorum.targets.ray.coordinator.checkpoints import CheckpointFile, CheckpointWriter
 from gradquorum.targets.ray.coordinator.committed import CommittedState
-from gradquorum.targets.ray.coordinator.reducers import RemoteCompactor, RemoteReducer, Shards
+from gradquorum.targets.ray.coordinator.reducers import RemoteCompactor, RemoteReducer, Shards, as_reducers
 from gradquorum.targets.ray.coordinator.sessions import Session
 from gradquorum.targets.ray.protocol.messages import Aborted, Key
 from gradquorum.targets.ray.tables import ShardTables
@@ -232,7 +232,7 @@ class Recovery:
             self.shards = Shards(self._actors, self.incarnation, self._bounds, wait)
             reducers = [RemoteReducer(self._spec, member, self.shards) for member in range(len(self._spec.members))]
             compactor = RemoteCompactor(self._spec, reducers, self.shards, self._threads)
-            self.host = AccumulatorHost(self._spec, reducers, compactor)
+            self.host = AccumulatorHost(self._spec, as_reducers(reducers), compactor)
             own_handle = self.host.state.open()
             assert own_handle is not None
             self.own_handle = own_handle

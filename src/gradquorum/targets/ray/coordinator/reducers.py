@@ -13,10 +13,11 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
+from gradquorum.core.engine.interface import Reducer
 from gradquorum.core.engine.partition import parts_of
 from gradquorum.core.engine.records import DenseParts, SparseParts
 from gradquorum.core.errors import UnavailableError
@@ -196,6 +197,11 @@ class RemoteReducer:
         return RemoteBlock(Entry(key, parts.weight, where), num_bytes, pin, None)
 
 
+def as_reducers(reducers: Sequence[RemoteReducer]) -> Sequence[Reducer]:
+    """Let remote reducers stand in for an engine's. The host only passes on their blocks and plans."""
+    return cast("Sequence[Reducer]", reducers)
+
+
 def compacted(
     shards: Shards, reducers: Sequence[RemoteReducer], logs: Sequence[list[RemoteBlock]], num_bytes: int, growth: float
 ) -> tuple[tuple[RemoteBlock, ...] | None, int]:
@@ -260,7 +266,8 @@ class RemoteCompactor(Compactor):
     """Compacts the gradients of the current step in a background thread, because compaction waits for the shards."""
 
     def __init__(self, spec: RoundSpec, reducers: Sequence[RemoteReducer], shards: Shards, threads: Executor) -> None:
-        super().__init__(spec, reducers)
+        super().__init__(spec, as_reducers(reducers))
+        self._remote_reducers = reducers
         self._shards = shards
         self._threads = threads
         self._is_compacting = False
@@ -277,7 +284,7 @@ class RemoteCompactor(Compactor):
     def _merged_logs(
         self, logs: Sequence[list[Any]], num_bytes: int, growth: float
     ) -> tuple[tuple[Any, ...] | None, int]:
-        return compacted(self._shards, self._reducers, logs, num_bytes, growth)
+        return compacted(self._shards, self._remote_reducers, logs, num_bytes, growth)
 
     def _try_to_compact(self, state: AccumulatorState) -> None:
         try:

@@ -1,0 +1,47 @@
+"""PyTorch's CPU tensors take the fast path, which behaves as the full checks do."""
+
+import numpy as np
+import pytest
+import torch
+
+import gradquorum as gq
+from tests import forms
+from tests.forms import IDS, SHAPE, VALUES, counted_checks
+
+
+def tensor(array):
+    return torch.from_numpy(np.array(array))
+
+
+def as_coo(indices, values, shape):
+    """Return a sparse tensor if the parts make one, and otherwise a tuple."""
+    is_valid = type(indices) is type(values) is torch.Tensor and indices.ndim == 1 and indices.shape == values.shape[:1]
+    if not is_valid or indices.dtype is not torch.int64:
+        return indices, values, shape
+    return torch.sparse_coo_tensor(indices[None], values, (SHAPE[0], *values.shape[1:]), check_invariants=False)
+
+
+FORMS = {
+    "tensors": lambda: (tensor(IDS), tensor(VALUES)),
+    "int32 ids and a Size": lambda: (tensor(IDS).int(), tensor(VALUES), torch.Size(SHAPE)),
+    "values that require gradients": lambda: (tensor(IDS), tensor(VALUES).requires_grad_()),
+    "sparse": lambda: as_coo(tensor(IDS), tensor(VALUES), SHAPE),
+}
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_usual_form_stays_on_the_fast_path(make, form):
+    forms.check_stays_on_the_fast_path(make, FORMS[form]())
+
+
+def test_bfloat16_stays_on_the_fast_path():
+    with gq.SparseConditionalAccumulator("bfloat16", SHAPE) as acc, counted_checks() as counts:
+        acc.apply_grad(tensor(IDS), tensor(VALUES).bfloat16())
+        np.testing.assert_array_equal(acc.take_grad(1).values.astype(np.float32)[:, 0], [3, 6, 9])
+    assert not counts
+
+
+@pytest.mark.no_ray
+def test_fast_path_gives_the_bits_receipts_and_errors_of_the_full_checks(make, repeats):
+    packs = forms.as_slices, as_coo
+    assert sum(forms.check_matches_the_full_checks(make, seed, tensor, packs) for seed in range(repeats(300))) > 100
