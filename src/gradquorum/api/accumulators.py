@@ -122,7 +122,8 @@ class ConditionalAccumulatorBase(AbstractAccumulator[R], Generic[R]):
             TensorFlow, the ids are always sorted and unique. Also, if a take is waiting, the round closes the moment
             it reaches its quorum. No later gradient joins the round, even if the waiting thread is slow to wake up.
         """
-        return self._take(num_required, timeout, exact)
+        number = self._check_take(num_required, exact)
+        return self._target.take(number, None if timeout is None else check_timeout(timeout), exact, self._build)
 
     async def take_grad_async(
         self, num_required: int, name: str | None = None, *, timeout: float | None = None, exact: bool = False

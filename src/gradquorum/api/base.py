@@ -523,8 +523,8 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
         if gradient is None:
             return None
         try:
-            if type(local_step) is not int or not -MAX_INT64 <= local_step <= MAX_INT64:
-                local_step = None if local_step is None else as_integer("local_step", local_step)
+            if local_step is not None and (type(local_step) is not int or not -MAX_INT64 <= local_step <= MAX_INT64):
+                local_step = as_integer("local_step", local_step)
             options = self._check_options(local_step, worker, sequence, weight, copy, timeout)
             if not options.weight:
                 return None
@@ -600,10 +600,6 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
                 "than num_required gradients; create the accumulator with compact=False"
             )
         return number
-
-    def _take(self, num_required: int, timeout: float | None, exact: bool) -> R:
-        number = self._check_take(num_required, exact)
-        return self._target.take(number, None if timeout is None else check_timeout(timeout), exact, self._build)
 
     def _take_with_step(self, num_required: int, timeout: float | None) -> tuple[R, int]:
         """Take a round and also return its step, which a dense result does not include."""

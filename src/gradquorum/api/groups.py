@@ -11,6 +11,7 @@ from gradquorum.api.argument_types import DTypeLike, TargetLike
 from gradquorum.api.base import AbstractAccumulator
 from gradquorum.api.workers import GroupWorker
 from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.inputs.arguments import check_timeout
 from gradquorum.core.inputs.slices import check_group, plain_group
 from gradquorum.core.inputs.specs import AbstractSpec, DenseSpec, Options, RoundSpec, SparseSpec
 from gradquorum.core.inputs.staleness import Staleness
@@ -154,7 +155,8 @@ class AccumulatorGroup(AbstractAccumulator[GroupGradient]):
         Returns:
             A mapping with a `SparseGradient` for each sparse member and an array for each dense one.
         """
-        return self._take(num_required, timeout, exact)
+        number = self._check_take(num_required, exact)
+        return self._target.take(number, None if timeout is None else check_timeout(timeout), exact, self._build)
 
     async def take_async(
         self, num_required: int, *, timeout: float | None = None, exact: bool = False

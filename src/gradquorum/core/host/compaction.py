@@ -63,7 +63,7 @@ class Compactor:
 
     def compact_if_large(self, state: AccumulatorState) -> None:
         """Compact the log if it is large. Call this after appending to the log."""
-        if self.is_on and state.log_bytes > state.compact_above_bytes:
+        if self.is_on and state.is_log_large():
             self.compact_large(state)
 
     def compact_large(self, state: AccumulatorState) -> None:

@@ -36,6 +36,7 @@ from gradquorum.core.rounds.records import (
     Merged,
     NotFinite,
     RowShapeConflict,
+    RowShapes,
     Snapshot,
 )
 from gradquorum.core.rounds.state import AccumulatorState
@@ -148,9 +149,11 @@ class AccumulatorHost:
         if not self._fast_paths:
             return None
         zero_copy, check_finite = options.zero_copy, self._check_finite
-        entry = Contribution((), (), 0, options.worker, options.sequence)
-        member = 0
-        for indices, values in gradient:  # `enumerate` and `zip` would slow down small gradients.
+        blocks: tuple[Block, ...] = ()
+        row_shapes: RowShapes = ()
+        num_bytes = 0
+        for indices, values in gradient:
+            member = len(blocks)  # `enumerate` or `zip` would slow down small gradients.
             reducer, row_shape, num_table_rows = self._fast_paths[member]
             if row_shape is None:
                 if type(values) is not ndarray:
@@ -163,13 +166,12 @@ class AccumulatorHost:
                 raise no_memory(error) from error
             if block is None:
                 return None
-            entry.blocks += (block,)
-            entry.row_shapes += (row_shape,)
-            entry.num_bytes += block.num_bytes
-            member += 1  # noqa: SIM113
-        receipt = self._offer_plain(handle, entry, options)
-        del entry, block  # Compaction frees a block only if nothing else refers to it.
-        if self.state.log_bytes > self.state.compact_above_bytes:  # Testing first avoids the cost of a call.
+            blocks += (block,)
+            row_shapes += (row_shape,)
+            num_bytes += block.num_bytes
+        receipt = self._offer_blocks(handle, blocks, row_shapes, num_bytes, options)
+        del blocks, block  # Compaction frees a block only if nothing else refers to it.
+        if self.state.is_log_large():  # Testing first avoids the cost of a call.
             self._compactor.compact_if_large(self.state)
         return receipt
 
@@ -191,9 +193,8 @@ class AccumulatorHost:
             raise no_memory(error) from error
         if block is None:
             return None
-        entry = Contribution((block,), (row_shape,), block.num_bytes, options.worker, options.sequence)
-        receipt = self._offer_plain(handle, entry, options)
-        del entry, block
+        receipt = self._offer_blocks(handle, (block,), (row_shape,), block.num_bytes, options)
+        del block
         self._compactor.compact_if_large(self.state)
         return receipt
 
@@ -202,17 +203,20 @@ class AccumulatorHost:
         dtype = self._weight_dtypes[member]
         return 1.0 if dtype is None else round_weight(weight, dtype)
 
-    def _offer_plain(self, handle: Handle, entry: Contribution, options: ApplyOptions) -> ApplyReceipt | None:
-        """Complete a log entry and submit it. Return None if the gradient is invalid, so that `apply` reports why."""
-        if self._check_finite:
-            entry.finite = all(block.finite for block in entry.blocks)
-            if self._raises_nonfinite and not entry.finite:
+    def _offer_blocks(
+        self, handle: Handle, blocks: tuple[Block, ...], row_shapes: RowShapes, num_bytes: int, options: ApplyOptions
+    ) -> ApplyReceipt | None:
+        """Submit the blocks of the fast path. Return None if the gradient is invalid, so that `apply` reports why."""
+        contribution = Contribution(blocks, row_shapes, num_bytes, options.worker, options.sequence)
+        if self._check_finite and not all(block.finite for block in blocks):
+            if self._raises_nonfinite:
                 return None
+            contribution.finite = False
         if options.zero_copy:
-            entry.is_zero_copy = any(block.is_zero_copy for block in entry.blocks)
+            contribution.is_zero_copy = any(block.is_zero_copy for block in blocks)
         try:
-            receipt = self.state.offer(handle, entry, options.local_step)
-            return self._offer(handle, entry, options) if receipt is None else receipt
+            receipt = self.state.offer(handle, contribution, options.local_step)
+            return self._offer(handle, contribution, options) if receipt is None else receipt
         except RowShapeConflict:
             return None
 

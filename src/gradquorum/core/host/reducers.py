@@ -6,7 +6,7 @@ A client of a remote accumulator has reducers too: they sum the rows of repeated
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import TypeAlias
 
 from gradquorum.core.engine import get_engine
 from gradquorum.core.engine.interface import AbstractEngine, AbstractSparseReducer, Reducer
@@ -54,14 +54,11 @@ def make_mergers(spec: RoundSpec, *, num_threads: int | None = None) -> list[Abs
     ]
 
 
-class FastPath(NamedTuple):
-    """The settings with which `plain_block` validates and copies one member's gradient in a single call."""
+FastPath: TypeAlias = tuple[AbstractSparseReducer, tuple[int, ...] | None, int]
+"""A member's settings for `plain_block`. This is a plain tuple, because a named one is slower to unpack.
 
-    reducer: AbstractSparseReducer
-    row_shape: tuple[int, ...] | None
-    """The declared row shape, or None for any shape."""
-    num_table_rows: int
-    """The number of rows in the table, or -1 for a keyed table."""
+They are the reducer, the row shape or None for any shape, and the table's number of rows or -1 for a keyed table.
+"""
 
 
 def fast_paths(spec: RoundSpec, reducers: Sequence[Reducer | None]) -> list[FastPath]:
@@ -75,5 +72,5 @@ def fast_paths(spec: RoundSpec, reducers: Sequence[Reducer | None]) -> list[Fast
             return []
         known = tuple(size for size in row_shape if size is not None)
         num_rows = -1 if member.keyed else MAX_INT64 if rows is None else rows
-        paths.append(FastPath(reducer, known if member.shape else None, num_rows))
+        paths.append((reducer, known if member.shape else None, num_rows))
     return paths

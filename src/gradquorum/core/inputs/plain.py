@@ -29,7 +29,7 @@ _SIZE_TYPES = frozenset([int, type(None)])
 def plain_gradient(spec: SparseSpec, indices: object, values: object, shape: object) -> PlainGradient | None:
     """Unwrap the gradient of an accumulator with one member. Return None to decline it."""
     if shape is None and (
-        (type(indices) is type(values) is ndarray and indices.strides == (8,)) or type(values) in TENSOR_MEMORY
+        (type(indices) is type(values) is ndarray and indices.dtype is _INT64) or type(values) in TENSOR_MEMORY
     ):
         return ((indices, values),)  # type: ignore[return-value]  # `plain_block` reads these as they are.
     arrays = plain_arrays(spec, indices, values, shape)

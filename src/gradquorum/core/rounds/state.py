@@ -639,6 +639,11 @@ class AccumulatorState:
         # Do not count the overhead of the first contribution, because compaction cannot free it.
         return log.num_bytes + CONTRIBUTION_BYTES * (len(log.contributions) - 1)
 
+    def is_log_large(self) -> bool:
+        """Return whether `log_bytes` exceeds `compact_above_bytes`. Each apply asks, so this avoids the property."""
+        log = self._open
+        return log.num_bytes + CONTRIBUTION_BYTES * (len(log.contributions) - 1) > self.compact_above_bytes
+
     def _is_compacting(self) -> bool:
         return self._compaction is not None and self._compaction() is not None
 

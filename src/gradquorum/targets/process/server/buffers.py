@@ -51,7 +51,7 @@ class BufferPool:
         self._buffers: dict[int, mmap.mmap] = {}
         self._next = 0
         self._awaited: set[int] = set()
-        """Blocks that the client has requested and is still writing to."""
+        """Buffers that the client has requested and is still writing to."""
         self._readers: dict[int, _Reader] = {}
         """The readers of the large buffers in use. A buffer is unused once its array is garbage-collected."""
         self._dead: deque[Any] = deque()
