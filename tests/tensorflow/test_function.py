@@ -300,6 +300,25 @@ def test_round_read_after_the_run_failed_is_rolled_back(tf, gqtf, run_thread, mo
     assert [acc.take_grad(1).values.numpy().tolist() for _ in range(2)] == [[[5.0]], [[6.0]]]
 
 
+def test_unused_take_is_delivered_with_op_determinism(tf, gqtf):
+    from tensorflow.python.framework.config import disable_op_determinism
+
+    acc = gqtf.SparseConditionalAccumulator(tf.float32)
+
+    @tf.function
+    def step(value):
+        acc.apply_grad([1], [[value]], local_step=None)
+        acc.take_grad(1)
+
+    tf.config.experimental.enable_op_determinism()
+    try:
+        step(1.0)
+    finally:
+        disable_op_determinism()
+    acc.apply_grad([1], [[2.0]], local_step=None)
+    assert acc.take_grad(1).values.numpy().tolist() == [[2.0]]
+
+
 def test_takes_leave_no_queues_behind(tf, gqtf):
     acc = gqtf.SparseConditionalAccumulator(tf.float32)
 

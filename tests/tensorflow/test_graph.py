@@ -176,6 +176,46 @@ def test_stale_gradients_are_freed_immediately_if_no_take_is_waiting(built):
         assert num_held(built) == 1
 
 
+@pytest.mark.parametrize("place", ["function", "conditional", "loop"])
+def test_applies_in_an_inner_graph_count_in_order_and_free_stale_gradients(tf, gqtf, in_graph, place):
+    def make():
+        return gqtf.SparseConditionalAccumulator(tf.float32, [5, None], shared_name="test-inner")
+
+    def apply_all():
+        inner, before = make(), []
+        # The empty gradient has no row shape, so it is accepted only if an earlier gradient is known to be counted.
+        for step, values in (0, [[1.0]]), (-1, [[100.0]]), (0, [[3.0]]), (0, []):
+            with tf.control_dependencies(before):
+                op = inner.apply_grad([1] * len(values), values, local_step=step)
+            before = [] if place == "function" else [op]  # A function keeps program order by itself.
+        with tf.control_dependencies(before):
+            return tf.identity(1)
+
+    with in_graph.build():
+        in_graph.acc = make()
+        applied = {
+            "function": tf.function(apply_all, autograph=False),
+            "conditional": lambda: tf.cond(tf.compat.v1.placeholder_with_default(True, []), apply_all, lambda: 0),
+            "loop": lambda: tf.while_loop(lambda i: i < 1, lambda i: i + apply_all(), [0]),
+        }[place]()
+        take = in_graph.acc.take_grad(3)
+    with in_graph.session() as session:
+        session.run(applied)
+        assert num_held(in_graph) == 3
+        assert rows(session.run(take)) == [(1, 2.0)]
+
+
+def test_empty_gradient_gets_the_row_shape_of_an_apply_in_the_same_run(tf, gqtf, in_graph):
+    with in_graph.build():
+        acc = gqtf.SparseConditionalAccumulator(tf.float32, [5, None])
+        with tf.control_dependencies([acc.apply_grad([1], [[1.0, 2.0]])]):
+            apply = acc.apply_grad([], [])
+        take = acc.take_grad(2)
+    with in_graph.session() as session:
+        session.run(apply)
+        assert session.run(take).values.tolist() == [[1.0, 2.0]]
+
+
 def test_stale_gradients_are_freed_after_two_takes_if_a_take_is_waiting(tf, built, run_thread):
     with built.session() as session:
         session.run(built.set_step, {built.step: 10})

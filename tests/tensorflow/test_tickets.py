@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from tests.support import cut_off
+from tests.support import TIMEOUT, cut_off
 
 pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
@@ -25,11 +25,17 @@ def store(gqtf):
     return TicketStore(gq.SparseSpec("float32", (None, 1)))
 
 
+def mark(token):
+    from gradquorum.tensorflow.callbacks import run_finalizers
+
+    token[0] = run_finalizers._MARKED
+
+
 def offer(store, value, gate=GATE):
     """Store a gradient as if its gate had accepted it, and return its ticket."""
     offered = store.offer(gate, np.array([1]), np.float32([[value]]), None, 0)
     assert offered.row.shape == (1, 1)
-    store.arrive(gate, offered.ticket, seems_counted=True)
+    mark(offered.token)
     return offered.ticket
 
 
@@ -45,9 +51,7 @@ class Take:
 
     def mark(self):
         """Mark the run token, as the graph does once the round is delivered."""
-        from gradquorum.tensorflow.callbacks import run_finalizers
-
-        self._token[0] = run_finalizers._MARKED
+        mark(self._token)
 
     def cut(self):
         self._token = None
@@ -68,7 +72,7 @@ def test_take_merges_exactly_its_tickets(store):
 def test_dropped_gradient_is_freed_immediately_if_no_take_is_running(store):
     offer(store, 1.0)
     stale = store.offer(GATE, np.array([1]), np.float32([[7.0]]), None, 0)
-    store.arrive(GATE, stale.ticket, seems_counted=False)
+    store.drop(GATE, stale.ticket)
     assert store.num_held == 1
 
 
@@ -78,7 +82,7 @@ def test_gradient_is_kept_if_a_concurrent_take_may_need_it(store, began):
     take = Take(store) if began == "before" else None
     offered = store.offer(GATE, np.array([1]), np.float32([[7.0]]), None, 0)
     take = take or Take(store)
-    store.arrive(GATE, offered.ticket, seems_counted=False)
+    store.drop(GATE, offered.ticket)
     assert take.fetch(offered.ticket) == [[7.0]]
     assert store.num_held == 0
 
@@ -194,10 +198,37 @@ def test_releasing_a_token_under_the_stores_lock_does_not_deadlock(store):
     assert Take(store).fetch() == [[7.0]]
 
 
-@pytest.mark.usefixtures("gqtf")
-def test_ctrl_c_while_waiting_for_finalizers_does_not_block_other_threads(run_thread):
-    from gradquorum.tensorflow.callbacks.run_finalizers import wait_for_finalizers
+def test_marked_gradient_has_arrived_although_its_run_goes_on(store):
+    offered = store.offer(GATE, np.array([1]), np.float32([[7.0]]), None, 0)
+    mark(offered.token)
+    Take(store).fetch(offer(store, 1.0))  # The gate no longer has the first ticket.
+    assert store.num_held == 0
 
+
+@pytest.mark.usefixtures("gqtf")
+def test_finalizer_that_has_begun_is_awaited(run_thread):
+    from gradquorum.tensorflow.callbacks import run_finalizers
+
+    has_begun, go_on, ended = threading.Event(), threading.Event(), []
+
+    def finalize(_is_marked):
+        has_begun.set()
+        ended.append(go_on.wait(TIMEOUT))
+
+    run_finalizers.run_token(finalize)
+    assert has_begun.wait(TIMEOUT)
+    waiting = run_thread(lambda: run_finalizers.wait_for_finalizers() or ended.copy())
+    is_idle = run_finalizers._finalizer_thread.is_idle()
+    go_on.set()
+    assert (is_idle, waiting.result()) == (False, [True])
+
+
+@pytest.mark.usefixtures("gqtf")
+def test_ctrl_c_while_waiting_for_finalizers_does_not_block_other_threads(run_thread, monkeypatch):
+    from gradquorum.tensorflow.callbacks.run_finalizers import _finalizer_thread, wait_for_finalizers
+
+    is_idle = _finalizer_thread.is_idle
+    monkeypatch.setattr(_finalizer_thread, "is_idle", lambda: is_idle() and False)  # Always go on to the wait.
     entry = 0
     while cut_off(wait_for_finalizers, entry, ("call", "c_return")):
         run_thread(wait_for_finalizers).result()

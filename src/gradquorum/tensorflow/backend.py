@@ -79,9 +79,19 @@ def tensorflow_errors() -> Iterator[None]:
 
 def plain(value: Any) -> Any:
     """Return a tensor or a TensorFlow or Keras variable as an array, without a copy. Return other values unchanged."""
-    if tf.is_tensor(value) and hasattr(value, "__array__"):
+    if hasattr(value, "__array__") and tf.is_tensor(value):  # `tf.is_tensor` is slow to reject a Python number.
         return np.asarray(value)
     return value
+
+
+def plain_step(step: np.int64) -> int | np.int64 | None:
+    """Return a callback's `local_step` as an int, which is faster to check. A vector is left for the check to reject.
+
+    `CURRENT_STEP` becomes None, because an accumulator with `Parameters` would drop a step from the future.
+    """
+    if step.ndim:
+        return step
+    return None if step == CURRENT_STEP else int(step)
 
 
 def as_tensor(array: NDArray[Any]) -> tf.Tensor:

@@ -64,6 +64,13 @@ def deliver(
         return list(tf.identity_n(result, name=name))
 
 
+def keep_in_function(op: tf.Operation) -> None:
+    """Make a function run an operation, and in program order, by letting a stateful operation depend on it."""
+    if tf.inside_function():
+        with tf.control_dependencies([op]), tf.device(op.device):
+            tf.raw_ops.Assert(condition=True, data=[True])
+
+
 def _queue(name: str) -> tf.Tensor:
     return tf.raw_ops.FIFOQueueV2(component_types=[tf.bool], shapes=[[]], shared_name=name)
 

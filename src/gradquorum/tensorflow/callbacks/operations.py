@@ -4,21 +4,26 @@ from __future__ import annotations
 
 import functools
 from abc import abstractmethod
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Sequence, Sized
+from typing import Any, cast
 
 import numpy as np
 import tensorflow as tf
 from numpy.typing import NDArray
 
 from gradquorum.api.argument_types import TensorLike
+from gradquorum.api.internal import member_of
+from gradquorum.core.inputs.frameworks import view_of
+from gradquorum.core.inputs.specs import SparseSpec
+from gradquorum.core.inputs.validation import check_sparse
 from gradquorum.tensorflow.backend import (
-    CURRENT_STEP,
     AbstractBackend,
     GradientTensors,
     as_integer_tensor,
     as_step_tensor,
+    plain_step,
 )
+from gradquorum.tensorflow.callbacks.delivery import keep_in_function
 from gradquorum.tensorflow.callbacks.pending_takes import AbstractListener, PendingTakes
 from gradquorum.tensorflow.callbacks.replicas import build_apply, taking_offers
 from gradquorum.tensorflow.callbacks.steps import StepMonitor
@@ -76,10 +81,7 @@ class OperationsBackend(AbstractBackend):
         name = name or f"{self._kind}AccumulatorTakeGradient"
         with taking_offers(self.reference, number), tf.name_scope(name) as scope:
             result = self._wait.build(self._takes, number, empty, scope)
-            if tf.inside_function():
-                # If the result is unused, TensorFlow prunes its delivery, unless a stateful operation depends on it.
-                with tf.control_dependencies(result[:1]), tf.device(result[0].device):
-                    tf.timestamp()
+            keep_in_function(result[0].op)  # The round counts as delivered even if the result is unused.
         return result
 
     def num_accumulated(self, name: str) -> tf.Tensor:
@@ -96,6 +98,10 @@ class OperationsBackend(AbstractBackend):
 
     def apply_now(self, gradient: Sequence[object], local_step: object) -> None:
         self.after_cleanup()
+        if self._sparse and _may_be_empty(gradient[2]):
+            # Our own class takes an empty shape for None. TensorFlow's rejects it if a shape was declared.
+            spec = cast("SparseSpec", member_of(self.reference))
+            check_sparse(spec, "", gradient[0], gradient[1], gradient[2], local_step)
         self.steps.apply(gradient, local_step)
 
     def set_global_step_now(self, step: object) -> None:
@@ -105,18 +111,22 @@ class OperationsBackend(AbstractBackend):
     def _apply_sparse(
         self, indices: NDArray[Any], values: NDArray[Any], shape: NDArray[np.int64], step: np.int64, *, has_shape: bool
     ) -> None:
-        self.apply_now((indices, values, shape if has_shape else None), _local_step(step))
+        self.apply_now((indices, values, shape if has_shape else None), plain_step(step))
 
     def _apply_dense(self, grad: NDArray[Any], step: np.int64) -> None:
-        self.apply_now((grad,), _local_step(step))
+        self.apply_now((grad,), plain_step(step))
 
     def _count(self) -> np.int32:
         return np.int32(self.after_cleanup().num_accumulated())
 
 
-def _local_step(step: np.int64) -> np.int64 | None:
-    """Turn `CURRENT_STEP` back into None. An accumulator with `Parameters` would drop a step from the future."""
-    return None if np.ndim(step) == 0 and step == CURRENT_STEP else step
+def _may_be_empty(shape: object) -> bool:
+    """Return False if a gradient's shape is None, or surely has a dimension."""
+    view = view_of(shape)  # `len` is slow on a tensor.
+    try:
+        return shape is not None and not len(cast("Sized", shape) if view is None else view)
+    except (TypeError, ValueError):  # For example, it is a variable, or a `tf.TensorShape` of unknown rank.
+        return True
 
 
 def as_list(result: Any) -> list[NDArray[Any]]:

@@ -67,6 +67,11 @@ class _FinalizerThread:
         finalizer.callback = callback
         self._finalizers[id(finalizer)] = finalizer
 
+    def is_idle(self) -> bool:
+        """Return whether the callbacks of all freed arrays have run."""
+        # A dead reference has no `__callback__`. Calling the reference instead could delay an array's release.
+        return all(finalizer.__callback__ is not None for finalizer in tuple(self._finalizers.values()))
+
     def _run(self) -> None:
         with self._lock:
             if self._is_running:
@@ -85,30 +90,33 @@ _finalizer_thread = _FinalizerThread()
 at_fork(after_in_child=_finalizer_thread.reset)  # a child inherits neither the thread nor the parent's runs
 
 
-def run_token(callback: Callable[[bool], object]) -> RunToken:
+def run_token(callback: Callable[[bool], object] | None = None) -> RunToken:
     """Create a run token, which is an array that records how far a run has progressed.
 
-    After TensorFlow releases the array, the finalizer thread calls `callback(is_marked)`. A run that ends early also
-    releases the array.
+    After TensorFlow releases the array, the finalizer thread calls `callback(is_marked)`, if there is a callback. A run
+    that ends early also releases the array.
 
     The time of the release depends on how TensorFlow received the array. If the array was converted to a tensor
     through DLPack, TensorFlow releases it right after its last use. If a `tf.numpy_function` returned the array, the
     release waits for the end of the session's `run` or for the next call into TensorFlow, whichever comes first.
     """
-    memory = np.zeros(_ALIGNMENT + 8, np.uint8)
-    start = -memory.ctypes.data % _ALIGNMENT
-    token, state = (memory[start : start + 8].view(np.int64) for _ in range(2))
+    memory = np.zeros(_ALIGNMENT // 8, np.int64)
+    start = -memory.ctypes.data % _ALIGNMENT // 8
+    token = memory[start : start + 1]
     token[0] = _UNMARKED
 
     def is_marked() -> bool:
-        return bool(state[0] == _MARKED)
+        return bool(memory[start] == _MARKED)
 
-    _finalizer_thread.watch(token, lambda: callback(is_marked()))
+    if callback is not None:
+        _finalizer_thread.watch(token, lambda: callback(is_marked()))
     return RunToken(token, is_marked)
 
 
 def wait_for_finalizers() -> None:
     """Wait until the callbacks of all released tokens have run."""
+    if _finalizer_thread.is_idle():
+        return
     done: SimpleQueue[bool] = SimpleQueue()  # safe under Ctrl-C, unlike a threading.Event
     run_token(done.put)  # Nothing holds this token, so its callback is queued now, behind all earlier ones.
     done.get()

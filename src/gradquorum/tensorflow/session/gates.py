@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import bisect
 import itertools
+import weakref
 from typing import Any
 
 from numpy.typing import NDArray
 
 from gradquorum.core.engine.interface import Block
+from gradquorum.tensorflow.callbacks.run_finalizers import RunToken
 
 _serials = itertools.count()
 
@@ -20,14 +22,26 @@ _serials = itertools.count()
 class HeldGradient:
     """A stored gradient that has not been taken, and is not known to be dropped."""
 
-    __slots__ = ("begun", "block", "gone_after", "has_arrived", "is_quiet", "row_shape", "seems_counted")
+    __slots__ = (
+        "begun",
+        "block",
+        "gone_after",
+        "has_arrived",
+        "is_marked",
+        "is_quiet",
+        "row_shape",
+        "seems_counted",
+        "token",
+    )
 
-    def __init__(self, block: Block, row_shape: tuple[int, ...] | None, gate: Gate) -> None:
+    def __init__(self, block: Block, row_shape: tuple[int, ...] | None, gate: Gate, token: RunToken) -> None:
         self.block = block
         """The gradient's sorted ids and rows."""
         self.row_shape = row_shape
+        self.token, self.is_marked = weakref.ref(token.array), token.is_marked
+        """The run token of the apply, which is marked once the ticket has reached the gate."""
         self.begun = gate.begun
-        """The value of `Gate.begun` when the gradient was submitted. It is updated when the ticket reaches the gate."""
+        """The value of `Gate.begun` when the gradient was submitted. It is updated when `has_arrived` is set."""
         self.is_quiet = not gate.waiting
         """Whether no take was waiting when this gradient was submitted.
 
@@ -67,6 +81,16 @@ class Gate:
         """The round of each unfinished take, by the take's number. It is None while the take waits."""
         self.undelivered: list[Round] = []
         """The rounds of interrupted takes, oldest first. The next take returns the first of these rounds."""
+
+    def note_arrivals(self) -> None:
+        """Record which tickets have reached the gate. Call this before `begun` changes.
+
+        The graph reports a dropped ticket before it marks the token, so any other marked ticket seems counted. A token
+        that is released without a mark means that the gate raised an error, or that the run ended early.
+        """
+        for held in self.held.values():
+            if not held.has_arrived and (held.token() is None or held.is_marked()):
+                held.has_arrived, held.seems_counted, held.begun = True, held.is_marked(), self.begun
 
     def keep(self, round_: Round) -> None:
         """Keep a round for the next take."""

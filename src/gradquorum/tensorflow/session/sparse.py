@@ -1,7 +1,7 @@
 """The sparse backend in TensorFlow 1 graphs: the operations that connect the gate to a `TicketStore`.
 
 An error or a timeout can end a run between any two operations. So they pass along a run token (see `callbacks`), whose
-release tells the store to clean up.
+mark and release tell the store how far the run got.
 """
 
 from __future__ import annotations
@@ -17,8 +17,9 @@ from numpy.typing import NDArray
 from gradquorum.api.argument_types import DTypeLike, TensorLike
 from gradquorum.core.inputs.arrays import as_integer
 from gradquorum.core.inputs.specs import Reduction, SparseSpec
-from gradquorum.tensorflow.backend import AbstractBackend, GradientTensors, as_step_tensor
-from gradquorum.tensorflow.callbacks.delivery import deliver
+from gradquorum.tensorflow.backend import AbstractBackend, GradientTensors, as_step_tensor, plain_step
+from gradquorum.tensorflow.callbacks.delivery import deliver, keep_in_function
+from gradquorum.tensorflow.callbacks.run_finalizers import mark
 from gradquorum.tensorflow.session.tickets import open_store
 from gradquorum.tensorflow.session.tracking import session_number
 
@@ -67,9 +68,15 @@ class SessionSparseBackend(AbstractBackend):
                     name="gate",
                 )
             with tf.control_dependencies([passed]):
-                counted = self.num_accumulated("after") > before
-                arrived = tf.numpy_function(self._arrive, [self._gate, ticket, counted, token], [])
-            return tf.group(arrived, name=scope)
+                seems_dropped = self.num_accumulated("after") <= before
+            # Only a dropped gradient needs a second callback, which frees it. The callback must be stateless: in a
+            # function, later stateful operations would otherwise depend on it, and be skipped with it.
+            counted, dropped = tf.raw_ops.Switch(data=ticket, pred=seems_dropped)
+            dropped = tf.numpy_function(self._drop, [self._gate, dropped], tf.int64, stateful=False)
+            with tf.control_dependencies([tf.raw_ops.Merge(inputs=[counted, dropped])[0]]):
+                marked = mark(token)
+            keep_in_function(marked)
+            return tf.group(marked, name=scope)
 
     def take(self, num_required: TensorLike, name: str | None) -> Sequence[tf.Tensor]:
         with tf.compat.v1.name_scope(name or "SparseAccumulatorTakeGradient") as scope:
@@ -107,12 +114,13 @@ class SessionSparseBackend(AbstractBackend):
         has_shape: bool,
     ) -> list[np.int64 | NDArray[Any]]:
         """Store a gradient. Return its ticket, the dummy row to apply to the gate, and a token."""
-        offered = self._store.offer(int(gate), indices, values, shape if has_shape else None, step)
+        offered = self._store.offer(int(gate), indices, values, shape if has_shape else None, plain_step(step))
         return [np.int64(offered.ticket), offered.row, offered.token]
 
-    def _arrive(self, gate: np.int64, ticket: np.int64, counted: np.bool_, _token: NDArray[np.int64]) -> None:
-        """Tell the store that the gate has counted or dropped a ticket. `_token` is passed only to keep it alive."""
-        self._store.arrive(int(gate), int(ticket), seems_counted=bool(counted))
+    def _drop(self, gate: np.int64, ticket: np.int64) -> np.int64:
+        """Tell the store that the gate seems to have dropped a ticket. Return the ticket, or this call is pruned."""
+        self._store.drop(int(gate), int(ticket))
+        return ticket
 
     def _begin_take(self, gate: np.int64, num_required: np.int32) -> list[np.generic | NDArray[np.int64]]:
         begun = self._store.begin_take(int(gate), as_integer("num_required", num_required))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 import weakref
 from collections import defaultdict
-from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -36,7 +35,7 @@ class Offered(NamedTuple):
     row: NDArray[np.float16]
     """The dummy row to submit to the gate."""
     token: NDArray[np.int64]
-    """The run token of the `apply_grad` call. TensorFlow holds it until the gate has counted or dropped the ticket."""
+    """The run token of the `apply_grad` call. The graph marks it once the gate has counted or dropped the ticket."""
 
 
 class StartedTake(NamedTuple):
@@ -54,9 +53,9 @@ class TicketStore(AbstractSessionObserver):
 
     The `gate` argument of the methods is an integer that identifies a session, and thus that session's gate.
 
-    A `Session.run` call may be interrupted between any two operations. The callback of its run token, the *finalizer*,
-    then cleans up in a background thread. Methods that depend on this cleanup first wait for pending finalizers. They
-    must wait before they acquire the lock, because the finalizers need the lock too.
+    A take may be interrupted between any two operations. The callback of its run token, the *finalizer*, then cleans
+    up in a background thread. Methods that depend on this cleanup first wait for pending finalizers. They must wait
+    before they acquire the lock, because the finalizers need the lock too.
 
     Guarded by ``_lock``: ``_gates`` and their contents.
     """
@@ -86,7 +85,7 @@ class TicketStore(AbstractSessionObserver):
     # Submitting gradients
 
     def offer(
-        self, gate: int, indices: ArrayLike, values: ArrayLike, shape: ArrayLike | None, local_step: np.int64
+        self, gate: int, indices: ArrayLike, values: ArrayLike, shape: ArrayLike | None, local_step: object
     ) -> Offered:
         """Validate, coalesce and store a gradient. Return its ticket and the dummy row to submit to the gate.
 
@@ -97,51 +96,40 @@ class TicketStore(AbstractSessionObserver):
             MemoryError: the gradient could not be stored.
         """
         gradient, _ = check_sparse(self.spec, "", indices, values, shape, local_step)
-        expected = self._row_shape_of_round(gate)
         if gradient.shape_error is not None:
             # The row shape is wrong. Like TensorFlow, first check for a mismatch with the accumulated gradients.
             assert gradient.row_shape is not None
+            expected = self._row_shape_of_round(gate)
             if expected is not None:
                 check_row_shape("", self.spec, expected, gradient.row_shape)
             raise InvalidArgumentError(gradient.shape_error)
         row_shape = gradient.row_shape
-        seen = self._row_shape_of_empty(expected) if row_shape is None else row_shape
+        seen = self._row_shape_of_empty(gate) if row_shape is None else row_shape
         # `borrowed` means that the values are in the caller's memory, which may change later, so they must be copied.
         block = self._reducer.block(gradient.indices, gradient.values, zero_copy=not gradient.borrowed)
         ticket = next(_tickets)
-        token = self._run_token(TicketStore._finalize_apply, gate, ticket)
+        token = run_token()
         with self._lock:
             state = self._gates[gate]
-            state.held[ticket] = HeldGradient(block, row_shape, state)
-        return Offered(ticket, np.zeros((1, *seen), np.float16), token)
+            state.held[ticket] = HeldGradient(block, row_shape, state, token)
+        return Offered(ticket, np.zeros((1, *seen), np.float16), token.array)
 
-    def arrive(self, gate: int, ticket: int, *, seems_counted: bool) -> None:
-        """Record that the gate has either counted a ticket or dropped it as stale.
+    def drop(self, gate: int, ticket: int) -> None:
+        """Record that the gate's count did not rise while a ticket was submitted, and free the gradient if it is stale.
 
-        Args:
-            gate: the session's number.
-            ticket: the gradient's ticket.
-            seems_counted: whether the gate's count rose while the ticket was submitted. This is only a hint, because
-                other gradients also raise the count, and takes lower it.
+        The other tickets need no call, because `Gate.note_arrivals` reads their run tokens.
         """
         with self._lock:
             state = self._gates[gate]
             held = state.held.get(ticket)
             if held is None or held.has_arrived:
                 return
-            # If the count did not rise, either the gate dropped the gradient or a take lowered the count. So free the
-            # gradient only if no take has run since `offer`. `is_quiet` means that no take was waiting during `offer`,
-            # and `begun` changes whenever a take begins.
-            if not seems_counted and held.is_quiet and held.begun == state.begun:
+            # Either the gate dropped the gradient or a take lowered the count. So free the gradient only if no take has
+            # run since `offer`. `is_quiet` means that no take was waiting during `offer`, and `begun` changes whenever
+            # a take begins.
+            if held.is_quiet and held.begun == state.begun:
                 del state.held[ticket]
                 return
-            held.has_arrived, held.seems_counted, held.begun = True, seems_counted, state.begun
-
-    def _finalize_apply(self, gate: int, ticket: int, _is_marked: bool) -> None:
-        """Handle the release of an `apply_grad` call's run token, in case `arrive` was never called."""
-        state = self._gates.get(gate)
-        held = state and state.held.get(ticket)
-        if state and held and not held.has_arrived:  # The gate raised an error, or the run ended before `arrive`.
             held.has_arrived, held.begun = True, state.begun
 
     # Takes
@@ -158,7 +146,8 @@ class TicketStore(AbstractSessionObserver):
         with self._lock:
             state = self._gates[gate]
             number = next(_take_numbers)
-            token = self._run_token(TicketStore._finalize_take, gate, number)
+            token = self._take_token(gate, number)
+            state.note_arrivals()
             state.begun = number + 1
             has_round = bool(state.undelivered) and num_required >= 1
             state.rounds[number] = state.undelivered.pop(0) if has_round else None
@@ -215,28 +204,28 @@ class TicketStore(AbstractSessionObserver):
         with self._lock:
             self._gates.pop(number, None)
 
-    def _run_token(
-        self, callback: Callable[[TicketStore, int, int, bool], None], gate: int, number: int
-    ) -> NDArray[np.int64]:
-        """Return a run token whose release calls `callback` under the lock, if this store still exists."""
+    def _take_token(self, gate: int, number: int) -> NDArray[np.int64]:
+        """Return a run token whose release calls `_finalize_take` under the lock, if this store still exists."""
         reference = weakref.ref(self)
 
         def on_release(is_marked: bool) -> None:
             store = reference()
             if store is not None:
                 with store._lock:  # noqa: SLF001  # `store` is `self`, held weakly
-                    callback(store, gate, number, is_marked)
+                    store._finalize_take(gate, number, is_marked)  # noqa: SLF001
 
         return run_token(on_release).array
 
     def _row_shape_of_round(self, gate: int) -> tuple[int, ...] | None:
         """Return the row shape of the gradients that the gate seems to have counted, or None if it is unknown."""
         with self._lock:
+            self._gates[gate].note_arrivals()
             shapes = list(held.row_shape for held in self._gates[gate].held.values() if held.seems_counted)
         return next((shape for shape in reversed(shapes) if shape is not None), None)
 
-    def _row_shape_of_empty(self, expected: tuple[int, ...] | None) -> tuple[int, ...]:
+    def _row_shape_of_empty(self, gate: int) -> tuple[int, ...]:
         """Return the row shape to pass to the gate for an empty gradient that has no row shape."""
+        expected = self._row_shape_of_round(gate)
         if expected is not None:
             return expected
         known = tuple(size for size in self.spec.shape[1:] if size is not None)
