@@ -169,10 +169,14 @@ def test_empty_grad_shape_is_accepted_without_a_declared_shape(make):
     assert apply(acc, [0], np.ones((1,), F32), grad_shape=[])
 
 
-def test_empty_grad_shape_is_rejected_with_a_declared_shape(make):
+@pytest.mark.parametrize("empty", [[], (), np.empty(0, np.int64)], ids=["list", "tuple", "array"])
+def test_empty_grad_shape_means_none_with_a_declared_shape(make, empty):
     acc = make.sparse("float32", (5, 2))
-    with pytest.raises(gq.InvalidArgumentError, match="expected shape rank at least 2, got 0"):
-        apply(acc, [0], np.ones((1, 2), F32), grad_shape=[])
+    assert acc.apply_grad([0], np.ones((1, 2), F32), empty)
+    assert acc.apply_indexed_slices_grad(gq.IndexedSlices(np.ones((1, 2), F32), [4], empty))
+    with pytest.raises(gq.InvalidArgumentError, match="index is 5 exceeded 5"):
+        acc.apply_grad([5], np.ones((1, 2), F32), empty)
+    np.testing.assert_array_equal(acc.take_grad(2).indices, [0, 4])
 
 
 @pytest.mark.parametrize("grad_shape", [[5.0, 2], [True, 2], [[5, 2]], "52", 5, [5, -2], [2**63, 2]])

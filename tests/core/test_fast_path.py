@@ -24,7 +24,7 @@ IDS, VALUES = np.array([8, 0, 8]), np.ones((3, 4), np.float32)
 def test_fast_path_matches_full_validation(spec, ids):
     plain = plain_sparse(spec, ids, VALUES)
     assert plain is not None
-    checked, _ = _check_fully(spec, "", ids, VALUES, None, 0)
+    checked, _ = _check_fully(spec, "", ids, VALUES, None, 0, True)
     assert plain.indices.dtype == np.int64
     assert plain.indices.flags.carray
     assert not np.shares_memory(plain.indices, ids)

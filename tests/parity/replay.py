@@ -10,6 +10,8 @@ import re
 import numpy as np
 
 import gradquorum as gq
+from gradquorum.api.internal import member_of
+from gradquorum.core.inputs.validation import check_sparse
 from tests.parity.programs import from_plain, to_plain
 
 
@@ -156,13 +158,19 @@ class GradQuorumAdapter:
             result, entry = None, {"error": str(error), "kind": type(error)}
         return result, {**entry, "step": self._acc.global_step}
 
+    def _apply_grad(self, *arguments, local_step):
+        # Our class takes an empty shape for None on purpose. So check that shape as `gradquorum.tensorflow` does.
+        if self._program.kind == "sparse" and arguments[2] == []:
+            check_sparse(member_of(self._acc), "", *arguments, local_step, allow_empty_shape=False)
+        return self._acc.apply_grad(*arguments, local_step=local_step)
+
     def apply(self, step):
         values = from_plain(self._program.dtype, step["values"])
         local_step = step["local_step"]
         if isinstance(local_step, list):
             local_step = np.array(local_step, np.int64)
         arguments = [values] if self._program.kind == "dense" else [_ids(step), values, step["grad_shape"]]
-        receipt, entry = self._try(self._acc.apply_grad, *arguments, local_step=local_step)
+        receipt, entry = self._try(self._apply_grad, *arguments, local_step=local_step)
         return entry if receipt is None else {**entry, "status": receipt.status.value}
 
     def take(self, step):

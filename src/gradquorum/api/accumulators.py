@@ -320,7 +320,7 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase[SparseGradient]):
             grad_values: the rows, `[n, *row]`. An array must have the accumulator's dtype; a list is converted. If
                 there are no ids, values of shape `[0]` are accepted as an empty gradient for any row shape.
             grad_shape: the shape of the whole table, with -1 or None for unknown sizes. It is validated against the
-                sizes that are already known.
+                sizes that are already known. An empty shape means the same as None.
             local_step: the step of the parameters that the gradient was computed from (see `published_step`), or None
                 for the current step. A gradient whose step is below `global_step` is stale, and is dropped unless the
                 `staleness` policy accepts it. Equal and later steps are accepted.

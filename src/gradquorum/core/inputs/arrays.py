@@ -280,7 +280,8 @@ def as_integer(what: str, number: Any, remedy: str = "pass a single integer") ->
     if type(number) is not int:
         if getattr(number, "ndim", 0) or isinstance(number, (list, tuple)):
             raise InvalidArgumentError(f"{what} must be scalar, got {number!r}; {remedy}")
-        is_bool = isinstance(number, (bool, np.bool_)) or str(getattr(number, "dtype", "")).endswith("bool")
+        dtype = "" if isinstance(number, np.integer) else getattr(number, "dtype", "")  # Formatting NumPy's is slow.
+        is_bool = isinstance(number, (bool, np.bool_)) or str(dtype).endswith("bool")
         try:
             if is_bool:
                 raise TypeError

@@ -107,7 +107,14 @@ def _emptied(part: CheckedSparse | CheckedDense) -> CheckedSparse | CheckedDense
 
 
 def check_sparse(
-    spec: SparseSpec, where: str, indices: Any, values: Any, shape: Any = None, local_step: Any = 0
+    spec: SparseSpec,
+    where: str,
+    indices: Any,
+    values: Any,
+    shape: Any = None,
+    local_step: Any = 0,
+    *,
+    allow_empty_shape: bool = True,
 ) -> tuple[CheckedSparse, int | None]:
     """Validate one sparse gradient and return it with its step.
 
@@ -118,18 +125,25 @@ def check_sparse(
         values: the rows, `[n, *row]`.
         shape: the shape of the whole table, or None.
         local_step: the step, as the caller passed it.
+        allow_empty_shape: whether an empty `shape` means None. TensorFlow documents that, but does not implement it.
 
     Raises:
         InvalidArgumentError: a check failed. A wrong row shape does not raise here, but sets `shape_error`.
     """
     plain = plain_sparse(spec, indices, values, shape)
     if plain is None:
-        return _check_fully(spec, where, indices, values, shape, local_step)
+        return _check_fully(spec, where, indices, values, shape, local_step, allow_empty_shape)
     return plain, check_step(local_step)
 
 
 def _check_fully(
-    spec: SparseSpec, where: str, indices: object, values: object, shape: object, local_step: object
+    spec: SparseSpec,
+    where: str,
+    indices: object,
+    values: object,
+    shape: object,
+    local_step: object,
+    allow_empty_shape: bool,
 ) -> tuple[CheckedSparse, int | None]:
     try:
         array, borrowed = as_values(f"{where}grad_values", values, spec.dtype)  # check 1
@@ -165,7 +179,8 @@ def _check_fully(
     dims = None
     if shape is not None:
         dims = as_dims("grad_shape", shape, unknown=(None, -1))
-        _check_grad_shape(where, spec.shape, dims)  # checks 6, 7
+        if dims or not allow_empty_shape:
+            _check_grad_shape(where, spec.shape, dims)  # checks 6, 7
     if not spec.keyed:  # A keyed member is a hash table, in which any id is valid.
         _check_range(where, ids, _known_rows(spec.shape, dims))  # checks 8, 9
     row_shape = array.shape[1:]

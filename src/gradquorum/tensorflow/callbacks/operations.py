@@ -101,7 +101,7 @@ class OperationsBackend(AbstractBackend):
         if self._sparse and _may_be_empty(gradient[2]):
             # Our own class takes an empty shape for None. TensorFlow's rejects it if a shape was declared.
             spec = cast("SparseSpec", member_of(self.reference))
-            check_sparse(spec, "", gradient[0], gradient[1], gradient[2], local_step)
+            check_sparse(spec, "", gradient[0], gradient[1], gradient[2], local_step, allow_empty_shape=False)
         self.steps.apply(gradient, local_step)
 
     def set_global_step_now(self, step: object) -> None:

@@ -95,7 +95,7 @@ class TicketStore(AbstractSessionObserver):
             InvalidArgumentError: the gradient is invalid. docs/guarantees.md lists the checks.
             MemoryError: the gradient could not be stored.
         """
-        gradient, _ = check_sparse(self.spec, "", indices, values, shape, local_step)
+        gradient, _ = check_sparse(self.spec, "", indices, values, shape, local_step, allow_empty_shape=False)
         if gradient.shape_error is not None:
             # The row shape is wrong. Like TensorFlow, first check for a mismatch with the accumulated gradients.
             assert gradient.row_shape is not None
