@@ -60,9 +60,17 @@ class UnlockedFor {
     if (bytes > locked_bytes) unlocked_.emplace();
   }
 
+  /// For a job that copies or adds `num_rows` rows of `bytes` in all, and finds each row by its id. Up to about 50
+  /// microseconds it keeps the GIL, because a handover among many threads costs more.
+  UnlockedFor(std::size_t bytes, std::size_t num_rows) {
+    if (bytes + num_rows * bytes_per_id > locked_row_bytes) unlocked_.emplace();
+  }
+
  private:
-  static constexpr std::size_t locked_bytes = 8192;  ///< A job of this size takes about a microsecond.
-  std::optional<Unlocked> unlocked_;                 ///< Set only for large jobs.
+  static constexpr std::size_t locked_bytes = 8192;         ///< The cheapest job of this size takes a microsecond.
+  static constexpr std::size_t locked_row_bytes = 1 << 18;  ///< Copying this much takes about 25 microseconds.
+  static constexpr std::size_t bytes_per_id = 64;           ///< Sorting or fetching an id costs about a cache line.
+  std::optional<Unlocked> unlocked_;                        ///< Set only for large jobs.
 };
 
 /// A read-only, zero-copy view that keeps a NumPy array's buffer alive. Hold the GIL to create, move or destroy it.

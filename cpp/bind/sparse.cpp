@@ -93,7 +93,7 @@ class SparseReducer {
     const WritableBytes to(memory);
     const std::size_t bytes = gq::packed_bytes(block.core);
     if (to.size() < bytes) throw nb::value_error("memory: no room for the block");
-    const UnlockedFor unlocked(bytes);
+    const UnlockedFor unlocked(bytes, 0);
     gq::pack(bound_.spec, block.core, to.data());
   }
 
@@ -104,11 +104,14 @@ class SparseReducer {
     const SparseLog log(blocks);
     Dims shape = to_shape(row_shape, true);
     const std::size_t width = gq::checked_mul(product(shape, 1), bound_.parts());
-    std::size_t bytes = 0;
-    for (std::size_t b = 0; b < log.size(); ++b) bytes += log.data()[b]->num_bytes();
+    std::size_t bytes = 0, num_rows = 0;
+    for (std::size_t b = 0; b < log.size(); ++b) {
+      bytes += log.data()[b]->num_bytes();
+      num_rows += log.data()[b]->num_rows;
+    }
     gq::Merged merged;
     {
-      const UnlockedFor unlocked(bytes);
+      const UnlockedFor unlocked(bytes, num_rows);
       merged = gq::merge_log(bound_.spec, log.data(), log.size(), width, num_gradients);
     }
     shape[0] = merged.num_rows;
@@ -238,7 +241,7 @@ class SparseReducer {
     SparseBlock out;
     std::optional<UnlockedFor> unlocked;
     const auto unlock = [&] {
-      if (!unlocked) unlocked.emplace(bytes);
+      if (!unlocked) unlocked.emplace(bytes, gradient.num_rows);
     };
     if (!zero_copy || gradient.num_rows > locked_ids) unlock();
     out.core = gq::make_block(bound_.spec, gradient, unlock);
@@ -275,7 +278,7 @@ nb::list split(nb::handle indices, nb::handle rows, std::size_t num_parts, nb::h
   const std::size_t n = ids.dim(0);
   std::vector<gq::Part> parts;
   {
-    const UnlockedFor unlocked(values.num_bytes());
+    const UnlockedFor unlocked(values.num_bytes(), n);
     parts = gq::split(part_of, static_cast<const std::int64_t*>(ids.data()),
                       static_cast<const unsigned char*>(values.data()), n, n == 0 ? 0 : values.num_bytes() / n);
   }

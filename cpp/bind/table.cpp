@@ -171,7 +171,7 @@ nb::object gather_rows(nb::handle rows, nb::handle indices, std::size_t num_thre
   const std::size_t row_bytes = gq::checked_mul(shape[1], gq::item_bytes(table.type));
   gq::Buffer out;
   {
-    const UnlockedFor unlocked(gq::checked_mul(shape[0], row_bytes));
+    const UnlockedFor unlocked(gq::checked_mul(shape[0], row_bytes), shape[0]);
     out = gq::gather_table(table.array.data(), table.array.dim(0), row_bytes, static_cast<const std::int64_t*>(ids.data()),
                            shape[0], num_threads);
   }

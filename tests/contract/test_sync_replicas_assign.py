@@ -11,7 +11,7 @@ from tests.support import TIMEOUT
 @pytest.fixture
 def train(target, monkeypatch):
     """A factory for training runs with a single weight, which starts at 1."""
-    monkeypatch.setattr("gradquorum.training.worker._POLL_SECONDS", 0.02)
+    monkeypatch.setattr("gradquorum.core.rounds.pacing.REPEAT_SECONDS", 0.02)
     made = []
 
     def train(num_required, num_workers):

@@ -185,7 +185,6 @@ def test_chief_logs_the_missing_workers_after_a_long_wait(make, monkeypatch, cap
 
 def test_worker_logs_a_long_wait_for_the_chief(make, monkeypatch, caplog):
     monkeypatch.setattr("gradquorum.targets.futures.FIRST_LOG_SECONDS", 0.0)
-    monkeypatch.setattr("gradquorum.training.worker._POLL_SECONDS", 0.05)
     with gq.SyncReplicas(make_acc(make, 1), 1, num_workers=1, update=ignore) as sync, sync.worker(0) as worker:
         worker.begin()
         assert worker.apply(one(0))

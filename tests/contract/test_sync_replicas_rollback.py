@@ -13,7 +13,7 @@ pytestmark = pytest.mark.usefixtures("look_often")
 
 @pytest.fixture
 def look_often(monkeypatch):
-    monkeypatch.setattr("gradquorum.training.worker._POLL_SECONDS", 0.02)
+    monkeypatch.setattr("gradquorum.core.rounds.pacing.REPEAT_SECONDS", 0.02)
 
 
 def begin_and_apply(worker):

@@ -430,18 +430,24 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase[SparseGradient]):
     def worker(self, name: int | str) -> SparseWorker:
         """Register a worker, and return an object that tracks its name, sequence number and step.
 
+        A loop over that object yields each step once its parameters are ready, and ends when the accumulator is closed.
+
         Raises:
             InvalidDTypeError: `name` is neither an int nor a str.
             ClosedError: this handle is closed.
 
         Example:
+            >>> import threading
             >>> import gradquorum as gq
             >>> acc = gq.SparseConditionalAccumulator("float32")
-            >>> with acc.worker("a") as worker:
-            ...     step = worker.begin()
-            ...     receipt = worker.apply_grad([2], [[1.0]])
-            >>> receipt
-            ApplyReceipt(ACCEPTED, step=0, num_accumulated=1)
+            >>> def work():
+            ...     with acc.worker("a") as worker:
+            ...         for step in worker:
+            ...             worker.apply_grad([2], [[float(step)]], wait=True)
+            >>> threading.Thread(target=work).start()
+            >>> [gradient.values.item() for gradient in acc.rounds(1, num_rounds=3)]
+            [0.0, 1.0, 2.0]
+            >>> _ = acc.close()
         """
         return SparseWorker(self, name)
 

@@ -44,7 +44,7 @@ from gradquorum.core.inputs.validation import CheckedGradient, without_weighted
 from gradquorum.core.inputs.zero_copy import all_allow_zero_copy, allows_zero_copy
 from gradquorum.core.rounds.activity import Recording
 from gradquorum.core.rounds.arrivals import ArrivalReport
-from gradquorum.core.rounds.records import ApplyOptions, Merged
+from gradquorum.core.rounds.records import ApplyOptions, Hold, Merged
 from gradquorum.core.system.clock import Deadline
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
 from gradquorum.core.values.text import printable
@@ -494,10 +494,10 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
         weight: SupportsFloat,
         copy: bool,
         timeout: float | None,
-        *,
         warn_stale: bool = True,
+        hold: Hold | None = None,
     ) -> ApplyReceipt:
-        options = self._check_options(local_step, worker, sequence, weight, copy, timeout)
+        options = self._check_options(local_step, worker, sequence, weight, copy, timeout, hold)
         if options.weight == 0:
             gradients = without_weighted(self._spec.members.values(), gradients)
         # `zero_copy` means copy=False. Copy anyway if the arrays' memory could be moved or freed.
@@ -518,6 +518,7 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
         copy: bool,
         timeout: float | None,
         warn_stale: bool = True,
+        hold: Hold | None = None,
     ) -> ApplyReceipt | None:
         """Try the fast path of `_apply`. Return None, without side effects, if the input needs full validation."""
         if gradient is None:
@@ -525,7 +526,7 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
         try:
             if local_step is not None and (type(local_step) is not int or not -MAX_INT64 <= local_step <= MAX_INT64):
                 local_step = as_integer("local_step", local_step)
-            options = self._check_options(local_step, worker, sequence, weight, copy, timeout)
+            options = self._check_options(local_step, worker, sequence, weight, copy, timeout, hold)
             if not options.weight:
                 return None
             if copy is not True and not all(allows_zero_copy(values) for _, values in gradient):
@@ -545,6 +546,7 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
         weight: SupportsFloat,
         copy: bool,
         timeout: float | None,
+        hold: Hold | None,
     ) -> ApplyOptions:
         if worker is not None:
             worker = check_worker(worker)
@@ -560,7 +562,7 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
             timeout = check_timeout(timeout)
         if copy is not True:
             copy = check_flag("copy", copy)
-        return ApplyOptions(local_step, worker, sequence, weight, not copy, timeout)
+        return ApplyOptions(local_step, worker, sequence, weight, not copy, timeout, hold)
 
     def _warn_stale(
         self,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import concurrent.futures
 import contextlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from gradquorum.api.base import AbstractAccumulator
@@ -88,9 +88,19 @@ def apply_quietly(
     return group._apply(checked, local_step, worker, None, weight, True, None, warn_stale=False)
 
 
-def begin_at(worker: AbstractWorker, step: int) -> int:
-    """Record that a worker's next gradients belong to `step`. In contrast, `worker.begin()` looks the step up."""
-    return worker._begin_at(step)
+def begin_next(worker: AbstractWorker, timeout: float | None) -> int:
+    """Wait until a worker may compute its next gradient, and begin that step. `worker.begin()` never waits."""
+    return worker._begin_next(timeout)
+
+
+def steps_of(worker: AbstractWorker, begin: Callable[[], int]) -> Iterator[int]:
+    """Return the loop over a worker's steps. It calls `begin` before each step."""
+    return worker._steps(begin)
+
+
+def must_wait(worker: AbstractWorker) -> bool:
+    """Return whether a worker should wait for a step before it computes another gradient."""
+    return worker._pacer.awaited is not None
 
 
 def close_training(accumulator: AbstractAccumulator[Any]) -> int:

@@ -6,19 +6,22 @@ A handle labels each gradient with the worker's name, a sequence number, and a `
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+import os
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NoReturn, Self, SupportsFloat
 
 from gradquorum.api.argument_types import ShapeLike, SparseGradientLike, TensorLike
 from gradquorum.api.base import AbstractAccumulator
+from gradquorum.api.pacer import Pacer
 from gradquorum.api.receiver import AbstractReceiver
-from gradquorum.core.errors import ClosedError, InvalidArgumentError
-from gradquorum.core.inputs.arguments import check_worker
+from gradquorum.core.errors import CancelledError, ClosedError, InvalidArgumentError
+from gradquorum.core.inputs.arguments import check_flag, check_timeout, check_worker
 from gradquorum.core.inputs.plain import PlainGradient, plain_gradient
 from gradquorum.core.inputs.slices import check_group, check_slices, plain_group, split_slices
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
 from gradquorum.core.inputs.validation import CheckedGradient, check_dense, check_sparse
 from gradquorum.core.rounds.dedup import WINDOW
+from gradquorum.core.rounds.records import Hold
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
 
 _logger = logging.getLogger("gradquorum")
@@ -26,6 +29,8 @@ _logger = logging.getLogger("gradquorum")
 
 class AbstractWorker(AbstractReceiver):
     """A worker's handle to an accumulator or a group.
+
+    Iterate over the handle to get the steps; see `SparseConditionalAccumulator.worker` for an example.
 
     If an apply raises, you can safely retry it. The retry has the same sequence number, so the gradient counts once.
     Exiting a ``with`` block calls `leave`.
@@ -51,10 +56,12 @@ class AbstractWorker(AbstractReceiver):
                 "is about to exit, give each worker a unique name, or their gradients may be dropped as duplicates",
                 name,
             )
-        self._live = True
+        self._live, self._process = True, os.getpid()
         self._step = accumulator.published_step
         self._has_begun = False
         self._sequence = accumulator.last_sequence(name) + 1
+        self._pacer = Pacer(self._target, self._spec, name)
+        self._is_iterated = False
         accumulator._newest_workers[name] = self
 
     @property
@@ -64,7 +71,7 @@ class AbstractWorker(AbstractReceiver):
 
     @property
     def step(self) -> int:
-        """The step of the parameters that this worker is using, as returned by the last `begin`."""
+        """The step of the parameters that this worker is using, from the loop or from the last `begin`."""
         return self._step
 
     @property
@@ -80,12 +87,42 @@ class AbstractWorker(AbstractReceiver):
                 then raises.
         """
         self._check_live()
-        return self._begin_at(self._accumulator.published_step)
+        self._pacer.ready = None
+        self._step, self._has_begun = self._accumulator.published_step, True
+        return self._step
 
-    def _begin_at(self, step: int) -> int:
+    def __iter__(self) -> Iterator[int]:
+        """Yield the step of each gradient, once its parameters are ready, until the accumulator is closed.
+
+        A worker adds `max_per_worker` gradients to a round, or one if that option is not set. The loop then waits until
+        the next step is published. After a gradient that was too late, it waits until the current step is published.
+        If the body applies no gradient, the loop repeats the step. It also repeats a step after half a second if the
+        round has lost the worker's gradient, as after `discard` or a rollback.
+
+        If the accumulator is closed while the body runs, the apply raises `ClosedError`. Put the loop in the worker's
+        ``with`` block, which then ends without an exception.
+        """
+        self._is_iterated = True
+        return self._steps(self._begin_next)
+
+    def _steps(self, begin: Callable[[], int]) -> Iterator[int]:
+        while True:
+            try:
+                step = begin()
+            except (CancelledError, ClosedError):
+                if self._is_usable():
+                    return
+                raise
+            sequence = self._sequence
+            yield step
+            if sequence == self._sequence and self._accumulator.closed:  # Without an apply, no call would notice.
+                return
+
+    def _begin_next(self, timeout: float | None = None) -> int:
+        """Wait until the worker may compute its next gradient, and begin that step."""
         self._check_live()
-        self._step, self._has_begun = step, True
-        return step
+        self._step, self._has_begun = self._pacer.next_step(timeout), True
+        return self._step
 
     def leave(self) -> None:
         """Unregister the worker.
@@ -102,6 +139,10 @@ class AbstractWorker(AbstractReceiver):
                 self._target.leave(self._name)
             self._live = False  # Set this last, so that `leave` can be retried if Ctrl-C interrupts it.
 
+    def _is_usable(self) -> bool:
+        """Return whether the worker has neither left nor been inherited by a forked child."""
+        return self._live and self._target is self._accumulator._target and self._process == os.getpid()
+
     def _check_live(self) -> None:
         if not self._live:
             raise ClosedError(f"worker {self._name!r} has left; create a new handle with worker({self._name!r})")
@@ -110,31 +151,43 @@ class AbstractWorker(AbstractReceiver):
                 f"the handle of worker {self._name!r} cannot be used in a forked child; call worker({self._name!r}) in "
                 "the child instead"
             )
+        self._pacer.raise_failure()
 
-    def _apply_plain(
-        self, gradient: PlainGradient | None, weight: SupportsFloat, copy: bool, timeout: float | None
-    ) -> ApplyReceipt | None:
-        """Try the fast path of `_apply_next`. Return None, without side effects, if `_apply_next` must run."""
-        accumulator = self._accumulator
-        if not self._live or self._target is not accumulator._target:
-            return None
-        return accumulator._apply_plain(gradient, self._step, self._name, self._sequence, weight, copy, timeout, False)
-
-    def _apply_next(
-        self, gradients: CheckedGradient, weight: SupportsFloat, copy: bool, timeout: float | None
+    def _apply(
+        self,
+        plain: PlainGradient | None,
+        check: Callable[[], CheckedGradient],
+        weight: SupportsFloat,
+        copy: bool,
+        timeout: float | None,
+        wait: bool,
     ) -> ApplyReceipt:
-        """Apply with the next sequence number."""
+        """Apply the `plain` gradient on the fast path. If that declines it, apply the result of `check`."""
+        accumulator, pacer, receipt, hold = self._accumulator, self._pacer, None, None
+        if wait is not False and check_flag("wait", wait):
+            hold = pacer.new_hold(check_timeout(timeout))
+        if self._live and self._target is accumulator._target and pacer.failure is None:
+            options = self._step, self._name, self._sequence, weight, copy, timeout
+            receipt = accumulator._apply_plain(plain, *options, False, hold)
+        if receipt is None:
+            receipt = self._apply_checked(check(), weight, copy, timeout, hold)
+        pacer.record(receipt, hold)  # This waits before the sequence number advances, so a retry counts once.
+        return self._record(receipt)
+
+    def _apply_checked(
+        self, gradients: CheckedGradient, weight: SupportsFloat, copy: bool, timeout: float | None, hold: Hold | None
+    ) -> ApplyReceipt:
         self._check_live()
         options = self._name, self._sequence, weight, copy, timeout
         try:
-            return self._accumulator._apply(gradients, self._step, *options, warn_stale=False)
+            return self._accumulator._apply(gradients, self._step, *options, warn_stale=False, hold=hold)
         except InvalidArgumentError:
             # The accumulator rejects a sequence number that is more than `WINDOW` below the highest one that it has
             # seen from this worker. Retry only in that case.
             if self._accumulator.last_sequence(self._name) <= self._sequence + WINDOW:
                 raise
         self._skip_used_sequences()
-        return self._apply_next(gradients, weight, copy, timeout)
+        return self._apply_checked(gradients, weight, copy, timeout, hold)
 
     def _skip_used_sequences(self) -> None:
         """Skip the sequence numbers that the accumulator has already seen, for example in a loaded checkpoint."""
@@ -158,8 +211,11 @@ class AbstractWorker(AbstractReceiver):
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *exception: object) -> None:
+    def __exit__(self, *exception: object) -> bool | None:
+        is_closed = self._is_iterated and any(isinstance(one, (CancelledError, ClosedError)) for one in exception)
+        has_ended = is_closed and self._is_usable() and self._accumulator.closed
         self.leave()
+        return True if has_ended else None
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(
@@ -186,35 +242,44 @@ class SparseWorker(AbstractWorker):
         weight: SupportsFloat = 1.0,
         copy: bool = True,
         timeout: float | None = None,
+        wait: bool = False,
     ) -> ApplyReceipt:
         """Apply a gradient, with `self.step` as its `local_step`.
 
-        The arguments, result and errors are the same as for `SparseConditionalAccumulator.apply_grad`.
+        Apart from `wait`, the arguments, result and errors are those of `SparseConditionalAccumulator.apply_grad`.
+
+        With ``wait=True``, return only once this worker may begin its next step. The loop over the worker then needs no
+        call of its own, which is faster on a server and on Ray. Do not pass it if the worker has other work to do
+        meanwhile, or if this thread is also the chief. `timeout` limits this wait too. After a timeout, a close or a
+        rollback, you still get the receipt, and the loop then waits, ends or raises.
         """
-        plain = plain_gradient(self._member, grad_indices, grad_values, grad_shape)
-        receipt = self._apply_plain(plain, weight, copy, timeout)
-        if receipt is None:
+
+        def check() -> CheckedGradient:
             self._check_live()
-            gradient, _ = check_sparse(self._member, "", grad_indices, grad_values, grad_shape)
-            receipt = self._apply_next((gradient,), weight, copy, timeout)
-        return self._record(receipt)
+            return check_sparse(self._member, "", grad_indices, grad_values, grad_shape)[:1]
+
+        plain = plain_gradient(self._member, grad_indices, grad_values, grad_shape)
+        return self._apply(plain, check, weight, copy, timeout, wait)
 
     def apply_indexed_slices_grad(
-        self, grad: SparseGradientLike, *, weight: SupportsFloat = 1.0, copy: bool = True, timeout: float | None = None
+        self,
+        grad: SparseGradientLike,
+        *,
+        weight: SupportsFloat = 1.0,
+        copy: bool = True,
+        timeout: float | None = None,
+        wait: bool = False,
     ) -> ApplyReceipt:
-        """Apply a gradient, with `self.step` as its `local_step`.
+        """Apply a gradient, with `self.step` as its `local_step`. See `apply_grad` for `wait`.
 
         `grad` is an object such as `IndexedSlices` or a sparse COO tensor. A list of such objects is summed, and counts
         as one gradient.
         """
-        receipt = None
+        plain = None
         if not isinstance(grad, list):
             grad = split_slices("", grad)
-            receipt = self._apply_plain(plain_gradient(self._member, *grad), weight, copy, timeout)
-        if receipt is None:
-            gradient, _ = check_slices(self._member, "", grad, 0)
-            receipt = self._apply_next((gradient,), weight, copy, timeout)
-        return self._record(receipt)
+            plain = plain_gradient(self._member, *grad)
+        return self._apply(plain, lambda: check_slices(self._member, "", grad, 0)[:1], weight, copy, timeout, wait)
 
     def _receive(self, gradient: Any, /, **options: Any) -> ApplyReceipt:
         return self.apply_indexed_slices_grad(gradient, **options)
@@ -226,10 +291,16 @@ class DenseWorker(AbstractWorker):
     _member: DenseSpec
 
     def apply_grad(
-        self, grad: TensorLike, *, weight: SupportsFloat = 1.0, copy: bool = True, timeout: float | None = None
+        self,
+        grad: TensorLike,
+        *,
+        weight: SupportsFloat = 1.0,
+        copy: bool = True,
+        timeout: float | None = None,
+        wait: bool = False,
     ) -> ApplyReceipt:
-        """Apply a gradient, with `self.step` as its `local_step`."""
-        return self._record(self._apply_next((check_dense(self._member, "", grad),), weight, copy, timeout))
+        """Apply a gradient, with `self.step` as its `local_step`. See `SparseWorker.apply_grad` for `wait`."""
+        return self._apply(None, lambda: (check_dense(self._member, "", grad),), weight, copy, timeout, wait)
 
     def _receive(self, gradient: Any, /, **options: Any) -> ApplyReceipt:
         return self.apply_grad(gradient, **options)
@@ -248,12 +319,15 @@ class GroupWorker(AbstractWorker):
         weight: SupportsFloat = 1.0,
         copy: bool = True,
         timeout: float | None = None,
+        wait: bool = False,
     ) -> ApplyReceipt:
-        """Apply the gradients of the group's parameters, given by name, with `self.step` as their `local_step`."""
-        receipt = self._apply_plain(plain_group(self._spec.members, gradients), weight, copy, timeout)
-        if receipt is None:
-            receipt = self._apply_next(check_group(self._spec.members, gradients), weight, copy, timeout)
-        return self._record(receipt)
+        """Apply the gradients of the group's parameters, given by name, with `self.step` as their `local_step`.
+
+        See `SparseWorker.apply_grad` for `wait`.
+        """
+        members = self._spec.members
+        plain = plain_group(members, gradients)
+        return self._apply(plain, lambda: check_group(members, gradients), weight, copy, timeout, wait)
 
     def _receive(self, gradient: Any, /, **options: Any) -> ApplyReceipt:
         return self.apply(gradient, **options)

@@ -2,10 +2,20 @@
 
 from __future__ import annotations
 
+from gradquorum.core.rounds.records import Hold, Quota
 from gradquorum.core.values.receipts import STATUSES, ApplyReceipt
 from gradquorum.core.values.text import from_text, from_worker, to_text, to_worker
 
-__all__ = ["from_text", "from_worker", "pack_receipt", "to_text", "to_worker", "unpack_receipt"]
+__all__ = [
+    "from_text",
+    "from_worker",
+    "pack_hold",
+    "pack_receipt",
+    "to_text",
+    "to_worker",
+    "unpack_hold",
+    "unpack_receipt",
+]
 
 _STATUS_CODES = {status: code for code, status in enumerate(STATUSES)}
 
@@ -20,3 +30,13 @@ def unpack_receipt(status: int, step: int, lag: int, num_accumulated: int, first
     """Rebuild a receipt from the result of `pack_receipt`."""
     first = None if first_status is None else STATUSES[first_status]
     return ApplyReceipt(STATUSES[status], step, lag, num_accumulated, first)
+
+
+def pack_hold(hold: Hold) -> tuple[int, int, float]:
+    """Return the part of a hold that its target needs: the fields of the quota, and the seconds."""
+    return hold.quota.step, hold.quota.used, hold.seconds
+
+
+def unpack_hold(step: int, used: int, seconds: float) -> Hold:
+    """Rebuild a hold from the result of `pack_hold`."""
+    return Hold(Quota(step, used), seconds)

@@ -94,6 +94,9 @@ class InheritedTarget(AbstractTarget):
     def wait_published(self, step: int, timeout: float | None) -> int:
         return self._attached().wait_published(step, timeout)
 
+    def wait_for_step(self, worker: int | str, step: int, timeout: float | None) -> int:
+        return self._attached().wait_for_step(worker, step, timeout)
+
     def join(self, worker: int | str) -> bool:
         return self._attached().join(worker)
 

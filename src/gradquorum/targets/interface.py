@@ -92,6 +92,10 @@ class AbstractTarget(ABC):
         """Wait until the published step is at least `step`, and return it."""
 
     @abstractmethod
+    def wait_for_step(self, worker: int | str, step: int, timeout: float | None) -> int:
+        """Do the same as `wait_published`, but also return if the open round needs `worker` again; see `StepWait`."""
+
+    @abstractmethod
     def join(self, worker: int | str) -> bool:
         """Mark a worker as live until it leaves or this process exits.
 

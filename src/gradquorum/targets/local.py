@@ -19,6 +19,7 @@ from gradquorum.core.host.host import AccumulatorHost
 from gradquorum.core.inputs.plain import PlainGradient
 from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.inputs.validation import CheckedGradient
+from gradquorum.core.rounds.pacing import StepWait
 from gradquorum.core.rounds.records import ApplyOptions, Merged, Snapshot
 from gradquorum.core.rounds.state import AccumulatorState
 from gradquorum.core.rounds.waiters import Handle, Ticket
@@ -256,6 +257,11 @@ class LocalTarget(AbstractTarget):
 
     def wait_published(self, step: int, timeout: float | None) -> int:
         return self._state.publication.wait(self._handle, step, Deadline(timeout))
+
+    def wait_for_step(self, worker: int | str, step: int, timeout: float | None) -> int:
+        state = self._state
+        wait = StepWait(state, worker, step, Deadline(timeout))
+        return state.publication.wait(self._handle, step, wait.deadline, wait.seconds_left)
 
     def join(self, worker: int | str) -> bool:
         self._state.join(self._handle, worker)

@@ -15,25 +15,19 @@ from typing import Any, Self, SupportsFloat, cast
 
 from gradquorum.api.argument_types import GradientLike
 from gradquorum.api.base import AbstractAccumulator
-from gradquorum.api.internal import begin_at, offer, spec_of, target_of
+from gradquorum.api.internal import begin_next, must_wait, offer, spec_of, steps_of
 from gradquorum.api.receiver import AbstractReceiver
 from gradquorum.api.turns import turn
 from gradquorum.api.workers import AbstractWorker
 from gradquorum.core.errors import (
     CancelledError,
     ClosedError,
-    DeadlineExceededError,
     GradientsLostError,
     ParametersClosedError,
 )
-from gradquorum.core.host.control import NumAccepted
 from gradquorum.core.inputs.arguments import check_timeout
 from gradquorum.core.system.clock import Deadline
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
-from gradquorum.targets.futures import LongWait
-
-_POLL_SECONDS = 0.5
-"""The interval at which a waiting worker checks whether the current round needs another gradient from it."""
 
 _logger = logging.getLogger("gradquorum")
 
@@ -64,11 +58,6 @@ class ReplicaWorker(AbstractReceiver):
         self._max_per_worker = max_per_worker
         self._report, self._before_step, self._on_leave = report, before_step, on_leave
         """Callbacks that tell `SyncReplicas` when this worker fails, begins a step, or leaves."""
-        self._num_applied = 0
-        """The number of gradients accepted for the step `_applied_step`."""
-        self._applied_step: int | None = None
-        self._wait_for: int | None = None
-        """The step to wait for before the next gradient, or None to begin immediately."""
         self._has_warned = False
         """Whether this worker has been warned that it applied too many gradients without calling `begin`."""
         self._left = False
@@ -93,8 +82,8 @@ class ReplicaWorker(AbstractReceiver):
         After a gradient that was too late for its round, `begin` waits until the current step is published. In other
         cases, it does not wait.
 
-        While waiting, the worker checks twice a second whether the current round needs another gradient from it. The
-        round needs one if the program calls `discard`, lowers the step, or loads an older checkpoint.
+        The wait also ends if the current round has needed another gradient from this worker for half a second. That
+        happens if the program calls `discard`, lowers the step, or loads an older checkpoint.
 
         Args:
             timeout: the maximum wait in seconds, or None to wait indefinitely.
@@ -106,69 +95,35 @@ class ReplicaWorker(AbstractReceiver):
         """
         deadline = Deadline(check_timeout(timeout))
         turn.token = None
-        with self._detect_close():
+        try:
             self._before_step(self.name, deadline.timeout)
-            while True:
-                try:
-                    step = self._begin(deadline)
-                except GradientsLostError:
-                    self._wait_for = None  # The accumulator lost this worker's gradients, so the step may be repeated.
-                else:
-                    turn.token = object()
-                    return step
+            step = self._begin(deadline)
+        except (CancelledError, ClosedError):
+            self._note_close()
+            raise
+        turn.token = object()
+        return step
 
     def _begin(self, deadline: Deadline) -> int:
-        published = None
-        # A forked child cannot use this worker. It skips the wait, so that `self._worker.begin()` raises at once.
-        if self._wait_for is not None and os.getpid() == self._process:
-            published = self._wait(self._wait_for, deadline)
-            self._wait_for = None
-        return self._worker.begin() if published is None else begin_at(self._worker, published)
-
-    def _wait(self, step: int, deadline: Deadline) -> int | None:
-        """Wait for `step` and return the published step, or return None if the round needs another gradient first."""
-        wait = LongWait()
+        timeout = deadline.timeout
         while True:
             try:
-                return self._group.wait_published(step, timeout=deadline.left(_POLL_SECONDS))
-            except DeadlineExceededError as error:
-                if self._round_needs_gradient():
-                    return None
-                if deadline.passed:
-                    raise DeadlineExceededError(
-                        f"begin: have {error.have}, need {step} after {deadline.timeout} s", have=error.have, need=step
-                    ) from None
-                if wait.is_due():
-                    _logger.warning(
-                        "worker %d has waited %.0f s for step %d: the chief has published step %d",
-                        self.name,
-                        wait.seconds,
-                        step,
-                        error.have,
-                    )
-
-    def _round_needs_gradient(self) -> bool:
-        """Return whether the current step is published, and this worker may still add a gradient to it."""
-        group = self._group
-        if target_of(group).control(NumAccepted(self.name)) >= self._max_per_worker:
-            return False
-        # Read the count first, then the step. If a new round has just reset the count, we then see that round's step.
-        step = group.global_step
-        return group.published_step >= step
+                return begin_next(self._worker, timeout)
+            except GradientsLostError:  # The worker repeats the step, if the round needs it.
+                timeout = None if timeout is None else deadline.left()
 
     def __iter__(self) -> Iterator[int]:
         """Call `begin` repeatedly and yield each step, until training is closed."""
-        while True:
-            try:
-                step = self.begin()
-            except (CancelledError, ClosedError):
-                if self._training_closed:
-                    return
-                raise
-            yield step
+        return steps_of(self._worker, self.begin)
 
     def apply(
-        self, gradient: GradientLike, *, weight: SupportsFloat = 1.0, copy: bool = True, timeout: float | None = None
+        self,
+        gradient: GradientLike,
+        *,
+        weight: SupportsFloat = 1.0,
+        copy: bool = True,
+        timeout: float | None = None,
+        wait: bool = False,
     ) -> ApplyReceipt:
         """Submit a gradient that was computed from the parameters of `self.step`.
 
@@ -181,6 +136,10 @@ class ReplicaWorker(AbstractReceiver):
             copy: if False, the values may be used without a copy. Do not modify them until the receipt's `released`
                 is True.
             timeout: the maximum wait in seconds if the accumulator is full and was created with ``on_full="block"``.
+                It also limits the wait of ``wait=True``, after which you still get the receipt.
+            wait: if True, return only once this worker may begin its next step. `begin` then needs no call of its own,
+                which is faster on a server and on Ray. Do not pass it if the worker has other work to do meanwhile, or
+                if this thread is also the chief.
 
         Returns:
             A receipt that says whether the gradient was accepted. If the gradient was dropped because it was stale or
@@ -190,11 +149,14 @@ class ReplicaWorker(AbstractReceiver):
             InvalidArgumentError: the gradient is invalid. Nothing has changed. Other errors are the same as for the
                 accumulator's own apply method.
         """
-        options = {"weight": weight, "copy": copy, "timeout": timeout}
-        turn.token = None
-        with self._detect_close():
+        options = {"weight": weight, "copy": copy, "timeout": timeout, "wait": wait}
+        turn.token, is_early = None, must_wait(self._worker)
+        try:
             receipt = self._apply_with_retry(gradient, options)
-        if receipt.status is ApplyStatus.REFUSED and self._wait_for is not None and not self._has_warned:
+        except (CancelledError, ClosedError):
+            self._note_close()
+            raise
+        if is_early and receipt.status is ApplyStatus.REFUSED and not self._has_warned:
             self._has_warned = True
             _logger.warning(
                 "worker %d: a gradient was refused, because the round already has its limit of %d from this worker; "
@@ -202,7 +164,6 @@ class ReplicaWorker(AbstractReceiver):
                 self.name,
                 self._max_per_worker,
             )
-        self._wait_for = self._next_step(receipt)
         return receipt
 
     def _receive(self, gradient: Any, /, **options: Any) -> ApplyReceipt:
@@ -210,39 +171,17 @@ class ReplicaWorker(AbstractReceiver):
 
     def _apply_with_retry(self, gradient: Any, options: dict[str, Any]) -> ApplyReceipt:
         while True:
-            # If earlier gradients were lost, submit this one again. `begin` repeats the step if needed.
-            with contextlib.suppress(GradientsLostError):
+            try:
                 return offer(self._worker, gradient, options)
+            except GradientsLostError:  # Submit this gradient again. `begin` repeats the step if needed.
+                continue
 
-    def _next_step(self, receipt: ApplyReceipt) -> int | None:
-        """Return the step to wait for after this receipt, or None to continue with the published step."""
-        status, step = receipt.status, receipt.step
-        if status in (ApplyStatus.STALE, ApplyStatus.DEFERRED):
-            return step  # The gradient was late, and the chief may still be updating the parameters for `step`.
-        if status is ApplyStatus.ACCEPTED:
-            if step != self._applied_step:
-                self._applied_step, self._num_applied = step, 0
-            self._num_applied += 1
-            return step + 1 if self._num_applied >= self._max_per_worker else None
-        if status is ApplyStatus.REFUSED:
-            # The worker has reached `max_per_worker`, so it normally waits for the next step. But a late gradient
-            # (`lag > max_lag`) was meant to be kept for the next round, so only the next round's limit was reached.
-            # The worker may then still contribute to `step`.
-            return step if receipt.lag > self._spec.policy.max_lag else step + 1
-        return None
+    def _note_close(self) -> None:
+        """Record that a call has raised `CancelledError` or `ClosedError`.
 
-    @contextlib.contextmanager
-    def _detect_close(self) -> Iterator[None]:
-        """Set `_training_closed` if the block raises `CancelledError` or `ClosedError`.
-
-        Do not set the flag if the worker has left or is in a forked child. Its calls then fail although training may
-        still be open.
+        The calls of a worker that has left, or is in a forked child, fail although training may still be open.
         """
-        try:
-            yield
-        except (CancelledError, ClosedError):
-            self._training_closed = not self._left and os.getpid() == self._process
-            raise
+        self._training_closed = not self._left and os.getpid() == self._process
 
     def leave(self) -> None:
         """Leave training, so that the chief stops waiting for this worker. Leaving again is a no-op."""

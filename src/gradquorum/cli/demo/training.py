@@ -122,11 +122,11 @@ class Worker:
         batches = self.examples.sampler.batches(part, self.settings.batch_size, rng)
         with contextlib.suppress(gq.ClosedError, gq.CancelledError):
             worker, batch = self.sync.worker(self.index), next(batches)
-            # Each iteration waits until the tables are ready for a step that this worker can still contribute to.
+            # Each apply waits until the tables are ready for a step that this worker can still contribute to.
             for _ in worker:
                 if self.index == self.settings.workers - 1:
                     self._straggle()
-                if worker.apply(model.gradients(batch, self.params.lookup(batch.ids))):
+                if worker.apply(model.gradients(batch, self.params.lookup(batch.ids)), wait=True):
                     batch = next(batches)  # Advance only if the gradient was accepted. A stale batch is retried.
 
     def _straggle(self) -> None:

@@ -8,7 +8,9 @@ and workers wait for that.
 from __future__ import annotations
 
 import functools
+import math
 from collections import deque
+from collections.abc import Callable
 
 from gradquorum.core.errors import CancelledError, ClosedError, DeadlineExceededError
 from gradquorum.core.rounds.waiters import (
@@ -42,22 +44,35 @@ class Publication:
         self.step = step
         wake_all(self._line)
 
+    def notify_waiters(self) -> None:
+        """Make the waiters check their conditions again."""
+        with self._lock:
+            wake_all(self._line)
+
     def cancel_closed(self) -> None:
         """Cancel the waits of closed handles. The caller holds the lock."""
         cancel_closed(self._line, _CANCELLED)
 
-    def wait(self, handle: Handle, step: int, deadline: Deadline) -> int:
-        """Wait until the published step is at least `step`, and return the published step."""
+    def wait(
+        self, handle: Handle, step: int, deadline: Deadline, seconds_left: Callable[[], float] | None = None
+    ) -> int:
+        """Wait until the published step is at least `step`, and return the published step.
+
+        With `seconds_left`, wait until it returns 0 instead. It is called under the lock; see `StepWait`.
+        """
         has_waited = False
         while True:
             with self._lock:
-                if self._is_published(handle, step, deadline, has_waited):
+                seconds = self._seconds_to_sleep(handle, step, deadline, seconds_left, has_waited)
+                if seconds is None:
                     return self.step
                 waiter = join_queue(self._line, handle)
-            wait_in_queue(waiter, self._line, self._lock, deadline)
+            wait_in_queue(waiter, self._line, self._lock, Deadline(seconds))
             has_waited = True
 
-    async def wait_async(self, handle: Handle, step: int, deadline: Deadline) -> int:
+    async def wait_async(
+        self, handle: Handle, step: int, deadline: Deadline, seconds_left: Callable[[], float] | None = None
+    ) -> int:
         """Wait like `wait`, but as a coroutine that blocks no thread."""
         import asyncio
 
@@ -66,10 +81,11 @@ class Publication:
             woken = asyncio.Event()
             waiter = Waiter(handle, functools.partial(loop.call_soon_threadsafe, woken.set))
             with self._lock:
-                if self._is_published(handle, step, deadline, has_waited):
+                seconds = self._seconds_to_sleep(handle, step, deadline, seconds_left, has_waited)
+                if seconds is None:
                     return self.step
                 self._line.append(waiter)
-            timer = loop.call_later(deadline.left(), woken.set)
+            timer = loop.call_later(seconds, woken.set)
             try:
                 await woken.wait()
             finally:
@@ -79,19 +95,25 @@ class Publication:
             waiter.raise_error()
             has_waited = True
 
-    def _is_published(self, handle: Handle, step: int, deadline: Deadline, has_waited: bool) -> bool:
-        """Return whether `step` is published. Raise if the wait is canceled or timed out. The caller holds the lock."""
-        published = self.step
+    def _seconds_to_sleep(
+        self, handle: Handle, step: int, deadline: Deadline, seconds_left: Callable[[], float] | None, has_waited: bool
+    ) -> float | None:
+        """Return None if the wait is over. Raise if it is canceled or timed out. The caller holds the lock."""
+        # Read the clock first, because `seconds_left` may end the wait at the same deadline.
+        published, is_overdue = self.step, deadline.passed
         if handle.closed and not has_waited:
             raise ClosedError("this handle has been closed")
-        if published >= step:  # A call that has waited succeeds even if its handle has been closed in the meantime.
-            return True
+        seconds = 0.0 if published >= step else math.inf
+        if seconds_left is not None:
+            seconds = seconds_left()
+        if not seconds:  # A call that has waited succeeds even if its handle has been closed in the meantime.
+            return None
         if handle.closed:
             raise CancelledError(_CANCELLED)
-        if deadline.passed:
+        if is_overdue:
             raise DeadlineExceededError(
                 f"wait_published: have step {published}, need step {step} after {deadline.timeout} s",
                 have=published,
                 need=step,
             )
-        return False
+        return min(seconds, deadline.left())

@@ -70,6 +70,26 @@ CONTRIBUTION_BYTES = 1 << 10
 """The approximate memory that a log entry needs for Python and C++ objects, in addition to its rows."""
 
 
+class Quota(Struct, frozen=True, gc=False):
+    """How many gradients of a worker were accepted in its latest step."""
+
+    step: int = 0
+    used: int = 0
+
+
+class Hold(Struct, eq=False, gc=False):
+    """A request to hold the reply to an apply until the worker may begin its next step, for ``wait=True``.
+
+    A target may ignore the request, or end the hold early. The worker then waits with a call of its own.
+    """
+
+    quota: Quota
+    seconds: float
+    """The longest time for which to hold the reply."""
+    published: int | None = None
+    """The step at which the worker may begin. The target sets this if the hold has lasted until then."""
+
+
 class ApplyOptions(Struct, frozen=True, eq=False, gc=False):
     """The validated options of one `apply_grad` call. `zero_copy` means ``copy=False``."""
 
@@ -79,6 +99,7 @@ class ApplyOptions(Struct, frozen=True, eq=False, gc=False):
     weight: float = 1.0
     zero_copy: bool = False
     timeout: float | None = None
+    hold: Hold | None = None
 
 
 class Contribution(Struct, eq=False, weakref=True):

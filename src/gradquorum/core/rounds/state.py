@@ -587,6 +587,8 @@ class AccumulatorState:
         ticket.times = self.activity.detached(batch.step, ticket.called, self._open.num_gradients)
         if self._is_bounded:
             self.budget.notify_waiters()  # A waiting apply may now be stale, and then it needs no memory.
+        if self.publication.step > batch.step:  # The new step is already published, so no `publish` may follow.
+            self.publication.notify_waiters()
 
     def _fail_unsatisfiable(self) -> bool:
         """Fail the takes whose quorum the remaining workers cannot reach. Return whether there were any."""
@@ -677,6 +679,7 @@ class AccumulatorState:
             if step != before:
                 self.activity.restarted(step, self._open.num_gradients)
             self.budget.notify_waiters()  # A waiting apply may now be stale, and then it needs no memory.
+            self.publication.notify_waiters()  # The round may need a waiting worker again.
             return before
 
     def publish(self, handle: Handle, step: int | None, *, only_increase: bool = False) -> int:
@@ -750,6 +753,10 @@ class AccumulatorState:
             self._recover()
             self._check_open(handle)
             return self._open.by_worker.get(worker, 0)
+
+    def needs_gradient_of(self, worker: Worker) -> bool:
+        """Return whether the open round is published, and lacks a worker's gradients. The caller holds the lock."""
+        return self.publication.step >= self.step and self._open.by_worker.get(worker, 0) < (self._max_per_worker or 1)
 
     @property
     def num_workers(self) -> int:
@@ -968,6 +975,7 @@ class AccumulatorState:
         self._serial += 1
         self.compact_above_bytes = self._compact_from_bytes
         self.budget.notify_waiters()
+        self.publication.notify_waiters()  # The round may need a waiting worker again.
         return sum(log.num_gradients for log in dropped), dropped
 
 

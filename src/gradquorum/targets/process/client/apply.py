@@ -23,7 +23,7 @@ from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.system.cores import num_cores
 from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.targets.coalescing import coalesce, is_coalesced
-from gradquorum.targets.codec import to_worker, unpack_receipt
+from gradquorum.targets.codec import pack_hold, to_worker, unpack_receipt
 from gradquorum.targets.process.client.connection import Connection
 from gradquorum.targets.process.client.session import Client
 from gradquorum.targets.process.protocol import messages as m
@@ -96,6 +96,8 @@ class Sender:
         self, parts: tuple[m.Part, ...], num_bytes: int, write_to: Callable[[Any], None], options: ApplyOptions
     ) -> ApplyReceipt:
         reply = self._client.with_connection(self._exchange, options, parts, num_bytes, write_to)
+        if options.hold is not None:
+            options.hold.published = reply.published
         return unpack_receipt(reply.status, reply.step, reply.lag, reply.num_accumulated, reply.first_status)
 
     def _exchange(
@@ -144,6 +146,7 @@ class Sender:
             options.sequence,
             options.weight,
             options.timeout,
+            None if options.hold is None else pack_hold(options.hold),
         )
         reply = self._client.exchange(connection, message, outcome_known=False, ahead=True)
         if type(reply) is m.ApplyReply:  # This is the normal reply. It lists the buffers that the server is done with.

@@ -26,6 +26,7 @@ from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.targets.codec import from_text, from_worker, to_text, to_worker
 from gradquorum.targets.futures import LongWait, TakeFuture, log_waiting, outcome_of
 from gradquorum.targets.interface import AbstractTarget
+from gradquorum.targets.polling import poll_for_step
 from gradquorum.targets.process.client.apply import Sender
 from gradquorum.targets.process.client.connection import Connection
 from gradquorum.targets.process.client.session import Client, client_of
@@ -91,6 +92,7 @@ class ProcessTarget(AbstractTarget):
         self.shared_name = shared_name
         self.num_workers_found = opened.num_workers
         self.spec = spec
+        self._paces_workers = opened.paces_workers
         self._members = tuple(spec.members.values())
         self._sender = Sender(client, handle, spec)
         weakref.finalize(self, client.drop, handle).atexit = False
@@ -299,6 +301,11 @@ class ProcessTarget(AbstractTarget):
 
     def wait_published(self, step: int, timeout: float | None) -> int:
         return self._call_for_int(m.WaitPublished(self._handle, step, timeout))
+
+    def wait_for_step(self, worker: int | str, step: int, timeout: float | None) -> int:
+        if not self._paces_workers:
+            return poll_for_step(self, self.spec, worker, step, timeout)
+        return self._call_for_int(m.WaitPublished(self._handle, step, timeout, to_worker(worker)))
 
     def join(self, worker: int | str) -> bool:
         return bool(self._call_for_int(m.Join(self._handle, to_worker(worker))))

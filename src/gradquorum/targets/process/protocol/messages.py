@@ -27,6 +27,8 @@ In this table, a "descriptor" is the file descriptor of shared memory. These are
     18 LoadState        Result, or Reclaimed
     19 GetOverviews     48 Overviews
 
+Releases share a version if they only append fields, because a decoder ignores the fields that it does not know.
+
 Any request may be answered with 44 Failure. A waiting client receives 40 Heartbeat, and every session receives 41 Bye
 when the server closes.
 
@@ -177,6 +179,8 @@ class Apply(_Message, tag=6):
     sequence: Size | None
     weight: float
     timeout: Seconds
+    hold: tuple[Int64, Size, Annotated[float, Meta(ge=0)]] | None = None
+    """The quota's fields and the seconds of a `Hold`. The reply then waits until the worker may begin its next step."""
 
 
 class Take(_Message, tag=7):
@@ -236,6 +240,8 @@ class WaitPublished(_Message, tag=14):
     handle: Size
     step: Int64
     timeout: Seconds
+    worker: Text | None = None
+    """If set, the wait also ends if the open round needs this worker again."""
 
 
 class Join(_Message, tag=15):
@@ -288,6 +294,8 @@ class Opened(_Message, tag=33):
     spec: Spec | None
     num_workers: Size
     """The number of workers that have joined and not left."""
+    paces_workers: bool = False
+    """Whether the server knows `WaitPublished.worker`. Releases up to 0.10 do not."""
 
 
 class Allocated(_Message, tag=34):
@@ -314,6 +322,8 @@ class ApplyReply(_Message, tag=35):
     """Buffers that this connection may write to again."""
     reclaimed: Ids
     """Buffers whose memory the server has released. The client must unmap them."""
+    published: Int64 | None = None
+    """After a hold, the step at which the worker may begin, or None if the hold has ended early."""
 
 
 class Taken(_Message, tag=36):

@@ -6,6 +6,7 @@ memory that the server allocated, ids are copied before they are validated, and 
 
 from __future__ import annotations
 
+import contextlib
 import math
 from typing import Any
 
@@ -13,6 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradquorum.core.dtypes import round_weight
+from gradquorum.core.errors import GradQuorumError
 from gradquorum.core.host.host import AccumulatorHost
 from gradquorum.core.inputs.specs import MAX_DIMS, SparseSpec
 from gradquorum.core.inputs.validation import (
@@ -23,10 +25,11 @@ from gradquorum.core.inputs.validation import (
     empty_sparse,
 )
 from gradquorum.core.rounds.membership import Worker
+from gradquorum.core.rounds.pacing import StepWait, step_after
 from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.system.clock import Deadline
 from gradquorum.core.values.receipts import ApplyReceipt
-from gradquorum.targets.codec import pack_receipt
+from gradquorum.targets.codec import pack_receipt, unpack_hold, unpack_receipt
 from gradquorum.targets.process.protocol import messages as m
 from gradquorum.targets.process.protocol.layout import (
     MIN_ZERO_COPY_BYTES,
@@ -38,7 +41,7 @@ from gradquorum.targets.process.protocol.layout import (
 from gradquorum.targets.process.server.context import ServerContext
 from gradquorum.targets.process.server.peer import Peer
 from gradquorum.targets.process.server.registry import HostedAccumulator
-from gradquorum.targets.process.server.waits import wait_while_connected
+from gradquorum.targets.process.server.waits import wait_for_step, wait_while_connected
 
 
 def handle_allocate(server: ServerContext, peer: Peer, message: m.Allocate) -> tuple[m.Allocated, int]:
@@ -69,6 +72,25 @@ def handle_apply(server: ServerContext, peer: Peer, message: m.Apply) -> m.Apply
     if server.budget.waiting:  # Other requests are waiting for memory, so this client must not keep unused buffers.
         peer.buffers.reclaim()
     return m.ApplyReply(*pack_receipt(receipt), peer.buffers.freed(), peer.buffers.reclaimed())
+
+
+def hold_reply(server: ServerContext, peer: Peer, message: m.Apply, reply: m.ApplyReply) -> None:
+    """Wait until the worker of an apply may begin its next step, and add that step to the reply."""
+    if message.hold is None or message.worker is None:
+        return
+    peer.request = None  # An apply that waits for memory must not expect a gradient from this connection.
+    hold = unpack_hold(*message.hold)
+    receipt = unpack_receipt(reply.status, reply.step, reply.lag, reply.num_accumulated, reply.first_status)
+    with contextlib.suppress(GradQuorumError):  # After a close or a timeout, the client still gets its receipt.
+        hosted, handle = peer.session.get(message.handle)
+        step, _ = step_after(hosted.spec, hold.quota, receipt)
+        wait = StepWait(hosted.state, hosted.read_worker(message.worker), step, Deadline(hold.seconds))
+        reply.published = wait_for_step(peer.channel, hosted.state, handle, wait)
+    if server.budget.waiting:
+        peer.buffers.reclaim()
+    # The round is usually over by now, so the client can reuse the buffer of this very gradient.
+    reply.freed += peer.buffers.freed()
+    reply.reclaimed += peer.buffers.reclaimed()
 
 
 def _apply(server: ServerContext, peer: Peer, message: m.Apply) -> ApplyReceipt | None:

@@ -32,6 +32,7 @@ from gradquorum.targets.process.protocol.messages import (
     Retract,
     Welcome,
 )
+from gradquorum.targets.process.server.apply import hold_reply
 from gradquorum.targets.process.server.context import ServerContext
 from gradquorum.targets.process.server.handlers import HANDLERS
 from gradquorum.targets.process.server.peer import Peer
@@ -120,6 +121,8 @@ class Connection:
         # If the previous request opened an accumulator, this one proves that the client has received the reply.
         peer.opened = None
         reply = self._reply(message)
+        if type(message) is Apply and type(reply) is ApplyReply:  # The gradient has been saved, if that is required.
+            hold_reply(self._server, peer, message, reply)
         peer.request = None
         del message
         # Tell the client that it may reuse the shared memory of the failed request.

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from gradquorum.core.rounds.pacing import StepWait
 from gradquorum.core.system.clock import Deadline
 from gradquorum.targets.codec import from_text, to_text
 from gradquorum.targets.process.protocol import messages as m
@@ -18,7 +19,7 @@ from gradquorum.targets.process.protocol.state import pack, unpack
 from gradquorum.targets.process.server.apply import handle_allocate, handle_apply
 from gradquorum.targets.process.server.context import ServerContext
 from gradquorum.targets.process.server.peer import Peer
-from gradquorum.targets.process.server.waits import wait_while_connected
+from gradquorum.targets.process.server.waits import wait_for_step, wait_while_connected
 
 # Handles
 
@@ -28,7 +29,7 @@ def _open(server: ServerContext, peer: Peer, message: m.Open) -> m.Opened:
     hosted, handle = server.registry.open(from_text(message.shared_name), spec, create=message.create)
     number = peer.opened = peer.session.add(hosted, handle)
     found = to_spec(hosted.spec) if spec is None else None
-    return m.Opened(number, to_text(hosted.host.engine_name), found, hosted.state.num_workers)
+    return m.Opened(number, to_text(hosted.host.engine_name), found, hosted.state.num_workers, paces_workers=True)
 
 
 def _close(server: ServerContext, peer: Peer, message: m.Close) -> m.Result:
@@ -103,6 +104,9 @@ def _get_state(server: ServerContext, peer: Peer, message: m.GetState) -> tuple[
 def _wait_published(server: ServerContext, peer: Peer, message: m.WaitPublished) -> m.Result:
     """Wait until the process that runs the optimizer announces that a step's parameters are ready."""
     hosted, handle = peer.session.get(message.handle)
+    if message.worker is not None:
+        step_wait = StepWait(hosted.state, hosted.read_worker(message.worker), message.step, Deadline(message.timeout))
+        return m.Result(wait_for_step(peer.channel, hosted.state, handle, step_wait))
     wait = hosted.state.publication.wait
     return m.Result(
         wait_while_connected(peer.channel, Deadline(message.timeout), lambda part: wait(handle, message.step, part))

@@ -10,6 +10,9 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from gradquorum.core.errors import DeadlineExceededError
+from gradquorum.core.rounds.pacing import StepWait
+from gradquorum.core.rounds.state import AccumulatorState
+from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.targets.process.protocol.channel import HEARTBEAT_SECONDS, BrokenChannel, Channel
 
@@ -45,3 +48,10 @@ def wait_while_connected(channel: Channel, deadline: Deadline, call: Callable[[D
             if deadline.passed:
                 raise
         part.check()
+
+
+def wait_for_step(channel: Channel, state: AccumulatorState, handle: Handle, wait: StepWait) -> int:
+    """Wait until a client's worker may begin its next step, and return the published step."""
+    return wait_while_connected(
+        channel, wait.deadline, lambda part: state.publication.wait(handle, wait.step, part, wait.seconds_left)
+    )

@@ -24,7 +24,7 @@ from gradquorum.targets.coalescing import coalesce
 from gradquorum.targets.ray.client.calls import Call
 from gradquorum.targets.ray.client.session import Client, RetryCause
 from gradquorum.targets.ray.protocol.codec import PackedAnswers, pack_offers, pack_rows, unpack_replies
-from gradquorum.targets.ray.protocol.messages import Aborted, ApplyReply, Failure, Part, PartMetadata, Prepared
+from gradquorum.targets.ray.protocol.messages import Aborted, Answer, Failure, Held, Part, PartMetadata, Prepared
 from gradquorum.targets.ray.protocol.sharding import dense_shard
 
 OfferCall = Call[PackedAnswers | Aborted]
@@ -58,6 +58,8 @@ class Sender:
             UnavailableError: a rollback has lost earlier gradients of this worker, which the error lists. If the
                 error's `outcome_known` is True, this gradient was not accepted. If False, it may have been accepted.
         """
+        if options.hold is not None and not self._client.paces_workers:
+            options = replace(options, hold=None)
         return self.call_with_retry(self.prepare(gradients, options), threading.get_ident())
 
     def apply_together(self, offers: Sequence[tuple[CheckedGradient, ApplyOptions]]) -> None:
@@ -167,14 +169,16 @@ class Sender:
             pass
         return "whether the gradient counts is not known"
 
-    def receipt(
-        self, options: ApplyOptions, reply: ApplyReply | Failure | Aborted, thread: int, seen: int
-    ) -> ApplyReceipt | Aborted:
+    def receipt(self, options: ApplyOptions, reply: Answer, thread: int, seen: int) -> ApplyReceipt | Aborted:
         """Return the receipt from a reply, or raise its error. Track the gradient in case a rollback loses it."""
         if isinstance(reply, Failure):
             raise reply.error
         if isinstance(reply, Aborted):
             return reply
+        if isinstance(reply, Held):
+            assert options.hold is not None
+            options.hold.published = self._client.note(reply.published)
+            reply = reply.reply
         self._client.in_flight.note(options, reply, thread, seen)
         return reply.receipt
 

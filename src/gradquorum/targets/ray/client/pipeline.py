@@ -21,7 +21,7 @@ from gradquorum.targets.futures import BackgroundFuture
 from gradquorum.targets.ray.client.apply import OfferCall, Sender
 from gradquorum.targets.ray.client.session import Client
 from gradquorum.targets.ray.protocol.codec import unpack_replies
-from gradquorum.targets.ray.protocol.messages import Aborted, ApplyReply, Failure, Prepared
+from gradquorum.targets.ray.protocol.messages import Aborted, Answer, Prepared
 
 _MAX_CALLS = 2
 """The maximum number of concurrent calls. The coordinator handles one batch while the next is assembled."""
@@ -120,7 +120,7 @@ class SubmittingTarget:
 
     def _finish(self, batch: list[_Submitted], seen: int, call: OfferCall | None, put_calls: list[Any]) -> None:
         """Resolve the futures of a batch. A gradient that got no reply is retried separately."""
-        answers: list[ApplyReply | Failure | Aborted] | None = None
+        answers: list[Answer] | None = None
         unsaved: UnavailableError | None = None
         if call is not None:
             try:

@@ -24,7 +24,7 @@ from gradquorum.targets.ray._compat import actor_id
 from gradquorum.targets.ray.client.calls import Caller, future_of, raise_unless_lost
 from gradquorum.targets.ray.client.in_flight import InFlight
 from gradquorum.targets.ray.cluster import ACTOR_OPTIONS, actor_name, find_actor, placed, runtime_context
-from gradquorum.targets.ray.protocol.messages import Abandoned, Aborted, Opened, Published, Resumed, Stamp
+from gradquorum.targets.ray.protocol.messages import VERSION, Abandoned, Aborted, Opened, Published, Resumed, Stamp
 from gradquorum.targets.ray.shutdown import while_connected
 
 if TYPE_CHECKING:
@@ -181,6 +181,8 @@ class Client(Caller):
         super().__init__()
         self.shared_name = shared_name
         self.coordinator = coordinator
+        self.paces_workers = hasattr(coordinator, "wait_for_step")
+        """Whether the coordinator has at least version 2 of the protocol."""
         self.token = secrets.token_bytes(16)
         """Identifies this session to the coordinator."""
         self.in_flight = InFlight()
@@ -334,7 +336,11 @@ class Client(Caller):
                 # After the first successful `open`, `_register` renews the keepalive instead.
                 if not self.incarnation and self._has_keepalive_ended:
                     self._keepalive = self.submit(self.coordinator.keepalive, self.token)
-                call = self.submit(self.coordinator.open, self.token, [self._keepalive], number, spec)
+                arguments = self.token, [self._keepalive], number, spec
+                if self.paces_workers:
+                    call = self.submit(self.coordinator.open, *arguments, VERSION)
+                else:
+                    call = self.submit(self.coordinator.open, *arguments)
                 return cast(Opened, self.get(call, _seconds_left(deadline)))
             except ClosedError as error:
                 raise _GoneError(str(error)) from error

@@ -16,8 +16,9 @@ from gradquorum.core.errors import ClosedError, GradQuorumError
 from gradquorum.core.host.control import Operation
 from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.rounds.membership import Worker
+from gradquorum.core.rounds.pacing import StepWait
 from gradquorum.core.rounds.waiters import Handle
-from gradquorum.core.system.clock import monotonic
+from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.targets.futures import reclaim_abandoned
 from gradquorum.targets.ray.coordinator.apply import ApplyHandler
 from gradquorum.targets.ray.coordinator.checkpoints import CheckpointFile
@@ -29,7 +30,16 @@ from gradquorum.targets.ray.coordinator.sessions import Session
 from gradquorum.targets.ray.coordinator.take import TakeQueue
 from gradquorum.targets.ray.coordinator.update import UpdateHandler
 from gradquorum.targets.ray.protocol.codec import PackedAnswers
-from gradquorum.targets.ray.protocol.messages import Abandoned, Aborted, Detached, Failure, Opened, Published, Resumed
+from gradquorum.targets.ray.protocol.messages import (
+    VERSION,
+    Abandoned,
+    Aborted,
+    Detached,
+    Failure,
+    Opened,
+    Published,
+    Resumed,
+)
 from gradquorum.targets.ray.protocol.parameters import TableStatus, UpdateAnswer, UpdateRequest
 from gradquorum.targets.status import AccumulatorStatus
 
@@ -152,8 +162,17 @@ class Coordinator:
                 await asyncio.wait_for(self.recovery.ready(), _STATUS_SECONDS)
         return None if self._is_over and not self.recovery.is_lost else self.recovery.status()
 
-    async def open(self, token: bytes, keepalive: list[Any], number: int, spec: RoundSpec | None) -> Opened | Failure:
-        """Open a handle for a client."""
+    async def open(
+        self, token: bytes, keepalive: list[Any], number: int, spec: RoundSpec | None, version: int = 1
+    ) -> Opened | Failure:
+        """Open a handle for a client that uses this `version` of the protocol."""
+        if version > VERSION:
+            return Failure(
+                GradQuorumError(
+                    f"the accumulator {self._shared_name!r} uses version {VERSION} of the protocol, but this process "
+                    f"uses version {version}; install the same gradquorum release for both"
+                )
+            )
         if self._is_over:  # The coordinator is shutting down, so do not wait for it to become ready.
             return Failure(ClosedError("the accumulator has been closed"))
         session = self._session(token)
@@ -480,7 +499,14 @@ class Coordinator:
     async def wait_published(
         self, session: Session, handle: Handle, step: int, timeout: float | None
     ) -> Published | Aborted:
-        return await self._control.wait_published(handle, step, timeout)
+        return await self._control.wait_published(handle, step, Deadline(timeout))
+
+    @_on_handle
+    async def wait_for_step(
+        self, session: Session, handle: Handle, worker: Worker, step: int, timeout: float | None
+    ) -> Published | Aborted:
+        wait = StepWait(self.recovery.host.state, worker, step, Deadline(timeout))
+        return await self._control.wait_published(handle, step, wait.deadline, wait.seconds_left)
 
     @_on_handle
     async def join_worker(self, session: Session, handle: Handle, worker: Worker) -> bool:

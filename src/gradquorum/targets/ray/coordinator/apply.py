@@ -7,7 +7,8 @@ from typing import Any
 
 from gradquorum.core.errors import CancelledError, GradQuorumError
 from gradquorum.core.host.host import AccumulatorHost
-from gradquorum.core.rounds.records import ApplyOptions
+from gradquorum.core.rounds.pacing import StepWait, step_after
+from gradquorum.core.rounds.records import ApplyOptions, Hold
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.clock import Deadline
 from gradquorum.core.values.receipts import ApplyReceipt
@@ -15,7 +16,7 @@ from gradquorum.targets.ray.coordinator.leases import Leases
 from gradquorum.targets.ray.coordinator.recovery import Recovery
 from gradquorum.targets.ray.coordinator.sessions import Session
 from gradquorum.targets.ray.protocol.codec import PackedAnswers, pack_replies, unpack_offers
-from gradquorum.targets.ray.protocol.messages import Aborted, ApplyReply, Failure, Offer
+from gradquorum.targets.ray.protocol.messages import Aborted, Answer, ApplyReply, Failure, Held, Offer, Published
 
 _NO_VERSION = -1
 """An accumulator's *version* counts its changes. An offer that changed nothing is given this dummy version."""
@@ -53,7 +54,7 @@ class ApplyHandler:
             GradQuorumError: a shard could not store the rows. No gradient has been processed.
             UnavailableError: the gradients were processed, but the accumulator's checkpoint could not be written.
         """
-        recovery, incarnation, writer = self._recovery, self._recovery.incarnation, self._recovery.writer
+        recovery = self._recovery
         for reply in stored:
             if isinstance(reply, Aborted):
                 if caller is not None:
@@ -63,9 +64,20 @@ class ApplyHandler:
                 raise reply.error
         if caller is None:
             return recovery.aborted_reply()
-        answers: list[ApplyReply | Failure | Aborted] = []
+        unpacked = unpack_offers(token, offers)
+        if unpacked[0].options.hold is None:
+            answers = await self._process_and_save(caller, unpacked)
+        else:  # A worker that waits sends only one gradient.
+            answers = [await self._process_and_hold(caller, unpacked[0], unpacked[0].options.hold)]
+        if all(isinstance(answer, Aborted) for answer in answers):
+            return recovery.aborted_reply()
+        return pack_replies(answers)
+
+    async def _process_and_save(self, caller: tuple[Session, Handle], offers: Sequence[Offer]) -> list[Answer]:
+        recovery, incarnation, writer = self._recovery, self._recovery.incarnation, self._recovery.writer
+        answers: list[Answer] = []
         versions = []
-        for offer in unpack_offers(token, offers):
+        for offer in offers:
             is_over = incarnation != recovery.incarnation
             answer, version = (
                 (recovery.aborted_reply(), _NO_VERSION) if is_over else await self._process_offer(*caller, offer)
@@ -78,15 +90,34 @@ class ApplyHandler:
             answers = [
                 answer if saved else recovery.aborted_reply() for answer, saved in zip(answers, is_saved, strict=True)
             ]
-        return (
-            recovery.aborted_reply()
-            if all(isinstance(answer, Aborted) for answer in answers)
-            else pack_replies(answers)
-        )
+        return answers
+
+    async def _process_and_hold(self, caller: tuple[Session, Handle], offer: Offer, hold: Hold) -> Answer:
+        """Process an offer, and then wait until its worker may begin the next step."""
+        (session, handle), recovery, incarnation = caller, self._recovery, self._recovery.incarnation
+        host, number, worker = recovery.host, offer.key[1], offer.options.worker
+        deadline = session.held[number] = Deadline(hold.seconds)
+        try:
+            (answer,) = await self._process_and_save(caller, [offer])
+            if not isinstance(answer, ApplyReply) or worker is None:
+                return answer
+            recovery.flush()  # Free the rows of a dropped gradient now.
+            wait = StepWait(host.state, worker, step_after(host.spec, hold.quota, answer.receipt)[0], deadline)
+            try:
+                step = await host.state.publication.wait_async(handle, wait.step, deadline, wait.seconds_left)
+            except GradQuorumError:  # After a close, a timeout or a rollback, the client still gets its receipt.
+                return answer
+            is_current = incarnation == recovery.incarnation
+            return Held(answer, Published(step, recovery.binding.stamp)) if is_current else answer
+        finally:
+            del session.held[number]
 
     def withdraw(self, session: Session, number: int) -> None:
         """Cancel an offer. If the memory limit blocks it, end the wait. If it has not arrived, reject it on arrival."""
         shards, key, deadline = self._recovery.shards, (session.token, number), session.waiting.get(number)
+        if number in session.held:  # The client then learns at once whether its gradient was accepted.
+            session.held[number].at = 0.0
+            self._recovery.host.state.publication.notify_waiters()
         if deadline is not None:
             self._recovery.host.state.budget.end_wait(deadline)
         elif key not in shards.pins:  # `pins` lists the offers that have arrived and whose rows are still needed.

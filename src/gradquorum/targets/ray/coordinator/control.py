@@ -7,7 +7,7 @@ before it replies.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from gradquorum.core.errors import GradQuorumError
@@ -44,12 +44,14 @@ class ControlHandler:
             result = operation.run(state, handle)
         return result if not operation.mutates or await self._recovery.record() else self._recovery.aborted_reply()
 
-    async def wait_published(self, handle: Handle, step: int, timeout: float | None) -> Published | Aborted:
+    async def wait_published(
+        self, handle: Handle, step: int, deadline: Deadline, seconds_left: Callable[[], float] | None = None
+    ) -> Published | Aborted:
         """Wait until the parameters for `step` are ready. Return the latest step whose parameters are ready."""
         recovery, incarnation = self._recovery, self._recovery.incarnation
         recovery.binding.check_not_lost()
         try:
-            published = await recovery.host.state.publication.wait_async(handle, step, Deadline(timeout))
+            published = await recovery.host.state.publication.wait_async(handle, step, deadline, seconds_left)
         except GradQuorumError:
             if incarnation != recovery.incarnation:
                 return recovery.aborted_reply()

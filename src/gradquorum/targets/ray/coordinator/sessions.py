@@ -60,6 +60,8 @@ class Session:
         """
         self.waiting: dict[int, Deadline] = {}
         """The deadlines of the submissions that may have to wait under the memory limit, by gradient number."""
+        self.held: dict[int, Deadline] = {}
+        """The deadlines of the replies that wait for their worker's next step, by gradient number."""
         self.workers: set[Worker] = set()
         self.ended = asyncio.Event()
         self.watch: asyncio.Future[Any] | None = None

@@ -18,11 +18,20 @@ from numpy.typing import NDArray
 from gradquorum.core.engine.partition import values_at
 from gradquorum.core.rounds.dedup import Marks
 from gradquorum.core.rounds.records import ApplyOptions
-from gradquorum.targets.codec import from_text, from_worker, pack_receipt, to_text, to_worker, unpack_receipt
+from gradquorum.targets.codec import (
+    from_text,
+    from_worker,
+    pack_hold,
+    pack_receipt,
+    to_text,
+    to_worker,
+    unpack_hold,
+    unpack_receipt,
+)
 from gradquorum.targets.ray.protocol.messages import (
-    Aborted,
+    Answer,
     ApplyReply,
-    Failure,
+    Held,
     Key,
     Offer,
     OfferedContent,
@@ -31,10 +40,11 @@ from gradquorum.targets.ray.protocol.messages import (
     PartMetadata,
     Plan,
     Prepared,
+    Published,
     Rows,
 )
 
-PackedAnswers = bytes | list[ApplyReply | Failure | Aborted]
+PackedAnswers = bytes | list[Answer]
 
 _INT64 = np.dtype(np.int64)
 
@@ -68,6 +78,7 @@ class _Offer(NamedTuple):
     """Whether the caller passed ``copy=False``."""
     timeout: float | None
     metadata: list[_PartMetadata]
+    hold: tuple[int, int, float] | None = None
 
 
 class _ApplyReply(NamedTuple):
@@ -81,6 +92,8 @@ class _ApplyReply(NamedTuple):
     """The number of the oldest round whose gradients are not safe yet."""
     marks: Marks | None
     """The `sequence` numbers of this worker's safe gradients."""
+    published: Published | None = None
+    """The second field of a `Held` reply."""
 
 
 class _Part(NamedTuple):
@@ -99,18 +112,23 @@ _decode_plans = msgpack.Decoder(list[Plan]).decode
 _decode_rows = msgpack.Decoder(list[tuple[int, list[_Part]]]).decode
 
 
+def _shortened(message: _Offer | _ApplyReply) -> tuple[object, ...]:
+    """Drop a message's last field if it is None. Version 1 of the protocol lacks that field."""
+    return message[:-1] if message[-1] is None else message
+
+
 def pack_offers(prepared: Sequence[Prepared]) -> bytes:
     """Serialize the offers of one session's gradients."""
-    return _encode([_offer(one) for one in prepared])
+    return _encode([_shortened(_offer(one)) for one in prepared])
 
 
 def _offer(prepared: Prepared) -> _Offer:
     options = prepared.options
     worker = None if options.worker is None else to_worker(options.worker)
     plain = options.local_step, worker, options.sequence, options.weight, options.zero_copy, options.timeout
-    return _Offer(
-        prepared.number, tuple(prepared.parts), *plain, [_metadata(metadata) for metadata in prepared.metadata]
-    )
+    metadata = [_metadata(one) for one in prepared.metadata]
+    hold = None if options.hold is None else pack_hold(options.hold)
+    return _Offer(prepared.number, tuple(prepared.parts), *plain, metadata, hold)
 
 
 def _metadata(metadata: PartMetadata) -> _PartMetadata:
@@ -130,23 +148,24 @@ def unpack_offers(session: bytes, data: bytes) -> list[Offer]:
             parts.append(
                 OfferedPart(content, False, None if shape_error is None else from_text(shape_error), row_shape)
             )
-        options = ApplyOptions(one.local_step, worker, one.sequence, one.weight, one.zero_copy, one.timeout)
+        hold = None if one.hold is None else unpack_hold(*one.hold)
+        options = ApplyOptions(one.local_step, worker, one.sequence, one.weight, one.zero_copy, one.timeout, hold)
         offers.append(Offer(key, one.shards, tuple(parts), options))
     return offers
 
 
-def pack_replies(answers: list[ApplyReply | Failure | Aborted]) -> PackedAnswers:
+def pack_replies(answers: list[Answer]) -> PackedAnswers:
     """Serialize the replies to offers. If any reply is an error, return the list for Ray to pickle."""
     packed = []
     for answer in answers:
-        if not isinstance(answer, ApplyReply):
+        reply, published = answer if isinstance(answer, Held) else (answer, None)
+        if not isinstance(reply, ApplyReply):
             return answers
-        receipt, serial, watermark, marks = answer
-        packed.append(_ApplyReply(pack_receipt(receipt), serial, watermark, marks))
-    return _encode(packed)
+        packed.append(_ApplyReply(pack_receipt(reply.receipt), reply.serial, reply.watermark, reply.marks, published))
+    return _encode([_shortened(one) for one in packed])
 
 
-def unpack_replies(packed: PackedAnswers) -> list[ApplyReply | Failure | Aborted]:
+def unpack_replies(packed: PackedAnswers) -> list[Answer]:
     """Deserialize the result of `pack_replies`.
 
     After a rollback, the coordinator may send a single `Aborted` message in place of the packed replies. The caller
@@ -154,10 +173,11 @@ def unpack_replies(packed: PackedAnswers) -> list[ApplyReply | Failure | Aborted
     """
     if not isinstance(packed, bytes):
         return packed
-    return [
-        ApplyReply(unpack_receipt(*receipt), serial, watermark, marks)
-        for receipt, serial, watermark, marks in _decode_replies(packed)
-    ]
+    answers: list[Answer] = []
+    for one in _decode_replies(packed):
+        reply = ApplyReply(unpack_receipt(*one.receipt), one.serial, one.watermark, one.marks)
+        answers.append(reply if one.published is None else Held(reply, one.published))
+    return answers
 
 
 def pack_plans(plans: Sequence[Plan]) -> bytes:

@@ -40,6 +40,12 @@ from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.system.clock import Deadline
 from gradquorum.core.values.receipts import ApplyReceipt
 
+VERSION = 2
+"""The protocol version. A coordinator also serves earlier versions, because detached actors outlive upgrades.
+
+Version 1, of the releases up to 0.10, cannot hold a reply. It has no `wait_for_step`, and its `open` takes no version.
+"""
+
 Key = tuple[bytes, int]
 """A gradient's identifier: the random token of the sending process, and a number that is unique within that process."""
 TakeKey = tuple[bytes, int]
@@ -249,6 +255,13 @@ class Published(NamedTuple):
     """The latest update. If the shards store the parameters, a lookup waits until they have applied this update."""
 
 
+class Held(NamedTuple):
+    """The reply to an offer with a `Hold`, once its worker may begin the next step."""
+
+    reply: ApplyReply
+    published: Published
+
+
 class Failure(NamedTuple):
     """An error that is returned as a value, because Ray would log and wrap a raised exception."""
 
@@ -261,3 +274,7 @@ class Aborted(NamedTuple):
     reason: str
     began: bool = False
     """Whether the aborted call was a take that was already waiting for gradients or merging them."""
+
+
+Answer = ApplyReply | Held | Failure | Aborted
+"""The coordinator's answer to one offer."""

@@ -1,0 +1,69 @@
+"""Decides when a worker may begin its next step.
+
+A worker adds at most `max_per_worker` gradients to a round, or one if that option is not set. It then waits until the
+next step is published. The wait runs where the accumulator's state is, so a waiting worker makes no calls.
+"""
+
+from __future__ import annotations
+
+import math
+
+from gradquorum.core.inputs.specs import RoundSpec
+from gradquorum.core.rounds.membership import Worker
+from gradquorum.core.rounds.records import Quota
+from gradquorum.core.rounds.state import MAX_STEP, AccumulatorState
+from gradquorum.core.system.clock import Deadline, monotonic
+from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
+
+REPEAT_SECONDS = 0.5
+"""How long a round must lack a worker's gradient before the worker repeats a step, for example after `discard`.
+
+The delay lets a rollback finish: `load_state_dict` raises if a gradient has arrived since the `discard`.
+"""
+
+
+def step_after(spec: RoundSpec, quota: Quota, receipt: ApplyReceipt) -> tuple[int | None, Quota]:
+    """Return the step that a worker must wait for after a receipt, or None if it need not wait, and its new quota."""
+    status, step = receipt.status, receipt.step
+    following = min(step + 1, MAX_STEP)
+    if status is ApplyStatus.DUPLICATE:
+        # This is a retry, so the worker has missed the original's receipt. A late retry outlasted the original's round.
+        status = ApplyStatus.STALE if receipt.lag else receipt.first_status or status
+    if status is ApplyStatus.ACCEPTED:
+        used = quota.used + 1 if step == quota.step else 1
+        return following if used >= (spec.options.max_per_worker or 1) else None, Quota(step, used)
+    if status in (ApplyStatus.STALE, ApplyStatus.DEFERRED):
+        return step, quota  # The gradient was late, and the chief may still be updating the parameters for `step`.
+    if status is ApplyStatus.REFUSED:
+        # The worker has reached `max_per_worker`, so it normally waits for the next step. But a late gradient
+        # (`lag > max_lag`) was meant to be kept for the next round, so only the next round's limit was reached.
+        # The worker may then still contribute to `step`.
+        return step if receipt.lag > spec.policy.max_lag else following, quota
+    return None, quota
+
+
+class StepWait:
+    """One worker's wait for a step. It also ends if the open round needs the worker again, as after `discard`."""
+
+    __slots__ = ("_needed_at", "_state", "_worker", "deadline", "step")
+
+    def __init__(self, state: AccumulatorState, worker: Worker, step: int | None, deadline: Deadline) -> None:
+        """Begin the wait. If `step` is None, any published step will do."""
+        self._state, self._worker = state, worker
+        self.step = -MAX_STEP - 1 if step is None else step
+        self.deadline = deadline
+        self._needed_at = math.inf
+        """Since when the open round has needed the worker."""
+
+    def seconds_left(self) -> float:
+        """Return the time until the worker may begin, unless the state changes. The caller holds the state's lock."""
+        state = self._state
+        # If the global step was lowered, the published step may be ahead of a round that is still open.
+        if state.publication.step >= self.step and state.step >= self.step:
+            return 0.0
+        if not state.needs_gradient_of(self._worker):
+            self._needed_at = math.inf
+            return math.inf
+        now = monotonic()
+        self._needed_at = min(self._needed_at, now)
+        return max(min(self._needed_at + REPEAT_SECONDS, self.deadline.at) - now, 0.0)
