@@ -17,6 +17,7 @@ from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
 from gradquorum.core.inputs.arguments import check_count
 from gradquorum.core.inputs.arrays import as_index_vector, as_values
 from gradquorum.core.inputs.frameworks import is_torch
+from gradquorum.core.inputs.plain import in_range
 from gradquorum.core.inputs.specs import DenseSpec, Options, SparseSpec
 from gradquorum.tables.initializers import DISTRIBUTIONS, Initializer
 from gradquorum.tables.optimizers import RowOptimizer
@@ -193,8 +194,7 @@ def check_ids(what: str, table: TableSpec, ids: Any) -> NDArray[np.int64]:
         found = as_index_vector(ids, keyed=is_keyed)
     except InvalidArgumentError as error:
         raise type(error)(f"{what}: {error}") from None
-    # Viewed as unsigned, negative ids are huge, so one comparison checks both bounds.
-    if found.size and not is_keyed and found.view(np.uint64).max() >= table.shape[0]:
+    if not is_keyed and not in_range(found.ravel(), table.shape[0]):
         place = np.argwhere((found < 0) | (found >= table.shape[0]))[0]
         raise InvalidArgumentError(
             f"{what}: expected ids from 0 to {table.shape[0] - 1}, got {found[tuple(place)]} at {place.tolist()}; map "

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import _signal  # type: ignore[import-not-found]
 import signal
 import threading
 from collections.abc import Callable
@@ -10,7 +11,7 @@ from typing import Any, Self
 
 _NAMES = ("SIGINT", "SIGTERM", "SIGHUP", "SIGALRM", "SIGUSR1", "SIGUSR2")
 """The signals that programs handle by raising an exception or by saving a checkpoint."""
-_SIGNALS = [getattr(signal, name) for name in _NAMES if hasattr(signal, name)]
+_SIGNALS = [int(getattr(signal, name)) for name in _NAMES if hasattr(signal, name)]
 
 
 class HeldSignals:
@@ -31,11 +32,12 @@ class HeldSignals:
             return
         self._exit.callback(self._deliver)
         for number in _SIGNALS:
-            handler = signal.getsignal(number)
+            # The wrappers in `signal` try to convert each handler to an enum, which takes ten times as long.
+            handler = _signal.getsignal(number)
             if callable(handler):
                 # Arrange to restore the handler before replacing it, because a signal may raise between these lines.
-                self._exit.callback(signal.signal, number, handler)
-                signal.signal(number, lambda number, frame, handler=handler: self._defer(number, handler, frame))  # type: ignore[misc]
+                self._exit.callback(_signal.signal, number, handler)
+                _signal.signal(number, lambda number, frame, handler=handler: self._defer(number, handler, frame))
 
     def _defer(self, number: int, handler: Callable[..., Any], frame: Any) -> None:
         if self._has_ended:  # Another signal interrupted `__exit__`, so this handler was not restored.

@@ -125,13 +125,13 @@ def _apply(server: ServerContext, peer: Peer, message: m.Apply) -> ApplyReceipt 
             peer.buffers.mark_zero_copy(buffer, num_gradient_bytes(hosted.members, message.parts, ids=False))
     options = ApplyOptions(message.local_step, worker, message.sequence, message.weight, zero_copy, message.timeout)
     host: AccumulatorHost = hosted.host
-    if (
+    # On the fast path there is nothing to wait for, so it validates and applies in one call.
+    is_plain = (
         hosted.is_plain
-        and (buffer is not None or server.budget.max_bytes is None)
+        and (message.buffer is not None or server.budget.max_bytes is None)
         and (worker is None or peer.session.has_joined(hosted, worker))
-        and len(message.parts) == 1
-    ):
-        # Fast path: there is nothing to wait for, so validate and apply in one call.
+    )
+    if is_plain and len(message.parts) == 1:
         part = message.parts[0]
         num_rows, row_shape = part.num_rows, part.shape
         if num_rows is not None and row_shape is not None and len(row_shape) < MAX_DIMS and part.shape_error is None:
@@ -139,6 +139,10 @@ def _apply(server: ServerContext, peer: Peer, message: m.Apply) -> ApplyReceipt 
             if receipt is not None:
                 return receipt
     arrays = arrays_of(memory, hosted.members, message.parts)
+    if is_plain and len(message.parts) > 1 and len(arrays) == 2 * len(message.parts):
+        receipt = host.apply_plain(handle, list(zip(arrays[::2], arrays[1::2], strict=True)), options)
+        if receipt is not None:
+            return receipt
     gradients = _gradients(hosted, arrays, message.parts)
     deadline = deadline or Deadline(message.timeout)
     if message.buffer is None:

@@ -58,9 +58,9 @@ class HostedAccumulator:
         self.members = tuple(spec.members.values())
         self.names = tuple(spec.members)
         options = spec.options
-        is_sparse = len(spec.members) == 1 and isinstance(self.members[0], SparseSpec)
+        is_sparse = all(isinstance(member, SparseSpec) for member in self.members)
         self.is_plain = is_sparse and options.on_full != "block"
-        """Whether `apply_grad` may use the fast path, `AccumulatorHost.apply_packed`, which never blocks."""
+        """Whether `apply_grad` may use the fast path of `AccumulatorHost`, which never blocks."""
         self.needs_worker = options.needs_worker
         self.weight_dtypes = tuple(dtype for dtype in spec.weight_dtypes() if dtype is not None)
         own_handle = self.state.open()
