@@ -4,19 +4,16 @@ python examples/keras_replicas.py
 """
 
 import threading
-import warnings
 
 import keras
 import numpy as np
 import tensorflow as tf
 
-import gradquorum as gq
 import gradquorum.tensorflow as gqtf
 
 REPLICAS, QUORUM, STEPS = 4, 3, 60
 WORDS, DIM = 1000, 8
 
-warnings.simplefilter("ignore", gq.StaleGradientWarning)  # late gradients of step 0 are dropped on purpose
 keras.utils.set_random_seed(7)
 embedding = keras.layers.Embedding(WORDS, DIM)
 embedding.build((None,))
@@ -38,16 +35,12 @@ def draw(rng, number):
 
 def replica(number):
     rng = np.random.default_rng(number)
-    try:
-        while True:
-            step = shared.published_step  # the step of the parameters that this replica is about to read
+    with shared.worker(number) as worker:
+        for _ in worker:  # waits for new parameters; ends when `shared` is closed
             with tf.GradientTape() as tape:
                 loss = loss_of(draw(rng, 256))
             (slices,) = tape.gradient(loss, embedding.trainable_variables)  # the ids are unsorted, and may repeat
-            acc.apply_indexed_slices_grad(slices, local_step=step)
-            shared.wait_published(step + 1)
-    except (gq.ClosedError, gq.CancelledError, tf.errors.FailedPreconditionError):
-        pass  # training has finished
+            worker.apply_indexed_slices_grad(slices, wait=True)
 
 
 held_out = draw(np.random.default_rng(99), 10_000)

@@ -26,7 +26,7 @@ def work(sync, params, index):
         for _ in worker:  # waits for the next step; ends when `sync` is closed
             ids = rng.integers(0, NUM_ROWS, BATCH_SIZE)
             rows = params.lookup({"emb": ids})["emb"]
-            worker.apply({"emb": (ids, rows - 1.0)})
+            worker.apply({"emb": (ids, rows - 1.0)}, wait=True)
 
 
 def train(sync, params):

@@ -24,7 +24,7 @@ def work(config):
         for _ in worker:  # waits for the next step; ends when `sync` is closed
             ids = rng.integers(0, NUM_ROWS, BATCH_SIZE)
             rows = params.lookup({"emb": ids})["emb"]  # Only the rows of the batch are sent.
-            worker.apply({"emb": (ids, rows - 1.0)})
+            worker.apply({"emb": (ids, rows - 1.0)}, wait=True)
     ray.train.report({"last_step": params.step})
 
 

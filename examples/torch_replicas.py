@@ -51,7 +51,7 @@ def train(rank, model, sync):
                 loss = nn.functional.binary_cross_entropy_with_logits(model(dense, sparse), labels)
             model.zero_grad()
             loss.backward()
-            gq.torch.apply_grad(worker, model)
+            gq.torch.apply_grad(worker, model, wait=True)
 
 
 if __name__ == "__main__":

@@ -65,7 +65,7 @@ def work(directory: Path, rank: int) -> None:
     with contextlib.suppress(gq.ClosedError), sync.worker(rank - 1) as worker:  # The server may close mid-lookup.
         for _ in worker:
             ids = rng.integers(ROWS, size=64)
-            worker.apply({"table": (ids, params.lookup({"table": ids})["table"] - 1)})
+            worker.apply({"table": (ids, params.lookup({"table": ids})["table"] - 1)}, wait=True)
 
 
 def main() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import math
 import time
 from dataclasses import dataclass
@@ -105,14 +104,11 @@ class _Sender:
         rng = np.random.default_rng(self.name)
         gradients = self._gradients(rng)
         seconds = []
-        worker = self.accumulator.worker(self.name)
-        with contextlib.suppress(gq.ClosedError, gq.CancelledError):
-            for indices, values in cycle(gradients):
-                worker.begin()
+        with self.accumulator.worker(self.name) as worker:
+            for _, (indices, values) in zip(worker, cycle(gradients), strict=False):
                 start = time.perf_counter()
-                receipt = worker.apply_grad(indices, values)
+                worker.apply_grad(indices, values)  # With `wait=True`, the time would include the rest of the round.
                 seconds.append(time.perf_counter() - start)
-                self.accumulator.wait_published(receipt.step + 1)  # Wait until the next step begins.
         return np.array(seconds)
 
     def _gradients(self, rng: np.random.Generator) -> list[tuple[npt.NDArray[np.int64], npt.NDArray[Any]]]:
