@@ -73,6 +73,9 @@ with acc.worker("w") as worker:
     worker.begin()
     worker.apply_grad([0], [[1.0, 2.0]])
     worker.apply_indexed_slices_grad(gq.IndexedSlices([[1.0]], [0]))
+    for begun in worker:
+        assert_type(begun, int)
+        assert_type(worker.apply_grad([0], [[1.0, 2.0]], wait=True), gq.ApplyReceipt)
 
 specs = {"emb": gq.SparseSpec("float32", (5, 2), "SUM"), "bias": gq.DenseSpec("float32", (2,))}
 with gq.AccumulatorGroup(specs, expected_workers=2) as group:

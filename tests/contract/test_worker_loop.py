@@ -1,0 +1,366 @@
+"""The loop over a worker's steps, and applies with `wait=True`, for all accumulators and for `SyncReplicas`."""
+
+import math
+import threading
+
+import numpy as np
+import pytest
+
+import gradquorum as gq
+from gradquorum.core.rounds import pacing
+from gradquorum.targets import polling
+from tests.loops import ROW, Training, record_calls, wait_for_workers
+from tests.replicas import make_acc, one
+from tests.support import TIMEOUT, num_blocked, unchanged, wait_until
+
+Status = gq.ApplyStatus
+
+either_way = pytest.mark.parametrize("wait", [False, True], ids=["loop waits", "apply waits"])
+plain_kinds = pytest.mark.parametrize("kind", ["dense", "group", "sparse"])
+
+
+@pytest.fixture(params=["replicas", "dense", "group", "sparse"])
+def kind(request):
+    return request.param
+
+
+@pytest.fixture
+def run_thread(run_thread, make):
+    """Close the accumulators before the threads are joined, so that a failed test ends its workers."""
+    yield run_thread
+    make.close_all()
+
+
+@pytest.fixture
+def repeat_soon(monkeypatch):
+    """Shorten the delay before a worker repeats a step. A coordinator on Ray keeps the usual delay."""
+    monkeypatch.setattr(pacing, "REPEAT_SECONDS", 0.01)
+    monkeypatch.setattr(polling, "REPEAT_SECONDS", 0.01)
+
+
+# Steps
+
+
+@either_way
+def test_each_worker_adds_one_gradient_to_each_step(make, run_thread, kind, wait):
+    training = Training(make, kind, 3)
+    calls = [run_thread(training.work, index, wait) for index in range(3)]
+    assert [training.step(3) for _ in range(5)] == [10101] * 5
+    wait_until(lambda: training.acc.num_accumulated() == 3)
+    training.acc.close()
+    assert [call.result() for call in calls] == [list(range(6))] * 3
+
+
+@either_way
+def test_sync_replicas_updates_with_every_gradient_once(make, run_thread, wait):
+    updates = []
+
+    def work(index):
+        with sync.worker(index) as worker:
+            for step in worker:
+                assert worker.apply(one(index, step + index), wait=wait)
+
+    acc = make_acc(make, 2, reduction_type="SUM")
+    with gq.SyncReplicas(acc, 2, num_workers=2, update=lambda grad: updates.append(grad.values.tolist())) as sync:
+        calls = [run_thread(work, index) for index in range(2)]
+        assert sync.run(4, timeout=TIMEOUT) == 4
+    assert [call.error() for call in calls] == [None, None]
+    assert updates == [[[step], [step + 1]] for step in range(4)]
+
+
+@either_way
+def test_worker_adds_max_per_worker_gradients_before_it_waits(make, run_thread, kind, wait):
+    training = Training(make, kind, 1, max_per_worker=3)
+    call = run_thread(training.work, 0, wait)
+    assert [training.step(3) for _ in range(2)] == [3, 3]
+    wait_until(lambda: training.acc.num_accumulated() == 3)
+    wait_for_workers(training.acc)
+    training.acc.close()
+    assert call.result() == [0, 0, 0, 1, 1, 1, 2, 2, 2]
+
+
+def test_apply_waits_until_the_step_is_published_and_not_only_taken(acc, run_thread):
+    worker = acc.worker(0)
+    call = run_thread(worker.apply_indexed_slices_grad, gq.IndexedSlices([[1.0]], [1]), wait=True)
+    wait_for_workers(acc)
+    acc.take_grad(1, timeout=TIMEOUT)
+    wait_for_workers(acc)
+    assert call.running
+    acc.publish()
+    assert (call.result().status, call.result().step) == (Status.ACCEPTED, 0)
+    assert (worker.step, next(iter(worker)), worker.step) == (0, 1, 1)
+
+
+def test_loop_repeats_the_step_if_the_body_applies_nothing(make, kind):
+    training = Training(make, kind)
+    steps = iter(training.worker(0))
+    assert [next(steps), next(steps)] == [0, 0]
+
+
+@plain_kinds
+def test_begin_never_waits(make, kind):
+    training = Training(make, kind)
+    worker = training.worker(0)
+    assert next(iter(worker)) == 0
+    assert training.apply(worker)
+    assert worker.begin() == 0
+    training.take(1)
+    assert worker.begin() == 0
+
+
+def test_begin_returns_the_latest_step_after_an_apply_has_waited(acc, run_thread):
+    worker = acc.worker(0)
+    call = run_thread(worker.apply_grad, *ROW, wait=True)
+    acc.take_grad(1, timeout=TIMEOUT)
+    acc.publish()
+    assert call.result()
+    acc.set_global_step(7)
+    acc.publish()
+    assert (worker.begin(), next(iter(worker))) == (7, 7)
+
+
+@pytest.mark.parametrize("wait", [None, "yes", 1.5])
+def test_invalid_wait_raises_and_changes_nothing(make, kind, wait):
+    training = Training(make, kind)
+    worker = training.worker(0)
+    with unchanged(training.acc), pytest.raises(gq.InvalidArgumentError, match=r"^wait: expected"):
+        training.apply(worker, wait=wait)
+    assert training.apply(worker)
+
+
+@pytest.mark.parametrize("timeout", [math.nan, "soon", -1])
+def test_invalid_timeout_of_a_waiting_apply_raises_and_changes_nothing(acc, timeout):
+    worker = acc.worker(0)
+    with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match=r"^timeout: expected"):
+        worker.apply_grad(*ROW, wait=True, timeout=timeout)
+
+
+# Closing
+
+
+@either_way
+def test_close_ends_the_loop_of_a_waiting_worker(make, run_thread, kind, wait):
+    training = Training(make, kind)
+    worker = training.worker(0)
+    call = run_thread(lambda: [training.apply(worker, wait=wait).status for _ in worker])
+    wait_for_workers(training.acc)
+    assert training.acc.close() == 1
+    assert call.result() == [Status.ACCEPTED]
+
+
+def test_close_by_another_handle_returns_the_receipt_and_ends_the_loop(make, run_thread):
+    name = make.shared_name()
+    chief, acc = (make.sparse(shared_name=name) for _ in range(2))
+    worker = acc.worker(0)
+    call = run_thread(lambda: [worker.apply_grad(*ROW, wait=True).status for _ in worker])
+    wait_for_workers(chief)
+    assert chief.close(for_all=True) == 1
+    assert call.result() == [Status.ACCEPTED]
+
+
+@either_way
+def test_close_while_the_body_computes_ends_the_with_block(make, kind, wait):
+    training = Training(make, kind)
+    with training.worker(0) as worker:
+        for _ in worker:
+            training.acc.close()
+            training.apply(worker, wait=wait)
+            pytest.fail("the apply did not raise")
+
+
+def test_close_ends_a_loop_whose_body_applies_nothing(make, kind):
+    training = Training(make, kind)
+    steps = iter(training.worker(0))
+    assert next(steps) == 0
+    training.acc.close()
+    assert next(steps, None) is None
+
+
+@plain_kinds
+def test_with_block_propagates_closed_error_if_the_worker_was_never_iterated(make, kind):
+    training = Training(make, kind)
+    with pytest.raises(gq.ClosedError), training.worker(0) as worker:
+        training.acc.close()
+        training.apply(worker)
+
+
+def test_with_block_propagates_the_closed_error_of_another_accumulator(make, acc):
+    other = make.sparse()
+    other.close()
+    with pytest.raises(gq.ClosedError), acc.worker(0) as worker:
+        for _ in worker:
+            other.apply_grad(*ROW)
+
+
+def test_loop_raises_if_the_worker_has_left(make, kind):
+    worker = Training(make, kind).worker(0)
+    worker.leave()
+    with pytest.raises(gq.ClosedError, match="has left"):
+        next(iter(worker))
+
+
+# Timeouts, and gradients that are not accepted
+
+
+@pytest.mark.parametrize("timeout", [0, 0.02])
+def test_apply_returns_its_receipt_after_the_timeout_and_the_loop_then_waits(make, run_thread, kind, timeout):
+    training = Training(make, kind)
+    worker = training.worker(0)
+    assert training.apply(worker, wait=True, timeout=timeout).status is Status.ACCEPTED
+    call = run_thread(next, iter(worker))
+    wait_for_workers(training.acc)
+    assert training.step(1) == 1
+    assert call.result() == 1
+
+
+def test_stale_gradient_waits_only_until_the_current_step_is_published(acc, run_thread):
+    worker = acc.worker(0)
+    steps = iter(worker)
+    assert next(steps) == 0
+    acc.set_global_step(1)
+    call = run_thread(worker.apply_grad, *ROW, wait=True)
+    wait_for_workers(acc)
+    acc.publish()
+    assert call.result().status is Status.STALE
+    assert run_thread(worker.apply_grad, *ROW, wait=True).result().status is Status.STALE
+    assert next(steps) == 1
+
+
+def test_skipped_gradient_does_not_wait(make, run_thread, kind):
+    training = Training(make, kind, on_nonfinite="skip")
+    worker = training.worker(0)
+    assert run_thread(training.apply, worker, math.nan, wait=True).result().status is Status.SKIPPED
+    assert next(iter(worker)) == 0
+
+
+def test_refused_gradient_waits_for_the_next_step(make, run_thread, kind):
+    training = Training(make, kind, max_per_worker=1)
+    worker = training.worker(0)
+    assert training.apply(worker)
+    call = run_thread(training.apply, worker, wait=True)
+    wait_for_workers(training.acc)
+    assert training.step(1) == 1
+    assert (call.result().status, next(iter(worker))) == (Status.REFUSED, 1)
+
+
+# Rollbacks
+
+
+@pytest.mark.usefixtures("repeat_soon")
+@either_way
+def test_workers_repeat_the_step_after_a_discard(make, run_thread, kind, wait):
+    training = Training(make, kind)
+    calls = [run_thread(training.work, index, wait) for index in range(2)]
+    wait_for_workers(training.acc, 2)
+    assert training.acc.discard() == 2
+    assert [training.step(2) for _ in range(2)] == [101, 101]
+    training.acc.close()
+    assert [call.result()[:3] for call in calls] == [[0, 0, 1]] * 2
+
+
+@pytest.mark.usefixtures("repeat_soon")
+@pytest.mark.parametrize("publishes", [True, False], ids=["published", "never published"])
+@either_way
+def test_each_worker_counts_once_in_a_round_after_the_step_is_lowered(make, run_thread, kind, wait, publishes):
+    training = Training(make, kind)
+    acc = training.acc
+    acc.set_global_step(9)
+    acc.publish()
+    calls = [run_thread(training.work, index, wait) for index in range(2)]
+    wait_for_workers(acc, 2)
+    acc.set_global_step(2)
+    if publishes:
+        acc.publish()
+    for _ in range(3):
+        wait_until(lambda: acc.num_accumulated() >= 2)
+        wait_for_workers(acc, 2)
+        assert (training.step if publishes else training.take)(2) == 101
+    acc.close()
+    assert [call.error() for call in calls] == [None, None]
+
+
+@pytest.mark.no_ray
+@either_way
+def test_delay_after_a_discard_leaves_time_to_load_a_checkpoint(make, run_thread, monkeypatch, wait):
+    training = Training(make, "sparse")
+    acc, clock = training.acc, [0.0]
+    monkeypatch.setattr(pacing, "REPEAT_SECONDS", 0.01)
+    monkeypatch.setattr(pacing, "monotonic", lambda: clock[0])
+    older = acc.state_dict()
+    call = run_thread(training.work, 0, wait)
+    assert training.step(1) == 1
+    wait_until(lambda: acc.num_accumulated() == 1)
+    wait_for_workers(acc)
+    acc.discard()
+    with pytest.raises(gq.DeadlineExceededError):
+        acc.take_grad(1, timeout=0.05)
+    acc.load_state_dict(older)
+
+    def has_repeated():
+        clock[0] += 1
+        return acc.num_accumulated()
+
+    wait_until(has_repeated)
+    acc.close()
+    assert call.result() == [0, 1, 0]
+
+
+# Memory
+
+
+def test_waiting_apply_does_not_keep_other_applies_out_of_freed_memory(make, run_thread):
+    acc = make.sparse("float64", (None, 1), max_bytes=24_000, on_full="block")
+    ids, rows = np.arange(1000), np.ones((1000, 1))
+    held = run_thread(acc.worker(0).apply_grad, ids, rows, wait=True)
+    wait_for_workers(acc)
+    blocked = run_thread(acc.apply_grad, ids + 1000, rows, local_step=None)
+    wait_until(lambda: num_blocked(acc) == 1)
+    assert acc.take_grad(1, timeout=TIMEOUT).num_gradients == 1
+    assert blocked.result()
+    assert held.running
+    acc.publish()
+    assert held.result()
+
+
+# Calls
+
+
+def test_step_takes_one_call_if_the_apply_waits(make, run_thread, monkeypatch, kind, target):
+    training, calls = Training(make, kind), record_calls(monkeypatch)
+    worker = training.worker(0)
+
+    def work():
+        for step in worker:
+            if step == 1:
+                calls.pop(threading.current_thread(), None)
+            if step == 4:
+                return calls.get(threading.current_thread(), [])
+            assert training.apply(worker, wait=True)
+
+    call = run_thread(work)
+    assert [training.step(1) for _ in range(4)] == [1] * 4
+    assert call.result() == {"local": [], "ray": ["offer"] * 3}.get(target, ["Apply"] * 3)
+
+
+@pytest.mark.usefixtures("repeat_soon")
+@pytest.mark.parametrize(("kind", "wait"), [("sparse", True), ("replicas", True), ("replicas", False)])
+def test_waiting_worker_makes_no_calls(make, run_thread, monkeypatch, kind, wait):
+    training, calls = Training(make, kind), record_calls(monkeypatch)
+    run_thread(training.work, 0, wait)
+    wait_for_workers(training.acc)
+    calls.clear()
+    with pytest.raises(gq.DeadlineExceededError):
+        training.acc.wait_published(1, timeout=0.1)  # This lasts for ten times the delay of a repeated step.
+    assert [thread for thread in calls if not thread.name.startswith("gradquorum")] in ([], [threading.main_thread()])
+
+
+def test_long_wait_of_an_apply_is_logged_and_goes_on(make, run_thread, monkeypatch, caplog, kind):
+    monkeypatch.setattr("gradquorum.targets.futures.FIRST_LOG_SECONDS", 0.01)
+    training = Training(make, kind)
+    call = run_thread(training.apply, training.worker(0), wait=True)
+    line = "for step 1: the chief has published step 0"
+    wait_until(lambda: line in caplog.text, "a line in the log")
+    wait_for_workers(training.acc)
+    assert training.step(1) == 1
+    assert call.result()
+    assert caplog.text.count(line) == 1
