@@ -196,3 +196,12 @@ def apply_numbered(address, name, worker, number):
     for sequence in range(first, first + number):
         assert acc.apply_grad([0], [[1.0]], local_step=None, worker=worker, sequence=sequence)
     os.kill(os.getpid(), signal.SIGKILL)
+
+
+def loop_over_steps(address, name, worker):
+    """Apply one gradient in each step, until the accumulator is closed."""
+    import gradquorum as gq
+
+    with gq.attach(name, address).worker(worker) as member:
+        for _ in member:
+            member.apply_grad([0], [[1.0]], wait=True)
