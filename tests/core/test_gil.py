@@ -35,9 +35,9 @@ def lets_another_thread_run(call, seconds):
         thread.join()
 
 
-def making_of_block(ids, zero_copy, check_finite=False):
+def making_of_block(ids, zero_copy, check_finite=False, width=64):
     reducer = get_engine("native").sparse_reducer(ReducerSpec(FLOAT32, FLOAT32, "MEAN", 1))
-    values = np.ones((len(ids), 64), FLOAT32)
+    values = np.ones((len(ids), width), FLOAT32)
     return lambda: reducer.block(ids, values, zero_copy=zero_copy, check_finite=check_finite)
 
 
@@ -57,3 +57,22 @@ def test_gil_is_released_for_a_large_gradient(ids, zero_copy, check_finite):
 @pytest.mark.parametrize(("num_rows", "zero_copy"), [(8, False), (8192, True)])
 def test_gil_is_kept_for_cheap_calls(num_rows, zero_copy):
     assert not lets_another_thread_run(making_of_block(np.arange(num_rows), zero_copy), 0.1)
+
+
+def test_gil_is_kept_while_a_small_gradient_is_sorted_and_copied():
+    assert not lets_another_thread_run(making_of_block(np.arange(256)[::-1].copy(), False, width=32), 0.1)
+
+
+def merging(num_rows):
+    reducer = get_engine("native").sparse_reducer(ReducerSpec(FLOAT32, FLOAT32, "MEAN", 1))
+    values = np.ones((num_rows, 32), FLOAT32)
+    blocks = [reducer.block(np.arange(num_rows), values, zero_copy=False, check_finite=False) for _ in range(2)]
+    return lambda: reducer.merge(blocks, (32,), 2)
+
+
+def test_gil_is_kept_for_a_small_merge():
+    assert not lets_another_thread_run(merging(256), 0.1)
+
+
+def test_gil_is_released_for_a_large_merge():
+    assert lets_another_thread_run(merging(4096), TIMEOUT)
