@@ -62,7 +62,7 @@ def check_stays_on_the_fast_path(make, gradient, declared=SHAPE):
     group = make.group({"a": spec, "b": spec}, expected_workers=3, max_per_worker=1)
     sync = gq.SyncReplicas(group, 3, num_workers=3, update=lambda gradients: None)
     with acc.worker(1) as worker, group.worker(1) as member, sync.worker(0) as replica, counted_checks() as counts:
-        acc.apply_indexed_slices_grad(gradient)
+        acc.apply_indexed_slices_grad(gradient, local_step=np.int64(0))
         worker.apply_indexed_slices_grad(gradient)
         if type(gradient) is tuple:
             acc.apply_grad(*gradient)

@@ -1,6 +1,7 @@
 """The sparse accumulator's fast paths, checked by counting what they avoid, and the errors that they must keep."""
 
 import collections
+import gc
 import runpy
 from pathlib import Path
 
@@ -8,6 +9,7 @@ import numpy as np
 import pytest
 
 from tests.forms import counted_checks
+from tests.support import wait_until
 
 pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
@@ -144,3 +146,26 @@ def test_empty_grad_shape_is_checked_in_tensorflows_order(run_in, mode):
         "Expected 2 non-empty input values" in run_in(mode, [5, 1], lambda acc: acc.apply_grad([1, 2], [[1.0]], []))[0]
     )
     assert "rank at least 2, got 0" in run_in(mode, [5, 1], lambda acc: acc.apply_grad([9], [[1.0]], []))[0]
+
+
+def test_take_in_a_function_is_freed_without_the_garbage_collector():
+    import tensorflow as tf
+
+    import gradquorum.tensorflow as gqtf
+    from gradquorum.tensorflow.callbacks.pending_takes import _Take
+
+    def count_takes():
+        tf.constant(1) + 1  # TensorFlow releases a run's arrays at the next call.
+        return sum(type(one) is _Take for one in gc.get_objects())
+
+    acc = gqtf.SparseConditionalAccumulator(tf.float32)
+    take = tf.function(lambda: acc.take_grad(1)[1], autograph=False)
+    gc.disable()
+    try:
+        before = count_takes()
+        for step in range(3):
+            acc.apply_grad([1], [[1.0]], local_step=step)
+            take()
+        wait_until(lambda: count_takes() <= before, "the takes to be freed")
+    finally:
+        gc.enable()

@@ -5,6 +5,7 @@ import pytest
 import torch
 
 import gradquorum as gq
+import gradquorum.torch as gqt
 from tests import forms
 from tests.forms import IDS, SHAPE, VALUES, counted_checks
 
@@ -45,3 +46,18 @@ def test_bfloat16_stays_on_the_fast_path():
 def test_fast_path_gives_the_bits_receipts_and_errors_of_the_full_checks(make, repeats):
     packs = forms.as_slices, as_coo
     assert sum(forms.check_matches_the_full_checks(make, seed, tensor, packs) for seed in range(repeats(300))) > 100
+
+
+def test_group_copies_all_members_if_the_last_one_is_a_tensor():
+    spec = gq.SparseSpec("float32", SHAPE)
+    ids, values = np.arange(4), tensor(VALUES)
+    with gq.AccumulatorGroup({"a": spec, "b": spec}) as group:
+        assert not group.apply({"a": (ids, VALUES), "b": (ids, values)}, copy=False).lent
+        values.zero_()
+        np.testing.assert_array_equal(group.take(1)["b"].values, VALUES)
+
+
+def test_adapter_passes_a_sparse_gradient_straight_to_the_engine():
+    with gq.SparseConditionalAccumulator("float32", SHAPE) as acc, counted_checks() as counts:
+        assert gqt.apply_grad(acc, FORMS["sparse"]())
+    assert not counts

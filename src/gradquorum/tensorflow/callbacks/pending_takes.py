@@ -164,7 +164,8 @@ class PendingTakes:
         take.future = submit_take_if(accumulator, num_required, take.offer)
         self._takes[number] = take
         _open.add(take)
-        take.future.add_done_callback(lambda _: self._done(number, take))
+        # The future keeps its callback. If that referred to the take, the cycle would keep the result in memory.
+        take.future.add_done_callback(lambda _: self._done(number, self._takes[number]))
         return token
 
     def has_ended(self, number: int) -> bool:
