@@ -5,6 +5,7 @@ only at function entries, at backward jumps and after calls of C functions. So n
 of `take_grad` and the statement after the assignment, and the test never loses a returned result.
 """
 
+import contextlib
 import gc
 import os
 import random
@@ -25,6 +26,7 @@ from tests.support import (
     Call,
     accept,
     blocks_until,
+    drain,
     num_blocked,
     wait_for_servers,
     wait_for_waiters,
@@ -146,6 +148,37 @@ def test_ctrl_c_at_any_moment_of_a_take_loses_nothing(make, num_interrupts, numb
     assert count >= num_interrupts
     assert_each_is_taken_once(acc, results, accepted)
     assert acc.global_step == len(results)
+
+
+@pytest.mark.parametrize("num_interrupts", NUM_INTERRUPTS)
+def test_ctrl_c_at_any_moment_of_a_waiting_apply_counts_each_sequence_number_once(make, num_interrupts):
+    acc = make.sparse("float64", (None, 1), reduction_type="SUM")
+    worker, stop, results = acc.worker(0), threading.Event(), []
+
+    def chief():
+        while not stop.is_set():
+            with contextlib.suppress(gq.DeadlineExceededError):
+                results.append(acc.take_grad(1, timeout=0.01))
+                acc.publish()
+
+    def apply():
+        worker.begin()
+        sequence = worker.sequence
+        receipt = worker.apply_grad([sequence], [[1.0]], wait=True, timeout=TIMEOUT)
+        return sequence, receipt.first_status or receipt.status
+
+    taking = Call(chief)
+    try:
+        outcomes, count = interrupted_takes(num_interrupts, 0, apply, longest=2e-3)
+        outcomes.append(apply())
+    finally:
+        stop.set()
+    taking.result()
+    assert count >= num_interrupts
+    taken = [index for grad in results + drain(acc) for index in np.repeat(grad.indices, grad.counts)]
+    assert len(taken) == len(set(taken))
+    for sequence, status in outcomes:
+        assert (sequence in taken) == (status is gq.ApplyStatus.ACCEPTED)
 
 
 @pytest.mark.slow

@@ -176,3 +176,32 @@ def test_totals_with_a_blocking_memory_budget_are_exact(make, num_applies):
         total[1] += float(grad.values.sum())
     accepted = sum(tally.accepted for tally in tallies)
     assert total == [accepted, accepted * rows.sum()]
+
+
+@pytest.mark.parametrize("wait", [False, True])
+def test_totals_of_eight_workers_with_backups_are_exact(make, repeats, wait):
+    acc = make.sparse("float64", (NUM_ROWS, 1), reduction_type="SUM")
+    sums, accepted = np.zeros(NUM_ROWS), [{} for _ in range(8)]
+
+    def work(number, tally):
+        rng = random.Random(number)
+        with acc.worker(number) as worker:
+            for _ in worker:
+                indices, values = random_gradient(rng, number)
+                if receipt := worker.apply_grad(indices, values, wait=wait):
+                    assert receipt.step not in accepted[number]
+                    accepted[number][receipt.step] = indices, values
+
+    tallies, calls = run_workers(work)
+    num_rounds = repeats(300)
+    for _ in range(num_rounds):
+        grad = acc.take_grad(5, timeout=TIMEOUT)
+        sums[grad.indices] += grad.values[:, 0]
+        acc.publish()
+    wait_until(lambda: acc.num_accumulated() == 8)
+    acc.close()
+    finish(tallies, calls)
+    for gradients in accepted:
+        for step in gradients.keys() - {num_rounds}:
+            np.subtract.at(sums, gradients[step][0], gradients[step][1][:, 0])
+    np.testing.assert_array_equal(sums, 0)
