@@ -2,6 +2,7 @@
 
 import os
 import signal
+import time
 
 import msgspec
 import numpy as np
@@ -10,12 +11,12 @@ import pytest
 import gradquorum as gq
 from gradquorum.targets import polling
 from gradquorum.targets.process.protocol import messages as m
-from gradquorum.targets.process.server import connection, handlers, peer, service, waits
+from gradquorum.targets.process.server import apply, connection, handlers, peer, service, waits
 from tests.conftest import Maker
 from tests.loops import ROW, Training, record_calls, wait_for_workers
-from tests.support import TIMEOUT, accept, assert_rows, available_engines, servers, wait_until
+from tests.support import TIMEOUT, accept, assert_rows, available_engines, num_blocked, servers, wait_until
 from tests.targets.process import children, keeping
-from tests.targets.process.rows import sparse
+from tests.targets.process.rows import ROWS, sparse
 from tests.targets.process.running import exit_code, hear, kill, start, start_connected
 
 LARGE = np.arange(20_000), np.ones((20_000, 4), np.float32)
@@ -177,6 +178,19 @@ def test_stuck_apply_raises_although_a_reply_is_held(serve, run_thread):
     run_thread(acc.take_grad, 2)
     with pytest.raises(gq.ResourceExhaustedError):
         acc.apply_grad(*LARGE, timeout=TIMEOUT)
+
+
+def test_wait_for_memory_counts_toward_the_timeout_of_the_hold(serve, run_thread, monkeypatch):
+    acc = sparse(serve().address, max_bytes=40_000, on_full="block")
+    ids, hour, left = np.arange(1000), 3600.0, []
+    accept(acc, ids, ROWS)
+    call = run_thread(acc.worker(0).apply_grad, ids + 1000, ROWS, wait=True, timeout=hour)
+    wait_until(lambda: num_blocked(acc) == 1)
+    monkeypatch.setattr(apply, "monotonic", lambda: time.monotonic() + hour)
+    monkeypatch.setattr(apply, "wait_for_step", lambda *arguments: left.append(arguments[-1].deadline.timeout) or 1)
+    acc.discard()
+    assert call.result()
+    assert left == [0]
 
 
 @pytest.fixture

@@ -27,7 +27,7 @@ from gradquorum.core.inputs.validation import (
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.pacing import StepWait, step_after
 from gradquorum.core.rounds.records import ApplyOptions
-from gradquorum.core.system.clock import Deadline
+from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.targets.codec import pack_receipt, unpack_hold, unpack_receipt
 from gradquorum.targets.process.protocol import messages as m
@@ -79,12 +79,13 @@ def hold_reply(server: ServerContext, peer: Peer, message: m.Apply, reply: m.App
     if message.hold is None or message.worker is None:
         return
     peer.request = None  # An apply that waits for memory must not expect a gradient from this connection.
-    hold = unpack_hold(*message.hold)
+    hold, now = unpack_hold(*message.hold), monotonic()
+    seconds = max(hold.seconds - (now - (peer.busy_since or now)), 0.0)  # The apply may have waited for memory.
     receipt = unpack_receipt(reply.status, reply.step, reply.lag, reply.num_accumulated, reply.first_status)
     with contextlib.suppress(GradQuorumError):  # After a close or a timeout, the client still gets its receipt.
         hosted, handle = peer.session.get(message.handle)
         step, _ = step_after(hosted.spec, hold.quota, receipt)
-        wait = StepWait(hosted.state, hosted.read_worker(message.worker), step, Deadline(hold.seconds))
+        wait = StepWait(hosted.state, hosted.read_worker(message.worker), step, Deadline(seconds))
         reply.published = wait_for_step(peer.channel, hosted.state, handle, wait)
     if server.budget.waiting:
         peer.buffers.reclaim()
