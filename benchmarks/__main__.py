@@ -35,8 +35,7 @@ BENCHMARKS = (
     "keras",
     "tf_checkpoint",
     "tf_cluster",
-    "process",
-    "ray",
+    "whole_rounds",
     "shapes",
     "forms",
     "drop_in",
@@ -45,8 +44,7 @@ BENCHMARKS = (
 """The order of a run. Only the last one loads frameworks into this process. The others use subprocesses."""
 FOLDERS = {
     "keras": "keras_fit",
-    "process": "accumulator.process",
-    "ray": "accumulator.ray",
+    "whole_rounds": "accumulator.whole_rounds",
     "shapes": "accumulator.shapes",
     "forms": "accumulator.forms",
     "drop_in": "accumulator.drop_in",
@@ -77,9 +75,7 @@ def parse() -> argparse.Namespace:
     )
     arguments = parser.parse_args()
     chosen = arguments.only or BENCHMARKS
-    together = [name for name in BENCHMARKS if name not in docs.STANDALONE]
-    is_partial = set(chosen) - docs.STANDALONE.keys() not in (set(), set(together))
-    lines = [f"--only needs all or none of {' '.join(together)}, and no single shape"] if is_partial else []
+    lines = ["--only cannot name a single shape"] if set(chosen) & set(CASES) else []
     if arguments.write_docs and (lines := lines + docs.missing(chosen)):
         parser.error(f"--write-docs: {'; '.join(lines)}. Try: {docs.COMMAND}")
     return arguments

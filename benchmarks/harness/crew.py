@@ -1,71 +1,15 @@
-"""Worker processes that repeat a job on request, and report the duration of each repetition."""
+"""Starts and stops a process that answers requests through a pipe."""
 
 from __future__ import annotations
 
 import contextlib
 import multiprocessing
-import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from multiprocessing.connection import Connection
-from typing import Any, Self
+from typing import Any
 
 ANSWER_SECONDS = 120.0
 """A process that does not answer within this time has failed."""
-
-Prepare = Callable[..., tuple[Callable[[], Any], Callable[[], Any]]]
-"""A function that runs in the worker process. It returns the job, and an untimed cleanup to run after each turn."""
-
-
-def _work(connection: Connection, prepare: Prepare, arguments: Sequence[Any]) -> None:
-    job, after = prepare(*arguments)
-    connection.send("ready")
-    while (count := connection.recv()) is not None:
-        seconds = []
-        for _ in range(count):
-            start = time.perf_counter()
-            job()
-            seconds.append(time.perf_counter() - start)
-        connection.send(seconds)
-        connection.recv()  # Wait until all other workers have finished.
-        after()
-        connection.send("ready")
-
-
-class Crew:
-    """A group of worker processes, one for each tuple of arguments."""
-
-    def __init__(self, prepare: Prepare, arguments: Sequence[Sequence[Any]]) -> None:
-        self._members = [start(_work, prepare, each) for each in arguments]
-        try:
-            for _, connection in self._members:
-                receive(connection)
-            self.turn(1)  # This turn is the warm-up.
-        except BaseException:
-            self.end()
-            raise
-
-    def turn(self, count: int) -> list[list[float]]:
-        """Run the job `count` times in all processes concurrently. Return the seconds of each repetition."""
-        taking_part = [connection for _, connection in self._members]
-        for connection in taking_part:
-            connection.send(count)
-        seconds = [receive(connection) for connection in taking_part]
-        # The workers clean up one at a time. If two emptied the same accumulator at once, one would block forever.
-        for connection in taking_part:
-            connection.send("all done")
-            receive(connection)
-        return seconds
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *exception: object) -> None:
-        self.end()
-
-    def end(self) -> None:
-        """Stop the processes."""
-        for process, connection in self._members:
-            end(process, connection)
 
 
 def start(target: Callable[..., None], *arguments: Any) -> tuple[Any, Connection]:

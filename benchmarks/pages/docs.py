@@ -12,6 +12,7 @@ from typing import Any
 
 from benchmarks.accumulator import rivals
 from benchmarks.accumulator.forms import benchmark as bench_forms
+from benchmarks.accumulator.whole_rounds import benchmark as bench_whole_rounds
 from benchmarks.dense_adam import benchmark as bench_dense_adam
 from benchmarks.harness import plot
 from benchmarks.harness.network import NOT_CONFINED, is_confined
@@ -25,14 +26,14 @@ from benchmarks.tf_checkpoint import benchmark as bench_tf_checkpoint
 from benchmarks.trainers import benchmark as bench_trainers
 
 ROOT = Path(__file__).parents[2]
-STEPS, ROUNDS = "benchmarks/results/steps.json", "benchmarks/results/rounds.json"
+STEPS = "benchmarks/results/steps.json"
 KEYED = "benchmarks/results/keyed.json"
 DENSE_ADAM = "benchmarks/results/dense_adam.json"
 KERAS = "benchmarks/results/keras.json"
 SHARDING = "benchmarks/results/sharding.json"
 REAL_DATA = "benchmarks/results/real_data.json"
 SHAPES = "benchmarks/results/shapes.json"
-STANDALONE = {
+RESULTS = {
     "real_data": REAL_DATA,
     "last_release": "benchmarks/results/last_release.json",
     "trainers": "benchmarks/results/trainers.json",
@@ -52,9 +53,10 @@ STANDALONE = {
     "shapes": SHAPES,
     "forms": "benchmarks/results/forms.json",
     "drop_in": "benchmarks/results/drop_in.json",
+    "whole_rounds": "benchmarks/results/whole_rounds.json",
+    "micro_batches": "benchmarks/results/micro_batches.json",
 }
-"""The results file of each benchmark that can be rerun alone. The other benchmarks share the file `ROUNDS`."""
-_RESULTS = (*STANDALONE.values(), ROUNDS)
+"""The results file of each benchmark."""
 BEGIN, END = "<!-- figures of make bench: {} -->", "<!-- end of figures -->"
 SECTIONS = {
     "Training on real data": "real_data",
@@ -76,8 +78,7 @@ SECTIONS = {
     "Accumulator rounds": "shapes",
     "Forms of a gradient": "forms",
     "The TensorFlow drop-in": "drop_in",
-    "Worker processes": "process",
-    "Ray": "ray",
+    "Whole rounds": "whole_rounds",
     "Micro-batches": "micro_batches",
 }
 """The benchmark under each heading of the summary and of the pages."""
@@ -111,8 +112,6 @@ OMITTED = {
     ],
     "keyed": ["step of `Parameters`.*", "the same among .*", "`evict_after.*", "peak memory while growing.*"],
     "shapes": ["TF op / zero-copy"],
-    "process": [".*TF, gRPC, us"],
-    "ray": [".*pipelined vs. one NumPy actor"],
 }
 """Patterns for the tables, rows and columns that help no user decide. Only the summary and the results show them."""
 COMMAND = "make bench RIVALS=1 BENCH_ARGS=--write-docs"
@@ -121,10 +120,12 @@ COMMAND = "make bench RIVALS=1 BENCH_ARGS=--write-docs"
 def missing(benchmarks: Collection[str]) -> list[str]:
     """Return a message for each thing that `--write-docs` lacks for these benchmarks."""
     lines = rivals.missing()
-    if set(benchmarks) - {"forms", "drop_in"}:  # These two need no models and no data.
+    if set(benchmarks) - {"forms", "drop_in", "whole_rounds"}:  # These need no models and no data.
         lines += bench_dense_adam.missing()
     if "forms" in benchmarks:
         lines += bench_forms.missing().values()
+    if "whole_rounds" in benchmarks:
+        lines += bench_whole_rounds.missing().values()
     if importlib.util.find_spec("matplotlib") is None:
         lines.append("matplotlib is not installed")
     if {"step", "dlrm"} & set(benchmarks) and importlib.util.find_spec("fbgemm_gpu") is None:
@@ -133,7 +134,7 @@ def missing(benchmarks: Collection[str]) -> list[str]:
         lines.append("torchrec is not installed")
     if "keras" in benchmarks:
         lines += [line for line in bench_keras.missing() if line not in lines]
-    if {"process", "ray", "tf_cluster"} & set(benchmarks) and not is_confined():
+    if "tf_cluster" in benchmarks and not is_confined():
         lines.append(NOT_CONFINED)
     return lines
 
@@ -180,13 +181,13 @@ def _tables(result: dict[str, Any], benchmark: str, *, is_brief: bool) -> str:
 
 def stored() -> dict[str, Any]:
     """Return the stored results, by path."""
-    return {path: json.loads((ROOT / path).read_text()) for path in _RESULTS if (ROOT / path).exists()}
+    return {path: json.loads((ROOT / path).read_text()) for path in RESULTS.values() if (ROOT / path).exists()}
 
 
 def figures_by_benchmark(runs: dict[str, Any]) -> dict[str, list[Figure]]:
     figures = {benchmark: _figures(run, benchmark) for run in runs.values() for benchmark in run["figures"]}
     if figures.get("tf_checkpoint"):  # Its own figures are differences, but the overview needs ratios.
-        turns = _data(runs[STANDALONE["tf_checkpoint"]], "tf_checkpoint")
+        turns = _data(runs[RESULTS["tf_checkpoint"]], "tf_checkpoint")
         figures["tf_checkpoint"] += bench_tf_checkpoint.speedups(turns)
     return figures
 
@@ -196,7 +197,7 @@ def pages(runs: dict[str, Any]) -> dict[str, str]:
     marks_by_page: dict[str, dict[str, str]] = collections.defaultdict(dict)
     runs_by_heading = {}
     for heading, benchmark in SECTIONS.items():
-        run = runs.get(STANDALONE.get(benchmark, ROUNDS))
+        run = runs.get(RESULTS[benchmark])
         if run is None:  # Missing results must not block the other sections.
             continue
         runs_by_heading[heading] = run
@@ -205,13 +206,15 @@ def pages(runs: dict[str, Any]) -> dict[str, str]:
     figures = figures_by_benchmark(runs)
     marks_by_page[MAIN_PAGE] |= {"overview": readme.overview(figures), "machine": _sources(runs_by_heading)}
     marks_by_page["README.md"]["headline"] = readme.describe(figures)
+    if limits := [one for one in figures.get("whole_rounds", []) if one.corner == bench_whole_rounds.SATURATION]:
+        marks_by_page["docs/targets.md"]["limits"] = figures_tables(limits)
     return {path: _filled(path, marks) for path, marks in marks_by_page.items()}
 
 
 def _page_of(benchmark: str) -> str:
     if benchmark in _MAIN:
         return MAIN_PAGE
-    folder = benchmark if benchmark in STANDALONE else "accumulator"
+    folder = "accumulator" if benchmark in ("whole_rounds", "micro_batches") else benchmark
     return f"benchmarks/{folder}/README.md"
 
 
@@ -239,12 +242,11 @@ def _sources(runs_by_heading: dict[str, Any]) -> str:
 
 
 def store(result: dict[str, Any]) -> list[str]:
-    """Replace each results file whose benchmarks are all in this run. Return the paths written."""
+    """Replace the results file of each benchmark in this run. Return the paths written."""
     paths = []
-    for path in _RESULTS:
-        asked = [name for name in SECTIONS.values() if STANDALONE.get(name, ROUNDS) == path]
-        if all(name in result["questions"] for name in asked):
-            run = result | {key: {name: result[key][name] for name in asked} for key in ("figures", "questions")}
+    for name, path in RESULTS.items():
+        if name in result["questions"]:
+            run = result | {key: {name: result[key][name]} for key in ("figures", "questions")}
             (ROOT / path).write_text(json.dumps(run, indent=1) + "\n")
             paths.append(path)
     return paths

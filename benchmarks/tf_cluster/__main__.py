@@ -15,7 +15,7 @@ import numpy as np
 os.environ.setdefault("TF_CPP_MIN_LOG_LEVEL", "3")
 import tensorflow.compat.v1 as tf
 
-from benchmarks.accumulator.rivals.tensorflow_ps import free_cluster
+from benchmarks.tf_cluster.servers import free_cluster
 from gradquorum.tensorflow import SyncReplicasOptimizer
 
 NUM_WORKERS, NUM_ROWS, WIDTH, NUM_IDS, STEPS_PER_TURN = 2, 500_000, 64, 8192, 20

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from benchmarks.accumulator.rivals.tensorflow_ps import reason_to_skip
 from benchmarks.harness.report import Figure, Options, Report, figures_tables
 from benchmarks.step.benchmark import output_of
+from benchmarks.tf_cluster.servers import reason_to_skip
 
 CORNER = "SyncReplicasOptimizer"
 

@@ -9,12 +9,11 @@ import sys
 import numpy as np
 import pytest
 
-from benchmarks.__main__ import BENCHMARKS, main, parse
+from benchmarks.__main__ import BENCHMARKS, main
 from benchmarks.accumulator.cases import CASES, Case
-from benchmarks.accumulator.process import benchmark as bench_process
-from benchmarks.accumulator.ray import benchmark as bench_ray
 from benchmarks.accumulator.rivals import TENSORFLOW
 from benchmarks.accumulator.shapes.benchmark import Measured
+from benchmarks.accumulator.whole_rounds import benchmark as bench_whole_rounds
 from benchmarks.ddp import benchmark as bench_ddp
 from benchmarks.harness import tuning
 from benchmarks.harness.measure import Timing, interleave, ratios
@@ -80,13 +79,6 @@ def test_shape_figures_compare_with_the_fastest_rival_of_the_run(with_tensorflow
     assert {figure.case for figure in figures} == {"large"}
 
 
-def test_ray_figures_compare_rates_within_each_turn():
-    rates = {f"gradquorum, {how}": [10.0, 40.0, 90.0] for how in ("blocking", "pipelined", "two shards")}
-    figures = {f.what: f.cell() for f in bench_ray.figures_of("1 MB", rates | {"one NumPy actor": [5.0, 40.0, 30.0]})}
-    assert figures["1 MB, speedup: pipelined vs. one NumPy actor"] == "2.00 (1.50-2.50)"
-    assert not any("TF" in what for what in figures)
-
-
 def test_cases_generate_deterministic_gradients():
     for case in CASES.values():
         small = Case(case.name, 100, 2, 2, case.table, case.zipf, case.unique, case.dtype)
@@ -122,7 +114,8 @@ def test_pages_show_the_figures_of_the_latest_run():
         BENCHMARKS
     )
     pages = docs.pages(runs)
-    files = [docs.ROOT / "README.md", docs.ROOT / docs.MAIN_PAGE, *docs.ROOT.glob("benchmarks/*/README.md")]
+    files = [docs.ROOT / path for path in ("README.md", docs.MAIN_PAGE, "docs/targets.md")]
+    files += docs.ROOT.glob("benchmarks/*/README.md")
     assert pages == {file.relative_to(docs.ROOT).as_posix(): file.read_text() for file in files}
 
 
@@ -162,15 +155,15 @@ def test_verdict_covers_the_best_and_the_worst_program(ratios, span, verdict):
 
 def test_page_names_each_version_once_and_marks_quick_runs():
     runs = docs.stored()
-    runs[docs.KERAS]["quick"] = True
     for path, run in runs.items():
+        run["quick"] = path == docs.KERAS
         run["environment"]["versions"]["numpy"] = "2.1" if path == docs.KERAS else "2.0"
     page = docs.pages(runs)["docs/benchmarks.md"]
     assert page.count("numpy 2.0 or 2.1,") == page.count("from a quick run: Keras.") == 1
 
 
 def test_store_writes_only_the_results_of_this_run(tmp_path, monkeypatch):
-    path = docs.STANDALONE["trainers"]
+    path = docs.RESULTS["trainers"]
     run = docs.stored()[path]
     (tmp_path / path).parent.mkdir(parents=True)
     monkeypatch.setattr(docs, "ROOT", tmp_path)  # It has no pages, and storing must not need them.
@@ -191,27 +184,17 @@ def test_published_headline_figures_are_medians_of_three_runs(monkeypatch):
 
 
 def test_failing_benchmark_keeps_the_finished_results_files(tmp_path, monkeypatch):
-    (tmp_path / docs.ROUNDS).parent.mkdir(parents=True)
-    for module in bench_ddp, bench_process:
-        monkeypatch.setattr(module, "run", lambda _: Report(""))
-    monkeypatch.setattr(bench_ray, "run", lambda _: 1 / 0)
+    (tmp_path / docs.SHAPES).parent.mkdir(parents=True)
+    monkeypatch.setattr(bench_ddp, "run", lambda _: Report(""))
+    monkeypatch.setattr(bench_whole_rounds, "run", lambda _: 1 / 0)
     monkeypatch.setattr(docs, "missing", lambda _: [])
     monkeypatch.setattr(docs, "ROOT", tmp_path)
-    names = ["ddp", "process", "ray", "shapes", "micro_batches"]
+    names = ["ddp", "whole_rounds", "shapes", "micro_batches"]
     monkeypatch.setattr(sys, "argv", ["benchmarks", "--write-docs", "--only", *names])
     monkeypatch.setenv(tuning.HUGE_PAGES, "1")
     with pytest.raises(ZeroDivisionError):
         main()
-    assert list(docs.stored()) == [docs.STANDALONE["ddp"]]
-
-
-def test_benchmarks_that_share_a_file_are_published_only_together(monkeypatch):
-    monkeypatch.setattr(docs, "missing", lambda _: [])
-    monkeypatch.setattr(sys, "argv", ["benchmarks", "--write-docs", "--only", *docs.stored()[docs.ROUNDS]["figures"]])
-    assert parse().write_docs
-    sys.argv.pop()
-    with pytest.raises(SystemExit):
-        parse()
+    assert list(docs.stored()) == [docs.RESULTS["ddp"]]
 
 
 @pytest.mark.slow

@@ -7,12 +7,10 @@ import sys
 
 import pytest
 
-from benchmarks.accumulator.process import benchmark as bench_process
-from benchmarks.accumulator.rivals import tensorflow_ps
 from benchmarks.harness.network import NOT_CONFINED, is_confined
-from benchmarks.harness.report import Report
 from benchmarks.pages import docs
 from benchmarks.tf_cluster import benchmark as bench_tf_cluster
+from benchmarks.tf_cluster.servers import free_cluster
 from tests import manual
 from tests.interpreters import ROOT
 from tests.namespaces import ONLY_LOOPBACK, require
@@ -39,10 +37,9 @@ def test_tensorflow_tests_skip_beside_another_interface():
 def test_benchmarks_start_no_server_beside_another_interface(monkeypatch):
     monkeypatch.setattr(socket, "if_nameindex", lambda: [(1, "lo"), (2, "eth0")])
     assert NOT_CONFINED in bench_tf_cluster.run(None).text[0]
-    assert not bench_process.can_start_parameter_server(Report(""))
     assert NOT_CONFINED in docs.missing(["tf_cluster"])
     with pytest.raises(SystemExit, match="only-loopback"):
-        tensorflow_ps.free_cluster(1)
+        free_cluster(1)
 
 
 def test_only_guarded_files_start_a_server():
@@ -56,7 +53,6 @@ def test_only_guarded_files_start_a_server():
     assert found == {
         "tests/benchmarks/test_network.py",
         "examples/tensorflow_cluster.py",
-        "benchmarks/accumulator/rivals/tensorflow_ps.py",
         "benchmarks/tf_cluster/__main__.py",
     }
     # tests/test_docs.py runs the blocks that have no name.

@@ -1,1 +1,0 @@
-"""Applies from Ray actors."""

@@ -1,0 +1,1 @@
+"""Whole rounds with real workers: threads, processes on a server, and actors on Ray."""
