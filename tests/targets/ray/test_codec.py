@@ -7,7 +7,7 @@ from msgspec.structs import astuple
 
 import gradquorum as gq
 from gradquorum.core.rounds.dedup import NO_MARKS, Marks
-from gradquorum.core.rounds.records import ApplyOptions
+from gradquorum.core.rounds.records import ApplyOptions, Hold, Quota
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
 from gradquorum.targets.ray.protocol import codec
 from gradquorum.targets.ray.protocol.messages import (
@@ -15,10 +15,12 @@ from gradquorum.targets.ray.protocol.messages import (
     ApplyReply,
     Entry,
     Failure,
+    Held,
     OfferedContent,
     PartMetadata,
     Plan,
     Prepared,
+    Published,
 )
 
 LAST = 2**63 - 1
@@ -63,3 +65,23 @@ def test_plan_round_trip_preserves_keys_weights_and_shapes():
     got = codec.unpack_plans(codec.pack_plans(plans))
     assert got == plans
     assert got[0].entries[1].key == (b"\xff" * 16, LAST)
+
+
+def offer_with(hold):
+    options = ApplyOptions(5, "w", 7, hold=hold)
+    return codec.pack_offers([Prepared(3, (PartMetadata((0,), 8, True, None, (1,)),), options, {0: {}})])
+
+
+REPLY = ApplyReply(ApplyReceipt(ApplyStatus.ACCEPTED, 5, 0, 1), 7, 6, None)
+
+
+def test_offer_and_reply_without_a_hold_have_the_bytes_of_release_0_10():
+    assert offer_with(None).hex() == "919903910005c402737707cb3ff0000000000000c2c09195910008c3c09101"
+    assert codec.pack_replies([REPLY]).hex() == "91949500050001c00706c0"
+
+
+def test_hold_and_its_reply_survive_a_round_trip():
+    (offer,) = codec.unpack_offers(b"me", offer_with(Hold(Quota(LAST, 2), 0.25)))
+    assert astuple(offer.options.hold) == (Quota(LAST, 2), 0.25, None)
+    (held,) = codec.unpack_replies(codec.pack_replies([Held(REPLY, Published(LAST, (3, 4)))]))
+    assert (astuple(held.reply.receipt), held.published) == (astuple(REPLY.receipt), (LAST, (3, 4)))
