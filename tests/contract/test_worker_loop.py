@@ -9,6 +9,7 @@ import pytest
 import gradquorum as gq
 from gradquorum.core.rounds import pacing
 from gradquorum.targets import polling
+from gradquorum.typing import SparseWorker
 from tests.loops import ROW, Training, record_calls, wait_for_workers
 from tests.replicas import make_acc, one
 from tests.support import TIMEOUT, num_blocked, unchanged, wait_until
@@ -364,3 +365,55 @@ def test_long_wait_of_an_apply_is_logged_and_goes_on(make, run_thread, monkeypat
     assert training.step(1) == 1
     assert call.result()
     assert caplog.text.count(line) == 1
+
+
+# Rollbacks with `rounds`, and new handles
+
+
+@either_way
+@pytest.mark.parametrize("in_body", [False, True], ids=["between loops", "in the body"])
+def test_rounds_publishes_a_lowered_step_only_after_each_update(make, run_thread, repeat_soon, wait, in_body):
+    training = Training(make, "sparse", 1)
+    acc, call = training.acc, run_thread(training.work, 0, wait)
+    for gradient in acc.rounds(1, num_rounds=4, timeout=TIMEOUT):
+        if in_body and gradient.step == 3:
+            acc.set_global_step(1)
+    if not in_body:
+        wait_until(acc.num_accumulated)
+        acc.discard()
+        acc.set_global_step(1)
+    for gradient in acc.rounds(1, num_rounds=2, timeout=TIMEOUT):
+        assert acc.published_step == gradient.step
+        wait_for_workers(acc)
+        assert acc.num_accumulated() == 0
+    wait_until(acc.num_accumulated)
+    acc.close()
+    assert call.result()[-2:] == [2, 3]
+
+
+def test_rounds_keeps_a_step_that_was_published_ahead(make):
+    acc = make.sparse()
+    acc.publish(5)
+    acc.apply_grad(*ROW)
+    assert len(list(acc.rounds(1, num_rounds=1))) == 1
+    assert acc.published_step == 5
+
+
+def test_new_handle_waits_if_its_worker_has_added_to_the_round(make, run_thread):
+    training = Training(make, "sparse", 1)
+    with training.worker(0) as worker:
+        training.apply(worker)
+    call = run_thread(next, iter(training.worker(0)))
+    wait_for_workers(training.acc)
+    assert training.step(1) == 1
+    assert call.result() == 1
+
+
+def test_sync_replicas_passes_wait_to_a_workers_apply_only_if_it_is_set(make, monkeypatch):
+    training, apply = Training(make, "replicas", 1), SparseWorker.apply_indexed_slices_grad
+
+    def apply_as_in_earlier_releases(self, grad, *, weight, copy, timeout):
+        return apply(self, grad, weight=weight, copy=copy, timeout=timeout)
+
+    monkeypatch.setattr(SparseWorker, "apply_indexed_slices_grad", apply_as_in_earlier_releases)
+    assert training.apply(training.worker(0))

@@ -628,9 +628,9 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
         try:
             # The current step may be unpublished: an earlier loop may have stopped right after a take, or the state may
             # come from a checkpoint that was saved at that point. Publish the step now, or the workers would wait for
-            # it forever. `only_increase` never lowers the published step.
+            # it forever. `only_increase` lowers the published step only if the global step was lowered.
             step = self.global_step
-            if self.published_step < step and not self.num_undelivered:
+            if self.published_step != step and not self.num_undelivered:
                 self._target.control(control.Publish(step, only_increase=True))
             for _ in rounds:
                 result, step = self._take_with_step(num_required, timeout)

@@ -11,7 +11,7 @@ from gradquorum.core.errors import (
     GradientsLostError,
     GradQuorumError,
 )
-from gradquorum.core.host.control import PublishedStep
+from gradquorum.core.host.control import GlobalStep, NumAccepted, PublishedStep
 from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.rounds.pacing import step_after
 from gradquorum.core.rounds.records import Hold, Quota
@@ -40,10 +40,15 @@ class Pacer:
         self.ready: int | None = None
         self.failure: GradQuorumError | None = None
 
+    def catch_up(self) -> None:
+        """Find out which step to wait for, without a receipt. An earlier handle may have added to the open round."""
+        step, limit = self._target.control(GlobalStep()), self._spec.options.max_per_worker or 1
+        self.awaited = step + 1 if self._target.control(NumAccepted(self._worker)) >= limit else step
+
     def new_hold(self, timeout: float | None) -> Hold:
         """Return the request to hold an apply's reply. The hold ends in time for the log line about a long wait."""
         self._deadline, self._long_wait = Deadline(timeout), LongWait()
-        return Hold(self._quota, self._deadline.left(self._long_wait.log_after))
+        return Hold(self._quota, Deadline(self._deadline.left(self._long_wait.log_after)))
 
     def record(self, receipt: ApplyReceipt, hold: Hold | None) -> None:
         """Note a receipt. With a `hold`, finish its wait, and raise no error that would hide the receipt."""

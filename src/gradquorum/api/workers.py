@@ -102,8 +102,14 @@ class AbstractWorker(AbstractReceiver):
         If the accumulator is closed while the body runs, the apply raises `ClosedError`. Put the loop in the worker's
         ``with`` block, which then ends without an exception.
         """
-        self._is_iterated = True
-        return self._steps(self._begin_next)
+        return self._steps(self._begin_in_loop)
+
+    def _begin_in_loop(self) -> int:
+        is_first, self._is_iterated = not self._is_iterated, True
+        if is_first and self._pacer.ready is None:
+            self._check_live()
+            self._pacer.catch_up()
+        return self._begin_next(None)
 
     def _steps(self, begin: Callable[[], int]) -> Iterator[int]:
         while True:
@@ -118,7 +124,7 @@ class AbstractWorker(AbstractReceiver):
             if sequence == self._sequence and self._accumulator.closed:  # Without an apply, no call would notice.
                 return
 
-    def _begin_next(self, timeout: float | None = None) -> int:
+    def _begin_next(self, timeout: float | None) -> int:
         """Wait until the worker may compute its next gradient, and begin that step."""
         self._check_live()
         self._step, self._has_begun = self._pacer.next_step(timeout), True

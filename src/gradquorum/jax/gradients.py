@@ -64,7 +64,8 @@ def apply_grad(accumulator: AbstractReceiver, grad: GradientLike, **options: obj
             matrix, an id equal to the table's number of rows marks padding. A dense accumulator takes an array, and a
             group takes a mapping from member names to gradients.
         **options: the options of the accumulator's own method: `local_step`, `worker`, `sequence`, `weight`, `copy` and
-            `timeout`. Numeric options may be traced values.
+            `timeout`. Numeric options may be traced values. A worker also takes `wait`. Inside a traced function, JAX
+            wraps the `ClosedError` at the end of training, so the worker's ``with`` block does not suppress it.
 
     Returns:
         An `ApplyReceipt` or, under tracing, a scalar bool array that indicates whether the gradient was accepted.

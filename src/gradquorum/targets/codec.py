@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from gradquorum.core.rounds.records import Hold, Quota
+from gradquorum.core.system.clock import Deadline
 from gradquorum.core.values.receipts import STATUSES, ApplyReceipt
 from gradquorum.core.values.text import from_text, from_worker, to_text, to_worker
 
@@ -33,10 +34,10 @@ def unpack_receipt(status: int, step: int, lag: int, num_accumulated: int, first
 
 
 def pack_hold(hold: Hold) -> tuple[int, int, float]:
-    """Return the part of a hold that its target needs: the fields of the quota, and the seconds."""
-    return hold.quota.step, hold.quota.used, hold.seconds
+    """Return the part of a hold that its target needs: the fields of the quota, and the seconds left."""
+    return hold.quota.step, hold.quota.used, hold.deadline.left()
 
 
 def unpack_hold(step: int, used: int, seconds: float) -> Hold:
     """Rebuild a hold from the result of `pack_hold`."""
-    return Hold(Quota(step, used), seconds)
+    return Hold(Quota(step, used), Deadline(seconds))

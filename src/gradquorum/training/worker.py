@@ -149,7 +149,9 @@ class ReplicaWorker(AbstractReceiver):
             InvalidArgumentError: the gradient is invalid. Nothing has changed. Other errors are the same as for the
                 accumulator's own apply method.
         """
-        options = {"weight": weight, "copy": copy, "timeout": timeout, "wait": wait}
+        options = {"weight": weight, "copy": copy, "timeout": timeout}
+        if wait is not False:  # A subclass of the accumulator's worker may not know this argument.
+            options["wait"] = wait
         turn.token, is_early = None, must_wait(self._worker)
         try:
             receipt = self._apply_with_retry(gradient, options)

@@ -8,6 +8,7 @@ from msgspec.structs import astuple
 import gradquorum as gq
 from gradquorum.core.rounds.dedup import NO_MARKS, Marks
 from gradquorum.core.rounds.records import ApplyOptions, Hold, Quota
+from gradquorum.core.system.clock import Deadline
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
 from gradquorum.targets.ray.protocol import codec
 from gradquorum.targets.ray.protocol.messages import (
@@ -81,7 +82,9 @@ def test_offer_and_reply_without_a_hold_have_the_bytes_of_release_0_10():
 
 
 def test_hold_and_its_reply_survive_a_round_trip():
-    (offer,) = codec.unpack_offers(b"me", offer_with(Hold(Quota(LAST, 2), 0.25)))
-    assert astuple(offer.options.hold) == (Quota(LAST, 2), 0.25, None)
+    (offer,) = codec.unpack_offers(b"me", offer_with(Hold(Quota(LAST, 2), Deadline(3600))))
+    hold = offer.options.hold
+    assert (hold.quota, hold.published) == (Quota(LAST, 2), None)
+    assert 0 < hold.deadline.timeout <= 3600  # The offer carries the time that is left.
     (held,) = codec.unpack_replies(codec.pack_replies([Held(REPLY, Published(LAST, (3, 4)))]))
     assert (astuple(held.reply.receipt), held.published) == (astuple(REPLY.receipt), (LAST, (3, 4)))

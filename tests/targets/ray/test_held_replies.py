@@ -1,5 +1,6 @@
 """A coordinator holds the reply to an apply with `wait=True`: deaths, Ctrl-C, saves and other releases."""
 
+import inspect
 import os
 import signal
 
@@ -7,25 +8,34 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
+from gradquorum.core.errors import GradientsLostError
 from gradquorum.ray import Target
 from gradquorum.targets import polling
 from gradquorum.targets.ray.client import session
+from gradquorum.targets.ray.client.calls import Caller
+from gradquorum.targets.ray.coordinator.actor import Coordinator
 from tests.loops import ROW, record_calls, wait_for_workers
 from tests.support import TIMEOUT, Call, assert_rows, look_into, wait_until
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
 
 Status = gq.ApplyStatus
+METHODS_OF_0_10 = """
+__init__ _clean_up_after_death _close _end _end_if_never_opened _end_if_no_clients _end_if_no_handles _get _kill _open
+_session _watch abandon await_take close control deliver enqueue give_back join_worker keepalive leave load_state norms
+offer open pause_updates resume resume_updates state status take update wait_for_death wait_published watch_worker
+withdraw withdraw_offer
+"""
 GRADIENT = {"emb": ROW}
 
 
-def table(num_workers):
+def table(num_workers, **options):
     """Return a group, and its parameters on one shard."""
     members = {"emb": gq.SparseSpec("float64", (5, 1), "SUM")}
     group = gq.AccumulatorGroup(
         members, target=Target(1), expected_workers=num_workers, max_per_worker=1, order="worker"
     )
-    return group, gq.Parameters(group, gq.optim.SGD(1.0), init={"emb": np.zeros((5, 1))})
+    return group, gq.Parameters(group, gq.optim.SGD(1.0), init={"emb": np.zeros((5, 1))}, **options)
 
 
 def restart(ray, acc, victim):
@@ -71,11 +81,10 @@ def test_gradient_counts_once_if_the_coordinator_dies_during_the_wait(ray_cluste
         wait_for_workers(acc)
         restart(ray_cluster, acc, "coordinator")
         wait_for_workers(acc)
+        assert acc.stats().duplicate == (1 if durability else 0)  # The gradient was saved before the wait.
         assert_rows(acc.take_grad(1, timeout=TIMEOUT), [1], [1])
         acc.publish()
-        # The retry is a duplicate only if the gradient was saved before the wait.
-        expected = (Status.DUPLICATE, Status.ACCEPTED) if durability else (Status.ACCEPTED, None)
-        assert (call.result().status, call.result().first_status) == expected
+        assert (call.result().status, call.result().step) == (Status.ACCEPTED, 0)
         assert (next(iter(worker)), acc.num_accumulated()) == (1, 0)
     finally:
         acc.close(for_all=True)
@@ -177,7 +186,27 @@ def test_worker_polls_a_coordinator_of_an_earlier_release(make, monkeypatch):
     wait_until(acc.num_accumulated)
     acc.close()
     assert call.result() == [0, 0, 1, 2]
-    assert "wait_for_step" not in calls[call._thread]
+    assert "control" in calls[call._thread]
+
+
+@pytest.mark.usefixtures("pooled")
+def test_client_opens_a_coordinator_that_knows_no_version(make, monkeypatch):
+    submit = Caller.submit
+
+    def submit_to_earlier_release(self, method, *arguments):
+        if method._method_name == "open" and len(arguments) == 5:
+            arguments = (*arguments[:4], "not a version")  # The coordinator raises a TypeError, as release 0.10 does.
+        return submit(self, method, *arguments)
+
+    monkeypatch.setattr(Caller, "submit", submit_to_earlier_release)
+    acc = make()
+    assert not acc._target._client.paces_workers
+    assert acc.apply_grad(*ROW)
+
+
+def test_coordinator_has_no_method_that_release_0_10_lacks():
+    # Ray rebuilds the class in each client, and fails if the client's release lacks a method.
+    assert {name for name, _ in inspect.getmembers(Coordinator, inspect.isfunction)} <= set(METHODS_OF_0_10.split())
 
 
 @pytest.mark.usefixtures("pooled")
@@ -188,3 +217,32 @@ def test_coordinator_rejects_a_newer_version_of_the_protocol(make, monkeypatch):
     with pytest.raises(gq.GradQuorumError, match=words):
         make()
     assert acc.apply_grad(*ROW)
+
+
+def test_only_sync_replicas_repeats_a_step_whose_gradients_are_lost(ray_cluster, actors, tmp_path):
+    pytest.importorskip("safetensors")
+    acc, params = table(2, checkpoint=tmp_path / "saved", checkpoint_every=1)
+    actors(acc)
+    sync = gq.SyncReplicas(acc, 2, num_workers=2, update=params)
+
+    def replica():
+        with sync.worker(0) as worker:
+            for _ in worker:
+                worker.apply(GRADIENT, wait=True)
+
+    plain = acc.worker(1)
+    calls = Call(replica), Call(lambda: [plain.apply(GRADIENT, wait=True) for _ in plain])
+    assert sync.run(1, timeout=TIMEOUT) == 1
+    wait_until(lambda: acc.num_accumulated() == 2)
+    wait_for_workers(acc, 2)
+    restart(ray_cluster, acc, "shard")
+    assert isinstance(calls[1].error(), GradientsLostError)
+    assert calls[1].error().resend == ((1, 1),)
+    with pytest.raises(gq.UnavailableError, match="rolled back to the checkpoint of step 1"):
+        sync.run(1, timeout=TIMEOUT)
+    assert Call(next, iter(plain)).result() == 1
+    assert plain.apply(GRADIENT)
+    assert sync.run(1, timeout=TIMEOUT) == 1
+    assert params.lookup({"emb": [1]})["emb"].tolist() == [[-4.0]]
+    sync.close()
+    assert calls[0].error() is None

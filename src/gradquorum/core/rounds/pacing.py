@@ -58,8 +58,8 @@ class StepWait:
     def seconds_left(self) -> float:
         """Return the time until the worker may begin, unless the state changes. The caller holds the state's lock."""
         state = self._state
-        # If the global step was lowered, the published step may be ahead of a round that is still open.
-        if state.publication.step >= self.step and state.step >= self.step:
+        # A published step that is ahead of the global step predates a rollback, and does not announce an update.
+        if self.step <= state.publication.step <= state.step:
             return 0.0
         if not state.needs_gradient_of(self._worker):
             self._needed_at = math.inf

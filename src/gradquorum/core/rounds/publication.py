@@ -37,11 +37,13 @@ class Publication:
     def __init__(self, lock: AnyLock) -> None:
         self._lock = lock
         self.step = 0
+        self.is_outdated = False
+        """Whether the global step was lowered below `step` since it was published."""
         self._line: deque[Waiter] = deque()
 
     def publish(self, step: int) -> None:
         """Publish a step and wake all waiters. The caller holds the lock."""
-        self.step = step
+        self.step, self.is_outdated = step, False
         wake_all(self._line)
 
     def notify_waiters(self) -> None:

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 if TYPE_CHECKING:
     from gradquorum.core.rounds.dedup import Marks
+    from gradquorum.core.system.clock import Deadline
 
 RowShapes = tuple[tuple[int, ...] | None, ...]
 """The shape of a row for each member, or None if it is unknown. For a dense member, it is the array's shape."""
@@ -84,8 +85,8 @@ class Hold(Struct, eq=False, gc=False):
     """
 
     quota: Quota
-    seconds: float
-    """The longest time for which to hold the reply."""
+    deadline: Deadline
+    """When the hold ends at the latest."""
     published: int | None = None
     """The step at which the worker may begin. The target sets this if the hold has lasted until then."""
 

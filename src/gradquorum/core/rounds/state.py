@@ -676,6 +676,8 @@ class AccumulatorState:
             # Commit.
             self._version += 1
             self.step = step
+            if step < before and step < self.publication.step:
+                self.publication.is_outdated = True
             if step != before:
                 self.activity.restarted(step, self._open.num_gradients)
             self.budget.notify_waiters()  # A waiting apply may now be stale, and then it needs no memory.
@@ -685,12 +687,15 @@ class AccumulatorState:
     def publish(self, handle: Handle, step: int | None, *, only_increase: bool = False) -> int:
         """Publish a step, by default the global step, and return the published step.
 
-        With `only_increase`, ignore a step that is below the published step or above the global step.
+        With `only_increase`, ignore a step that is below the published step or above the global step. But if the global
+        step was lowered since the last publication, publish the global step.
         """
         with self._lock:
             self._check_open(handle)
             step = self.step if step is None else step
-            if only_increase and not self.publication.step <= step <= self.step:
+            if only_increase and self.publication.is_outdated:
+                step = self.step
+            elif only_increase and not self.publication.step <= step <= self.step:
                 return self.publication.step
             self._version += 1
             self.publication.publish(step)

@@ -79,13 +79,14 @@ def hold_reply(server: ServerContext, peer: Peer, message: m.Apply, reply: m.App
     if message.hold is None or message.worker is None:
         return
     peer.request = None  # An apply that waits for memory must not expect a gradient from this connection.
-    hold, now = unpack_hold(*message.hold), monotonic()
-    seconds = max(hold.seconds - (now - (peer.busy_since or now)), 0.0)  # The apply may have waited for memory.
+    (counted_step, used, seconds), now = message.hold, monotonic()
+    waited = now - (peer.busy_since or now)  # The apply may have waited for memory.
+    hold = unpack_hold(counted_step, used, max(seconds - waited, 0.0))
     receipt = unpack_receipt(reply.status, reply.step, reply.lag, reply.num_accumulated, reply.first_status)
     with contextlib.suppress(GradQuorumError):  # After a close or a timeout, the client still gets its receipt.
         hosted, handle = peer.session.get(message.handle)
         step, _ = step_after(hosted.spec, hold.quota, receipt)
-        wait = StepWait(hosted.state, hosted.read_worker(message.worker), step, Deadline(seconds))
+        wait = StepWait(hosted.state, hosted.read_worker(message.worker), step, hold.deadline)
         reply.published = wait_for_step(peer.channel, hosted.state, handle, wait)
     if server.budget.waiting:
         peer.buffers.reclaim()

@@ -19,7 +19,7 @@ from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.inputs.validation import CheckedDense, CheckedGradient, CheckedSparse
 from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.system.clock import Deadline
-from gradquorum.core.values.receipts import ApplyReceipt
+from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
 from gradquorum.targets.coalescing import coalesce
 from gradquorum.targets.ray.client.calls import Call
 from gradquorum.targets.ray.client.session import Client, RetryCause
@@ -145,7 +145,13 @@ class Sender:
                     raise UnavailableError(words, outcome_known=False) from cause
             prepared = self.renewed(prepared)
 
-        return client.retry(attempt, on_retry)
+        first_number = prepared.number
+        receipt = client.retry(attempt, on_retry)
+        is_retry = prepared.number != first_number
+        if options.hold is not None and is_retry and receipt.first_status is ApplyStatus.ACCEPTED:
+            # The original was our own first attempt, whose held reply was lost. The caller has sent no duplicate.
+            return ApplyReceipt(ApplyStatus.ACCEPTED, receipt.step - receipt.lag, 0, receipt.num_accumulated)
+        return receipt
 
     def _withdraw(self, prepared: Prepared, call: OfferCall | None, thread: int, seen: int) -> str | None:
         """Cancel the offer of an interrupted apply. If it may be too late to cancel, return a note for the user.

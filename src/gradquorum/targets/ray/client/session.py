@@ -181,8 +181,8 @@ class Client(Caller):
         super().__init__()
         self.shared_name = shared_name
         self.coordinator = coordinator
-        self.paces_workers = hasattr(coordinator, "wait_for_step")
-        """Whether the coordinator has at least version 2 of the protocol."""
+        self.paces_workers = True
+        """Whether the coordinator has at least version 2 of the protocol. The first `open` finds out."""
         self.token = secrets.token_bytes(16)
         """Identifies this session to the coordinator."""
         self.in_flight = InFlight()
@@ -329,6 +329,7 @@ class Client(Caller):
         from ray.exceptions import GetTimeoutError, RayActorError, RayError, RayTaskError
 
         while True:
+            has_version = self.paces_workers
             try:
                 # Close the garbage-collected handles first. Otherwise they could keep an abandoned accumulator alive,
                 # and this call would reopen it.
@@ -337,7 +338,7 @@ class Client(Caller):
                 if not self.incarnation and self._has_keepalive_ended:
                     self._keepalive = self.submit(self.coordinator.keepalive, self.token)
                 arguments = self.token, [self._keepalive], number, spec
-                if self.paces_workers:
+                if has_version:
                     call = self.submit(self.coordinator.open, *arguments, VERSION)
                 else:
                     call = self.submit(self.coordinator.open, *arguments)
@@ -347,6 +348,9 @@ class Client(Caller):
             except GetTimeoutError:
                 raise
             except RayError as error:
+                if has_version and isinstance(error, RayTaskError) and isinstance(error.cause, TypeError):
+                    self.paces_workers = False  # In version 1, `open` takes no version.
+                    continue
                 is_gone = self._is_gone
                 never_ran = not isinstance(error, RayActorError) or error.actor_init_failed
                 if isinstance(error, RayTaskError) or (is_gone and never_ran):

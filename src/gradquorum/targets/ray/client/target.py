@@ -36,7 +36,7 @@ from gradquorum.targets.ray.client.take import Taker
 from gradquorum.targets.ray.client.unpickling import attach_unpickled
 from gradquorum.targets.ray.cluster import connected_ray
 from gradquorum.targets.ray.options import Target
-from gradquorum.targets.ray.protocol.messages import Aborted, Detached, Opened, Published
+from gradquorum.targets.ray.protocol.messages import Detached, Opened, Published
 from gradquorum.targets.ray.protocol.sharding import owned_copy
 
 T = TypeVar("T")
@@ -188,22 +188,20 @@ class RayTarget(AbstractTarget):
 
     def wait_published(self, step: int, timeout: float | None) -> int:
         """Wait until the chief announces parameters for `step` or a later step. Return the announced step."""
-        client, method = self._client, self._client.coordinator.wait_published
-        return self._wait(lambda seen, left: client.attempt(method, seen, self._number, step, left), timeout)
+        return self._wait(step, timeout)
 
     def wait_for_step(self, worker: int | str, step: int, timeout: float | None) -> int:
         if not self._client.paces_workers:
             return poll_for_step(self, self.spec, worker, step, timeout)
-        client, method = self._client, self._client.coordinator.wait_for_step
-        return self._wait(lambda seen, left: client.attempt(method, seen, self._number, worker, step, left), timeout)
+        return self._wait(step, timeout, worker)
 
-    def _wait(self, attempt: Callable[[int, float | None], Published | Aborted], timeout: float | None) -> int:
-        """Repeat `attempt(incarnation, seconds left)` until it has an answer, and return the published step."""
+    def _wait(self, step: int, timeout: float | None, *worker: int | str) -> int:
         self.check_open()
         self._report()
         client, left = self._client, timeouts(timeout)
-        published = client.retry(
-            lambda seen: attempt(seen, next(left)),
+        method: Any = client.coordinator.wait_published
+        published: Published = client.retry(
+            lambda seen: client.attempt(method, seen, self._number, step, next(left), *worker),
             # After a reconnect, raise if gradients were lost. Without them, `step` may never be reached.
             lambda seen, cause: self._report(),
         )

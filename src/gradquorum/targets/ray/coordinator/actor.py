@@ -16,9 +16,8 @@ from gradquorum.core.errors import ClosedError, GradQuorumError
 from gradquorum.core.host.control import Operation
 from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.rounds.membership import Worker
-from gradquorum.core.rounds.pacing import StepWait
 from gradquorum.core.rounds.waiters import Handle
-from gradquorum.core.system.clock import Deadline, monotonic
+from gradquorum.core.system.clock import monotonic
 from gradquorum.targets.futures import reclaim_abandoned
 from gradquorum.targets.ray.coordinator.apply import ApplyHandler
 from gradquorum.targets.ray.coordinator.checkpoints import CheckpointFile
@@ -497,16 +496,9 @@ class Coordinator:
 
     @_on_handle
     async def wait_published(
-        self, session: Session, handle: Handle, step: int, timeout: float | None
+        self, session: Session, handle: Handle, step: int, timeout: float | None, worker: Worker | None = None
     ) -> Published | Aborted:
-        return await self._control.wait_published(handle, step, Deadline(timeout))
-
-    @_on_handle
-    async def wait_for_step(
-        self, session: Session, handle: Handle, worker: Worker, step: int, timeout: float | None
-    ) -> Published | Aborted:
-        wait = StepWait(self.recovery.host.state, worker, step, Deadline(timeout))
-        return await self._control.wait_published(handle, step, wait.deadline, wait.seconds_left)
+        return await self._control.wait_published(handle, step, timeout, worker)
 
     @_on_handle
     async def join_worker(self, session: Session, handle: Handle, worker: Worker) -> bool:

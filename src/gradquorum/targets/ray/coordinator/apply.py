@@ -96,7 +96,7 @@ class ApplyHandler:
         """Process an offer, and then wait until its worker may begin the next step."""
         (session, handle), recovery, incarnation = caller, self._recovery, self._recovery.incarnation
         host, number, worker = recovery.host, offer.key[1], offer.options.worker
-        deadline = session.held[number] = Deadline(hold.seconds)
+        deadline = session.held[number] = hold.deadline
         try:
             (answer,) = await self._process_and_save(caller, [offer])
             if not isinstance(answer, ApplyReply) or worker is None:

@@ -7,12 +7,13 @@ before it replies.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 from gradquorum.core.errors import GradQuorumError
 from gradquorum.core.host.control import Discard, LastSequence, Operation, PublishedStep
 from gradquorum.core.rounds.membership import Worker
+from gradquorum.core.rounds.pacing import StepWait
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.clock import Deadline
 from gradquorum.targets.ray.coordinator.committed import sequences_in
@@ -45,10 +46,14 @@ class ControlHandler:
         return result if not operation.mutates or await self._recovery.record() else self._recovery.aborted_reply()
 
     async def wait_published(
-        self, handle: Handle, step: int, deadline: Deadline, seconds_left: Callable[[], float] | None = None
+        self, handle: Handle, step: int, timeout: float | None, worker: Worker | None
     ) -> Published | Aborted:
-        """Wait until the parameters for `step` are ready. Return the latest step whose parameters are ready."""
-        recovery, incarnation = self._recovery, self._recovery.incarnation
+        """Wait until the parameters for `step` are ready. Return the latest step whose parameters are ready.
+
+        With a `worker`, also return if the open round needs that worker again.
+        """
+        recovery, incarnation, deadline = self._recovery, self._recovery.incarnation, Deadline(timeout)
+        seconds_left = None if worker is None else StepWait(recovery.host.state, worker, step, deadline).seconds_left
         recovery.binding.check_not_lost()
         try:
             published = await recovery.host.state.publication.wait_async(handle, step, deadline, seconds_left)

@@ -43,7 +43,10 @@ from gradquorum.core.values.receipts import ApplyReceipt
 VERSION = 2
 """The protocol version. A coordinator also serves earlier versions, because detached actors outlive upgrades.
 
-Version 1, of the releases up to 0.10, cannot hold a reply. It has no `wait_for_step`, and its `open` takes no version.
+Version 1, of the releases up to 0.10, cannot hold a reply or wait on behalf of a worker. Its `open` has no version.
+
+Give an actor's method an optional argument instead of adding a method. Ray rebuilds an actor's class in each process
+that uses the actor, and fails if that process's release lacks one of the methods.
 """
 
 Key = tuple[bytes, int]
