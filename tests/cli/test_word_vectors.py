@@ -210,15 +210,13 @@ def test_training_lowers_the_held_out_loss(examples):
 
 
 def test_full_quorum_training_is_bitwise_identical_for_any_arrival_order(examples, monkeypatch):
-    tables, apply, changed = [], GroupWorker.apply, threading.Condition()
+    tables, apply = [], GroupWorker.apply
 
     def apply_in_turn(worker, gradients, **options):
-        with changed:
-            # The seventh step is the last, so some workers may not apply a gradient after it.
-            assert changed.wait_for(lambda: len(arrivals) >= 21 or order[len(arrivals) % 3] == worker.name, timeout=60)
-            arrivals.append(worker.name)
-            changed.notify_all()
-            return apply(worker, gradients, **options)
+        # The seventh step is the last, so some workers may not apply a gradient after it.
+        wait_until(lambda: len(arrivals) >= 21 or training.group.num_accumulated() == order.index(worker.name))
+        arrivals.append(worker.name)
+        return apply(worker, gradients, **options)
 
     monkeypatch.setattr(GroupWorker, "apply", apply_in_turn)
     for order in ([0, 1, 2], [2, 1, 0]):
