@@ -1,15 +1,16 @@
 """JAX's arrays take the fast path, which behaves as the full checks do."""
 
-import jax.numpy as jnp
 import pytest
-from jax.experimental.sparse import BCOO
 
 from tests import forms
 from tests.forms import IDS, SHAPE, VALUES
 
+jnp = pytest.importorskip("jax.numpy")
+sparse = pytest.importorskip("jax.experimental.sparse")
+
 FORMS = {
     "arrays": lambda: (jnp.asarray(IDS), jnp.asarray(VALUES)),
-    "BCOO": lambda: BCOO((jnp.asarray(VALUES), jnp.asarray(IDS)[:, None]), shape=SHAPE),
+    "BCOO": lambda: sparse.BCOO((jnp.asarray(VALUES), jnp.asarray(IDS)[:, None]), shape=SHAPE),
 }
 
 

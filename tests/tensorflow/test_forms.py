@@ -1,11 +1,12 @@
 """TensorFlow's eager tensors take the fast path of our own classes, which behaves as the full checks do."""
 
 import pytest
-import tensorflow as tf
 
 import gradquorum as gq
 from tests import forms
 from tests.forms import IDS, SHAPE, VALUES
+
+tf = pytest.importorskip("tensorflow")
 
 
 def as_slices(indices, values, shape):
