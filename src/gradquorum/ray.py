@@ -156,8 +156,8 @@ def watch(accumulator: AbstractAccumulator[Any], calls: Mapping[W, Any]) -> None
 
 def _on_ray(accumulator: AbstractAccumulator[Any]) -> RayTarget:
     """Return the accumulator's target, the object through which it calls its Ray actors."""
+    from gradquorum.targets.pending import PendingTarget
     from gradquorum.targets.ray.client.target import RayTarget
-    from gradquorum.targets.ray.client.unpickling import PendingTarget
 
     target = target_of(accumulator)
     if not isinstance(target, (RayTarget, PendingTarget)):

@@ -66,6 +66,7 @@ SIGNATURES = {
     "Server.close": "self",
     "Parameters": "group, optimizer, *, init=None, seed=0, max_norm=None, checkpoint=None, checkpoint_every=None,"
     " admit_after=1, evict_after=None",
+    "Parameters.attach": "group, *, timeout=None",
     "Parameters.lookup": "self, ids, *, timeout=None, missing='init'",
     "Parameters.export_rows": "self, name, since=None",
     "load_tables": "folder",
@@ -76,7 +77,7 @@ SIGNATURES = {
     "Parameters.contains": "self, name, ids",
     "Parameters.remove": "self, name, ids",
     "connect": "address, authkey=None",
-    "attach": "shared_name, target=None",
+    "attach": "shared_name, target=None, *, timeout=None",
     "SparseConditionalAccumulator": "dtype, shape=None, shared_name=None, name='sparse_conditional_accumulator',"
     f" reduction_type='MEAN', *, {OPTIONS}",
     "ConditionalAccumulator": "dtype, shape=None, shared_name=None, name='conditional_accumulator',"
@@ -228,6 +229,7 @@ def test_public_object_has_a_docstring(path):
 SHOWN = {
     "Parameters": [
         "assign",
+        "attach",
         "close",
         "contains",
         "export",

@@ -9,7 +9,15 @@ from gradquorum.api.accumulators import ConditionalAccumulator, SparseConditiona
 from gradquorum.api.argument_types import TargetLike
 from gradquorum.api.base import AbstractAccumulator
 from gradquorum.api.groups import AccumulatorGroup
-from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.api.waiting import wait_until_found
+from gradquorum.core.errors import (
+    AuthenticationError,
+    ClosedError,
+    GradQuorumError,
+    InvalidArgumentError,
+    NoSuchNameError,
+    UnavailableError,
+)
 from gradquorum.targets.factory import attach_target, set_default
 
 _KINDS: dict[str, type[AbstractAccumulator[Any]]] = {
@@ -57,13 +65,15 @@ def connect(address: str | os.PathLike[str] | None, authkey: bytes | None = None
     set_default(connect_to(address, authkey))
 
 
-def attach(shared_name: str, target: TargetLike | None = None) -> Any:
+def attach(shared_name: str, target: TargetLike | None = None, *, timeout: float | None = None) -> Any:
     """Open an existing accumulator or group by name. You need not repeat its dtype, shape and options.
 
     Args:
         shared_name: the `shared_name` with which the accumulator or group was created.
         target: its location, as for `SparseConditionalAccumulator`. None means the server that was passed to `connect`,
             if any, and otherwise this process.
+        timeout: the maximum wait in seconds for the server and for the name. None does not wait, and ``math.inf`` waits
+            indefinitely. A server or cluster that exists but does not answer can make the wait longer.
 
     Returns:
         A `SparseConditionalAccumulator`, `ConditionalAccumulator` or `AccumulatorGroup`. The return type is `Any`
@@ -71,8 +81,9 @@ def attach(shared_name: str, target: TargetLike | None = None) -> Any:
 
     Raises:
         InvalidArgumentError: no accumulator has that name, or it was created by a user-defined subclass.
-        UnavailableError: no server is running at the address.
+        UnavailableError: no server is running at the address, or the key is wrong. A wrong key ends any wait at once.
         ClosedError: the server is closing.
+        DeadlineExceededError: the server or the name was still missing after `timeout`.
 
     Example:
         >>> import gradquorum as gq
@@ -83,7 +94,7 @@ def attach(shared_name: str, target: TargetLike | None = None) -> Any:
     """
     if not isinstance(shared_name, str):
         raise InvalidArgumentError(f"shared_name: expected a string, got {shared_name!r}")
-    opened, spec = attach_target(shared_name, target)
+    opened, spec = wait_until_found("attach", lambda: attach_target(shared_name, target), timeout, _describe_missing)
     kind = _KINDS.get(spec.kind)
     if kind is None:
         opened.close(False)
@@ -92,3 +103,11 @@ def attach(shared_name: str, target: TargetLike | None = None) -> Any:
             "that class's constructor instead"
         )
     return kind._attached(spec, shared_name, shared_name, opened)
+
+
+def _describe_missing(error: GradQuorumError) -> str | None:
+    """Return what an attach is still waiting for, or None if waiting cannot cure the error."""
+    if isinstance(error, NoSuchNameError):
+        return "the name is"
+    is_down = isinstance(error, (UnavailableError, ClosedError)) and not isinstance(error, AuthenticationError)
+    return "the server is" if is_down else None

@@ -17,7 +17,16 @@ from numpy.typing import NDArray
 from gradquorum.api.argument_types import TensorLike
 from gradquorum.api.autosave import Autosave, wait_for_dropped
 from gradquorum.api.groups import AccumulatorGroup
-from gradquorum.core.errors import InvalidArgumentError, ParametersClosedError, ResourceExhaustedError, UnavailableError
+from gradquorum.api.reattaching import defer_errors_in_multiprocessing
+from gradquorum.api.waiting import wait_until_found
+from gradquorum.core.errors import (
+    GradQuorumError,
+    InvalidArgumentError,
+    NoTablesError,
+    ParametersClosedError,
+    ResourceExhaustedError,
+    UnavailableError,
+)
 from gradquorum.core.inputs.arguments import check_choice, check_count, check_timeout
 from gradquorum.core.inputs.arrays import as_integer
 from gradquorum.core.system.locks import new_lock, try_acquire
@@ -28,9 +37,10 @@ from gradquorum.tables.checkpoint import check_names, has_checkpoint
 from gradquorum.tables.initializers import Initializer
 from gradquorum.tables.keyed import KeyedRows
 from gradquorum.tables.optimizers import RowOptimizer
-from gradquorum.tables.view import AbstractReader, Rows
+from gradquorum.tables.view import AbstractReader, Rows, TableView
 from gradquorum.targets.store import AbstractStore, Update
 
+P = TypeVar("P", bound="Parameters")
 R = TypeVar("R")
 
 
@@ -42,7 +52,8 @@ class Parameters:
 
     If the group is in a server process (`gradquorum.Server`), the tables are in shared memory. If the group is on Ray,
     the tables are split across shards. In both cases, several `Parameters` objects, or *handles*, can refer to the same
-    tables. Pickling this object gives a read-only handle.
+    tables. `attach` gives a read-only handle, and so does pickling this object. On a server, the constructor always
+    creates new tables, so it warns if another process has open `Parameters` for the group.
 
     `load` can roll the group back to an earlier step. A gradient computed before the load then appears to come from a
     future step. So a group with `Parameters` also drops gradients for future steps as stale.
@@ -145,12 +156,63 @@ class Parameters:
         if folder is not None:
             self._autosave: Autosave | None = Autosave(self, store, folder, checkpoint_every, is_saved)
 
-    def _attach(self, tables: dict[str, settings.TableSpec], reader: AbstractReader) -> None:
+    @classmethod
+    def attach(cls, group: AccumulatorGroup, *, timeout: float | None = None) -> Self:
+        """Return a read-only handle to the `Parameters` that a chief has created for a group. No table is copied.
+
+        If several chiefs on a server have `Parameters` for the group, this warns, and the handle reads the newest.
+
+        Args:
+            group: a group on a server or on Ray, for example from `gradquorum.attach`.
+            timeout: the maximum wait in seconds until a live chief has initialized or restored the tables. None does
+                not wait, and ``math.inf`` waits indefinitely.
+
+        Raises:
+            InvalidArgumentError: `group` is not on a server or on Ray, or cannot have `Parameters`.
+            UnavailableError: the server is gone, or there are no tables and `timeout` is None.
+            DeadlineExceededError: the tables were still missing after `timeout`.
+            ClosedError: the group is closed.
+
+        Example:
+            >>> import gradquorum as gq
+            >>> with gq.Server() as server:
+            ...     group = server.group({"emb": gq.SparseSpec("float32", (10, 1))}, "model")
+            ...     params = gq.Parameters(group, gq.optim.SGD(0.5), init=[[1.0]] * 10)
+            ...     reader = gq.Parameters.attach(gq.attach("model", server.address))  # in any process
+            ...     reader.lookup({"emb": [7]})["emb"]
+            array([[1.]], dtype=float32)
+        """
+        _check_group(group)
+        tables, target = settings.check_tables(group._spec.members), group._target
+        if target.address is None:
+            raise InvalidArgumentError(
+                "group: expected a group on a server or on Ray, got a local one; threads can share the chief's "
+                "Parameters object"
+            )
+
+        def find() -> AbstractReader:
+            reader = target.find_tables(tables, group._spec.options)
+            if reader is None:
+                raise NoTablesError(
+                    f"no live chief has initialized Parameters for {target.shared_name!r}. Create them in the chief, "
+                    "and keep them open. On a server, the chief must be in the same PID namespace"
+                )
+            return reader
+
+        def describe(error: GradQuorumError) -> str | None:
+            return "the tables are" if isinstance(error, NoTablesError) else None
+
+        return read_only(cls, tables, wait_until_found("Parameters.attach", find, timeout, describe))
+
+    def _attach(self, tables: dict[str, settings.TableSpec], reader: AbstractReader | None) -> None:
         """Initialize this object as a read-only handle."""
         self._tables = tables
         self._reader: AbstractReader | None = reader
+        self._failure: UnavailableError | None = None
         self._store = self._autosave = None
         self._owner_pid, self._last_step, self._num_assigns = 0, 0, 0
+        if isinstance(reader, TableView) and reader.is_shared:
+            defer_errors_in_multiprocessing(type(self), _reduce_for_multiprocessing)
 
     # Reading
 
@@ -246,6 +308,8 @@ class Parameters:
     @property
     def step(self) -> int:
         """The step of the parameters, which is the step of the last applied round plus one."""
+        if self._failure is not None:
+            raise self._failure
         return self._last_step if self._reader is None else self._reader.step
 
     # Writing
@@ -401,6 +465,7 @@ class Parameters:
         self._close()
 
     def _close(self) -> None:
+        self._failure = None
         self._last_step = self.step
         if self._autosave is not None:
             self._autosave.stop()
@@ -429,7 +494,7 @@ class Parameters:
         """Return the reader, or raise if this handle is closed."""
         reader = self._reader
         if reader is None:
-            raise ParametersClosedError("these parameters have been closed")
+            raise self._failure or ParametersClosedError("these parameters have been closed")
         return reader
 
     def _open_store(self, call: str) -> AbstractStore:
@@ -441,11 +506,27 @@ class Parameters:
         return store
 
 
-def read_only(kind: type[Parameters], tables: dict[str, settings.TableSpec], reader: AbstractReader) -> Parameters:
+def read_only(kind: type[P], tables: dict[str, settings.TableSpec], reader: AbstractReader | None) -> P:
     """Return a read-only handle."""
     handle = kind.__new__(kind)
     handle._attach(tables, reader)
     return handle
+
+
+def _reduce_for_multiprocessing(parameters: Parameters) -> tuple[Any, ...]:
+    return _read_only_or_failed, (type(parameters), parameters._tables, *parameters._open_reader().__reduce__())
+
+
+def _read_only_or_failed(
+    kind: type[P], tables: dict[str, settings.TableSpec], load: Callable[..., AbstractReader], state: tuple[object, ...]
+) -> P:
+    """Unpickle a handle. If the tables are gone, return a handle that raises that error at each use."""
+    try:
+        return read_only(kind, tables, load(*state))
+    except UnavailableError as error:
+        handle = read_only(kind, tables, None)
+        handle._failure = error
+        return handle
 
 
 def num_assigns(parameters: Parameters) -> int:

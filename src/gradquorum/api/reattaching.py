@@ -6,15 +6,22 @@ finds the accumulator by its `shared_name`.
 
 from __future__ import annotations
 
+import io
 import sys
 import weakref
-from typing import Protocol, Self
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import Any, Protocol, Self, TypeVar, cast
 
+from gradquorum.core.errors import GradQuorumError
 from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.system.forks import at_fork
 from gradquorum.targets.factory import open_shared
 from gradquorum.targets.inherited import InheritedTarget
 from gradquorum.targets.interface import AbstractTarget
+from gradquorum.targets.pending import PendingTarget
+
+T = TypeVar("T")
 
 
 class Handle(Protocol):
@@ -38,6 +45,7 @@ def reattach_after_fork(handle: Handle) -> None:
     """Make a forked child reconnect when it first uses the handle. This is a no-op unless the target is a server."""
     if handle._target.is_inheritable:
         _inheritable[id(handle)] = handle
+        defer_errors_in_multiprocessing(type(handle), _reduce_for_multiprocessing)
 
 
 def _after_fork() -> None:
@@ -83,6 +91,38 @@ def reattach(
         remember_key(str(address), authkey)
     target = open_shared(address, shared_name, spec, create=False)
     return kind._attached(spec, shared_name, name, target)
+
+
+def _reattach_or_fail_later(
+    kind: type[Handle], spec: RoundSpec, shared_name: str, name: str, address: object, authkey: bytes | None
+) -> Handle:
+    try:
+        return reattach(kind, spec, shared_name, name, address, authkey)
+    except GradQuorumError as error:
+        defer_errors_in_multiprocessing(kind, _reduce_for_multiprocessing)  # The task may return the handle.
+        failed: Future[AbstractTarget] = Future()
+        failed.set_exception(error)
+        return kind._attached(
+            spec, shared_name, name, cast(AbstractTarget, PendingTarget(failed, address, shared_name))
+        )
+
+
+def defer_errors_in_multiprocessing(kind: type[T], reduce: Callable[[T], tuple[Any, ...]]) -> None:
+    """Make `multiprocessing` pickle a class with `reduce`. Other pickles do not change.
+
+    A pool unpickles a task outside the task's error handling. An error there kills the worker, and the pool hangs. So
+    these pickles must not raise when they are loaded, but give an object that raises when it is used.
+
+    A user's subclass or reducer is left alone, because `reduce` would drop whatever it adds.
+    """
+    from multiprocessing.reduction import ForkingPickler
+
+    if kind.__module__.startswith("gradquorum.") and kind not in ForkingPickler(io.BytesIO()).dispatch_table:
+        ForkingPickler.register(kind, reduce)
+
+
+def _reduce_for_multiprocessing(handle: Handle) -> tuple[Any, ...]:
+    return _reattach_or_fail_later, handle.__reduce__()[1]
 
 
 def _authkey_for_spawn(address: str) -> bytes | None:

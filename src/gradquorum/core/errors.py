@@ -187,6 +187,18 @@ class UnavailableError(GradQuorumError, ConnectionError):
         self.num_lost = num_lost
 
 
+class NoSuchNameError(InvalidArgumentError):
+    """No open accumulator has a shared name."""
+
+
+class AuthenticationError(UnavailableError):
+    """A server is running, but this process lacks its key."""
+
+
+class NoTablesError(UnavailableError):
+    """No live chief has `Parameters` for a group."""
+
+
 class GradientsLostError(UnavailableError):
     """A worker's gradients for `Parameters` were accepted and then lost. A `SyncReplicas` worker recomputes them."""
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import copy
 import math
 import operator
+import sys
 from collections.abc import Callable
 from functools import partialmethod
 from typing import Any, Literal, NamedTuple, NoReturn, Self, SupportsIndex, TypeAlias, overload
@@ -17,7 +18,7 @@ from numpy.typing import NDArray
 
 from gradquorum.core.dtypes import as_dtype
 from gradquorum.core.engine.partition import ALIGNMENT, aligned
-from gradquorum.core.errors import InvalidArgumentError, ResourceExhaustedError
+from gradquorum.core.errors import InvalidArgumentError, ResourceExhaustedError, UnavailableError
 from gradquorum.core.inputs.arguments import check_flag
 from gradquorum.core.inputs.array_types import DTypeLike, ShapeLike, TensorLike
 from gradquorum.core.inputs.arrays import as_dims, as_integer
@@ -42,7 +43,7 @@ def shared_table(shape: _Shape, dtype: DTypeLike, *, consistent: bool = False) -
 
     You can pass the table as an argument to a child process, send it through a queue or a pipe, or pickle it for an
     unrelated process of the same user. A forked child inherits it. All these processes see the same memory. This
-    function requires Linux.
+    function requires Linux. To send a table through Dask, import `distributed` first, or Dask sends a copy.
 
     By default the table is a `numpy.ndarray`, which is read and written in place without a lock. A read that overlaps a
     write can be *torn*: it mixes old and new elements. (Individual elements are never torn, except in complex128.)
@@ -151,6 +152,7 @@ class SharedTable(np.ndarray[Any, np.dtype[Any]]):
         """Create an array that is backed by `memory`."""
         self = super().__new__(cls, layout.shape, layout.dtype, memory.map, layout.offset, layout.strides)
         self._memory = memory
+        _keep_shared_in_dask()
         return self
 
     def __getitem__(self, index: object) -> Any:
@@ -189,8 +191,26 @@ class SharedTable(np.ndarray[Any, np.dtype[Any]]):
         return None
 
 
+def _attach_memory(handle: tuple[Any, ...], num_bytes: int) -> MemoryFile:
+    try:
+        return MemoryFile.attach(MemoryHandle(*handle), num_bytes)
+    except UnavailableError:  # A pool's task may return a view of its parent's table, and then release the table.
+        return MemoryFile.attach(MemoryHandle(*handle).in_this_process(), num_bytes)
+
+
+def _keep_shared_in_dask() -> None:
+    """Make Dask pickle shared tables, if it is imported. It would otherwise copy them like any other array."""
+
+    def decline(table: SharedTable) -> NoReturn:
+        raise NotImplementedError  # Dask then tries its next serializer, which is pickle.
+
+    protocol = sys.modules.get("distributed.protocol")
+    if hasattr(protocol, "dask_serialize"):
+        protocol.dask_serialize.register(SharedTable)(decline)  # type: ignore[union-attr]
+
+
 def _attach_table(handle: tuple[Any, ...], layout: tuple[Any, ...], num_bytes: int) -> SharedTable:
-    return SharedTable(MemoryFile.attach(MemoryHandle(*handle), num_bytes), _Layout(*layout))
+    return SharedTable(_attach_memory(handle, num_bytes), _Layout(*layout))
 
 
 class ConsistentTable:
@@ -352,7 +372,7 @@ class ConsistentTable:
 
 def _attach_consistent(handle: tuple[Any, ...], layout: tuple[Any, ...]) -> ConsistentTable:
     found = _Layout(*layout)
-    return ConsistentTable(MemoryFile.attach(MemoryHandle(*handle), ConsistentTable.num_bytes(found)), found)
+    return ConsistentTable(_attach_memory(handle, ConsistentTable.num_bytes(found)), found)
 
 
 def _fence() -> None:

@@ -13,9 +13,11 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple, TypeVar
 
+import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from gradquorum.core.engine import get_engine
 from gradquorum.core.engine.partition import ALIGNMENT, aligned
 from gradquorum.core.errors import ClosedError, DeadlineExceededError, ParametersClosedError, UnavailableError
 from gradquorum.core.inputs.specs import Options
@@ -101,7 +103,8 @@ class _Shared(NamedTuple):
 class TableView(AbstractReader):
     """A reader that accesses tables in place, without a lock.
 
-    Three int64 header words precede the rows: the step, a flag that is set on close, and a counter of loads.
+    Four int64 header words precede the rows: the step, a flag that is set on close, a counter of loads, and a flag that
+    is set once the tables have their first values.
 
     Attributes:
         tables: the tables. Only the creating process writes to them, and only that process has their optimizer state.
@@ -120,10 +123,10 @@ class TableView(AbstractReader):
         """
         self._specs = {name: layout.spec for name, layout in layouts.items()}
         self._options, self._shared, self._process = options, shared, os.getpid()
-        self._is_frozen = False
+        self._is_frozen, self._fence = False, get_engine(options.engine).fence
         offsets, num_bytes = _offsets(layouts)
         memory = aligned_zeros(num_bytes) if shared is None else np.frombuffer(shared.memory.map, np.uint8)
-        self._words = np.ndarray(3, np.int64, memory).data  # Indexing a memoryview is faster than indexing an array.
+        self._words = np.ndarray(4, np.int64, memory).data  # Indexing a memoryview is faster than indexing an array.
         rows = {name: memory[offset:] for name, offset in offsets.items() if not self._specs[name].is_keyed}
         self.tables = TableSet(layouts, options, {**rows, **(keyed or {})})
 
@@ -154,7 +157,9 @@ class TableView(AbstractReader):
             # `_words[2]`, is odd during a load.
             before, step = self._words[2], self.step
             if not before % 2:
+                self._fence()
                 found = read(*arguments)
+                self._fence()
                 if before == self._words[2]:
                     return found, step
             elif (deadline := deadline or Deadline(timeout)).passed:
@@ -176,8 +181,10 @@ class TableView(AbstractReader):
         If the load fails, the caller must call `self.end()`. Otherwise lookups would stay blocked.
         """
         self._words[2] += 1
+        self._fence()
         yield
         self.step = step
+        self._fence()
         self._words[2] += 1
 
     @property
@@ -187,7 +194,49 @@ class TableView(AbstractReader):
 
     @step.setter
     def step(self, step: int) -> None:
+        self._fence()
         self._words[0] = step
+
+    def mark_ready(self) -> None:
+        """Record that the tables have been initialized or restored."""
+        self._fence()
+        self._words[3] = 1
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the tables have been initialized or restored."""
+        return bool(self._words[3])
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether the tables are in shared memory."""
+        return self._shared is not None
+
+    @property
+    def maker(self) -> int:
+        """The id of the process that created the tables."""
+        return self._process if self._shared is None else self._shared.maker.process
+
+    def address(self) -> str:
+        """Return JSON with which `at_address` finds these shared tables, in any process of this machine."""
+        return msgspec.json.encode(self._handles()).decode()
+
+    @staticmethod
+    def at_address(address: str, specs: Mapping[str, TableSpec], options: Options) -> TableView | None:
+        """Return a reader of the tables at an address, or None if they are closed or their process has died."""
+        maker, keyed = msgspec.json.decode(address, type=tuple[MemoryHandle, dict[str, MemoryHandle]])
+        try:
+            view = _attach(specs, options, maker, keyed)
+            view.check()
+        except (UnavailableError, ParametersClosedError):
+            return None
+        return view
+
+    def _handles(self) -> tuple[tuple[int, int, str], dict[str, MemoryHandle]]:
+        assert self._shared is not None
+        keyed = {name: self.tables.keyed(name).handle for name, spec in self._specs.items() if spec.is_keyed}
+        process, descriptor, name = self._shared.maker
+        return (process, descriptor, name), keyed
 
     def freeze(self, step: int) -> None:
         """Set the step, and mark the tables as constant. A forked child may then read its own copy of them."""
@@ -224,8 +273,7 @@ class TableView(AbstractReader):
                 "the Parameters of a local group cannot be pickled; to share them with other processes, create the "
                 "group with target= set to the address of a gradquorum.Server"
             )
-        keyed = {name: self.tables.keyed(name).handle for name, spec in self._specs.items() if spec.is_keyed}
-        return _attach, (self._specs, self._options, tuple(self._shared.maker), keyed)
+        return _attach, (self._specs, self._options, *self._handles())
 
 
 def _attach(
@@ -237,7 +285,8 @@ def _attach(
     except UnavailableError as error:
         raise UnavailableError(
             f"process {handle.process}, which created these parameters, has closed them or died; keep them open there "
-            "until all workers have exited"
+            "until all workers have exited. Or it is in another PID namespace, such as another container; run both "
+            "processes in the same one"
         ) from error
 
 

@@ -13,15 +13,17 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from numpy.typing import NDArray
 
-from gradquorum.core.host.control import Operation
+from gradquorum.core.errors import GradQuorumError, InvalidArgumentError
+from gradquorum.core.host.control import Operation, TableAddresses
 from gradquorum.core.inputs.plain import PlainGradient
-from gradquorum.core.inputs.specs import RoundSpec
+from gradquorum.core.inputs.specs import Options, RoundSpec
 from gradquorum.core.inputs.validation import CheckedGradient
 from gradquorum.core.rounds.records import ApplyOptions, Merged
 from gradquorum.core.values.receipts import ApplyReceipt
 
 if TYPE_CHECKING:  # Most programs do not use `gradquorum.Parameters`, so avoid these imports.
-    from gradquorum.tables.settings import Settings
+    from gradquorum.tables.settings import Settings, TableSpec
+    from gradquorum.tables.view import AbstractReader
     from gradquorum.targets.store import AbstractStore
 
 T = TypeVar("T")
@@ -119,6 +121,18 @@ class AbstractTarget(ABC):
         from gradquorum.targets.local_store import LocalStore
 
         return LocalStore(self.take, self.control, settings, is_shared=self.address is not None)
+
+    def find_tables(self, tables: dict[str, TableSpec], options: Options) -> AbstractReader | None:
+        """Return a reader of the tables that a live chief has initialized or restored, or None if there are none."""
+        from gradquorum.targets.local_store import find_view
+
+        try:
+            addresses = self.control(TableAddresses())
+        except InvalidArgumentError:
+            raise GradQuorumError(
+                "the server is from release 0.10 or earlier, and cannot find tables; upgrade the server and the chief"
+            ) from None
+        return find_view(addresses, tables, options)
 
     @abstractmethod
     def close(self, for_all: bool) -> int:

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 from numpy.typing import NDArray
 
-from gradquorum.core.errors import ClosedError, InvalidArgumentError
+from gradquorum.core.errors import ClosedError, InvalidArgumentError, NoSuchNameError
 from gradquorum.core.host.control import Operation
 from gradquorum.core.host.host import AccumulatorHost
 from gradquorum.core.inputs.plain import PlainGradient
@@ -82,7 +82,7 @@ def attach_local(shared_name: str) -> tuple[LocalTarget, RoundSpec]:
         host = _hosts.get(shared_name)
         handle = None if host is None else host.state.open()
         if host is None or handle is None:
-            raise InvalidArgumentError(
+            raise NoSuchNameError(
                 f"shared_name {shared_name!r}: this process has no open accumulator with that name. "
                 "If it is on a server, pass the server's address as target=, or call gradquorum.connect first"
             )

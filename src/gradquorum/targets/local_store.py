@@ -7,15 +7,18 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import os
+import warnings
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from gradquorum.core.errors import ClosedError, UnavailableError
+from gradquorum.core.errors import ClosedError, InvalidArgumentError, UnavailableError, level_of_caller
 from gradquorum.core.host import control
+from gradquorum.core.inputs.specs import Options
 from gradquorum.core.rounds.records import Merged
 from gradquorum.core.system.clock import Deadline
 from gradquorum.core.system.locks import new_rlock
@@ -23,11 +26,28 @@ from gradquorum.core.system.memory import available_bytes
 from gradquorum.core.system.signals import HeldSignals
 from gradquorum.tables import checkpoint
 from gradquorum.tables import folder as folders
-from gradquorum.tables.settings import Init, Settings
+from gradquorum.tables.settings import Init, Settings, TableSpec
 from gradquorum.tables.table import TableLayout
 from gradquorum.tables.table_set import norm_of, split
 from gradquorum.tables.view import TableView
 from gradquorum.targets.store import AbstractStore, R, Update, check_fit, check_round_fits
+
+
+def find_view(addresses: Sequence[str], tables: Mapping[str, TableSpec], options: Options) -> TableView | None:
+    """Return a reader of the newest tables that a live chief has initialized or restored, or None."""
+    views = [view for view in _open_views(addresses, tables, options) if view.is_ready]
+    if len(views) > 1:
+        warnings.warn(
+            f"this group has {len(views)} open Parameters, which are separate tables; attaching to the newest, in "
+            f"process {views[0].maker}. Create Parameters only in the chief",
+            stacklevel=level_of_caller(),
+        )
+    return views[0] if views else None
+
+
+def _open_views(addresses: Sequence[str], tables: Mapping[str, TableSpec], options: Options) -> Iterator[TableView]:
+    """Yield the tables that are still open, newest first."""
+    return filter(None, (TableView.at_address(address, tables, options) for address in reversed(addresses)))
 
 
 class LocalStore(AbstractStore):
@@ -55,16 +75,38 @@ class LocalStore(AbstractStore):
         self._lock, self._history = new_rlock(), folders.History.new()
         self._view.step = ask(control.GlobalStep())
         self._end = weakref.finalize(self, self._view.end)
+        if is_shared:
+            self._announce()
+
+    def _announce(self) -> None:
+        """Tell the server where the tables are. Warn if another process has tables for this group, too."""
+        try:
+            earlier = self._ask(control.AddTableAddress(self._view.address()))
+        except InvalidArgumentError:  # The server is from release 0.10 or earlier.
+            return
+        views = _open_views(earlier, self._settings.tables, self._settings.options)
+        other = next((view.maker for view in views if view.maker != os.getpid()), None)
+        if other is not None:
+            warnings.warn(
+                f"process {other} already has Parameters for this group. These new ones are separate tables, which "
+                "its updates will not change. In a worker, call gradquorum.Parameters.attach(group) instead",
+                stacklevel=level_of_caller(),
+            )
 
     def start(self, inits: Mapping[str, Init], seed: int) -> bool:
         folder = self._settings.folder
-        if folder is not None and folders.can_resume(folder):
-            self.restore(folder)
-        else:
-            self._tables.initialize(inits, seed)
-            # From now on, the accumulator rejects gradients with a future step or a wrong row shape.
-            self._ask(control.BindParameters())
-            self._ask(control.Publish(self._view.step))
+        try:
+            if folder is not None and folders.can_resume(folder):
+                self.restore(folder)
+            else:
+                self._tables.initialize(inits, seed)
+                # From now on, the accumulator rejects gradients with a future step or a wrong row shape.
+                self._ask(control.BindParameters())
+                self._ask(control.Publish(self._view.step))
+        except BaseException:
+            self.close()  # The traceback keeps the tables alive, and the next chief would be warned of them.
+            raise
+        self._view.mark_ready()
         return True
 
     def close(self) -> None:

@@ -4,8 +4,8 @@ Each operation is a class whose fields are the call's arguments. Its `run` metho
 process that holds the accumulator's state, an `AccumulatorState`.
 
 If the accumulator lives in a server process, a client sends the operation as a message. The server validates the fields
-against their type annotations, so give each field the narrowest type. A field holds a number, a bool, None or a
-worker's id. The client decodes the reply as the return type of `run`.
+against their type annotations, so give each field the narrowest type. A field holds a number, a bool, None, a
+string or a worker's id. The client decodes the reply as the return type of `run`.
 """
 
 from __future__ import annotations
@@ -148,6 +148,23 @@ class BindParameters(Operation[None], frozen=True):
 
     def run(self, state: AccumulatorState, handle: Handle) -> None:
         state.bind_parameters(handle)
+
+
+class AddTableAddress(Operation[list[str]], frozen=True):
+    """Record where new `Parameters` have their tables in shared memory, and return the earlier addresses."""
+
+    address: str
+
+    def run(self, state: AccumulatorState, handle: Handle) -> list[str]:
+        return state.add_table_address(handle, self.address)
+
+
+class TableAddresses(Operation[list[str]], frozen=True):
+    """The addresses that `AddTableAddress` has recorded, oldest first."""
+
+    def run(self, state: AccumulatorState, handle: Handle) -> list[str]:
+        state.num_accumulated(handle)  # This raises if the handle is closed.
+        return list(state.table_addresses)
 
 
 class RollBack(Operation[None], frozen=True):

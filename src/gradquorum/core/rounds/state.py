@@ -68,6 +68,7 @@ from gradquorum.core.system.locks import new_rlock
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
 
 MAX_STEP = 2**63 - 1
+_MAX_TABLE_ADDRESSES = 256
 _COMPACTION_SECONDS = 0.1
 """The polling interval of an apply that waits for another thread to free memory by summing the log.
 
@@ -95,7 +96,7 @@ class AccumulatorState:
         "_has_parameters", "_in_flight", "_is_bounded", "_lock", "_marks", "_max_per_worker", "_membership",
         "_num_orphaned", "_num_stale", "_num_stale_before", "_num_taken", "_open", "_queue", "_raises_nonfinite",
         "_replaceable", "_serial", "_staleness", "_undelivered", "_unknown_shapes", "_version", "_weighs", "abandoned",
-        "activity", "budget", "compact_above_bytes", "publication", "step",
+        "activity", "budget", "compact_above_bytes", "holders", "publication", "step", "table_addresses",
     )  # fmt: skip
 
     def __init__(
@@ -135,6 +136,10 @@ class AccumulatorState:
         self._marks: dict[Worker, Marks] = {}
         """The sequence numbers recently seen from each worker, which identify duplicate gradients."""
         self.activity = Activity()
+        self.table_addresses: deque[str] = deque(maxlen=_MAX_TABLE_ADDRESSES)
+        """Where the recent `Parameters` of a server's group have their tables, oldest first. It is not saved."""
+        self.holders: set[AccumulatorState] | None = None
+        """A server's set of the accumulators that may hold gradients. This one adds itself whenever it gains some."""
 
         self._open = Log(self._unknown_shapes)
         """The log of the open round."""
@@ -311,6 +316,8 @@ class AccumulatorState:
             elif status is _STALE:
                 self._num_stale += 1
             count = self._open.num_gradients
+            if self.holders is not None:
+                self.holders.add(self)
             self.activity.record_apply(worker, status, step, None if local_step is None else lag)
             if self._queue:
                 self._serve()
@@ -515,6 +522,8 @@ class AccumulatorState:
             self._num_orphaned += batch.num_gradients
         else:
             self._undelivered[place] = kept
+        if self.holders is not None:
+            self.holders.add(self)
 
     def _remove(self, ticket: Ticket, error: Exception | None = None) -> bool:
         """Remove a ticket from the queue, and fail it with `error` if given. Return False if it is not queued."""
@@ -712,6 +721,14 @@ class AccumulatorState:
             self._check_open(handle)
             self._version += 1
             self._has_parameters = True
+
+    def add_table_address(self, handle: Handle, address: str) -> list[str]:
+        """Record where new `Parameters` have their tables, and return the earlier addresses."""
+        with self._lock:
+            self._check_open(handle)
+            earlier = list(self.table_addresses)
+            self.table_addresses.append(address)
+            return earlier
 
     def roll_back(self, handle: Handle, step: int) -> None:
         """Drop the open round, the deferred gradients and the undelivered rounds. Then set and `publish` the step."""
@@ -951,6 +968,8 @@ class AccumulatorState:
             self._open, self._deferred, self._undelivered = log, deferred, undelivered
             self._marks, self._serial, self._replaceable = marks, after, replaceable
             self.compact_above_bytes = self._compact_from_bytes
+            if self.holders is not None:
+                self.holders.add(self)
             if workers is not None:
                 self._membership.replace(workers, log, deferred)
             self.publication.publish(snapshot.published_step)

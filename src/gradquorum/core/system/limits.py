@@ -30,3 +30,11 @@ def allow_most_open_files() -> None:
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     with contextlib.suppress(ValueError):  # Linux can reject even the current hard limit.
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+
+
+def keep_descriptors_available(newest: int) -> None:
+    """Double the soft limit on open files if `newest`, a descriptor that was just opened, is near that limit."""
+    limit, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if limit * 3 // 4 <= newest and 0 <= limit < most:  # A new descriptor gets the lowest free number.
+        with contextlib.suppress(ValueError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (min(2 * limit, most), most))

@@ -228,11 +228,17 @@ class MemoryHandle(NamedTuple):
         except OSError:
             return False
 
+    def in_this_process(self) -> MemoryHandle:
+        """Return this process's own handle to the same memory, or this handle if there is none."""
+        own = (MemoryHandle(os.getpid(), int(number), self.name) for number in os.listdir("/proc/self/fd"))
+        return next((handle for handle in own if handle.is_valid()), self)
+
     def lost(self, reason: str | None) -> UnavailableError:
         """Return the error to raise when the memory cannot be found."""
         return UnavailableError(
             f"shared_table: process {self.process}, which pickled the table, no longer has it: {reason}. "
-            "Keep the table alive in that process until it has been unpickled"
+            "Keep the table alive in that process until it has been unpickled. If that process is in another PID "
+            "namespace, such as another container, run both processes in the same one"
         )
 
 

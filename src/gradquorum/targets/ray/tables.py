@@ -103,6 +103,11 @@ class ShardTables:
                 ) from None
         return self._valid_version(), request[0](self._allocated(), *request[1:])
 
+    async def step_if_in_use(self) -> int | None:
+        """Return the tables' step, or None unless they are valid and have a live chief."""
+        version = self.status.version
+        return version.step if version is not None and self._chiefs else None
+
     def _must_wait(self, stamp: Stamp, waits_for_chief: bool) -> bool:
         status = self.status
         if self._is_coordinator_gone or status.is_closed:

@@ -17,7 +17,7 @@ from typing import Any, NoReturn
 
 import msgspec
 
-from gradquorum.core.errors import ClosedError, UnavailableError
+from gradquorum.core.errors import AuthenticationError, ClosedError, UnavailableError
 from gradquorum.core.system.clock import monotonic
 from gradquorum.core.system.forks import at_fork
 from gradquorum.core.system.locks import new_rlock
@@ -26,7 +26,13 @@ from gradquorum.core.system.threads import KeyLocks, after_other_threads
 from gradquorum.targets.futures import LongWait
 from gradquorum.targets.process.client.connection import Connection
 from gradquorum.targets.process.protocol import messages as m
-from gradquorum.targets.process.protocol.channel import ANSWER_SECONDS, AUTHENTICATE_SECONDS, BrokenChannel, Channel
+from gradquorum.targets.process.protocol.channel import (
+    ANSWER_SECONDS,
+    AUTHENTICATE_SECONDS,
+    BrokenChannel,
+    Channel,
+    WrongKey,
+)
 from gradquorum.targets.process.protocol.codec import FROM_SERVER, encode, encode_request, from_overviews, to_error
 from gradquorum.targets.process.protocol.keys import check_key, find_key, known_key, remember_key
 from gradquorum.targets.process.protocol.paths import as_path
@@ -192,7 +198,8 @@ class Client:
         except BaseException as error:
             channel.close()
             if isinstance(error, (BrokenChannel, msgspec.MsgspecError)):
-                raise UnavailableError(f"the server at {self.path} cannot be reached: {error}") from error
+                kind = AuthenticationError if isinstance(error, WrongKey) else UnavailableError
+                raise kind(f"the server at {self.path} cannot be reached: {error}") from error
             raise
 
     @property
@@ -261,8 +268,8 @@ class Client:
 
     # Calls
 
-    def check_out(self) -> Connection:
-        """Return a connection for one call.
+    def check_out(self, *, for_other_thread: bool = False) -> Connection:
+        """Return a connection for one call. Pass `for_other_thread` if another thread will check it in.
 
         Raises:
             ClosedError: the server has been closed, or this is a forked child.
@@ -272,7 +279,7 @@ class Client:
         """
         self.check()
         check_outside(self.path)
-        idle = self._idle[_in_main_thread()]
+        idle = self._idle[_in_main_thread() and not for_other_thread]
         # No lock is needed: Python does not switch threads or run a signal handler between this test and the pop.
         if idle:
             return idle.pop()

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 from numpy.typing import NDArray
 
-from gradquorum.core.errors import ClosedError, GradQuorumError, UnavailableError
+from gradquorum.core.errors import ClosedError, GradQuorumError, InvalidArgumentError, NoSuchNameError, UnavailableError
 from gradquorum.core.host.control import GetWaitStats, IsClosed, NumUndelivered, Operation
 from gradquorum.core.inputs.plain import PlainGradient
 from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
@@ -74,7 +74,12 @@ def open_remote(address: str, shared_name: str, spec: RoundSpec | None, create: 
         connection.channel.send(encode(m.Release(())))
         return target
 
-    target: ProcessTarget = client.with_connection(begin)
+    try:
+        target: ProcessTarget = client.with_connection(begin)
+    except InvalidArgumentError as error:
+        if spec is None and str(error).startswith("shared_name"):  # The protocol carries only the public classes.
+            raise NoSuchNameError(str(error)) from None
+        raise
     return target
 
 
@@ -268,7 +273,7 @@ class ProcessTarget(AbstractTarget):
         self._check_open()
         self._sync_handovers()
         client = self._client
-        connection = client.check_out()
+        connection = client.check_out(for_other_thread=True)
         number = connection.begin_take()
         try:
             message = m.Take(self._handle, number, num_required, timeout, exact, announce=True)

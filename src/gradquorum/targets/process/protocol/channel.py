@@ -54,6 +54,10 @@ class BrokenChannel(Exception):
     """The peer is gone, does not answer, or has violated the protocol. This exception never reaches the user."""
 
 
+class WrongKey(BrokenChannel):
+    """The two sides have different authentication keys."""
+
+
 class _HandshakeAdapter:
     """An adapter with the two methods that the handshake of `multiprocessing.connection` calls."""
 
@@ -303,7 +307,7 @@ class Channel:
             for step in steps:
                 step(adapter, key)
         except AuthenticationError as error:
-            raise BrokenChannel("the authentication key is wrong") from error
+            raise WrongKey("the authentication key is wrong") from error
         except AssertionError as error:
             raise _broken(error) from error
 

@@ -11,7 +11,7 @@ import os
 import secrets
 import stat
 
-from gradquorum.core.errors import InvalidArgumentError, UnavailableError, no_descriptor
+from gradquorum.core.errors import AuthenticationError, InvalidArgumentError, UnavailableError, no_descriptor
 from gradquorum.targets.process.protocol.paths import KEY_SUFFIX, no_server_advice
 from gradquorum.targets.process.protocol.routes import followed_route
 from gradquorum.targets.process.protocol.sockets import is_from_signal_handler
@@ -83,16 +83,15 @@ def _read_key(path: str) -> bytes:
             raise
         if error.errno in (errno.EMFILE, errno.ENFILE):  # This process is at fault, not the server.
             raise no_descriptor("this process", error) from error
-        raise UnavailableError(
-            f"no server at {path}, or this user cannot access it: {error}{no_server_advice(path)}"
-        ) from error
+        kind = AuthenticationError if isinstance(error, PermissionError) else UnavailableError
+        raise kind(f"no server at {path}, or this user cannot access it: {error}{no_server_advice(path)}") from error
     if owner not in (os.geteuid(), _ROOT):
-        raise UnavailableError(
+        raise AuthenticationError(
             f"the server at {path} belongs to another user (uid {owner}), who would get your gradients; if it is "
             "the right one, call gradquorum.connect(address, authkey) with its key first"
         )
     if not key:
-        raise UnavailableError(
+        raise AuthenticationError(
             f"the server at {path} requires a key: call gradquorum.connect(address, authkey) first, or on the command "
             "line pass --authkey-file"
         )

@@ -17,6 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradquorum.core.errors import ResourceExhaustedError
+from gradquorum.core.system.limits import keep_descriptors_available
 from gradquorum.core.system.locks import new_lock
 from gradquorum.core.system.memfd import make_sealed, map_shared
 from gradquorum.core.system.memory import LARGE_BYTES, available_bytes
@@ -76,6 +77,7 @@ class SharedMemory:
         """
         descriptor = make_memory(num_bytes)
         try:
+            keep_descriptors_available(descriptor)
             mapping = map_shared(descriptor, num_bytes)
             with self._lock:
                 self._subtract_dead()

@@ -72,7 +72,7 @@ class MemoryBudget:
     def held_bytes(self) -> int:
         """The bytes of shared memory, plus the bytes of gradients that accumulators hold outside shared memory."""
         gradients = sum(peer.take.retractable_bytes for peer in self.peers)
-        gradients += sum(hosted.state.held_bytes for hosted in self._registry.all())
+        gradients += sum(state.held_bytes for state in self._registry.holders())
         with self._peers_lock:
             pools = [*(peer.buffers for peer in self.peers), *self._orphaned]
         # Subtract the gradients that are in shared memory, so that they are not counted twice. Read `shared` after
@@ -167,11 +167,11 @@ class MemoryBudget:
                 return _RETRACTABLE_POLL_SECONDS
             why = rejection_reason(num_bytes, limit, block=hosted.spec.options.on_full == "block")
             if why is None and not self._expects_gradients(limit - held):
-                stuck = {other: other.state.why_stuck() for other in self._registry.all() if other.state.held_bytes}
+                stuck = {state: state.why_stuck() for state in self._registry.holders()}
                 if versions != self._registry.versions or held > self.held_bytes:
                     return 0.0  # The state changed between the reads, so poll again.
                 if stuck and None not in stuck.values():
-                    reason = stuck.get(hosted) or next(iter(stuck.values()))
+                    reason = stuck.get(hosted.state) or next(iter(stuck.values()))
                     why = rejection_reason(num_bytes, limit, block=True, stuck=reason)
             if why is None:
                 self._known_full = monotonic() + _POLL_SECONDS, num_bytes

@@ -9,12 +9,13 @@ import weakref
 from queue import Empty, SimpleQueue
 
 from gradquorum.core.checkpoint.header import check_worker_can_be_saved
-from gradquorum.core.errors import ClosedError, GradQuorumError, InvalidArgumentError
+from gradquorum.core.errors import ClosedError, GradQuorumError, NoSuchNameError
 from gradquorum.core.host.compaction import Compactor
 from gradquorum.core.host.host import AccumulatorHost
 from gradquorum.core.host.reducers import make_reducers
 from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
 from gradquorum.core.rounds.membership import Worker
+from gradquorum.core.rounds.state import AccumulatorState
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.background import background
 from gradquorum.core.system.cores import num_cores
@@ -29,6 +30,10 @@ from gradquorum.targets.process.server.journal import JournalCompactor
 from gradquorum.targets.status import SaveLog, Status
 
 _DISCARDED = "%d gradients were discarded: the last handle on the accumulator %s was dropped without close()"
+_NEVER_TAKEN = (
+    "%d gradients were discarded: the last handle on the accumulator %r was closed before any take. If a chief is to "
+    "take them, open the accumulator there first"
+)
 
 _logger = logging.getLogger("gradquorum")
 
@@ -142,8 +147,12 @@ class HostedAccumulator:
 class AccumulatorRegistry:
     """All accumulators of a server. Guarded by ``_lock``: everything that changes after `__init__`."""
 
-    def __init__(self, checkpoints: Checkpoints | None = None) -> None:
+    def __init__(self, checkpoints: Checkpoints | None = None, *, has_budget: bool = False) -> None:
         self._checkpoints = checkpoints
+        self._holders: set[AccumulatorState] | None = set() if has_budget else None
+        """The accumulators that may hold gradients, so that a memory budget need not visit the idle ones."""
+        self.direct: set[HostedAccumulator] = set()
+        """The accumulators that this process has opened without the socket. Its threads can be inside only these."""
         self._lock = new_rlock()
         self._accumulators: dict[str, HostedAccumulator] = {}
         self._unrestored: dict[str, tuple[AccumulatorFile, str]] = {}
@@ -187,7 +196,7 @@ class AccumulatorRegistry:
         is_kept = file is not None and file.exists
         if spec is None:
             if file is None or not is_kept:
-                raise InvalidArgumentError(
+                raise NoSuchNameError(
                     f"shared_name {shared_name!r}: this server has no open accumulator with that name. Create it first "
                     "and keep it open, because an accumulator is removed when its last handle is closed"
                 )
@@ -197,7 +206,14 @@ class AccumulatorRegistry:
                 f"the accumulator {shared_name!r} has been closed, or never existed on this server; create a new "
                 "accumulator or group of that name to continue"
             )
-        return HostedAccumulator(shared_name, spec, file)
+        return self._hosted(shared_name, spec, file)
+
+    def _hosted(self, shared_name: str, spec: RoundSpec, file: AccumulatorFile | None) -> HostedAccumulator:
+        hosted = HostedAccumulator(shared_name, spec, file)
+        hosted.state.holders = self._holders
+        if self._holders is not None and hosted.state.held_bytes:  # Its checkpoint had gradients.
+            self._holders.add(hosted.state)
+        return hosted
 
     def restore_all(self) -> None:
         """Load all checkpoints. An unusable file is logged, and retried when a client opens its accumulator."""
@@ -206,17 +222,18 @@ class AccumulatorRegistry:
         with self._lock:
             for shared_name, file in self._checkpoints.kept():
                 try:
-                    self._accumulators[shared_name] = HostedAccumulator(shared_name, file.spec(), file)
+                    self._accumulators[shared_name] = self._hosted(shared_name, file.spec(), file)
                 except GradQuorumError as error:
                     _logger.error("the accumulator %r is not restored: %s", shared_name, error)
                     self._unrestored[shared_name] = file, str(error)
 
     def status(self) -> Status:
         """Return the status of all accumulators. A failed restore is listed until it succeeds or its file is gone."""
-        with self._lock:
-            accumulators, unrestored = self.all(), self._unrestored.copy()
+        with self._lock:  # This also makes `is_entered` true while the calling thread is inside the accumulators.
+            found = {hosted.shared_name: hosted.saves.status_of(hosted.state) for hosted in self.all()}
+            unrestored = self._unrestored.copy()
         return Status(
-            {hosted.shared_name: hosted.saves.status_of(hosted.state) for hosted in accumulators},
+            found,
             {name: f"it could not be restored: {why}" for name, (file, why) in unrestored.items() if file.exists},
         )
 
@@ -236,7 +253,12 @@ class AccumulatorRegistry:
                 # The file is gone, so the accumulator must be closed. `_close` would skip that if another thread has
                 # closed this handle meanwhile, so add the handle back.
                 hosted.handles.add(handle)
-            return self._close(hosted, handle, for_all=for_all)
+            count = self._close(hosted, handle, for_all=for_all)
+        # A `with` block ignores the count. Leftovers are normal after a take, and no chief can attach without a name.
+        is_awaited = not for_all and not hosted.shared_name.startswith(PRIVATE)
+        if count and is_awaited and not hosted.state.overview().num_taken_ever:
+            background.jobs.put(functools.partial(_logger.warning, _NEVER_TAKEN, count, hosted.shared_name))
+        return count
 
     def _close(self, hosted: HostedAccumulator, handle: Handle, *, for_all: bool = False) -> int:
         if hosted.closed or handle not in hosted.handles:
@@ -245,6 +267,7 @@ class AccumulatorRegistry:
         if for_all or (hosted.handles == {handle} and hosted.file is None):
             count += hosted.state.close(hosted.own_handle, for_all=for_all)
             hosted.closed = True
+            self.direct.discard(hosted)
             if self._accumulators.get(hosted.shared_name) is hosted:
                 del self._accumulators[hosted.shared_name]
         hosted.handles.discard(handle)  # Do this last, so that the next close can finish an interrupted one.
@@ -308,15 +331,28 @@ class AccumulatorRegistry:
             self._close_dropped()
             return list(self._accumulators.values())
 
+    def holders(self) -> list[AccumulatorState]:
+        """Return the states of the accumulators that hold gradients."""
+        if self._holders is None:
+            return [hosted.state for hosted in self.all() if hosted.state.held_bytes]
+        with self._lock:
+            self._close_dropped()
+            for state in list(self._holders):
+                if not state.held_bytes:
+                    self._holders.discard(state)
+                    if state.held_bytes:  # A gradient arrived just before the removal.
+                        self._holders.add(state)
+            return list(self._holders)
+
     @property
-    def versions(self) -> list[int]:
-        """The version of each accumulator, which changes with its contents."""
-        return [hosted.state.version for hosted in self.all()]
+    def versions(self) -> dict[AccumulatorState, int]:
+        """The version of each accumulator that holds gradients. It changes with the accumulator's contents."""
+        return {state: state.version for state in self.holders()}
 
     @property
     def is_entered(self) -> bool:
         """Whether this thread is already in a call on the registry or an accumulator, as a signal handler may be."""
-        return self._lock._is_owned() or any(hosted.state.is_entered for hosted in list(self._accumulators.values()))
+        return self._lock._is_owned() or any(hosted.state.is_entered for hosted in list(self.direct))
 
     def close_all(self) -> None:
         """Close all handles and reject new ones. The accumulators keep their contents until `discard_all`."""
@@ -358,6 +394,7 @@ class HostedTarget(LocalTarget):
 
     def __init__(self, registry: AccumulatorRegistry, shared_name: str, spec: RoundSpec | None, address: str) -> None:
         hosted, handle = registry.open(shared_name, spec)
+        registry.direct.add(hosted)
         super().__init__(hosted.host, handle)
         self.address = address
         self.shared_name = shared_name

@@ -22,6 +22,7 @@ from gradquorum.core.system.background import background
 from gradquorum.core.system.clock import monotonic
 from gradquorum.core.system.cores import unbound
 from gradquorum.core.system.forks import at_fork
+from gradquorum.core.system.limits import keep_descriptors_available
 from gradquorum.core.system.locks import new_rlock
 from gradquorum.core.system.threads import Daemon, SignalSafeEvent, after_other_threads
 from gradquorum.targets.process.protocol import reentrancy
@@ -85,7 +86,7 @@ class Service:
         appenders = self._threads if checkpoint_every == 0 else None  # The threads that save after each `apply_grad`.
         self._checkpoints = None if checkpoint is None else Checkpoints(checkpoint, appenders)
         try:
-            self.registry = AccumulatorRegistry(self._checkpoints)
+            self.registry = AccumulatorRegistry(self._checkpoints, has_budget=max_bytes is not None)
             """The server's accumulators."""
             self.sessions = SessionTable(self.registry)
             self.budget = MemoryBudget(self.registry, max_bytes, self._ended)
@@ -218,6 +219,7 @@ class Service:
             self._start_connection(sock)
 
     def _start_connection(self, sock: socket.socket) -> None:
+        keep_descriptors_available(sock.fileno())
         peer = Peer(Channel(sock))
         peer.thread = self._thread(Connection(self._context, peer).run, "connection")
         with self._lock:

@@ -39,7 +39,7 @@ from gradquorum.tables import checkpoint
 from gradquorum.tables import folder as folders
 from gradquorum.tables.initializers import Initializer
 from gradquorum.tables.keyed import KeyedTable
-from gradquorum.tables.settings import Init, Keying, Settings
+from gradquorum.tables.settings import Init, Keying, Settings, TableSpec
 from gradquorum.tables.table import Part
 from gradquorum.tables.table_set import TableSet, Wanted
 from gradquorum.tables.view import Rows
@@ -124,6 +124,31 @@ class _ShardCalls(Caller):
         return answers
 
 
+def _placement_of(client: Client, spec: RoundSpec, tables: dict[str, TableSpec]) -> Placement:
+    name, num_shards, members = client.shared_name, len(client.shards), spec.members
+    return Placement(
+        name,
+        tuple(shard_name(name, index, actor_id(client.coordinator)) for index in range(num_shards)),
+        tables,
+        {one: dense_shard(i, num_shards) for i, one in enumerate(members) if isinstance(members[one], DenseSpec)},
+        client.bounds,
+    )
+
+
+def find_reader(client: Client, spec: RoundSpec, tables: dict[str, TableSpec]) -> ShardReader | None:
+    """Return a reader of the tables that a live chief has initialized or restored, or None if there are none."""
+    try:
+        steps = _ShardCalls(client.shared_name, client.shards, [], False).ask(ShardTables.step_if_in_use)
+    except ParametersLostError:  # A shard is restarting.
+        return None
+    known = [step for step in steps if step is not None]
+    if len(known) < len(steps):
+        return None
+    reader = ShardReader(_placement_of(client, spec, tables), client.shards, spec.options.engine, waits_for_chief=True)
+    reader.last_step = min(known)
+    return reader
+
+
 class ShardStore(AbstractStore):
     """Manages the tables on an accumulator's shards, and restores them from the checkpoint if a shard dies.
 
@@ -145,14 +170,8 @@ class ShardStore(AbstractStore):
                 "by range; use a Target without bounds="
             )
         self._target, self._client, self._taker, self._settings = target, client, taker, settings
-        name, shards, members = client.shared_name, client.shards, spec.members
-        self._placement = Placement(
-            name,
-            tuple(shard_name(name, index, actor_id(client.coordinator)) for index in range(len(shards))),
-            settings.tables,
-            {one: dense_shard(i, len(shards)) for i, one in enumerate(members) if isinstance(members[one], DenseSpec)},
-            client.bounds,
-        )
+        name, shards = client.shared_name, client.shards
+        self._placement = _placement_of(client, spec, settings.tables)
         optimizers = {member: replace(optimizer, lr=0.0) for member, optimizer in settings.optimizers.items()}
         layouts = [self._placement.layout(shard, optimizers, settings.keyings) for shard in range(len(shards))]
         self._shard_calls = _ShardCalls(name, shards, layouts, settings.folder is not None)

@@ -16,22 +16,30 @@ from typing import Any, TypeVar, cast
 import numpy as np
 from numpy.typing import NDArray
 
-from gradquorum.core.errors import ClosedError, InvalidArgumentError, UnavailableError
-from gradquorum.core.host.control import IsClosed, LastSequence, NumUndelivered, Operation, PublishedStep
-from gradquorum.core.inputs.specs import RoundSpec
+from gradquorum.core.errors import ClosedError, GradQuorumError, InvalidArgumentError, NoSuchNameError, UnavailableError
+from gradquorum.core.host.control import (
+    IsClosed,
+    LastSequence,
+    NumAccumulated,
+    NumUndelivered,
+    Operation,
+    PublishedStep,
+)
+from gradquorum.core.inputs.specs import Options, RoundSpec
 from gradquorum.core.inputs.staleness import serialize_policy
 from gradquorum.core.inputs.validation import CheckedGradient
 from gradquorum.core.rounds.records import ApplyOptions, Merged
 from gradquorum.core.system.threads import Daemon
 from gradquorum.core.values.receipts import ApplyReceipt
-from gradquorum.tables.settings import Settings
+from gradquorum.tables.settings import Settings, TableSpec
 from gradquorum.targets.interface import AbstractTarget
 from gradquorum.targets.polling import poll_for_step
 from gradquorum.targets.ray._compat import is_in_io_thread
 from gradquorum.targets.ray.client.apply import Sender
 from gradquorum.targets.ray.client.pipeline import SubmittingTarget
+from gradquorum.targets.ray.client.reader import ShardReader
 from gradquorum.targets.ray.client.session import Client, NoSuchAccumulatorError, client_for, drop, timeouts
-from gradquorum.targets.ray.client.store import ShardStore
+from gradquorum.targets.ray.client.store import ShardStore, find_reader
 from gradquorum.targets.ray.client.take import Taker
 from gradquorum.targets.ray.client.unpickling import attach_unpickled
 from gradquorum.targets.ray.cluster import connected_ray
@@ -73,7 +81,7 @@ def _open(target: Target, shared_name: str, spec: RoundSpec | None, create: bool
         client, number, opened = client_for(shared_name, spec, target, create)
     except NoSuchAccumulatorError:
         if spec is None:
-            raise InvalidArgumentError(
+            raise NoSuchNameError(
                 f"shared_name {shared_name!r}: no open accumulator has that name in this Ray namespace"
             ) from None
         raise ClosedError(
@@ -159,6 +167,12 @@ class RayTarget(AbstractTarget):
 
     def make_store(self, settings: Settings) -> ShardStore:
         return ShardStore(self, self._client, self._taker, self.spec, settings)
+
+    def find_tables(self, tables: dict[str, TableSpec], options: Options) -> ShardReader | None:
+        self.control(NumAccumulated())  # This raises if the accumulator is closed.
+        if not self._client.paces_workers:
+            raise GradQuorumError("the actors are from release 0.10 or earlier, and cannot find tables; upgrade them")
+        return find_reader(self._client, self.spec, tables)
 
     # Everything else
 

@@ -15,6 +15,7 @@ from typing import Any
 
 from gradquorum.core.system.threads import Daemon
 from gradquorum.targets.interface import AbstractTarget
+from gradquorum.targets.pending import PendingTarget
 from gradquorum.targets.ray._compat import held_unpickling_lock
 
 _WAIT_SECONDS = 2.0
@@ -49,29 +50,3 @@ def attach_unpickled(attach: Callable[[], AbstractTarget], address: Any, shared_
     if ended.wait_for(attached.done, _WAIT_SECONDS):
         return attached.result()
     return PendingTarget(attached, address, shared_name)
-
-
-@AbstractTarget.register
-class PendingTarget:
-    """A proxy for a target that is still attaching. Each use waits for the target, and raises if attaching failed."""
-
-    is_inheritable = False
-    """Whether a forked child can reconnect.
-
-    This is read during unpickling, so it must not go through `__getattr__`, which would wait with Ray's lock held.
-    """
-
-    def __init__(self, attached: concurrent.futures.Future[AbstractTarget], address: Any, shared_name: str) -> None:
-        self._attached = attached
-        self.address = address
-        self.shared_name = shared_name
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._attached.result(), name)
-
-    def close(self, for_all: bool) -> int:
-        return 0 if self._attached.exception() else self._attached.result().close(for_all)
-
-    @property
-    def closed(self) -> bool:
-        return bool(self._attached.exception()) or self._attached.result().closed
