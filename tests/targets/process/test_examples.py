@@ -3,12 +3,12 @@
 import os
 import re
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
-from tests.support import STRICT_PYTHON
+import gradquorum as gq
+from tests.support import STRICT_PYTHON, TIMEOUT
 
 pytestmark = pytest.mark.slow
 
@@ -25,35 +25,37 @@ def check(output, errors):
 TORCHRUN_STYLE = [*STRICT_PYTHON, str(EXAMPLES / "torchrun_style.py")]
 
 
-def run_torchrun_style(folder):
-    command = [*TORCHRUN_STYLE, str(folder)]
-    processes = [
-        subprocess.Popen(
-            command,
-            env={**os.environ, "RANK": str(rank), "WORLD_SIZE": "4"},
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            text=True,
-        )
-        for rank in (3, 1, 0, 2)  # The ranks may start in any order.
-    ]
+def start_rank(folder, rank):
+    env = {**os.environ, "RANK": str(rank), "WORLD_SIZE": "4"}
+    pipe = subprocess.PIPE
+    return subprocess.Popen([*TORCHRUN_STYLE, str(folder)], env=env, stdout=pipe, stderr=pipe, text=True)
+
+
+def run_torchrun_style(folder, order):
+    processes = [start_rank(folder, rank) for rank in order]
     try:
         outputs = [process.communicate(timeout=100) for process in processes]
     finally:
         for process in processes:
             process.kill()
     assert [process.returncode for process in processes] == [0, 0, 0, 0], outputs
-    check(*outputs[2])
-    assert [output for i, output in enumerate(outputs) if i != 2] == [("", "")] * 3
+    check(*outputs.pop(order.index(0)))
+    assert outputs == [("", "")] * 3
 
 
 def test_torchrun_style_runs_twice_in_one_folder(tmp_path):
-    run_torchrun_style(tmp_path / "run")
-    assert not (tmp_path / "run" / "handle").exists()
-    make = "import pickle, sys, gradquorum as gq; sys.stdout.buffer.write(pickle.dumps(gq.shared_table(3, 'int32')))"
-    dead = subprocess.run([sys.executable, "-c", make], capture_output=True, check=True, timeout=100).stdout
-    (tmp_path / "run" / "handle").write_bytes(dead)  # A killed run leaves such a dead handle.
-    run_torchrun_style(tmp_path / "run")
+    run_torchrun_style(tmp_path / "run", [0, 1, 2, 3])
+    run_torchrun_style(tmp_path / "run", [3, 1, 2, 0])
+
+
+def test_torchrun_style_runs_again_after_its_processes_were_killed(tmp_path):
+    with start_rank(tmp_path / "run", 0) as chief:
+        try:
+            gq.attach("model", tmp_path / "run" / "server", timeout=TIMEOUT).close()
+        finally:
+            chief.kill()
+    assert (tmp_path / "run" / "server").is_socket()
+    run_torchrun_style(tmp_path / "run", [3, 1, 2, 0])
 
 
 @pytest.mark.parametrize(
