@@ -10,6 +10,7 @@ import signal
 import sys
 import threading
 import time
+import traceback
 
 import numpy as np
 import pytest
@@ -213,6 +214,11 @@ def blocks_until(acc, blocking, trigger):
     return result, triggering
 
 
+def _is_in_finalizer(frame):
+    """Return whether the frame runs under a `__del__` method, where Python would swallow an interrupt."""
+    return any(outer.f_code.co_name == "__del__" for outer, _ in traceback.walk_stack(frame))
+
+
 def cut_off(call, entry, events=("call",)):
     """Run `call`, and raise KeyboardInterrupt as it enters its `entry`-th function. Return whether that happened.
 
@@ -226,7 +232,7 @@ def cut_off(call, entry, events=("call",)):
         is_held = sys.version_info >= (3, 14) and signal.getsignal(signal.SIGINT) is not handler
         if event in events and not is_held:
             left[0] -= 1
-            if left[0] < 0:
+            if left[0] < 0 and not _is_in_finalizer(frame):
                 sys.setprofile(None)
                 came.append(True)
                 raise KeyboardInterrupt
