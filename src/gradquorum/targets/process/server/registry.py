@@ -144,6 +144,15 @@ class HostedAccumulator:
             return False
 
 
+def _remove_idle(holders: set[AccumulatorState]) -> None:
+    """Remove the accumulators that hold no gradients. Other threads may add to the set meanwhile."""
+    for state in list(holders):
+        if not state.held_bytes:
+            holders.discard(state)
+            if state.held_bytes:  # A gradient arrived just before the removal.
+                holders.add(state)
+
+
 class AccumulatorRegistry:
     """All accumulators of a server. Guarded by ``_lock``: everything that changes after `__init__`."""
 
@@ -337,11 +346,7 @@ class AccumulatorRegistry:
             return [hosted.state for hosted in self.all() if hosted.state.held_bytes]
         with self._lock:
             self._close_dropped()
-            for state in list(self._holders):
-                if not state.held_bytes:
-                    self._holders.discard(state)
-                    if state.held_bytes:  # A gradient arrived just before the removal.
-                        self._holders.add(state)
+            _remove_idle(self._holders)
             return list(self._holders)
 
     @property
