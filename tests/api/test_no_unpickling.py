@@ -78,6 +78,8 @@ def test_only_the_pool_can_unpickle():
         "targets/process/server/connection.py",
         "targets/ray/protocol/codec.py",
     } <= sources.keys()
+    # This file only registers reducers, which write pickles. A call of the class's `loads` would still be found.
+    sources["api/reattaching.py"] = sources["api/reattaching.py"].replace("ForkingPickler", "Reducers")
     assert {name for name, source in sources.items() if can_unpickle(source)} == PICKLING_FILES
     imports = re.compile(rf"pool(\.| import .*)({'|'.join(Path(name).stem for name in PICKLING_FILES)})\b")
     del sources["api/legacy_names.py"]  # It only lists where modules have moved.

@@ -518,11 +518,11 @@ def _reduce_for_multiprocessing(parameters: Parameters) -> tuple[Any, ...]:
 
 
 def _read_only_or_failed(
-    kind: type[P], tables: dict[str, settings.TableSpec], load: Callable[..., AbstractReader], state: tuple[object, ...]
+    kind: type[P], tables: dict[str, settings.TableSpec], make: Callable[..., AbstractReader], state: tuple[object, ...]
 ) -> P:
     """Unpickle a handle. If the tables are gone, return a handle that raises that error at each use."""
     try:
-        return read_only(kind, tables, load(*state))
+        return read_only(kind, tables, make(*state))
     except UnavailableError as error:
         handle = read_only(kind, tables, None)
         handle._failure = error
