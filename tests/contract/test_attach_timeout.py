@@ -4,21 +4,17 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from tests.support import TIMEOUT
+from tests.support import TARGETS, TIMEOUT
 
 MEMBERS = {"emb": gq.SparseSpec("float32", (4, 1))}
+
+# Threads share the chief's `Parameters` object instead.
+across_processes = pytest.mark.parametrize("target", [name for name in TARGETS if name != "local"], indirect=True)
 
 
 @pytest.fixture
 def name(request):
     return request.node.nodeid
-
-
-@pytest.fixture
-def shared(target):
-    if target == "local":
-        pytest.skip("threads share the chief's Parameters object")
-    return target
 
 
 def test_attach_waits_for_the_name(target, name, run_thread):
@@ -38,10 +34,11 @@ def test_attach_rejects_a_bad_timeout(timeout):
         gq.attach("model", timeout=timeout)
 
 
+@across_processes
 @pytest.mark.parametrize("num_rows", [4, None], ids=["fixed", "keyed"])
-def test_attached_parameters_see_updates_and_are_read_only(shared, name, run_thread, num_rows):
+def test_attached_parameters_see_updates_and_are_read_only(target, name, run_thread, num_rows):
     members = {"emb": gq.SparseSpec("float32", (num_rows, 1), keyed=num_rows is None)}
-    with gq.AccumulatorGroup(members, name, target=shared) as group, gq.attach(name, shared) as attached:
+    with gq.AccumulatorGroup(members, name, target=target) as group, gq.attach(name, target) as attached:
         with pytest.raises(gq.UnavailableError, match="no live chief"):
             gq.Parameters.attach(attached)
         with pytest.raises(gq.DeadlineExceededError, match="the tables are still missing"):
@@ -61,18 +58,20 @@ def test_attached_parameters_see_updates_and_are_read_only(shared, name, run_thr
             gq.Parameters.attach(attached)
 
 
-def test_attached_parameters_have_the_restored_rows(shared, name, run_thread, tmp_path):
+@across_processes
+def test_attached_parameters_have_the_restored_rows(target, name, run_thread, tmp_path):
     with gq.Parameters(gq.AccumulatorGroup(MEMBERS), gq.optim.SGD(1.0), init=[[7.0]] * 4) as saved:
         saved.save(tmp_path)
-    with gq.AccumulatorGroup(MEMBERS, name, target=shared) as group:
+    with gq.AccumulatorGroup(MEMBERS, name, target=target) as group:
         first_read = run_thread(lambda: gq.Parameters.attach(group, timeout=TIMEOUT).export("emb").tolist())
         with gq.Parameters(group, gq.optim.SGD(1.0), checkpoint=tmp_path):
             assert first_read.result() == [[7.0]] * 4
 
 
-def test_closing_the_group_ends_the_wait_for_tables(shared, name, run_thread):
-    group = gq.AccumulatorGroup(MEMBERS, name, target=shared)
-    attaching = run_thread(gq.Parameters.attach, gq.attach(name, shared), timeout=TIMEOUT)
+@across_processes
+def test_closing_the_group_ends_the_wait_for_tables(target, name, run_thread):
+    group = gq.AccumulatorGroup(MEMBERS, name, target=target)
+    attaching = run_thread(gq.Parameters.attach, gq.attach(name, target), timeout=TIMEOUT)
     group.close(for_all=True)
     assert isinstance(attaching.error(), gq.ClosedError)
 
