@@ -134,11 +134,13 @@ $(LATEST)/.package: %/.package: %/.interpreter $(NATIVE_INPUTS)
 	$(call installing,gradquorum)
 	@$(call INSTALL_PACKAGE)
 
+KERAS_EXTRA = $(shell sed -n 's/^keras = .\(.*\).$$/\1/p' pyproject.toml | tr -d ,)
+
 # Each run upgrades to the versions that a new environment would get. pip's warnings about fastai's dependencies are off.
-# TensorFlow 2.22 fails to import beside NumPy 2.6, so only `make soak-newest` tests the newest NumPy.
+# The extra `keras` may cap NumPy, so only `make soak-newest` tests the newest one.
 $(LATEST)/.frameworks: $(LATEST)/.package FORCE
 	$(call installing,the newest frameworks)
-	@$(PIP_INSTALL) --no-warn-conflicts --upgrade --upgrade-strategy eager --group test --group latest 'numpy<2.6'
+	@$(PIP_INSTALL) --no-warn-conflicts --upgrade --upgrade-strategy eager --group test --group latest $(KERAS_EXTRA)
 
 # --- The oldest PyTorch and Ray ---------------------------------------------------------------------------------------
 

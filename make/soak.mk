@@ -9,7 +9,7 @@ RELEASE :=
 halves = $(foreach target,$(1),$(target):1/2 $(target):2/2)
 thirds = $(foreach target,$(1),$(target):1/3 $(target):2/3 $(target):3/3)
 RELEASES := $(sort $(basename $(notdir $(wildcard tests/released/old_tests/*.toml))))
-SOAK_PARTS := $(RELEASES:%=soak-released-%) soak-plain $(call thirds,soak-frameworks) \
+SOAK_PARTS := $(RELEASES:%=soak-released-%) test-extras soak-plain $(call thirds,soak-frameworks) \
               $(call halves,soak-ray test-oldest test-latest) soak-estimator soak-keras-oldest soak-keras-stock \
               soak-newest soak-sanitize soak-threads build-macos test-macos test-windows-cpp $(call halves,test-windows) \
               test-arm $(call thirds,test-arm-python)

@@ -1,6 +1,7 @@
 # Tests on old and new versions of Python and the frameworks.
 
-.PHONY: test-newest soak-newest test-latest test-oldest test-estimator soak-estimator soak-keras-oldest soak-keras-stock
+.PHONY: test-newest soak-newest test-latest test-extras test-oldest
+.PHONY: test-estimator soak-estimator soak-keras-oldest soak-keras-stock
 
 # --- The newest Python and frameworks ---------------------------------------------------------------------------------
 
@@ -16,6 +17,14 @@ test-latest: $(LATEST)/.frameworks
 	@$(LATEST)/bin/python -m tests.latest
 	$(call run_tests,$(LATEST)/bin/python,--tier ci --require-all $(FRAMEWORK_TESTS),$(CONFINED))
 	$(LATEST)/bin/python $(PYTEST) --tier ci --require-all $(RAY_TESTS) $(PYTEST_ARGS)
+	$(PASSED)
+
+# --- The extras, as users install them --------------------------------------------------------------------------------
+
+# Each framework supports both of these Pythons. EXTRAS=keras checks one extra.
+EXTRAS ?= keras tensorflow jax ray torch
+test-extras: $(MAIN)/.package $(if $(NEWEST_PYTHON),,$(CONDA_PYTHON))
+	$(MAIN)/bin/python -m tests.install.extras $(EXTRAS) --pythons $(MAIN)/bin/python $(or $(NEWEST_PYTHON),$(CONDA_PYTHON))
 	$(PASSED)
 
 # --- The oldest PyTorch and Ray ---------------------------------------------------------------------------------------

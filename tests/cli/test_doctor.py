@@ -36,6 +36,20 @@ def test_doctor_checks_each_component_and_reports_failures(tmp_path):
     assert (done.returncode, done.stderr) == (1, "")
 
 
+def test_doctor_names_the_cure_if_tensorflow_fails_beside_numpy(tmp_path, monkeypatch, capsys):
+    (tmp_path / "old_tensorflow.py").write_text("len._tf_api_names = ()")  # TensorFlow does this to `np.issubdtype`.
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr("gradquorum.cli.doctor._EXTRAS", {"tensorflow": ("old_tensorflow", "old_tensorflow")})
+    assert main(["doctor"]) == 1
+    assert "pip install 'numpy<2.6'" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("command", [[], ["doctor"], ["demo"]])
+def test_short_option_prints_the_help(command, capsys):
+    assert main([*command, "-h"]) == 0
+    assert capsys.readouterr().out.startswith("Usage: gradquorum")
+
+
 @pytest.mark.slow
 def test_command_exits_silently_on_a_broken_pipe():
     command = [sys.executable, "-m", "gradquorum", "doctor"]

@@ -13,21 +13,22 @@ from gradquorum.cli.top import top
 from gradquorum.launcher import command as launcher
 
 
-@click.group(invoke_without_command=True)
+@click.group(invoke_without_command=True, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(__version__, prog_name="gradquorum")
 @click.pass_context
 def gradquorum(context: click.Context) -> None:
-    """Train with sparse gradients: an accumulator, and faster PyTorch training.
+    """Train with sparse gradients: an accumulator, and faster optimizers.
 
     The accumulator collects sparse gradients from many workers, and returns their mean. To try it:
 
     \b
       gradquorum demo
 
-    A PyTorch program with large embedding tables can train faster without code changes:
+    A PyTorch or Keras program with large embedding tables can train faster without code changes:
 
     \b
       gradquorum run train.py
+      gradquorum run --keras train.py
     """  # noqa: D301 (click does not rewrap the lines after a backspace character)
     if context.invoked_subcommand is None:
         click.echo(context.get_help())

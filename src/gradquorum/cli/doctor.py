@@ -122,7 +122,12 @@ def _check_extra(package: str, module: str) -> str:
     """Import our module for an optional package, and return the package's name and version."""
     if package == "ray":
         require_ray()
-    adapter = importlib.import_module(module)
+    try:
+        adapter = importlib.import_module(module)
+    except AttributeError as error:
+        if "_tf_api_names" in str(error):  # TensorFlow 2.22 sets this on a function that NumPy 2.6 has moved to C.
+            raise ImportError("this TensorFlow needs an older NumPy: pip install 'numpy<2.6'") from error
+        raise
     for name in getattr(adapter, "__all__", ()):
         getattr(adapter, name)  # Some names are loaded lazily.
     if package == "tensorflow":
