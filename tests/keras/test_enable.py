@@ -41,6 +41,17 @@ def test_class_string_and_config_give_our_optimizer_until_disabled(name, enabled
     assert list(map(type, create())) == [theirs] * 3
 
 
+def test_block_restores_the_previous_state():
+    def is_enabled():
+        return isinstance(keras.optimizers.SGD(), optimizers.SGD)
+
+    with gq.keras.enable():
+        with gq.keras.enable():
+            assert is_enabled()
+        assert is_enabled()
+    assert not is_enabled()
+
+
 def test_subclass_and_other_optimizer_stay_as_they_are(enabled):
     for kind in type("Mine", (keras.optimizers.Adam,), {}), keras.optimizers.Lion, optimizers.Adam:
         assert type(kind(0.5)) is kind
@@ -108,7 +119,7 @@ FAST = "262,144 x 1   sparse updates on"
         (["--keras"], "from gradquorum.keras import optimizers", "'sgd'", FAST),
         (["--keras"], "pass", "'lion'", "no table was sped up, because the optimizer Lion is not supported"),
         ([], "from gradquorum.keras import optimizers", "optimizers.SGD()", FAST),
-        ([], "pass", "'sgd'", "use: gradquorum run --keras"),
+        ([], "pass", "'sgd'", "use: gradquorum run --keras PROGRAM (the flag goes before"),
     ],
 )
 def test_command_reports_once_on_a_child_process(flags, imports, optimizer, words, tmp_path):

@@ -123,3 +123,57 @@ def test_doctor_names_keras_its_backend_and_the_kernels(kernels):
     from gradquorum.cli.doctor import _check_keras
 
     assert _check_keras().startswith(f"keras {keras.__version__} on tensorflow; self-check passed; {kernels} ")
+
+
+@pytest.mark.parametrize(
+    ("optimizer", "model_options", "passes"),
+    [
+        (optimizers.Adam, {}, ()),
+        (optimizers.Adam, {"embeddings_constraint": "unit_norm"}, ("its constraint",)),
+        (lambda: optimizers.AdamW(use_ema=True), {}, ("weight decay", "use_ema")),
+        (lambda: optimizers.LossScaleOptimizer(optimizers.SGD()), {"steps_per_execution": 2}, ("loss scaling",)),
+    ],
+)
+def test_report_names_each_pass_over_the_table(optimizer, model_options, passes, needs_our_step):
+    [table] = explain(fit(make_model(optimizer(), **model_options), 2)).tables
+    assert table.extra_passes == passes
+    assert all(f"for {one}" in str(table) for one in passes)
+
+
+def test_table_that_is_excluded_from_weight_decay_has_no_pass_for_it(needs_our_step):
+    optimizer = optimizers.AdamW()
+    optimizer.exclude_from_weight_decay(var_names=["embeddings"])
+    [table] = explain(fit(make_model(optimizer), 1)).tables
+    assert table.extra_passes == ()
+
+
+@pytest.mark.parametrize("is_traced", [True, False])
+def test_table_in_a_sparse_product_is_reported(is_traced, kernels):
+    loop = Loop(optimizers.Adam())
+
+    def gradient_of():
+        with tf.GradientTape() as tape:
+            loss = tf.sparse.sparse_dense_matmul(tf.SparseTensor([[0, 7]], [1.0], [1, ROWS]), loop.table)
+        return tape.gradient(loss, loop.table)
+
+    step = loop.traced(gradient_of)
+    step() if is_traced else step.python_function()
+    [table] = explain(loop.optimizer).tables
+    assert table.update == "fused full updates"
+    assert ("sparse_dense_matmul" in str(table)) == is_traced
+
+
+def test_large_kernel_beside_a_table_is_not_reported():
+    model = make_model()
+    model.add(keras.layers.Dense(1 << 16))
+    model.compile(optimizers.Adam(), lambda labels, outputs: keras.ops.sum(outputs))
+    assert [table.shape for table in explain(fit(model, 1)).tables] == [(ROWS, WIDTH)]
+
+
+def test_report_without_a_subject_covers_the_process(monkeypatch):
+    monkeypatch.setattr("gradquorum.keras.report._logs", {})
+    monkeypatch.setattr("gradquorum.keras.report.optimizer_classes", set())
+    assert "call enable() before" in str(explain())
+    loops = [Loop(optimizers.SGD(), (ROWS, width)).train(1) for width in (4, 5)]
+    assert explain().tables == explain(loops[0].optimizer).tables + explain(loops[1].optimizer).tables
+    assert len(explain().tables) == 2

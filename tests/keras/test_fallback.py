@@ -1,5 +1,6 @@
 """What we cannot do quickly, Keras does, and the log says once why."""
 
+import functools
 import inspect
 
 import numpy as np
@@ -7,6 +8,7 @@ import pytest
 
 from tests.interpreters import TENSORFLOW, run_python
 from tests.keras.support import (
+    ROWS,
     WITHOUT_DEPRECATIONS,
     Loop,
     assert_close,
@@ -217,3 +219,32 @@ def test_first_update_may_come_in_a_later_trace(new_self_check, only_our_updates
         return loop.state()
 
     assert_close(*both(run))
+
+
+@pytest.mark.parametrize("patched", [optimizers.AdamW, optimizers.Adam, optimizers.Adam.__bases__[0]])
+def test_patch_of_our_class_can_freeze_a_table_with_a_regularizer(patched, kernels, reasons, monkeypatch):
+    original = patched.update_step
+
+    @functools.wraps(original)
+    def update_step(self, gradient, variable, learning_rate):
+        if variable.shape[0] != ROWS:
+            original(self, gradient, variable, learning_rate)
+
+    monkeypatch.setattr(patched, "update_step", update_step)
+    optimizer = optimizers.AdamW(weight_decay=0) if patched is optimizers.AdamW else optimizers.Adam()
+    model = make_model(optimizer, embeddings_regularizer="l2")
+    before = model.weights[0].numpy()
+    np.testing.assert_array_equal(fit(model, 2).weights[0].numpy(), before)
+    assert "patched our update_step" in reasons()[0]
+
+
+def test_patch_of_our_weight_decay_takes_effect(kernels, monkeypatch):
+    monkeypatch.setattr(optimizers.SGD, "_apply_weight_decay", lambda *arguments: None)
+    decayed = Loop(optimizers.SGD(weight_decay=0.5)).train(2)
+    assert_close(decayed.state(), Loop(keras.optimizers.SGD()).train(2).state())
+
+
+def test_method_that_was_assigned_back_is_no_patch(monkeypatch, reasons):
+    monkeypatch.setattr(optimizers.SGD, "update_step", optimizers.SGD.update_step)
+    Loop(optimizers.SGD()).train(1)
+    assert reasons() == []

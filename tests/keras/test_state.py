@@ -5,13 +5,16 @@ import gc
 import pickle
 import threading
 import weakref
+from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
 
+from tests.interpreters import TENSORFLOW, run_python
 from tests.keras.support import (
     NAMES,
     ROWS,
+    WIDTH,
     WITHOUT_DEPRECATIONS,
     Loop,
     assert_close,
@@ -370,3 +373,87 @@ def test_slot_has_a_gradient_and_the_result_of_a_traced_write_is_never_scaled(is
         return values_of(tape.gradient(square, slot), tf.function(write_and_train, autograph=False)())
 
     assert_close(*both(run))
+
+
+def test_every_row_trains_after_threads_have_shared_the_accumulation(needs_our_step):
+    loop = Loop(optimizers.SGD(1.0, gradient_accumulation_steps=2))
+    ids, ones = np.arange(512), np.ones((512, WIDTH), "float32")
+    loop.sparse_step(ids[:64], ones[:64])
+
+    def train(seed):
+        rng = np.random.default_rng(seed)
+        for _ in range(300):
+            loop.sparse_step(rng.choice(ids, 64), ones[:64])
+
+    with ThreadPoolExecutor(4) as threads:
+        list(threads.map(train, range(4)))
+    for _ in range(2 + int(loop.optimizer._iterations) % 2):  # This ends a round, with no gradient left over.
+        loop.sparse_step(ids[:64], 0 * ones[:64])
+    loop.table.assign(tf.zeros_like(loop.table))
+    loop.sparse_step(ids, ones)
+    loop.sparse_step(ids[:64], 0 * ones[:64])
+    np.testing.assert_array_equal(loop.table[:512], -ones / 2)
+
+
+def test_step_that_fails_at_the_end_of_a_round_empties_the_buffer_as_in_keras(needs_our_step):
+    def run(module):
+        loop = Loop(module.SGD(gradient_accumulation_steps=2)).train(1)
+        step = loop.traced(lambda ids: slices(ids, tf.gather(loop.table, ids), loop.table))
+        with pytest.raises(tf.errors.InvalidArgumentError, match="is not in"):
+            step(np.array([ROWS]))
+        loop.optimizer._iterations.assign(2)  # A failed step may or may not count.
+        return loop.train(4).state()
+
+    assert_close(*both(run))
+
+
+@pytest.mark.one_case
+def test_new_model_trains_after_tensorflow_was_reset(kernels):
+    program = f"""if True:
+        import contextlib
+        from tensorflow.python.eager import context
+        from tests.keras.support import *
+
+        def run(module):
+            loop = Loop(module.Adam(weight_decay=0.1, gradient_accumulation_steps=2), (1 << 18, 1))
+            return loop.train(4).state()
+
+        with only_stock() if {kernels == "stock"} else contextlib.nullcontext():
+            for _ in range(2):
+                assert_close(*both(run))
+                context._reset_context()
+    """
+    run_python("-c", program, preload=TENSORFLOW)
+
+
+@pytest.mark.posix
+@pytest.mark.one_case
+def test_forked_child_loads_and_trains_as_with_keras(kernels, tmp_path):
+    program = f"""if True:
+        import contextlib, os, signal
+        import tensorflow as tf
+        tf.config.threading.set_inter_op_parallelism_threads(1)
+        tf.config.threading.set_intra_op_parallelism_threads(1)
+        import gradquorum as gq
+        from tests.keras.support import *
+        gq.keras.dispatch.MIN_TABLE_SIZE = 1 << 16
+
+        def train(loop):
+            tf.config.run_functions_eagerly(True)
+            return loop.train(2)
+
+        with only_stock() if {kernels == "stock"} else contextlib.nullcontext(), gq.keras.enable():
+            model = fit(make_model("adam"), 2)
+            model.save("model.keras")
+            saved = state_of(model)
+            inherited = train(Loop(optimizers.Adam()))
+            expected = [train(Loop(optimizers.SGD())).state(), train(train(Loop(optimizers.Adam()))).state()]
+            if os.fork() == 0:
+                signal.alarm(60)
+                assert_close(state_of(keras.saving.load_model("model.keras")), saved)
+                assert_close(train(Loop(keras.optimizers.SGD())).state(), expected[0])
+                assert_close(train(inherited).state(), expected[1])
+                os._exit(0)
+        assert os.wait()[1] == 0
+    """
+    assert "the process was forked" in run_python("-c", program, cwd=tmp_path).stderr

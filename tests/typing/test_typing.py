@@ -66,6 +66,14 @@ def test_subclasses_and_lists_of_optimizers_are_accepted(cache):
 
 
 @pytest.mark.slow
+@pytest.mark.frameworks
+@pytest.mark.timeout(600)
+def test_class_of_a_keras_optimizer_keeps_its_type(cache):
+    pytest.importorskip("keras")
+    assert mypy(HERE / "keras_optimizers.py", cache) == ""
+
+
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_mypy_flags_exactly_the_lines_marked_as_wrong(cache):
     expected = {n for n, line in enumerate((HERE / "wrong.py").read_text().splitlines(), 1) if "# wrong" in line}

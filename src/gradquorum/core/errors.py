@@ -229,7 +229,7 @@ class StaleGradientWarning(UserWarning):
 
 def level_of_caller() -> int:
     """Return the `stacklevel` that makes `warnings.warn` point at the first caller outside this library."""
-    level, frame = 1, sys._getframe(1)
+    level, frame = 1, sys._getframe(1)  # noqa: TID251
     while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("gradquorum."):
         level, frame = level + 1, frame.f_back
     return level

@@ -7,7 +7,7 @@ This module omits the methods that our subclasses override, such as `_backend_ap
 optional name each in `report.py` and `switch.py`, which must work without TensorFlow.
 """
 
-# ruff: noqa: SLF001, TID251
+# ruff: noqa: SLF001
 
 import contextlib
 import sys
@@ -17,7 +17,7 @@ from typing import TypeAlias
 
 import keras
 import tensorflow as tf
-from tensorflow.python.ops.resource_variable_ops import BaseResourceVariable as BaseResourceVariable
+from tensorflow.python.ops.resource_variable_ops import BaseResourceVariable as BaseResourceVariable  # noqa: TID251
 
 Gradient: TypeAlias = tf.Tensor | tf.IndexedSlices
 Variable: TypeAlias = keras.Variable | tf.Variable
@@ -83,7 +83,7 @@ def is_distributed(variable: tf.Variable) -> bool:
 
 def is_under_xla() -> bool:
     """Return whether the function that is being traced will be compiled."""
-    if tf.__internal__.get_enclosing_xla_context() is not None:
+    if tf.__internal__.get_enclosing_xla_context() is not None:  # noqa: TID251
         return True
     if tf.executing_eagerly():
         return False
@@ -95,7 +95,7 @@ def is_under_xla() -> bool:
 
 def without_gradient_tapes() -> contextlib.AbstractContextManager[None]:
     """Pause all tapes. The public API pauses only one's own."""
-    from tensorflow.python.eager import record
+    from tensorflow.python.eager import record  # noqa: TID251
 
     pause: contextlib.AbstractContextManager[None] = record.stop_recording()
     return pause
@@ -103,19 +103,32 @@ def without_gradient_tapes() -> contextlib.AbstractContextManager[None]:
 
 def has_op_callbacks() -> bool:
     """Return whether a debugger, such as `enable_check_numerics`, adds operations to what is traced."""
-    from tensorflow.python.eager import context
+    from tensorflow.python.eager import context  # noqa: TID251
 
     return bool(context.context().op_callbacks)
 
 
-def is_saving_code(module: str) -> bool:
-    """Return whether Keras writes configs in a module."""
+def eager_context() -> object | None:
+    """Return what owns TensorFlow's devices, threads and functions, or None until it has started.
+
+    Test suites replace it to reset TensorFlow.
+    """
+    from tensorflow.python.eager import context  # noqa: TID251
+
+    current = context.context_safe()
+    return current if getattr(current, "_initialized", True) else None
+
+
+def is_called_for_saving() -> bool:
+    """Return whether the function that asks was called by Keras's code that writes configs."""
+    caller = sys._getframe(1).f_back  # noqa: TID251
+    module = str(caller.f_globals.get("__name__")) if caller else ""
     return module.startswith(("keras.src.saving.", "keras.src.legacy.saving."))
 
 
 def record_read(handle: tf.Tensor, value: tf.Tensor) -> None:
     """Tell the gradient tapes that a tensor is the value of a variable."""
-    from tensorflow.python.eager import record
+    from tensorflow.python.eager import record  # noqa: TID251
 
     record.record_operation("ReadVariableOp", [value], [handle], lambda one: [one], lambda one: [one])
 
@@ -144,7 +157,7 @@ def operation_types(graph: tf.Graph) -> set[str]:
 @contextlib.contextmanager
 def outside_of_traces() -> Iterator[None]:
     """Run a block eagerly, and let it create variables even while a function is traced for the second time."""
-    from tensorflow.python.ops.resource_variable_ops import default_variable_creator_v2
+    from tensorflow.python.ops.resource_variable_ops import default_variable_creator_v2  # noqa: TID251
 
     with tf.init_scope(), tf.variable_creator_scope(lambda _, **options: default_variable_creator_v2(**options)):
         yield
@@ -152,7 +165,7 @@ def outside_of_traces() -> Iterator[None]:
 
 def _local_of_caller(function: str, name: str) -> object:
     """Return a local variable of the innermost running call of a function, or None."""
-    for frame, _ in traceback.walk_stack(sys._getframe()):
+    for frame, _ in traceback.walk_stack(sys._getframe()):  # noqa: TID251
         if frame.f_code.co_name == function:
             return frame.f_locals.get(name)
     return None

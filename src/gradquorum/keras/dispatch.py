@@ -66,6 +66,7 @@ class Dispatcher:
         for gradient, variable in zip(grads, variables, strict=False) if self.logs else ():
             if log := self.logs.get(id(unwrap(variable))):
                 log.dense_reason = support.why_dense(optimizer, gradient, variable)
+                log.extra_passes = support.extra_passes(optimizer, variable)
                 if self.table_of(variable) is None:  # Under a strategy, `update_step` gets only a replica's variable.
                     self.choose(optimizer, gradient, variable)
 
@@ -121,10 +122,14 @@ class Dispatcher:
 
     def _record(self, weights: tf.Variable, kind: self_check.Kind, is_ours: bool, reason: str | None = None) -> None:
         log = self.logs.get(id(weights))
-        if log is None or (kind == "dense" and not log.dense_reason):
+        if log is None:
+            return
+        is_looked_up = kind != "dense" or bool(log.dense_reason)
+        if not is_looked_up and not is_ours:
             return
         if kind == "dense":
-            reason = "; also, ".join(filter(None, [reason, log.dense_reason]))
+            reason = "; also, ".join(filter(None, [reason, log.dense_reason])) or None
+        log.is_looked_up |= is_looked_up
         log.record(report.UPDATES[kind] if is_ours else report.KERAS, reason, self._logged)
 
     def _is_large(self, weights: tf.Variable) -> bool:

@@ -30,6 +30,7 @@ class TableFunction(Generic[*_Arguments, _Result]):
         self.body = body
         self._has_native_kernel = has_native_kernel
         self._traces: dict[tuple[object, ...], Callable[..., _Result]] = {}
+        self._context: object | None = None
 
     @classmethod
     def with_native_kernel(cls, body: Callable[[*_Arguments], _Result]) -> Self:
@@ -60,6 +61,8 @@ class TableFunction(Generic[*_Arguments, _Result]):
         """Return the trace with these attributes. It is the native one if they name a preferred device."""
         dtypes = [leaf.dtype for leaf in tf.nest.flatten(arguments)]
         key = *dtypes, *attributes, _compat.has_op_callbacks()
+        if (context := _compat.eager_context()) is not self._context:  # A trace is valid only in its own context.
+            self._context, self._traces = context, {}
         if key in self._traces:
             return self._traces[key]
         structure = tf.nest.pack_sequence_as(arguments, dtypes)  # The trace must not hold on to the arguments.

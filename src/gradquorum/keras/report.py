@@ -4,7 +4,7 @@ import dataclasses
 import logging
 import math
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 import keras
 
@@ -23,6 +23,7 @@ UPDATES = {"sparse": "sparse updates", "penalized": "fused updates with an L2 pe
 NAMES = "SGD", "Adagrad", "RMSprop", "Adam", "AdamW"
 
 _NO_TABLE = f"no variable with at least {MIN_TABLE_SIZE:,} elements got a sparse gradient"
+_NO_OPTIMIZER = "none of our optimizers has made a step; call enable() before you create the optimizer"
 _PLAIN_SLOT = (
     "a traced function uses a slot's tf.Variable, so that slot gets dense updates from now on; "
     "let the function capture the Keras variable instead"
@@ -39,6 +40,7 @@ class TableReport:
         update: "sparse updates", "fused updates with an L2 penalty", "fused full updates" or "left to Keras".
         reason: why the update is slow and what to change, or None.
         stock_reason: why our update has run on stock operations, or None if native kernels have run or Keras has.
+        extra_passes: what else passes over the whole table in each step, such as "weight decay".
     """
 
     name: str
@@ -46,11 +48,14 @@ class TableReport:
     update: str
     reason: str | None = None
     stock_reason: str | None = None
+    extra_passes: tuple[str, ...] = ()
 
     def __str__(self) -> str:
         text = self.update
         if self.update != KERAS:
             text += " on stock operations" if self.stock_reason else " on native kernels"
+        if self.extra_passes:
+            text += f" (and a pass over all rows for {', for '.join(self.extra_passes)})"
         return f"{text}: {self.reason}" if self.reason else text
 
 
@@ -89,6 +94,8 @@ class TableLog:
     stock_reason: Callable[[], str | None]
     dense_reason: str | None = None
     """What to say if its update gets a dense gradient. It is None unless rows are looked up in the variable."""
+    extra_passes: tuple[str, ...] = ()
+    is_looked_up: bool = False
     update: str | None = None
     reason: str | None = None
     has_plain_slot: bool = False
@@ -114,7 +121,7 @@ class TableLog:
         """Return the last decision."""
         stock_reason = None if self.update == KERAS else self.stock_reason()
         reason = self.reason or (_PLAIN_SLOT if self.has_plain_slot else None)
-        return TableReport(self.name, self.shape, self.update or KERAS, reason, stock_reason)
+        return TableReport(self.name, self.shape, self.update or KERAS, reason, stock_reason, self.extra_passes)
 
 
 _logs: dict[TableLog, None] = {}
@@ -125,15 +132,19 @@ at_fork(after_in_child=_logs.clear)
 at_fork(after_in_child=optimizer_classes.clear)
 
 
-def explain(subject: keras.Model | keras.optimizers.Optimizer) -> Explanation:
+def explain(subject: keras.Model | keras.optimizers.Optimizer | None = None) -> Explanation:
     """Return which update each table gets, or why Keras keeps it and what to change. Call this after a training step.
 
     Args:
         subject: A compiled model or an optimizer, which may be Keras's own. With your own loop, pass the optimizer.
+            By default, the report covers all tables that our optimizers have trained in this process.
 
     Raises:
         InvalidArgumentError: `subject` is neither of these.
     """
+    if subject is None:
+        reason = min(_foreign_reasons(), default=_NO_TABLE if optimizer_classes else _NO_OPTIMIZER)
+        return Explanation(_reports(_logs), None if _logs else reason)
     optimizer = getattr(subject, "optimizer", subject)
     if not isinstance(optimizer, keras.optimizers.Optimizer):
         kind = f"{type(subject).__module__}.{type(subject).__name__}"
@@ -143,7 +154,7 @@ def explain(subject: keras.Model | keras.optimizers.Optimizer) -> Explanation:
     for inner in _unwrapped(optimizer):
         dispatcher = getattr(inner, "_gradquorum", None)
         if dispatcher and dispatcher.has_stepped:
-            tables += [log.report() for log in dispatcher.logs.values() if log.update]
+            tables += _reports(dispatcher.logs.values())
         elif foreign := _why_foreign(type(inner)):
             variables = getattr(inner, "_trainable_variables", None) or getattr(subject, "trainable_weights", [])
             tables += [TableReport(name_of(one), tuple(one.shape), KERAS, foreign) for one in _guess_tables(variables)]
@@ -155,12 +166,11 @@ def explain(subject: keras.Model | keras.optimizers.Optimizer) -> Explanation:
 
 def print_final_report() -> None:
     """Report all tables of this process, once. Without a table, leave the reason to `gradquorum run`."""
-    reasons = sorted(filter(None, map(_why_foreign, optimizer_classes)))
     if _logs:
-        notes.say("\n  ".join([str(Explanation(tuple(log.report() for log in _logs))), *map(printable, reasons)]))
+        notes.say("\n  ".join([str(explain()), *map(printable, _foreign_reasons())]))
         notes.add(notes.REPORTED)
     elif optimizer_classes:
-        notes.add(notes.NO_TABLE, str(Explanation((), reasons[0] if reasons else _NO_TABLE)))
+        notes.add(notes.NO_TABLE, str(explain()))
     _logs.clear()
 
 
@@ -176,6 +186,16 @@ def why_unsupported() -> str | None:
 def name_of(variable: keras.Variable) -> str:
     """Return the name of a variable of Keras or TensorFlow."""
     return str(getattr(variable, "path", variable.name))
+
+
+def _reports(logs: Iterable[TableLog]) -> tuple[TableReport, ...]:
+    """Report the embedding tables. If there are none, report the other variables that got our update."""
+    decided = [log for log in list(logs) if log.update]
+    return tuple(log.report() for log in [log for log in decided if log.is_looked_up] or decided)
+
+
+def _foreign_reasons() -> list[str]:
+    return sorted(filter(None, map(_why_foreign, optimizer_classes)))
 
 
 def _unwrapped(optimizer: keras.Optimizer) -> Iterator[keras.Optimizer]:

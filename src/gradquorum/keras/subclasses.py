@@ -1,8 +1,7 @@
 """Our five optimizers for Keras on TensorFlow."""
 
-import sys
 from collections.abc import Sequence
-from typing import ClassVar
+from typing import ClassVar, Self
 
 import keras
 import tensorflow as tf
@@ -27,17 +26,17 @@ class TableOptimizer(keras.optimizers.Optimizer):
     _gradquorum_saved_as: ClassVar[type]
 
     @property
-    def __class__(self) -> type:
+    def __class__(self) -> type[Self]:
         """The real class, except when Keras asks which class a file should name.
 
         Changing `__module__` instead would mislead `pickle` and `inspect` too.
         """
-        caller = sys._getframe().f_back  # noqa: SLF001
-        is_saving = caller is not None and _compat.is_saving_code(str(caller.f_globals.get("__name__")))
-        return self._gradquorum_saved_as if is_saving and "_gradquorum_saved_as" in vars(type(self)) else type(self)
+        if "_gradquorum_saved_as" in vars(type(self)) and _compat.is_called_for_saving():
+            return self._gradquorum_saved_as
+        return type(self)
 
     @__class__.setter
-    def __class__(self, kind: type) -> None:
+    def __class__(self, kind: type[Self]) -> None:
         vars(object)["__class__"].__set__(self, kind)
 
     @tf.autograph.experimental.do_not_convert
@@ -100,6 +99,9 @@ class TableOptimizer(keras.optimizers.Optimizer):
             for index, table in enumerate(self._gradquorum.tables.values()):
                 children |= {f"_lazy_state_{index}_{place}": one for place, one in enumerate(table.variables())}
         return children
+
+    _gradquorum_methods = update_step, _backend_apply_gradients, _backend_update_step
+    """A program that patches one of our classes cannot change these, so they reveal the patch."""
 
 
 class SGD(TableOptimizer, keras.optimizers.SGD):

@@ -1,5 +1,6 @@
 """The cases in which Keras's own update must run. Each check returns the reason, or None."""
 
+import contextlib
 import functools
 import inspect
 import numbers
@@ -10,6 +11,7 @@ import keras
 import numpy as np
 import tensorflow as tf
 
+from gradquorum.core.system.forks import at_fork
 from gradquorum.keras import _compat
 
 _SUPPORTED_OPTIONS = frozenset(
@@ -33,6 +35,17 @@ _RANGES = {"beta_1": (0.01, 1.0), "beta_2": (0.01, 1.0), "rho": (0.01, 1.0), "ep
 
 _OPAQUE_OPERATIONS = {"Placeholder", "RealDiv", "PartitionedCall", "StatefulPartitionedCall", "While", "StatelessWhile"}
 """A gradient that comes from a branch, loss scaling, a call or a loop does not show whether it holds a lookup."""
+
+is_forked = False
+"""Whether this process was forked after TensorFlow had started. Table functions would hang without its threads."""
+
+
+def _after_fork_in_child() -> None:
+    global is_forked
+    is_forked = _compat.eager_context() is not None
+
+
+at_fork(after_in_child=_after_fork_in_child)
 
 
 def is_scalar(option: tf.Tensor | keras.Variable | float) -> bool:
@@ -74,6 +87,8 @@ def why_dense(optimizer: keras.Optimizer, gradient: _compat.Gradient, variable: 
     kinds, regularizer = _last_operations(gradient), getattr(variable, "regularizer", None)
     is_opaque = not kinds or gradient.op.type in _OPAQUE_OPERATIONS
     is_embedding = variable.name.partition(":")[0] == "embeddings"
+    if "SparseTensorDenseMatMul" in kinds:
+        return "sparse_dense_matmul makes its gradient dense; tf.nn.embedding_lookup_sparse does not"
     if "UnsortedSegmentSum" not in kinds and not (is_embedding and (is_opaque or regularizer)):
         return None
     if regularizer and tf.executing_eagerly():
@@ -86,6 +101,26 @@ def why_dense(optimizer: keras.Optimizer, gradient: _compat.Gradient, variable: 
     if "Transpose" in kinds and "AddN" not in kinds:
         return "it is transposed before its lookup, which makes its gradient dense; store it with one row per id"
     return "its gradient is dense; only look rows up in it, without a penalty, a tied layer, a cast or a loop"
+
+
+def extra_passes(optimizer: keras.Optimizer, variable: _compat.Variable) -> tuple[str, ...]:
+    """Return what makes a step pass over a whole table, besides its gradient."""
+    passes = ["loss scaling"] if _is_checked_for_overflow(variable) else []
+    with contextlib.suppress(AttributeError):  # The self-check has not yet run.
+        if optimizer.weight_decay is not None and _compat.decays(optimizer, variable):
+            passes.append("weight decay")
+    if optimizer.use_ema:
+        passes.append("use_ema")
+    if variable.constraint is not None:
+        passes.append("its constraint")
+    return tuple(passes)
+
+
+def _is_checked_for_overflow(variable: _compat.Variable) -> bool:
+    """Return whether we are traced in a branch of `LossScaleOptimizer`, whose check has a flag for each weight."""
+    graph = getattr(tf.compat.v1.get_default_graph(), "outer_graph", None)
+    flags = [one.outputs[0] for one in graph.get_operations() if one.type == "IsFinite"] if graph else []
+    return any(output.shape == variable.shape for one in flags for user in one.consumers() for output in user.outputs)
 
 
 def _last_operations(gradient: tf.Tensor) -> set[str]:
@@ -110,6 +145,8 @@ def check_variable(variable: tf.Variable) -> str | None:
     """Check a table, and the context in which it is updated."""
     if not tf.compat.v1.executing_eagerly_outside_functions():
         return "eager execution is disabled"
+    if is_forked:
+        return "the process was forked after TensorFlow had started; start it with spawn"
     if tf.distribute.has_strategy() or _compat.is_distributed(variable):
         return "it is under a distribution strategy"
     device = tf.DeviceSpec.from_string(variable.device)
@@ -127,6 +164,9 @@ def check_optimizer(optimizer: keras.Optimizer, ours: type, theirs: type) -> str
     for owner in [optimizer, *type(optimizer).__mro__]:
         if owner not in ours.__mro__ and (names := _compat.UPDATE_METHODS & vars(owner).keys()):
             return f"the optimizer overrides {min(names)}"
+    for name in sorted(_compat.UPDATE_METHODS):
+        if getattr(ours, name, None) not in (getattr(theirs, name, None), *optimizer._gradquorum_methods):  # noqa: SLF001
+            return f"the program has patched our {name}"
     for name, default in _defaults(theirs).items():
         value = getattr(optimizer, name, default)
         if name in _RANGES:

@@ -1,5 +1,7 @@
 """`enable`, which makes Keras's classes create our optimizers. It is this package's only patch of Keras."""
 
+from contextlib import AbstractContextManager, ExitStack
+
 import keras
 
 from gradquorum.keras import optimizers, report
@@ -7,15 +9,21 @@ from gradquorum.keras import optimizers, report
 _is_enabled = False
 
 
-def enable() -> None:
+def enable() -> AbstractContextManager[object]:
     """Make Keras's `SGD`, `Adagrad`, `RMSprop`, `Adam` and `AdamW` create our optimizers from now on.
 
     This includes optimizers from a string, a config or a loaded model, but not your own subclasses. They are saved as
     Keras's. ``gradquorum run --keras`` calls this in each of a program's processes.
+
+    Returns:
+        A context manager that restores the previous state on exit. Using it is optional.
     """
     global _is_enabled
+    block = ExitStack()
+    block.callback(enable if _is_enabled else disable)
     keras.optimizers.Optimizer.__new__ = staticmethod(_new)
     _is_enabled = True
+    return block
 
 
 def disable() -> None:

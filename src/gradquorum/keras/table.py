@@ -2,13 +2,12 @@
 
 import contextlib
 import functools
-import os
 from collections.abc import Callable, Iterator, Sequence
 
 import keras
 import tensorflow as tf
 
-from gradquorum.keras import _compat, native
+from gradquorum.keras import _compat, native, support
 from gradquorum.keras._compat import unwrap
 from gradquorum.keras.ops import Ref, Slices, record_use, variables_of
 from gradquorum.keras.slots import WatchedSlot
@@ -37,7 +36,6 @@ class Table:
         self.state: Moment | AdamState | None = None
         self._settled_graph: tf.Graph | None = None
         self._on_plain_slot = on_plain_slot
-        self._process = os.getpid()
         self.buffer: Buffer | None = None
         self._scratch: Ref | None = None
         self.num_native_updates = native.counter(weights)
@@ -87,10 +85,10 @@ class Table:
         """Settle the moments, now or at this point of the traced function."""
         if self.state is None or self._needs_no_settling():
             return
-        if self._is_forked():
+        if support.is_forked and tf.executing_eagerly():
             for moment in self._moments():
                 moment.settle_with_numpy()
-        elif _compat.is_under_xla():
+        elif support.is_forked or _compat.is_under_xla():
             record_use(self.state)
             self.state.settle()
         elif isinstance(self.state, Moment):
@@ -123,10 +121,6 @@ class Table:
     def _needs_no_settling(self) -> bool:
         return self._settled_graph is tf.compat.v1.get_default_graph() or _is_exporting()
 
-    def _is_forked(self) -> bool:
-        """Return whether TensorFlow's threads are gone, without which a table function would hang."""
-        return os.getpid() != self._process
-
     def _keep_settled(self, slot: Moment | Buffer) -> None:
         """Settle a slot now and in each later step, also in the steps that are already traced."""
         slot.is_watched.assign(False)  # This comes first, because another thread may make a step after the settling.
@@ -136,7 +130,7 @@ class Table:
 
     def _read_moment(self, moment: Moment) -> tf.Tensor:
         self.settle()  # A run that saves then continues bit for bit like one that loads.
-        if self._needs_no_settling() or self._is_forked() or _compat.is_under_xla():
+        if self._needs_no_settling() or support.is_forked or _compat.is_under_xla():
             return moment.values.read()
         if tf.executing_eagerly():
             return read_moment(self.ref, moment)

@@ -12,6 +12,7 @@ from __future__ import annotations
 import ctypes
 import inspect
 import operator
+import sys
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
@@ -239,6 +240,12 @@ _SIMULATING_MODES = [
     key for name in ("FAKE", "PROXY") if (key := _first(f"_C._TorchDispatchModeKey.{name}")) is not None
 ]
 _dual_level = _attribute("_current_level", "sparsify")
+
+
+def is_called_for_state_dict() -> bool:
+    """Return whether the function that asks was called by `Module.state_dict`."""
+    caller = sys._getframe(1).f_back  # noqa: SLF001, TID251
+    return caller is not None and caller.f_code is STATE_DICT_CODE
 
 
 def is_transformed() -> bool:

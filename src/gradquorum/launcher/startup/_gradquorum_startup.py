@@ -109,7 +109,10 @@ def _enable_keras(package: str) -> str:
     if package == "tf_keras":
         return "no table was sped up, because the program uses Keras 2 (tf_keras); our optimizers need Keras 3"
     if "--keras" not in _OPTIONS:
-        return "the program imported Keras; to speed up its tables, use: gradquorum run --keras"
+        return (
+            "the program imported Keras; to speed up its tables, use: gradquorum run --keras PROGRAM "
+            "(the flag goes before the program's name)"
+        )
     switch = _import("keras.switch")
     if switch is None:
         return f"no table was sped up: Keras ran in another Python, {sys.executable}; install gradquorum there"

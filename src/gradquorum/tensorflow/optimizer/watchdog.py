@@ -229,7 +229,7 @@ def _session_runs() -> dict[Hashable, _Call]:
     """Return the calls that are under way in any thread, by their frames."""
     calls: dict[Hashable, _Call] = {}
     with _paused_garbage_collection():
-        for innermost in sys._current_frames().values():  # noqa: SLF001  # Python documents this function.
+        for innermost in sys._current_frames().values():  # noqa: SLF001, TID251  # Python documents this function.
             frame: FrameType | None = innermost
             while frame is not None and frame.f_code not in _compat.SESSION_CALLS.values():
                 frame = frame.f_back

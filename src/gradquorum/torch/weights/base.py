@@ -170,7 +170,7 @@ def _state_of(parameter: Any) -> _State:
 
 def user_call_site() -> str:
     """Return the file and line of the innermost caller outside this package and PyTorch."""
-    frame = sys._getframe()  # noqa: SLF001
+    frame = sys._getframe()  # noqa: SLF001, TID251
     while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in ("gradquorum", "torch"):
         frame = frame.f_back
     return f"{frame.f_code.co_filename}:{frame.f_lineno}"

@@ -124,7 +124,7 @@ def _is_any_thread_copying() -> bool:
     collects = gc.isenabled()
     try:
         gc.disable()  # Python 3.11 can deadlock if it collects garbage while it lists the frames.
-        stacks = sys._current_frames()  # noqa: SLF001
+        stacks = sys._current_frames()  # noqa: SLF001, TID251
         del stacks[threading.get_ident()]  # This frame would form a cycle, which keeps the callers' tensors alive.
         return any(frame.f_code in _COPIERS for top in stacks.values() for frame, _ in traceback.walk_stack(top))
     finally:

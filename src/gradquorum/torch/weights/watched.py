@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import copy
 import operator
-import sys
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from typing import Any, Self, SupportsIndex
@@ -129,8 +128,7 @@ class Watched(Tensor):
         """Like `Tensor.detach`. If the caller is `Module.state_dict`, flush and return a plain tensor."""
         if torch.compiler.is_dynamo_compiling():
             return torch.detach(self)
-        caller = sys._getframe(1).f_code  # noqa: SLF001
-        if caller is _compat.STATE_DICT_CODE:
+        if _compat.is_called_for_state_dict():
             return track(self.flushed_memory("state_dict"))
         return Tensor.detach(self)
 
