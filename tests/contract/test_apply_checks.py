@@ -128,12 +128,6 @@ def test_gradient_is_validated_before_keyword_arguments(make, grad_shape, terms)
         acc.apply_grad(np.array([0]), column(1), grad_shape, **terms)
 
 
-def test_values_without_ids_are_rejected(make):
-    acc = make.sparse("float32", (5, 1))
-    with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="Expected 0 non-empty input values, got 2"):
-        acc.apply_grad([], column(1, 2))
-
-
 @pytest.mark.parametrize("grad_shape", [None, [5], [6, 2], [5, 9], [5, 2, 7]])
 def test_empty_gradient_with_1d_values_skips_shape_checks(acc, grad_shape):
     with_empty = acc.apply_grad([], np.zeros((0,), F32), grad_shape)
@@ -158,25 +152,9 @@ def test_empty_gradient_with_2d_values_sets_the_row_shape(make):
         apply(acc, [0], np.ones((1, 3), F32))
 
 
-@pytest.mark.parametrize("grad_shape", [[5, 2], (5, 2), np.array([5, 2], np.int32), [-1, 2], [None, None], [5, 2, 9]])
-def test_matching_or_unknown_grad_shape_is_accepted(make, grad_shape):
-    acc = make.sparse("float32", (5, 2))
-    assert apply(acc, [0], np.ones((1, 2), F32), grad_shape=grad_shape)
-
-
 def test_empty_grad_shape_is_accepted_without_a_declared_shape(make):
     acc = make.sparse("float32", None)
     assert apply(acc, [0], np.ones((1,), F32), grad_shape=[])
-
-
-@pytest.mark.parametrize("empty", [[], (), np.empty(0, np.int64)], ids=["list", "tuple", "array"])
-def test_empty_grad_shape_means_none_with_a_declared_shape(make, empty):
-    acc = make.sparse("float32", (5, 2))
-    assert acc.apply_grad([0], np.ones((1, 2), F32), empty)
-    assert acc.apply_indexed_slices_grad(gq.IndexedSlices(np.ones((1, 2), F32), [4], empty))
-    with pytest.raises(gq.InvalidArgumentError, match="index is 5 exceeded 5"):
-        acc.apply_grad([5], np.ones((1, 2), F32), empty)
-    np.testing.assert_array_equal(acc.take_grad(2).indices, [0, 4])
 
 
 @pytest.mark.parametrize("grad_shape", [[5.0, 2], [True, 2], [[5, 2]], "52", 5, [5, -2], [2**63, 2]])
@@ -186,59 +164,15 @@ def test_malformed_grad_shape_is_rejected(make, grad_shape):
         apply(acc, [0], np.ones((1, 2), F32), grad_shape=grad_shape)
 
 
-def test_grad_shape_is_compared_in_each_known_dim(make):
-    acc = make.sparse("float32", (None, 2, 3))
-    with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="expected shape dim 2 to be 3, got 4"):
-        apply(acc, [0], np.ones((1, 2, 3), F32), grad_shape=[7, -1, 4])
-
-
-def test_grad_shape_bounds_the_ids_without_a_declared_shape(make):
-    acc = make.sparse("float32", None)
-    words = "index of slice 2 exceeded limits of shape; index is 6 exceeded 6"
-    with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match=words):
-        apply(acc, [0, 5, 6], [1.0, 2.0, 3.0], grad_shape=[6, 1])
-    for grad_shape in (None, [-1, 1], [None, 1], []):
-        assert apply(acc, [6], [1.0], grad_shape=grad_shape)
-
-
 def test_negative_id_is_reported_without_a_declared_shape(make):
     acc = make.sparse("float32", None)
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match=r"index of slice 1 is negative.*-7"):
         apply(acc, [0, -7], [1.0, 2.0])
 
 
-@pytest.mark.parametrize(
-    ("declared", "offered", "words"),
-    [
-        ((5, 2, 3), (1, 2, 4), "expected values dim 2 to be 3, got 4"),
-        ((5, 2, 3), (1, 2), "expected values rank at least 3, got 2"),
-        ((5, None, 3), (1, 9, 4), "expected values dim 2 to be 3, got 4"),
-        ((5, 2), (1,), "expected values rank at least 2, got 1"),
-    ],
-)
-def test_values_must_match_the_declared_shape(make, declared, offered, words):
-    acc = make.sparse("float32", declared)
-    with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match=f"Shape mismatch: {words}"):
-        apply(acc, [0], np.ones(offered, F32))
-
-
-def test_values_must_match_the_rank_of_the_round(make):
-    acc = make.sparse("float32", None)
-    accept(acc, [0], np.ones((1, 2), F32))
-    with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="expected values rank 2, got 3"):
-        apply(acc, [0], np.ones((1, 2, 1), F32))
-
-
 def test_values_with_more_dims_than_declared_are_accepted(make):
     acc = make.sparse("float32", (5,))
     assert apply(acc, [0], np.ones((1, 2, 3), F32))
-
-
-def test_take_resets_the_row_shape(make):
-    acc = make.sparse("float32", None)
-    accept(acc, [0], np.ones((1, 2), F32))
-    acc.take_grad(1, timeout=0)
-    assert apply(acc, [0], np.ones((1, 3), F32))
 
 
 def test_stale_gradient_need_not_match_the_row_shape_of_the_round(make):

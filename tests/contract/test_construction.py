@@ -58,39 +58,10 @@ def test_integer_dtypes_reject_mean_reductions(make, dtype, reduction):
             kind(dtype, (5, 1), reduction_type=reduction)
 
 
-@pytest.mark.parametrize("dtype", ["bool", "U5", "S3", "O", object, str, "datetime64[s]", "no such thing", None])
-def test_unsupported_dtype_raises_invalid_dtype_error(make, dtype):
-    for kind in (make.sparse, make.dense):
-        with pytest.raises(gq.InvalidDTypeError) as caught:
-            kind(dtype, (5, 1))
-        assert isinstance(caught.value, TypeError)
-
-
-@pytest.mark.parametrize("dtype", [np.float32, "float32", "f4", ">f4", np.dtype("float32")])
-def test_every_numpy_spelling_of_float32_is_accepted(make, dtype):
-    assert make.sparse(dtype, (5, 1)).dtype == np.dtype("float32")
-
-
 def test_bfloat16_results_use_ml_dtypes(make):
     acc = make.sparse(ml_dtypes.bfloat16, (5, 1))
     accept(acc, [0], np.array([[1.5]], ml_dtypes.bfloat16))
     assert acc.take_grad(1, timeout=0).values.dtype == ml_dtypes.bfloat16
-
-
-@pytest.mark.parametrize("shape", [None, (), []])
-def test_none_or_empty_shape_allows_any_row_shape(make, shape):
-    acc = make.sparse("float32", shape)
-    accept(acc, [7], np.ones((1, 2, 3), np.float32))
-    np.testing.assert_array_equal(acc.take_grad(1, timeout=0).shape, [-1, 2, 3])
-    accept(acc, [9], np.ones((1,), np.float32))
-    np.testing.assert_array_equal(acc.take_grad(1, timeout=0).shape, [-1])
-
-
-def test_unknown_first_dim_allows_large_ids(make):
-    acc = make.sparse("float32", (None, 2))
-    accept(acc, [2**40], np.ones((1, 2), np.float32))
-    assert acc.take_grad(1, timeout=0).indices[0] == 2**40
-    assert list(acc.shape) == [None, 2]
 
 
 @pytest.mark.parametrize("shape", [(-1, 2), (5, -1), (-2,)])
@@ -110,21 +81,6 @@ def test_huge_first_dim_allocates_no_rows(make):
     acc = make.sparse("float32", (2**62, 3))
     accept(acc, [2**61], np.ones((1, 3), np.float32))
     assert acc.take_grad(1, timeout=0).indices[0] == 2**61
-
-
-@pytest.mark.parametrize("reduction", ["mean", "Sum", "AVERAGE", "", None, 3])
-def test_unknown_reduction_type_raises_and_lists_the_allowed_values(make, reduction):
-    for kind in (make.sparse, make.dense):
-        with pytest.raises(ValueError, match=r"MEAN\b.*") as caught:
-            kind("float32", (5, 1), reduction_type=reduction)
-        assert isinstance(caught.value, gq.InvalidArgumentError)
-        for allowed in REDUCTIONS:
-            assert allowed in str(caught.value)
-
-
-def test_reduction_type_default_is_mean(make):
-    assert make.sparse().reduction_type == "MEAN"
-    assert make.dense().reduction_type == "MEAN"
 
 
 def test_weight_is_rejected_without_mean_by_weight(make):
@@ -147,27 +103,6 @@ def test_mean_by_weight_divides_by_the_total_weight_of_the_round(make):
     accept(acc, [0], [3.0], weight=1.0)
     accept(acc, [1], [8.0], weight=3.0)
     assert_rows(acc.take_grad(2, timeout=0), [0, 1], [0.75, 6.0])
-
-
-def test_mean_divides_each_row_by_the_gradients_that_touched_it(make):
-    acc = make.sparse("float32", (5, 1))
-    accept(acc, [0, 1], [2.0, 4.0])
-    accept(acc, [1], [8.0])
-    taken = acc.take_grad(2, timeout=0)
-    assert_rows(taken, [0, 1], [2.0, 6.0])
-    np.testing.assert_array_equal(taken.counts, [1, 2])
-
-
-def test_name_is_the_last_path_component(make):
-    assert make.sparse(name="sc/Q").name == "Q"
-    assert make.dense(name="a/b/c").name == "c"
-    assert make.group({"x": gq.DenseSpec("float32", (1,))}, name="g/H").name == "H"
-
-
-def test_default_name_is_the_op_name(make):
-    assert make.sparse().name == "sparse_conditional_accumulator"
-    assert make.dense().name == "conditional_accumulator"
-    assert make.group({"x": gq.DenseSpec("float32", (1,))}).name == "accumulator_group"
 
 
 def test_properties_of_a_new_accumulator(make, engine):

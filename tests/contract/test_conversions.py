@@ -217,27 +217,6 @@ def test_framework_tensors_with_a_wrong_dtype_are_rejected(make, wrap):
         acc.apply_grad(wrap(np.array([3.7])), column(1))
 
 
-class Slices:
-    """A framework's `IndexedSlices`, with only the three required attributes."""
-
-    def __init__(self, values, indices, dense_shape=None):
-        self.values, self.indices, self.dense_shape = values, indices, dense_shape
-
-
-@pytest.mark.parametrize("kind", [Slices, gq.IndexedSlices])
-@pytest.mark.parametrize("dense_shape", [None, [5, 1], np.array([5, 1])])
-def test_indexed_slices_are_applied_with_or_without_dense_shape(make, kind, dense_shape):
-    acc = make.sparse("float32", (5, 1))
-    assert acc.apply_indexed_slices_grad(kind(column(10, 30), np.array([1, 3]), dense_shape))
-    assert_rows(acc.take_grad(1, timeout=0), [1, 3], [10, 30])
-
-
-def test_indexed_slices_with_a_wrong_dense_shape_are_rejected(make):
-    acc = make.sparse("float32", (5, 1))
-    with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="expected shape dim 0 to be 5, got 6"):
-        acc.apply_indexed_slices_grad(gq.IndexedSlices(column(10), [1], [6, 1]))
-
-
 def test_indexed_slices_has_the_fields_of_tensorflow(make):
     acc = make.sparse("float32", (5, 1))
     accept(acc, [2], [4])

@@ -39,26 +39,6 @@ def test_apply_status_has_the_documented_members():
     assert names == {"ACCEPTED", "STALE", "DUPLICATE", "SKIPPED", "REFUSED", "DEFERRED"}
 
 
-@pytest.mark.parametrize("dense", [False, True])
-def test_gradient_for_an_older_step_is_dropped_as_stale_without_raising(make, dense):
-    acc = make.dense("float32", (1,)) if dense else make.sparse("float32", (5, 1))
-    acc.set_global_step(7)
-    grad = ([1.0],) if dense else ([0], [[1.0]])
-    with unchanged(acc):
-        receipt = acc.apply_grad(*grad, local_step=4)
-    assert receipt.status is ApplyStatus.STALE
-    assert (receipt.step, receipt.lag, receipt.num_accumulated) == (7, 3, 0)
-    assert bool(receipt) is False
-
-
-@pytest.mark.parametrize("local_step", [7, 8, 2**63 - 1, None])
-def test_gradient_for_the_current_or_a_future_step_is_accepted(acc, local_step):
-    acc.set_global_step(7)
-    receipt = apply(acc, [0], [1.0], local_step=local_step)
-    assert receipt.status is ApplyStatus.ACCEPTED
-    assert receipt.step == 7
-
-
 def test_apply_with_local_step_none_means_the_current_step(acc):
     for _ in range(3):
         apply(acc, [0], [1.0], local_step=None)

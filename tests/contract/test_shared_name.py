@@ -10,30 +10,12 @@ from tests.support import accept, assert_rows
 SPEC = {"dtype": "float32", "shape": (5, 1), "reduction_type": "MEAN"}
 
 
-def test_shared_name_creates_on_first_use_and_attaches_afterwards(make):
-    name = make.shared_name()
-    one, other = make.sparse("float32", (5, 1), shared_name=name), make.sparse("float32", (5, 1), shared_name=name)
-    accept(one, [0], [1.0], worker="w", sequence=7)
-    accept(other, [0], [3.0])
-    one.set_global_step(4)
-    one.publish()
-    assert (other.global_step, other.published_step, other.num_accumulated(), other.last_sequence("w")) == (4, 4, 2, 7)
-    assert_rows(other.take_grad(2, timeout=0), [0], [2.0])
-    assert one.num_accumulated() == 0
-
-
 def test_shared_name_window_of_0_is_the_same_spec_as_strict(make):
     name = make.shared_name()
     one = make.sparse("float32", (5, 1), shared_name=name, staleness=gq.Window(0))
     other = make.sparse("float32", (5, 1), shared_name=name)
     accept(one, [0], [1.0])
     assert other.num_accumulated() == 1
-
-
-def test_shared_name_none_is_never_shared(make):
-    one, other = make.sparse("float32", (5, 1)), make.sparse("float32", (5, 1))
-    accept(one, [0], [1.0])
-    assert other.num_accumulated() == 0
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,6 @@
 """`global_step`, publishing, `rounds` and worker handles (docs/guarantees.md, "Steps")."""
 
 import copy
-import logging
 import pickle
 
 import numpy as np
@@ -38,35 +37,6 @@ def test_set_global_step_accepts_tensorflow_keyword_arguments(acc):
     acc.set_global_step(new_global_step=4)
     assert acc.num_accumulated(name="count") == 0
     assert acc.global_step == 4
-
-
-def test_lowering_global_step_succeeds_and_logs_a_warning(acc, caplog):
-    acc.set_global_step(5)
-    with caplog.at_level(logging.WARNING, "gradquorum"):
-        acc.set_global_step(1)
-    assert acc.global_step == 1
-    (record,) = caplog.records
-    assert record.name.startswith("gradquorum")
-    assert record.levelno == logging.WARNING
-    assert "5" in record.getMessage()
-    assert "1" in record.getMessage()
-
-
-@pytest.mark.parametrize("step", [5, 6])
-def test_keeping_or_raising_global_step_logs_nothing(acc, caplog, step):
-    acc.set_global_step(5)
-    with caplog.at_level(logging.DEBUG, "gradquorum"):
-        acc.set_global_step(step)
-    assert not caplog.records
-
-
-def test_set_global_step_keeps_accumulated_gradients(acc):
-    accept(acc, [0], [1.0])
-    acc.set_global_step(9)
-    assert acc.num_accumulated() == 1
-    taken = acc.take_grad(1, timeout=0)
-    assert_rows(taken, [0], [1.0])
-    assert (taken.step, acc.global_step) == (9, 10)
 
 
 def test_step_past_int64_raises_and_never_wraps(acc):

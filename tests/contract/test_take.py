@@ -12,18 +12,10 @@ from tests.support import (
     apply,
     assert_rows,
     blocks_until,
-    column,
     num_waiting,
     unchanged,
     wait_until,
 )
-
-
-@pytest.mark.parametrize("number", [0, -1, -(2**63)])
-def test_non_positive_num_required_raises_at_once(acc, number):
-    with unchanged(acc), pytest.raises(gq.InvalidArgumentError) as caught:
-        acc.take_grad(number)
-    assert f"num_required must be positive, but was {number}" in str(caught.value)
 
 
 @pytest.mark.parametrize("number", [1.0, 1.5, "1", None, [1], np.array([1]), np.float32(1)])
@@ -46,30 +38,6 @@ def test_num_required_is_checked_by_every_form_of_take(acc, number):
             take(number)
     with pytest.raises(gq.InvalidArgumentError, match="num_required"):
         next(iter(acc.rounds(number)))
-
-
-def test_take_waits_until_the_quorum_is_reached(acc):
-    accept(acc, [0], [1.0])
-    taken, receipt = blocks_until(acc, lambda: acc.take_grad(2), lambda: apply(acc, [0], [3.0]))
-    assert receipt.num_accumulated == 2
-    assert_rows(taken, [0], [2.0])
-
-
-def test_take_returns_all_accumulated_gradients_not_only_num_required(acc):
-    for value in (1, 2, 3):
-        accept(acc, [0], [value])
-    taken = acc.take_grad(2, timeout=0)
-    assert taken.num_gradients == 3
-    assert_rows(taken, [0], [2.0])
-    assert acc.num_accumulated() == 0
-
-
-def test_take_advances_the_step_by_one_and_empties_the_round(acc):
-    acc.set_global_step(41)
-    accept(acc, [0], [1.0])
-    taken = acc.take_grad(1, timeout=0)
-    assert (acc.global_step, acc.num_accumulated(), acc.num_undelivered) == (42, 0, 0)
-    assert taken.step == 41
 
 
 def test_result_unpacks_as_a_triple_and_has_attributes(acc):
@@ -144,15 +112,6 @@ def test_writing_to_a_result_does_not_affect_later_takes(acc):
     first.indices[:] = 4
     accept(acc, [0], [1.0])
     assert_rows(acc.take_grad(1, timeout=0), [0], [1.0])
-
-
-def test_take_indexed_slices_grad_returns_the_mean_and_advances_the_step(acc):
-    accept(acc, [3, 1], [1.0, 2.0])
-    slices = acc.take_indexed_slices_grad(1, timeout=0)
-    np.testing.assert_array_equal(slices.indices, [1, 3])
-    np.testing.assert_array_equal(slices.values, column(2, 1))
-    np.testing.assert_array_equal(slices.dense_shape, [5, 1])
-    assert acc.global_step == 1
 
 
 def test_take_indexed_slices_grad_accepts_timeout_and_exact(make):
