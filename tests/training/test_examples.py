@@ -14,6 +14,16 @@ EXAMPLE = Path(__file__).parents[2] / "examples" / "matrix_factorisation.py"
 
 
 @pytest.mark.slow
+def test_accumulator_example_learns_and_drops_late_gradients():
+    command = [*STRICT_PYTHON, EXAMPLE.with_name("accumulator.py")]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=100)
+    assert (done.returncode, done.stderr) == (0, "")
+    accuracy, baseline = map(float, re.findall(r"([\d.]+)%", done.stdout))
+    assert accuracy > 2.5 * baseline
+    assert int(re.search(r"stale gradients by worker: \[.*, (\d+)\]", done.stdout)[1]) > 0
+
+
+@pytest.mark.slow
 @pytest.mark.linux
 def test_matrix_factorization_learns_identically_with_one_and_four_workers():
     one, four = (
