@@ -17,7 +17,8 @@ from tests import manual
 from tests.manual import ROOT, blocks_of
 
 DOCS = ROOT / "docs"
-PAGES = [*manual.PAGES, ROOT / "CONTRIBUTING.md", ROOT / "CHANGELOG.md", *sorted(ROOT.glob("benchmarks/**/*.md"))]
+PAGES = [*manual.PAGES, ROOT / "CONTRIBUTING.md", ROOT / "CHANGELOG.md", ROOT / "examples" / "README.md"]
+PAGES += sorted(ROOT.glob("benchmarks/**/*.md"))
 
 
 def unnamed_blocks_of(page):
@@ -173,3 +174,16 @@ def test_broken_links_are_detected(tmp_path):
 def test_readme_links_to_every_page():
     readme = prose_of(ROOT / "README.md")
     assert [page.name for page in DOCS.glob("*.md") if f"(docs/{page.name})" not in readme] == []
+
+
+def test_readme_example_can_be_repeated(capsys):
+    example, names = blocks_of(ROOT / "README.md")[0], {}
+    exec(example.code.replace("take_grad(2)", "take_grad(2, timeout=0)"), names)
+    exec(example.code[example.code.index("\nfor ") :].replace("take_grad(2)", "take_grad(2, timeout=0)"), names)
+    assert capsys.readouterr().out == example.output + "2 [1 3] [3. 2.]\n3 [1 3] [3. 2.]\nSTALE\n"
+
+
+def test_index_of_the_examples_lists_each_once():
+    listed = re.findall(r"^\* \[([\w.]+)\]", prose_of(ROOT / "examples" / "README.md"), re.MULTILINE)
+    assert listed[0] == "accumulator.py"
+    assert sorted(listed) == sorted(file.name for file in ROOT.glob("examples/*.py"))

@@ -23,6 +23,7 @@ PROJECT = {
     "docs/page.md": "# Page\n\n[a](../README.md#documentation) [b](../examples/one.py) `gq.adapter.Thing.run()`\n",
     "benchmarks/one/README.md": "# One\n\n[a](../../docs/page.md) ![b](plot.svg)\n",
     "benchmarks/one/plot.svg": "<svg/>",
+    "examples/README.md": "# Examples\n\n[one.py](one.py) [a](../docs/page.md)\n",
     "examples/one.py": '"""An example."""\n',
     "src/gradquorum/__init__.py": '''"""A package."""
 from gradquorum import adapter as adapter
@@ -111,6 +112,13 @@ def test_reference_has_every_public_name_and_member(site):
                 if not member.startswith("_") and wanted not in page:
                     missing.append(f"{name}.{member}")
     assert missing == []
+
+
+def test_reference_of_the_accumulator_begins_with_tensorflows_six_methods(site):
+    page = (site / "reference" / "gradquorum.SparseConditionalAccumulator.html").read_text(encoding="utf-8")
+    members = re.findall(r'id="gradquorum\.SparseConditionalAccumulator\.(\w+)"', page)
+    applies_and_takes = {f"{verb}{form}_grad" for verb in ("apply", "take") for form in ("", "_indexed_slices")}
+    assert set(members[:6]) == {*applies_and_takes, "num_accumulated", "set_global_step"}
 
 
 def test_no_markdown_is_left_unrendered(site):

@@ -17,6 +17,7 @@ from benchmarks.harness import tuning
 
 UNMODIFIED, TUNED, OURS = "unmodified", "tuned", "ours"
 OTHER_SEED, LIMIT = "tuned, another seed", "limit"
+"""The limit is tuned, but its tables get neither gradients nor updates."""
 _TUNED_FLAGS = {TUNED: ["--tuned"], OTHER_SEED: ["--tuned", "--seed=1"], LIMIT: ["--tuned", "--frozen"]}
 """The variants that get the tuned environment, and the flags that their program must accept."""
 ROOT = Path(__file__).parents[2]

@@ -83,7 +83,7 @@ SECTIONS = {
 }
 """The benchmark under each heading of the summary and of the pages."""
 MAIN_PAGE = "docs/benchmarks.md"
-_MAIN = "real_data", "keras", "shapes", "forms", "drop_in", "dense_adam", "trainers", "overhead", "ddp"
+_MAIN = "real_data", "keras", "shapes", "forms", "drop_in", "dense_adam", "ddp"
 """The benchmarks on the main page. Each other one is in the README of its top folder."""
 _PICTURES = {
     "real_data": ["![Held-out metric vs. training time](real_data.svg)\n"],
@@ -92,6 +92,9 @@ _PICTURES = {
     "shapes": ["![Speedup by shape](shapes.svg)\n"],
 }
 OMITTED = {
+    "real_data": ["limit / ours"],
+    "forms": ["round, us"],
+    "keras": [".*L2 with a factor of 0"],
     "overhead": ["unmodified, us", "ours, us", ".*`SGD.step`"],
     "ddp": ["step, ms", "4 ranks, .*"],
     "dlrm": [".* ranks: .* vs. limit.*", ".*memory, stacked / separate"],

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
@@ -16,6 +15,7 @@ REPEATED = ("ddp", "shapes")
 MARGIN = 1.1
 """Two systems are level unless one is faster by more than this factor."""
 DDP = "PyTorch's DDP on two ranks (synthetic)"
+TIMES = "\N{MULTIPLICATION SIGN}"
 _VERDICTS = "win", "win or level", "level", "mixed", "level or lose", "lose"
 
 Figures = Mapping[str, Sequence[Figure]]
@@ -29,8 +29,8 @@ class Speedups(NamedTuple):
     baseline: str
     ratios: list[float]
 
-    def span(self) -> str:
-        ends = _rounded(min(self.ratios)), _rounded(max(self.ratios))
+    def span(self, unit: str = "") -> str:
+        ends = _rounded(min(self.ratios)) + unit, _rounded(max(self.ratios)) + unit
         return " to ".join(dict.fromkeys(ends))
 
     def verdict(self) -> str:
@@ -42,17 +42,13 @@ class Speedups(NamedTuple):
 
 def describe(figures: Figures) -> str:
     """Return the README's table."""
-    measured = [one for one in headline_speedups(figures) if one.ratios]
-    rows = [
-        [programs, "; ".join(f"**{one.span()}** vs. {one.baseline}" for one in group)]
-        for programs, group in itertools.groupby(measured, lambda one: one.programs)
-    ]
-    return table(["programs", "speedup"], rows, num_labels=2)
+    rows = [[one.programs, one.baseline, one.span(TIMES)] for one in headline_speedups(figures) if one.ratios]
+    return table(["what was timed", "baseline", "speedup"], rows, num_labels=2)
 
 
 def overview(figures: Figures) -> str:
     """Return the table of wins and losses, wins first. A tuned baseline replaces the unmodified one."""
-    measured = [one for one in (*headline_speedups(figures), *other_speedups(figures)) if one.ratios]
+    measured = [one for one in (*main_speedups(figures), *other_speedups(figures)) if one.ratios]
     tuned = {one.programs for one in measured if one.baseline == TUNED}
     rows = [
         [one.verdict(), one.programs, one.baseline, one.span()]
@@ -64,7 +60,22 @@ def overview(figures: Figures) -> str:
 
 
 def headline_speedups(figures: Figures) -> Iterator[Speedups]:
-    """Yield the README's comparisons. They leave out the DeepCTR program that was edited by our recipe."""
+    """Yield the README's comparisons. Each has all cases of its benchmark, except the program that our recipe edits."""
+    in_graph = "(`tf.function`|session) vs. .*"
+    for programs, baseline, *source in [
+        ("our class: one thread applies and takes", "TensorFlow's class", "shapes", ".*", "TF op / ours"),
+        ("the drop-in, eagerly", "TensorFlow's class", "drop_in", ".*", "eager vs. .*"),
+        ("the drop-in, in a graph", "TensorFlow's class", "drop_in", ".*", in_graph),
+        ("whole rounds, with worker processes", "pipes and NumPy", "whole_rounds", ".*", "ours vs. pipes"),
+        ("whole rounds, on Ray", "one NumPy actor", "whole_rounds", ".*", "ours vs. one actor"),
+        ("training on real data", "tuned PyTorch", "real_data", "(?!.*recipe).*", f"vs. {TUNED}"),
+        ("training on real data", "tuned Keras", "keras", ".*", f"vs. {TUNED}", "training run"),
+    ]:
+        yield Speedups(programs, baseline, _medians(figures, *source))
+
+
+def main_speedups(figures: Figures) -> Iterator[Speedups]:
+    """Yield the first rows of the overview. They leave out the DeepCTR program that was edited by our recipe."""
     for baseline, column in ("TensorFlow", "TF op / ours"), ("the best of four others", "best other / ours"):
         yield Speedups("the accumulator alone (synthetic)", baseline, _medians(figures, "shapes", column=column))
     for programs, benchmark, row, corner in [
@@ -85,11 +96,10 @@ def _dlrm_speedups(figures: Figures, ours: str) -> Iterator[Speedups]:
 
 
 def other_speedups(figures: Figures) -> Iterator[Speedups]:
-    """Yield the comparisons that the README has no room for."""
+    """Yield the remaining rows of the overview."""
     yield from _dlrm_speedups(figures, STACKED)
     yield from _dlrm_speedups(figures, SEPARATE)
     for programs, baseline, *source in [
-        ("PyTorch: a recommender and a text classifier", "our last release", "last_release", ".*", "speedup"),
         ("6 PyTorch libraries, 820,000 rows", TUNED, "trainers", "(?!geometric).*", f"speedup vs. {TUNED}"),
         ("DDP, dense gradients", TUNED, "ddp", ".*dense gradients", f"vs. {TUNED}"),
         ("DDP, small tables or huge batches", UNMODIFIED, "ddp_overhead", ".*", "speedup"),

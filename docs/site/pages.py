@@ -19,7 +19,7 @@ POLICY = "default-src 'self' 'unsafe-inline' file: data: blob:"
 
 def in_site(path):
     """Map a path in the repository to its path in the site."""
-    if path == "examples":
+    if path in ("examples", "examples/README.md"):
         return "examples/index.md"
     if path.startswith("examples/"):
         return path.removesuffix(".py") + ".md"
@@ -43,13 +43,11 @@ def on_files(files, config):
     """Add the pages from outside docs/ and the examples, and build the navigation from the README's table."""
     root = Path(config.config_file_path).parent
     pages = {uri: (root / name).read_text(encoding="utf-8") for name, uri in TOP_PAGES.items()}
-    pages["examples/index.md"] = "# Examples\n\nShort, complete programs, from the folder `examples`.\n\n"
+    pages["examples/index.md"] = (root / "examples/README.md").read_text(encoding="utf-8")
     examples = [{"Summary": "examples/index.md"}]
     for file in sorted(root.glob("examples/*.py")):
         source, uri = file.read_text(encoding="utf-8"), in_site(f"examples/{file.name}")
-        summary = source.partition("\n")[0].strip('"')
         pages[uri] = f"# {file.name}\n\n````python\n{source}````\n"
-        pages["examples/index.md"] += f"* [{file.name}](../examples/{file.name}): {summary}\n"
         examples.append({file.name: uri})
     for uri, text in pages.items():
         files.append(File.generated(config, uri, content=text))

@@ -13,6 +13,16 @@ log = logging.getLogger("mkdocs.hooks.reference")
 CODE_SPAN = re.compile(r"<(a|autoref|pre|h\d)\b.*?</\1>|<code>(?P<name>[\w.]+)(\([^<]*\))?</code>", re.DOTALL)
 """A name or a call in a code span. The first alternative skips links, blocks of code and headings."""
 
+FIRST = [
+    "apply_grad",
+    "apply_indexed_slices_grad",
+    "take_grad",
+    "take_indexed_slices_grad",
+    "num_accumulated",
+    "set_global_step",
+]
+"""The methods of TensorFlow's accumulator, which most programs need."""
+
 _public = set()
 """The paths that have an anchor in the reference."""
 
@@ -26,9 +36,10 @@ def public_modules(module):
 
 
 def members_of(kind):
-    """Return the public members of a class by name: its own first, then those of its bases."""
+    """Return the public members of a class by name: those in `FIRST`, then its own, then those of its bases."""
     names = [name for each in (kind, *kind.mro()) for name in each.members if not name.startswith("_")]
-    return {name: kind[name] for name in names}
+    first = [name for name in FIRST if name in names and FIRST[0] in names]
+    return {name: kind[name] for name in first + names}
 
 
 def words_of(kind):

@@ -1,4 +1,4 @@
-"""Speeds up the training of large embedding tables on CPUs, by averaging and applying their gradients sparsely.
+"""An accumulator that averages the sparse gradients of many workers, and faster optimizers for large tables.
 
 The accumulator collects gradients that workers send as ids and rows. It drops stale gradients, and returns the mean as
 soon as enough have arrived. Start with `SparseConditionalAccumulator`.

@@ -122,15 +122,13 @@ def test_pages_show_the_figures_of_the_latest_run():
 def test_readme_leaves_out_the_edited_program_and_keeps_the_losses():
     speedups = {"recbole, BPR": 2.0, "deepctr, DeepFM": 0.5, "deepctr, DeepFM, recipe": 9.0}
     figures = [Figure("vs. tuned", speedup, case=name) for name, speedup in speedups.items()]
-    assert [row[1] for row in cells(readme.describe({"real_data": figures}))[1:]] == [
-        "**2.0** vs. tuned",
-        "**0.50** vs. tuned",
-    ]
+    [row] = cells(readme.describe({"real_data": figures}))[1:]
+    assert list(row[1:]) == ["tuned PyTorch", f"0.50{readme.TIMES} to 2.0{readme.TIMES}"]
 
 
 def test_every_summary_row_and_every_omission_finds_its_figures():
     figures = docs.figures_by_benchmark(docs.stored())
-    rows = *readme.headline_speedups(figures), *readme.other_speedups(figures)
+    rows = *readme.headline_speedups(figures), *readme.main_speedups(figures), *readme.other_speedups(figures)
     assert [row for row in rows if not row.ratios] == []
     for benchmark, patterns in docs.OMITTED.items():
         for pattern in patterns:

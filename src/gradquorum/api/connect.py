@@ -42,7 +42,8 @@ def connect(address: str | os.PathLike[str] | None, authkey: bytes | None = None
         UnavailableError: no server is running at `address`, or the key is wrong. The default target is unchanged.
 
     Threads:
-        Call this function once, from any thread, before other threads start. It waits up to 30 s for the server.
+        Call this function once, from any thread, before other threads start. It fails at once if there is no
+        server. To wait for one, pass a `timeout` to `attach`.
 
     Example:
         >>> import gradquorum as gq

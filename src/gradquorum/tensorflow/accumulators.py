@@ -120,6 +120,11 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase):
     unless it is on a server. SavedModels, ``.keras`` files and ``.h5`` files do not store them. A function that uses an
     accumulator cannot have ``jit_compile=True``.
 
+    A model may keep an accumulator in a tuple, a list, or a dict with string keys. In a dict with other keys, or a list
+    whose elements were moved, it is not stored, with a warning. **There is no warning** for a set, an untracked object,
+    or an attribute hidden by `NoDependency` or `object.__setattr__`. In a Keras 3 layer, saving skips lists and dicts
+    with over 20,000 elements or 32 levels, and may fail to warn of an accumulator nested in a dict's values.
+
     A SavedModel also leaves out the variables that a subclass owns, so exporting a function that reads one fails with
     "untracked resource". Make such a variable an attribute of the model, too.
 

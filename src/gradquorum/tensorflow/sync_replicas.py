@@ -64,7 +64,9 @@ class SyncReplicasOptimizer(_TensorFlowClass):  # type: ignore[misc, valid-type]
     * Control dependencies around `minimize` apply to the replica's step, not to the chief's update.
     * A replica's local step (the variable `sync_rep_local_step`) is the global step of its latest token. Assigning to
       that variable does not change which gradients are dropped as stale.
-    * A blocked step logs the likely cause every 45 seconds, to the logger ``gradquorum``.
+    * A blocked step logs the likely cause every 45 seconds, to the logger ``gradquorum``. This and `chief_timeout`
+      cover `run`, `make_callable` and `partial_run`. A session without our hook is not covered if its graph had the
+      hook, or while another session of the process has it.
 
     In a cluster:
 
@@ -74,7 +76,9 @@ class SyncReplicasOptimizer(_TensorFlowClass):  # type: ignore[misc, valid-type]
     * An invalid id or shape raises `InvalidArgumentError` in that worker's step, and changes nothing.
     * If a worker is killed during a step, either all of that step's gradients are used, or none.
     * When a new chief starts, it drops all earlier gradients and tokens. If the old chief is still running, the old
-      chief raises a `ValueError`.
+      chief raises a `ValueError`. If it has failed, the new one keeps a token for each worker that closed its session.
+    * With a session per epoch, a worker that opens its next session before the chief loses that epoch. The chief waits
+      15 seconds for it, and then warns and goes on. With a process per epoch, it waits for that worker's restart.
     * If a worker closes its `MonitoredSession`, the others fill the rounds without it.
     * When the chief ends the training, a step that would wait raises `OutOfRangeError`. That ends the ``with`` block of
       a `MonitoredSession` quietly.

@@ -204,8 +204,16 @@ class DistributedDataParallel(parallel.DistributedDataParallel):
     call `gradquorum.torch.explain`. With ``init_sync=False`` and after unpickling, the ranks cannot check each other's
     setup, so all of them must use this class.
 
-    With `find_unused_parameters`, a communication hook that is registered after a forward pass without a backward pass
-    makes the next pass under `no_sync` raise. Run such a forward pass under `torch.no_grad`.
+    Rare differences from plain DDP:
+
+    * A communication hook that you register during training gives DDP a new reducer. As after wrapping, all ranks must
+      then take two steps before one of them calls the wrapper alone without `torch.no_grad`.
+    * With `find_unused_parameters`, a hook that is registered after a forward pass without a backward pass makes the
+      next pass under `no_sync` raise. Run such a forward pass under `torch.no_grad`.
+    * With `gradient_as_bucket_view`, a table's gradient is still no view of a bucket. So a reference to it does not
+      follow later gradients once `.grad` was set to None.
+    * The ranks' models can differ by rounding if only some ranks call ``.grad.numpy()`` on a table before clipping by
+      norm. Under ``gradquorum run``, they also can if Adam holds a table outside the wrapper that only some train.
 
     Args:
         *args: PyTorch's arguments.
