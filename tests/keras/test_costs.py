@@ -57,6 +57,13 @@ def test_accumulation_visits_only_the_touched_rows():
     assert np.isfinite(loop.train(5).table.numpy()).all()
 
 
+def test_accumulation_forgets_the_rows_of_earlier_rounds():
+    loop = Loop(optimizers.SGD(gradient_accumulation_steps=2))
+    for step in range(5):
+        loop.sparse_step(np.array([step]), loop.rows(1))
+    assert table_of(loop).buffer.touched.ids.read().numpy().tolist() == [4]
+
+
 def test_dense_adam_builds_no_temporary_table(kernels):
     loop = Loop(optimizers.Adam()).train_dense()
     assert table_sized_results(loop.dense_step, loop.rows(ROWS)) == []

@@ -245,6 +245,9 @@ def test_patch_of_our_weight_decay_takes_effect(kernels, monkeypatch):
 
 
 def test_method_that_was_assigned_back_is_no_patch(monkeypatch, reasons):
-    monkeypatch.setattr(optimizers.SGD, "update_step", optimizers.SGD.update_step)
-    Loop(optimizers.SGD()).train(1)
+    original = optimizers.SGD.update_step
+    monkeypatch.setattr(optimizers.SGD, "update_step", lambda *arguments: None)
+    loop = Loop(optimizers.SGD())
+    monkeypatch.setattr(optimizers.SGD, "update_step", original)
+    loop.train(1)
     assert reasons() == []

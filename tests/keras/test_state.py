@@ -446,8 +446,8 @@ def test_forked_child_loads_and_trains_as_with_keras(kernels, tmp_path):
             model = fit(make_model("adam"), 2)
             model.save("model.keras")
             saved = state_of(model)
-            inherited = train(Loop(optimizers.Adam()))
-            expected = [train(Loop(optimizers.SGD())).state(), train(train(Loop(optimizers.Adam()))).state()]
+            inherited, twin = (train(Loop(optimizers.Adam(), (1 << 16, 4))) for _ in range(2))
+            expected = [train(Loop(optimizers.SGD())).state(), train(twin).state()]
             if os.fork() == 0:
                 signal.alarm(60)
                 assert_close(state_of(keras.saving.load_model("model.keras")), saved)

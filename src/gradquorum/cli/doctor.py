@@ -66,6 +66,8 @@ def doctor() -> None:
             mark, words = "no", str(error)
         except Exception as error:
             mark, words, has_failed = "FAILED", f"{type(error).__name__}: {error}", True
+            if "_tf_api_names" in words:  # TensorFlow 2.22 sets this on a function that NumPy 2.6 has moved to C.
+                words = "this TensorFlow needs an older NumPy: pip install 'numpy<2.6'"
         click.echo(f"{name:12}{mark:8}{words}")
     click.echo(f"not installed: {', '.join(extra for extra in _EXTRAS if extra not in checks) or 'nothing'}")
     if has_failed:
@@ -122,12 +124,7 @@ def _check_extra(package: str, module: str) -> str:
     """Import our module for an optional package, and return the package's name and version."""
     if package == "ray":
         require_ray()
-    try:
-        adapter = importlib.import_module(module)
-    except AttributeError as error:
-        if "_tf_api_names" in str(error):  # TensorFlow 2.22 sets this on a function that NumPy 2.6 has moved to C.
-            raise ImportError("this TensorFlow needs an older NumPy: pip install 'numpy<2.6'") from error
-        raise
+    adapter = importlib.import_module(module)
     for name in getattr(adapter, "__all__", ()):
         getattr(adapter, name)  # Some names are loaded lazily.
     if package == "tensorflow":

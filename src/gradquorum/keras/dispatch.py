@@ -67,7 +67,8 @@ class Dispatcher:
             if log := self.logs.get(id(unwrap(variable))):
                 log.dense_reason = support.why_dense(optimizer, gradient, variable)
                 log.extra_passes = support.extra_passes(optimizer, variable)
-                if self.table_of(variable) is None:  # Under a strategy, `update_step` gets only a replica's variable.
+                # Under a strategy, `update_step` gets only a replica's variable. A patch may never call it.
+                if self.table_of(variable) is None or support.check_our_patches(self._ours, self._theirs):
                     self.choose(optimizer, gradient, variable)
 
     def choose(
@@ -139,7 +140,7 @@ class Dispatcher:
         return support.check_variable(weights) or support.check_optimizer(optimizer, self._ours, self._theirs)
 
     def _check_step(self, optimizer: keras.Optimizer, table: Table, kind: self_check.Kind) -> str | None:
-        if reason := self._check_slots(optimizer, table):
+        if reason := self._check_slots(optimizer, table) or support.check_our_patches(self._ours, self._theirs):
             return reason
         if _compat.is_under_xla():
             return "the step is compiled with XLA; jit_compile=False may be faster"

@@ -104,7 +104,9 @@ class Moment(NamedTuple):
     def settle_with_numpy(self) -> None:
         """Settle without TensorFlow's threads."""
         if (scale := float(self.scale.read())) < 1:
-            self.values.assign(self.values.read().numpy() * scale)
+            values = self.values.read().numpy() * scale
+            # A tensor that shared the array's memory would be copied by the next update, on those threads.
+            self.values.assign(tf.reshape(tf.io.decode_raw(values.tobytes(), self.values.dtype), values.shape))
             self.scale.assign(1.0)
 
 
@@ -144,11 +146,16 @@ class Buffer(NamedTuple):
     touched: RowSet
     is_watched: Ref
     """False once the slot is a plain variable. Each step then searches it."""
+    num_added: Ref
+    """The number of gradients that were ever added."""
+    num_taken: Ref
+    """How many of those the last round has taken."""
 
     @classmethod
     def create(cls, slot: tf.Variable) -> Self:
         """Return the buffer that a slot holds."""
-        return cls(Ref.to(slot), RowSet.create(slot.shape[0]), Ref.create(tf.constant(True)))
+        counts = [Ref.create(tf.constant(0, tf.int64)) for _ in range(2)]
+        return cls(Ref.to(slot), RowSet.create(slot.shape[0]), Ref.create(tf.constant(True)), *counts)
 
 
 @TableFunction.with_native_kernel

@@ -164,9 +164,6 @@ def check_optimizer(optimizer: keras.Optimizer, ours: type, theirs: type) -> str
     for owner in [optimizer, *type(optimizer).__mro__]:
         if owner not in ours.__mro__ and (names := _compat.UPDATE_METHODS & vars(owner).keys()):
             return f"the optimizer overrides {min(names)}"
-    for name in sorted(_compat.UPDATE_METHODS):
-        if getattr(ours, name, None) not in (getattr(theirs, name, None), *optimizer._gradquorum_methods):  # noqa: SLF001
-            return f"the program has patched our {name}"
     for name, default in _defaults(theirs).items():
         value = getattr(optimizer, name, default)
         if name in _RANGES:
@@ -182,6 +179,15 @@ def check_optimizer(optimizer: keras.Optimizer, ours: type, theirs: type) -> str
             return f"the optimizer has {name}={value}"
     if isinstance(optimizer, keras.optimizers.Adam) and optimizer.beta_1**2 >= optimizer.beta_2:
         return "beta_1 is at least the square root of beta_2, so rows never come to rest"
+    return None
+
+
+def check_our_patches(ours: type, theirs: type) -> str | None:
+    """Check that our class still has its own methods, and inherits the others from Keras's."""
+    own = ours._gradquorum_methods  # type: ignore[attr-defined]  # noqa: SLF001
+    for name in sorted(_compat.UPDATE_METHODS):
+        if getattr(ours, name, None) not in (getattr(theirs, name, None), *own):
+            return f"the program has patched our {name}"
     return None
 
 
