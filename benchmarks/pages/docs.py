@@ -94,7 +94,6 @@ _PICTURES = {
 OMITTED = {
     "real_data": ["limit / ours"],
     "forms": ["round, us"],
-    "keras": [".*L2 with a factor of 0"],
     "overhead": ["unmodified, us", "ours, us", ".*`SGD.step`"],
     "ddp": ["step, ms", "4 ranks, .*"],
     "dlrm": [".* ranks: .* vs. limit.*", ".*memory, stacked / separate"],

@@ -49,3 +49,11 @@ def test_ids_beyond_a_given_shape_raise_if_no_rows_are_declared(make, form):
             acc.apply_indexed_slices_grad(gq.IndexedSlices(VALUES, IDS, np.array([19, SHAPE[1]])))
         else:
             acc.apply_grad(IDS, VALUES, (19, SHAPE[1]))
+
+
+@pytest.mark.frameworks
+def test_tensor_that_gave_the_shape_can_still_be_resized(make):
+    torch = pytest.importorskip("torch")
+    shape = torch.tensor(SHAPE)
+    assert make.sparse("float32", SHAPE).apply_grad(IDS, VALUES, shape)
+    assert len(shape.resize_(100)) == 100

@@ -430,7 +430,8 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase[SparseGradient]):
     def worker(self, name: int | str) -> SparseWorker:
         """Register a worker, and return an object that tracks its name, sequence number and step.
 
-        A loop over that object yields each step once its parameters are ready, and ends when the accumulator is closed.
+        A loop over that object yields each step once its parameters are ready. It ends when this handle is closed, or
+        when another one calls ``close(for_all=True)``.
 
         Raises:
             InvalidDTypeError: `name` is neither an int nor a str.

@@ -325,7 +325,8 @@ def as_dims(what: str, dims: Any, *, unknown: tuple[Any, ...]) -> tuple[int | No
     is_vector = getattr(dims, "ndim", 1) == 1 and hasattr(dims, "__getitem__") and hasattr(dims, "__len__")
     if not is_vector or isinstance(dims, (str, bytes, Mapping)):
         raise InvalidArgumentError(f"{what}: expected a vector of sizes, got {dims!r}")
-    array = view_of(dims)  # Iterating over a tensor would run one operation for each entry.
+    # Iterating over a tensor runs one operation for each entry, but PyTorch cannot resize one that NumPy has viewed.
+    array = None if is_torch(dims) else view_of(dims)
     entries = array.tolist() if array is not None and array.dtype.kind == "i" else list(dims)
     sizes: list[int | None] = []
     for i, entry in enumerate(entries):

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from gradquorum.core.engine import TENSOR_MEMORY
 from gradquorum.core.inputs.arrays import MAX_INT64
-from gradquorum.core.inputs.frameworks import view_of
+from gradquorum.core.inputs.frameworks import is_torch, view_of
 from gradquorum.core.inputs.specs import SparseSpec
 
 PlainArrays: TypeAlias = tuple[NDArray[np.int64], NDArray[np.generic]]
@@ -63,6 +63,8 @@ def _plain_dims(shape: object) -> tuple[int | None, ...] | None:
     """Return a shape as a tuple, or None unless it is a sequence or a vector of integers."""
     if isinstance(shape, (tuple, list)):
         return tuple(shape) if _SIZE_TYPES.issuperset(map(type, shape)) else None
+    if is_torch(shape):  # A NumPy view would keep the caller from resizing it.
+        return None
     array = shape if type(shape) is ndarray else view_of(shape)
     if array is None or array.ndim != 1 or array.dtype.kind != "i":
         return None
