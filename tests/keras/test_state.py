@@ -407,6 +407,18 @@ def test_step_that_fails_at_the_end_of_a_round_empties_the_buffer_as_in_keras(ne
     assert_close(*both(run))
 
 
+def test_written_buffer_counts_after_a_failed_step(needs_our_step):
+    loop = Loop(optimizers.SGD(1.0, gradient_accumulation_steps=3))
+    before = loop.table.numpy()
+    loop.optimizer.variables[-1].assign(3 * tf.ones_like(loop.table))
+    with pytest.raises(tf.errors.InvalidArgumentError, match="is not in"):
+        loop.sparse_step(np.array([ROWS]), loop.rows(1))
+    loop.optimizer._iterations.assign(1)  # A failed step may or may not count.
+    for _ in range(2):
+        loop.sparse_step(np.array([0]), 0 * loop.rows(1))
+    assert_close([loop.table.numpy()], [before - 1])
+
+
 @pytest.mark.one_case
 def test_new_model_trains_after_tensorflow_was_reset(kernels):
     program = f"""if True:

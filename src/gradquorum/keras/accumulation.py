@@ -28,7 +28,12 @@ def take_mean(table: Table, gradient: tf.IndexedSlices, count: int) -> tf.Indexe
 def _accumulate(table: Ref, buffer: Buffer, gradient: Slices) -> None:
     sums, touched, _, num_added, num_taken = buffer
     is_known, count = _is_known(buffer), num_added.read()
-    when(~is_known, lambda: touched.replace(nonzero(sums.nonzero_rows())))
+
+    def search() -> None:
+        num_taken.assign(-1)  # These rows were not taken, even if this gradient fails and is not counted.
+        touched.replace(nonzero(sums.nonzero_rows()))
+
+    when(~is_known, search)
     when(is_known & tf.equal(count, num_taken.read()), lambda: touched.replace(tf.zeros([0], tf.int64)))
     ids, rows, _ = gradient.merge(skip_negative=True)
     touched.add(ids)
