@@ -54,6 +54,10 @@ def test_public_signatures_are_backward_compatible(release, module):
     ("positional", "keyword", "works"),
     [
         (["a", "b=1", "new=2"], ["c=None", "other=0"], True),
+        (["a=None", "b=1"], ["c=None"], True),
+        (["renamed=None", "b=1"], ["c=None"], False),
+        ([], ["a=None", "b=1", "c=None"], False),
+        (["a", "b"], ["c=None"], False),
         (["b=1", "a"], ["c=None"], False),
         (["a", "b=2"], ["c=None"], False),
         (["a", "b=1"], [], False),
