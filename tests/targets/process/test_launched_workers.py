@@ -201,8 +201,8 @@ def test_subclass_keeps_its_own_pickling(server):
 
 def test_handle_whose_server_is_gone_does_not_claim_to_be_closed():
     with gq.Server() as server:
-        sent = ForkingPickler.dumps(server.accumulator("float32"))
-    late = pickle.loads(sent.tobytes().replace(server.address.encode(), server.address[:-1].encode() + b"_"))
+        sent = bytes(ForkingPickler.dumps(server.accumulator("float32")))
+    late = pickle.loads(sent.replace(server.address.encode(), server.address[:-1].encode() + b"_"))
     assert not late.closed
     with pytest.raises(gq.UnavailableError, match="no server"):
         launched.apply_once(late)
