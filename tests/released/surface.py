@@ -81,9 +81,7 @@ def still_works(old, new):
     if "positional" not in old:
         return True
     old, new = _without_variadic_names(old), _without_variadic_names(new)
-    before = old["positional"] + old["keyword"]
-    new = _without_new_defaults(new, before)
-    now = new["positional"] + new["keyword"]
+    before, now = old["positional"] + old["keyword"], new["positional"] + new["keyword"]
     added = [text for text in now if text not in before]
     return (
         new["positional"][: len(old["positional"])] == old["positional"]
@@ -95,16 +93,6 @@ def still_works(old, new):
 def _without_variadic_names(described):
     """Drop the names of `*arguments` and `**options`, because callers cannot refer to them."""
     return {key: [re.sub(r"^(\*+)\w+", r"\1", text) for text in described[key]] for key in ("positional", "keyword")}
-
-
-def _without_new_defaults(described, before):
-    """Drop the default of each parameter that was required, because every old call passes it."""
-
-    def strip(text):
-        name = text.partition("=")[0]
-        return name if name in before else text
-
-    return {key: [strip(text) for text in texts] for key, texts in described.items()}
 
 
 def flags():
