@@ -148,7 +148,7 @@ class Parameters:
         checked = settings.Settings(tables, optimizers, max_norm, folder, group._spec.options, keyings)
         with memory_for("the tables and the optimizer's state"):
             store = group._target.make_store(checked)
-            is_saved = store.start(inits, seed)
+            is_saved = store.start(inits, seed, init.rows if isinstance(init, settings.InitWithRows) else {})
         self._attach(tables, store.reader)
         self._store: AbstractStore | None = store
         self._has_attached = not is_saved  # Whether the tables existed already, created by an earlier chief.
@@ -171,7 +171,7 @@ class Parameters:
             InvalidArgumentError: `group` is not on a server or on Ray, or cannot have `Parameters`.
             UnavailableError: the server is gone, or there are no tables and `timeout` is None.
             DeadlineExceededError: the tables were still missing after `timeout`.
-            ClosedError: the group is closed.
+            ClosedError: the group is closed. If a new chief has replaced it, call `gradquorum.attach` again.
 
         Example:
             >>> import gradquorum as gq
@@ -534,18 +534,18 @@ def num_assigns(parameters: Parameters) -> int:
     return parameters._num_assigns
 
 
-def is_resumed(parameters: Parameters) -> bool:
-    """Return whether the constructor resumed a training run, from a checkpoint or from an earlier chief's tables."""
-    # Tables at step 0 do not count: their chief may have exited before it assigned all initial values.
-    if parameters._has_attached and parameters.step > 0:
-        return True
-    return parameters._autosave is not None and has_checkpoint(parameters._autosave.folder)
-
-
-def mark_initial(parameters: Parameters) -> None:
-    """Treat the rows assigned so far as initial values, which do not need a checkpoint."""
-    if parameters._autosave is not None:
-        parameters._autosave.mark_saved()
+def complete_reused_tables(parameters: Parameters, rows: settings.InitialRows) -> None:
+    """Assign the initial rows if the constructor reused an earlier chief's tables that have never been updated."""
+    # A chief of release 0.11 or earlier may have exited before it assigned all initial values.
+    autosave = parameters._autosave
+    if not parameters._has_attached or parameters.step > 0:
+        return
+    if autosave is not None and has_checkpoint(autosave.folder):
+        return
+    for name, get_rows in rows.items():
+        parameters.assign(name, *get_rows())
+        if autosave is not None:
+            autosave.mark_saved()  # Initial values need no checkpoint.
 
 
 def store_of(parameters: Parameters) -> AbstractStore:

@@ -6,7 +6,7 @@ In the functions here, `what` is the argument or method name that an error messa
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping, Set, ValuesView
+from collections.abc import Callable, Iterator, Mapping, Set, ValuesView
 from typing import Annotated, Any, Literal, NamedTuple
 
 import numpy as np
@@ -79,6 +79,16 @@ class Settings(NamedTuple):
 
 
 Init = Initializer | NDArray[Any] | None
+InitialRows = Mapping[str, Callable[[], tuple[NDArray[np.int64], NDArray[Any]]]]
+"""Valid ids and rows that overwrite a member's initial values. They are functions, so a resumed run copies nothing."""
+
+
+class InitWithRows(dict[str, object]):
+    """An `init` mapping from our PyTorch code, with rows that must be written before a worker can attach."""
+
+    def __init__(self, init: Mapping[str, object], rows: InitialRows) -> None:
+        super().__init__(init)
+        self.rows = rows
 
 
 def check_tables(members: Mapping[str, SparseSpec | DenseSpec]) -> dict[str, TableSpec]:

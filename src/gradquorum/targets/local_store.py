@@ -26,7 +26,7 @@ from gradquorum.core.system.memory import available_bytes
 from gradquorum.core.system.signals import HeldSignals
 from gradquorum.tables import checkpoint
 from gradquorum.tables import folder as folders
-from gradquorum.tables.settings import Init, Settings, TableSpec
+from gradquorum.tables.settings import Init, InitialRows, Settings, TableSpec
 from gradquorum.tables.table import TableLayout
 from gradquorum.tables.table_set import norm_of, split
 from gradquorum.tables.view import TableView
@@ -93,13 +93,15 @@ class LocalStore(AbstractStore):
                 stacklevel=level_of_caller(),
             )
 
-    def start(self, inits: Mapping[str, Init], seed: int) -> bool:
+    def start(self, inits: Mapping[str, Init], seed: int, rows: InitialRows) -> bool:
         folder = self._settings.folder
         try:
             if folder is not None and folders.can_resume(folder):
                 self.restore(folder)
             else:
                 self._tables.initialize(inits, seed)
+                for name, get_rows in rows.items():
+                    self.assign(name, *get_rows())
                 # From now on, the accumulator rejects gradients with a future step or a wrong row shape.
                 self._ask(control.BindParameters())
                 self._ask(control.Publish(self._view.step))

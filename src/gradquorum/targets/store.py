@@ -14,7 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradquorum.core.errors import InvalidArgumentError, ResourceExhaustedError
-from gradquorum.tables.settings import Init
+from gradquorum.tables.settings import Init, InitialRows
 from gradquorum.tables.table_set import Wanted
 from gradquorum.tables.view import AbstractReader, Rows
 
@@ -43,7 +43,7 @@ class AbstractStore(ABC):
     """The interface for reading the same tables."""
 
     @abstractmethod
-    def start(self, inits: Mapping[str, Init], seed: int) -> bool:
+    def start(self, inits: Mapping[str, Init], seed: int, rows: InitialRows) -> bool:
         """Load the tables from their checkpoint, or initialize them if there is none. Then publish their step number.
 
         The shards may still hold the tables of an earlier `Parameters` object. Such tables are reused unchanged,

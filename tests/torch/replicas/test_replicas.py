@@ -1,6 +1,7 @@
 """Replicas of an ordinary model train `Parameters` as PyTorch trains the model, with one lookup per step."""
 
 import copy
+import functools
 import gc
 import pickle
 
@@ -8,7 +9,9 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from tests.support import TIMEOUT
+from gradquorum.targets.local_store import LocalStore
+from gradquorum.targets.ray.client.store import ShardStore
+from tests.support import TARGETS, TIMEOUT
 
 torch = pytest.importorskip("torch")
 gqt = pytest.importorskip("gradquorum.torch")
@@ -427,3 +430,24 @@ def test_initially_frozen_layer_is_rejected_and_the_suggested_fix_works():
         gqt.apply_grad(group, replica, local_step=step)
         params.update(1)
         assert (params.export("0.bias").item() != model[0].bias.item()) == is_trained
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize("target", [one for one in TARGETS if one != "local"], indirect=True)
+def test_worker_that_attaches_at_the_first_chance_reads_the_models_rows(target, monkeypatch):
+    name = "first-chance"
+    keyed = gqt.KeyedEmbedding.from_pretrained([7], torch.full((1, 1), 10.0), freeze=False)
+    model, seen = nn.ModuleList([keyed, nn.Embedding(4, 1, padding_idx=2, device="meta")]), []
+
+    def start_and_attach(store, start, *arguments):
+        is_saved = start(store, *arguments)
+        with gq.attach(name, target) as group, gq.Parameters.attach(group) as reader:
+            rows = reader.lookup({"0.weight": [7], "1.weight": [2]})
+        seen.extend(one.item() for one in rows.values())
+        return is_saved
+
+    for kind in LocalStore, ShardStore:
+        monkeypatch.setattr(kind, "start", functools.partialmethod(start_and_attach, kind.start))
+    group, params = gqt.make_parameters(model, SGD, shared_name=name, target=target)
+    with group, params:
+        assert seen == [10, 0]

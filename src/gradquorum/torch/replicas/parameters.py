@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
+import functools
 import os
 from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 
 from gradquorum.api.groups import AccumulatorGroup
-from gradquorum.api.parameters import Parameters, is_resumed, mark_initial
+from gradquorum.api.parameters import Parameters, complete_reused_tables
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.names import renamed
 from gradquorum.core.inputs.specs import DenseSpec, Reduction
 from gradquorum.tables.initializers import Initializer, Normal
 from gradquorum.tables.optimizers import RowOptimizer
-from gradquorum.tables.settings import Keying
+from gradquorum.tables.settings import InitWithRows, Keying
 from gradquorum.torch.modules import EMBEDDINGS, check_model, sparse_spec, survey
 from gradquorum.torch.tensors import DTYPES, check_parameters
 from gradquorum.torch.weights.keyed import KeyedWeight, is_keyed
@@ -85,25 +87,33 @@ def make_parameters(
         for name, one in members.items()
     }
     inits = _choose_inits(members, tables, init, seed)
+    rows = {}
+    for name, one in members.items():
+        padding_idx = tables[id(one)].padding_idx if id(one) in tables else None
+        if padding_idx is not None and isinstance(inits[name], Initializer):
+            rows[name] = functools.partial(_zero_row, padding_idx, one.shape[1], specs[name].dtype)
+        elif isinstance(one, KeyedWeight) and inits[name] is one.own.table.keying and one.num_rows():
+            # `init` has no entry for this keyed table, so copy the rows that the model already has.
+            rows[name] = functools.partial(_rows_of, one)
     if num_workers is not None:
         options = {"expected_workers": num_workers, "max_per_worker": 1, **options}
     group = AccumulatorGroup(specs, **options)  # type: ignore[arg-type]
     try:
         saving: dict[str, Any] = {"checkpoint": checkpoint, "checkpoint_every": checkpoint_every}
-        params = Parameters(group, optimizer, init=inits, seed=seed, max_norm=max_norm, **saving)
-        for name, one in () if is_resumed(params) else members.items():
-            padding_idx = tables[id(one)].padding_idx if id(one) in tables else None
-            if padding_idx is not None and isinstance(inits[name], Initializer):
-                params.assign(name, [padding_idx], np.zeros((1, one.shape[1]), specs[name].dtype))
-                mark_initial(params)  # This assignment is part of initialization, so it must not trigger a save.
-            elif isinstance(one, KeyedWeight) and inits[name] is one.own.table.keying and one.num_rows():
-                # `init` has no entry for this keyed table, so copy the rows that the model already has.
-                params.assign(name, *one.export_rows(None)[:2])
-                mark_initial(params)
+        params = Parameters(group, optimizer, init=InitWithRows(inits, rows), seed=seed, max_norm=max_norm, **saving)
+        complete_reused_tables(params, rows)
     except BaseException:
         group.close()
         raise
     return group, params
+
+
+def _zero_row(index: int, dim: int, dtype: np.dtype[Any]) -> tuple[NDArray[np.int64], NDArray[Any]]:
+    return np.array([index], np.int64), np.zeros((1, dim), dtype)
+
+
+def _rows_of(weight: KeyedWeight) -> tuple[NDArray[np.int64], NDArray[Any]]:
+    return weight.export_rows(None)[:2]
 
 
 def _choose_inits(members: dict[str, Any], tables: dict[int, Any], init: Any, seed: int) -> dict[str, Any]:

@@ -39,7 +39,7 @@ from gradquorum.tables import checkpoint
 from gradquorum.tables import folder as folders
 from gradquorum.tables.initializers import Initializer
 from gradquorum.tables.keyed import KeyedTable
-from gradquorum.tables.settings import Init, Keying, Settings, TableSpec
+from gradquorum.tables.settings import Init, InitialRows, Keying, Settings, TableSpec
 from gradquorum.tables.table import Part
 from gradquorum.tables.table_set import TableSet, Wanted
 from gradquorum.tables.view import Rows
@@ -273,16 +273,16 @@ class ShardStore(AbstractStore):
 
     # Starting and closing
 
-    def start(self, inits: Mapping[str, Init], seed: int) -> bool:
+    def start(self, inits: Mapping[str, Init], seed: int, rows: InitialRows) -> bool:
         """Attach to existing tables and return False. If there are none, load or initialize them and return True."""
         try:
-            return _retry_if_lost(functools.partial(self._start, inits, seed))
+            return _retry_if_lost(functools.partial(self._start, inits, seed, rows))
         except BaseException:
             self._finalizer()
             raise
 
     @folders.waiting_for_lock
-    def _start(self, inits: Mapping[str, Init], seed: int) -> bool:
+    def _start(self, inits: Mapping[str, Init], seed: int, rows: InitialRows) -> bool:
         folder = self._settings.folder
         with self._paused(holds_signals=False) as status:
             step = self._target.control(GlobalStep())  # This raises if the accumulator is closed.
@@ -299,20 +299,22 @@ class ShardStore(AbstractStore):
                 if folder is not None and has_checkpoint:
                     self._load(folder)
                 else:
-                    self._initialize(inits, seed, step)
+                    self._initialize(inits, seed, rows, step)
             except BaseException:
                 with contextlib.suppress(GradQuorumError):
                     self._shard_calls.ask(ShardTables.leave, self._shard_calls.token, not status.is_bound)
                 raise
             return True
 
-    def _initialize(self, inits: Mapping[str, Init], seed: int, step: int) -> None:
+    def _initialize(self, inits: Mapping[str, Init], seed: int, rows: InitialRows, step: int) -> None:
         self._shard_calls.join()
         drawn = {name: init for name, init in inits.items() if isinstance(init, Initializer)}
         self._shard_calls.ask(ShardTables.work, TableSet.initialize, drawn, seed)
         for name, init in inits.items():
             if isinstance(init, np.ndarray):
                 self._assign(name, None, init)
+        for name, get_rows in rows.items():
+            self._assign(name, *get_rows())
         self._commit(step, is_from_initializer=True)
 
     def _commit(self, step: int, *, is_from_initializer: bool) -> None:
