@@ -1,11 +1,15 @@
 """PyTorch's CPU tensors take the fast path, which behaves as the full checks do."""
 
+import sys
+import warnings
+
 import numpy as np
 import pytest
 import torch
 
 import gradquorum as gq
 import gradquorum.torch as gqt
+from gradquorum.core.inputs.frameworks import view_of
 from tests import forms
 from tests.forms import IDS, SHAPE, VALUES, counted_checks
 
@@ -61,3 +65,25 @@ def test_adapter_passes_a_sparse_gradient_straight_to_the_engine():
     with gq.SparseConditionalAccumulator("float32", SHAPE) as acc, counted_checks() as counts:
         assert gqt.apply_grad(acc, FORMS["sparse"]())
     assert not counts
+
+
+@pytest.mark.parametrize("convert", [torch.Tensor.bfloat16, torch.Tensor.requires_grad_])
+def test_unwrapping_a_usual_tensor_raises_no_slow_exception(convert):
+    values, events = convert(tensor(VALUES)), []
+    sys.setprofile(lambda _frame, event, _argument: events.append(event))
+    try:
+        array = view_of(values)
+    finally:
+        sys.setprofile(None)
+    assert array.shape == VALUES.shape and "c_exception" not in events
+
+
+@pytest.mark.slow
+def test_compiled_group_apply_gives_no_warning_about_a_cache():
+    torch.compiler.reset()
+    with gq.AccumulatorGroup({"a": gq.SparseSpec("float32", SHAPE)}) as group:
+        apply = torch.compile(lambda ids, values: group.apply({"a": (ids, values * 2)}), backend="eager")
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            assert apply(tensor(IDS), tensor(VALUES))
+    assert [str(one.message) for one in caught if "lru_cache" in str(one.message)] == []

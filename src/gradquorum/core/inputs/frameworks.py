@@ -5,7 +5,6 @@ This module imports no framework: a caller who passes a framework's array has al
 
 from __future__ import annotations
 
-import functools
 import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -19,6 +18,10 @@ if TYPE_CHECKING:
     import torch
 
 T = TypeVar("T")
+
+_MAX_VIEWERS = 64
+_viewers: dict[type, Callable[..., NDArray[np.generic] | None] | None] = {}
+"""The results of `_viewer_of`. This is no `lru_cache`, because `torch.compile` warns when it traces one."""
 
 
 def _loaded(module: str, name: str) -> Any:
@@ -40,13 +43,17 @@ def view_of(tensor: object) -> NDArray[np.generic] | None:
     """Return a framework's ordinary tensor as an array, without a copy. Return None for anything else."""
     kind: type = type(tensor)
     try:
-        view = _viewer_of(kind)
+        try:
+            view = _viewers[kind]
+        except KeyError:
+            if len(_viewers) >= _MAX_VIEWERS:  # A program may create classes without end.
+                _viewers.clear()
+            view = _viewers[kind] = _viewer_of(kind)
         return None if view is None else view(tensor)
     except (TypeError, ValueError, BufferError, RuntimeError):  # For example, the tensor is traced or was deleted.
         return None
 
 
-@functools.lru_cache(64)
 def _viewer_of(kind: type) -> Callable[..., NDArray[np.generic] | None] | None:
     if kind is _loaded("torch", "Tensor"):  # A subclass may be a parameter, or have no memory of its own.
         return _view_of_torch
@@ -56,9 +63,11 @@ def _viewer_of(kind: type) -> Callable[..., NDArray[np.generic] | None] | None:
 def _view_of_torch(tensor: torch.Tensor) -> NDArray[np.generic] | None:
     if not tensor.is_cpu or not tensor.data_ptr():
         return None
+    if tensor.requires_grad or tensor.dtype is sys.modules["torch"].bfloat16:  # `numpy` would raise, which is slow.
+        return from_torch("", tensor)[0]
     try:
         return tensor.numpy()
-    except (TypeError, RuntimeError):  # For example, it has the dtype bfloat16, or requires gradients.
+    except (TypeError, RuntimeError):  # For example, it is a conjugate view.
         return from_torch("", tensor)[0]
 
 
