@@ -2,6 +2,8 @@
 
 import pytest
 
+import gradquorum as gq
+
 torch = pytest.importorskip("torch")
 gqt = pytest.importorskip("gradquorum.torch")
 backend = pytest.importorskip("torch._lazy.ts_backend")
@@ -75,3 +77,16 @@ def test_sparse_and_keyed_gradients_are_clipped_with_the_other_layers(is_table_f
     assert_same_and_sparse(train(keyed, gqt.optim.Adagrad, **options), expected)
     with gqt.enable(quiet=True):
         assert_same_and_sparse(train(new_table(sparse=True), torch.optim.Adagrad, **options), expected)
+
+
+@pytest.mark.parametrize("shape", [(100,), (100, 8), (100, 2, 4)])
+def test_only_the_nonzero_rows_of_a_dense_gradient_leave_its_device(shape, monkeypatch):
+    grad, copied, cpu = torch.zeros(shape), [], torch.Tensor.cpu
+    grad[3], grad[7] = 1, torch.nan
+    monkeypatch.setattr(torch.Tensor, "cpu", lambda tensor: copied.append(tensor.nbytes) or cpu(tensor))
+    with gq.SparseConditionalAccumulator("float32", shape) as acc:
+        gqt.apply_grad(acc, grad.to("lazy"))
+        taken = acc.take_grad(1)
+    assert taken.indices.tolist() == [3, 7]
+    torch.testing.assert_close(torch.from_numpy(taken.values), grad[[3, 7]], equal_nan=True)
+    assert 0 < sum(copied) <= len(grad) + 2 * grad[0].nbytes

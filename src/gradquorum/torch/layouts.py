@@ -54,6 +54,10 @@ def as_rows(what: str, grad: Any) -> Any:
 
 def touched_rows(what: str, grad: Any) -> NDArray[np.bool_]:
     """Return for each row of a dense gradient whether it has a nonzero element. NaN counts as nonzero."""
+    if not grad.is_cpu:  # Search on the device, so that only one flag for each row is copied.
+        grad = grad.detach() != 0
+        if grad.ndim > 1:
+            grad = grad.flatten(1).any(1)
     array, _ = from_torch(what, grad)
     return np.asarray((array != 0).any(axis=tuple(range(1, array.ndim))))
 
