@@ -46,13 +46,13 @@ def replica(number):
 held_out = draw(np.random.default_rng(99), 10_000)
 before = float(loss_of(held_out))
 threads = [threading.Thread(target=replica, args=(number,)) for number in range(REPLICAS)]
-for thread in threads:
-    thread.start()
-for _ in range(STEPS):
-    slices = acc.take_indexed_slices_grad(QUORUM)
-    optimizer.apply_gradients([(slices, table)])
-    shared.publish()
-shared.close()
+with shared:  # Closing it ends the replicas' loops, even after an error.
+    for thread in threads:
+        thread.start()
+    for _ in range(STEPS):
+        slices = acc.take_indexed_slices_grad(QUORUM)
+        optimizer.apply_gradients([(slices, table)])
+        shared.publish()
 for thread in threads:
     thread.join()
 after = float(loss_of(held_out))

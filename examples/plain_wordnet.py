@@ -21,7 +21,7 @@ def read_pairs(path: Path) -> Tensor:
     """Pair each noun with all of its kinds: a dog is a canine, and therefore also a mammal and an animal."""
     parents = {}
     for line in path.read_text(encoding="utf-8").splitlines():
-        if not line.startswith(" "):  # The license text is indented.
+        if line.strip() and not line.startswith(" "):  # The license text is indented.
             noun, *fields = line.partition("|")[0].split()
             parents[noun] = [fields[i + 1] for i, field in enumerate(fields) if field in ("@", "@i")]
     ids = {noun: i for i, noun in enumerate(parents)}

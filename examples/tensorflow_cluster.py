@@ -33,7 +33,7 @@ def read_pairs(path: Path) -> np.ndarray:
     """Return shuffled pairs of ids: a noun's category, such as animals, and a word of the noun's definition."""
     ids, pairs = {}, []
     for line in path.read_text(encoding="utf-8").splitlines():
-        if line.startswith(" "):  # skip the license header
+        if not line.strip() or line.startswith(" "):  # The license text is indented.
             continue
         head, _, definition = line.partition("|")
         category = ids.setdefault(head.split()[1], len(ids))

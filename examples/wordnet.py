@@ -32,7 +32,7 @@ def read_kinds(path: Path) -> dict[str, set[str]]:
     """Map each noun to all of its kinds: a dog is a canine, and therefore also a mammal and an animal."""
     names, parents = {}, {}
     for line in path.read_text(encoding="utf-8").splitlines():
-        if line.startswith(" "):  # The license text is indented.
+        if not line.strip() or line.startswith(" "):  # The license text is indented.
             continue
         number, _, _, _, word, *rest = line.partition("|")[0].split()
         names[number] = f"{word}.{number}"

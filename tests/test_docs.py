@@ -14,7 +14,9 @@ import gradquorum as gq
 from gradquorum.launcher import notes
 from gradquorum.targets.process.protocol import messages
 from tests import manual
+from tests.interpreters import run_python
 from tests.manual import ROOT, blocks_of
+from tests.support import TIMEOUT
 
 DOCS = ROOT / "docs"
 PAGES = [*manual.PAGES, ROOT / "CONTRIBUTING.md", ROOT / "CHANGELOG.md", ROOT / "examples" / "README.md"]
@@ -187,3 +189,11 @@ def test_index_of_the_examples_lists_each_once():
     listed = re.findall(r"^\* \[([\w.]+)\]", prose_of(ROOT / "examples" / "README.md"), re.MULTILINE)
     assert listed[0] == "accumulator.py"
     assert sorted(listed) == sorted(file.name for file in ROOT.glob("examples/*.py"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("page", ["accumulator.md", pytest.param("targets.md", marks=pytest.mark.linux)])
+def test_example_with_workers_exits_if_its_update_raises(page, tmp_path):
+    code = next(block.code for block in blocks_of(DOCS / page) if ".start()" in block.code)
+    (tmp_path / "program.py").write_text(code.replace("0.5 * gradient.values", "1 / 0"))
+    assert "ZeroDivisionError" in run_python("program.py", cwd=tmp_path, timeout=TIMEOUT, status=1).stderr

@@ -1,6 +1,7 @@
 """The TensorFlow examples work as documented, and the manual's learning rate table matches a measurement."""
 
 import re
+import runpy
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -27,6 +28,20 @@ def test_keras_replicas_example_reduces_the_loss():
     found = re.fullmatch(r"60 steps of 3 of 4 replicas: loss (\d\.\d+) -> (\d\.\d+)\n", run("keras_replicas.py"))
     assert found
     assert float(found[2]) < 0.6 * float(found[1])
+
+
+@pytest.mark.usefixtures("tf")
+def test_keras_replicas_example_exits_if_its_update_raises(tmp_path):
+    code = (ROOT / "examples" / "keras_replicas.py").read_text(encoding="utf-8")
+    (program := tmp_path / "program.py").write_text(code.replace("[(slices, table)]", "1 / 0"))
+    assert "ZeroDivisionError" in run_python(program, preload=TENSORFLOW, timeout=60, status=1).stderr
+
+
+@pytest.mark.usefixtures("tf")
+def test_cluster_example_skips_blank_lines(tmp_path):
+    read_pairs = runpy.run_path(str(ROOT / "examples" / "tensorflow_cluster.py"))["read_pairs"]
+    (path := tmp_path / "data.noun").write_text("00001740 03 n 01 entity 0 000 | thing\n\n")
+    assert read_pairs(path).tolist() == [[0, 1]]
 
 
 @pytest.mark.usefixtures("tf")

@@ -252,3 +252,13 @@ def test_programs_say_which_of_wordnets_files_they_need(program, name, monkeypat
     with pytest.raises(SystemExit):
         runpy.run_path(str(EXAMPLE.with_stem(program)), run_name="__main__")
     assert "--data: expected WordNet's file data.noun" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("program", "reader"), [(EXAMPLE, "read_kinds"), (PLAIN_EXAMPLE, "read_pairs")])
+def test_programs_skip_blank_lines(program, reader, tmp_path):
+    read, path = runpy.run_path(str(program))[reader], tmp_path / "data.noun"
+    nouns = "1 03 n 01 animal 0 000 | a being\n2 03 n 01 dog 0 001 @ 1 n 0000 | a pet\n"
+    path.write_text(nouns)
+    expected = repr(read(path))
+    path.write_text(nouns + "\n\t\n")
+    assert repr(read(path)) == expected
