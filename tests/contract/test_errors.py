@@ -142,3 +142,11 @@ def test_pickling_a_local_handle_raises_and_suggests_a_target(make):
     for made in (make.sparse(), make.dense(), make.group({"x": gq.DenseSpec("float32", (1,))})):
         with pytest.raises(TypeError, match="target="):
             pickle.dumps(made)
+
+
+def test_pickling_a_local_handle_suggests_both_a_server_and_ray():
+    group = gq.AccumulatorGroup({"x": gq.DenseSpec("float32", (1,))})
+    with group, gq.Parameters(group, gq.optim.SGD()) as params:
+        for made in group, params:
+            with pytest.raises(TypeError, match=r"gradquorum\.Server.*'ray'"):
+                pickle.dumps(made)

@@ -69,7 +69,7 @@ def reattach_arguments(handle: Handle) -> tuple[object, ...]:
     if address is None:
         raise TypeError(
             f"a local {type(handle).__name__} cannot be pickled; to share it with other processes, create it with "
-            "target= set to the address of a gradquorum.Server"
+            "target= set to the address of a gradquorum.Server, or to 'ray'"
         )
     authkey = _authkey_for_spawn(address) if isinstance(address, str) else None
     return type(handle), handle._spec, handle._target.shared_name, handle._name, address, authkey

@@ -271,7 +271,7 @@ class TableView(AbstractReader):
         if self._shared is None:
             raise TypeError(
                 "the Parameters of a local group cannot be pickled; to share them with other processes, create the "
-                "group with target= set to the address of a gradquorum.Server"
+                "group with target= set to the address of a gradquorum.Server, or to 'ray'"
             )
         return _attach, (self._specs, self._options, *self._handles())
 
