@@ -31,6 +31,9 @@ _Shape: TypeAlias = ShapeLike | SupportsIndex
 _LOCK_FREE_READS = 3
 """The number of lock-free attempts to read a consistent table before the reader takes the writers' lock."""
 
+_spilled: dict[str, MemoryFile] = {}
+"""The memory of the tables that Dask has spilled, by name. Dask drops such a table, and keeps only its handle."""
+
 
 @overload
 def shared_table(shape: _Shape, dtype: DTypeLike, *, consistent: Literal[False] = False) -> SharedTable: ...
@@ -43,7 +46,8 @@ def shared_table(shape: _Shape, dtype: DTypeLike, *, consistent: bool = False) -
 
     You can pass the table as an argument to a child process, send it through a queue or a pipe, or pickle it for an
     unrelated process of the same user. A forked child inherits it. All these processes see the same memory. This
-    function requires Linux. To send a table through Dask, import `distributed` first, or Dask sends a copy.
+    function requires Linux. To send a table through Dask, import `distributed` first, or Dask sends a copy. If a
+    Dask worker spills the table, its memory stays allocated until that worker exits.
 
     By default the table is a `numpy.ndarray`, which is read and written in place without a lock. A read that overlaps a
     write can be *torn*: it mixes old and new elements. (Individual elements are never torn, except in complex128.)
@@ -176,7 +180,7 @@ class SharedTable(np.ndarray[Any, np.dtype[Any]]):
         start = np.frombuffer(memory.map, np.uint8, 1).ctypes.data
         offset = self.ctypes.data - start if self.size else 0  # An empty view may point beyond the memory.
         layout = _Layout(self.shape, self.dtype, offset, self.strides)
-        return _attach_table, (tuple(memory.handle()), tuple(layout), len(memory.map))
+        return _attach_table, (_handle_of(memory), tuple(layout), len(memory.map))
 
     def __reduce__(self) -> Any:
         return self.__reduce_ex__(2)
@@ -191,6 +195,11 @@ class SharedTable(np.ndarray[Any, np.dtype[Any]]):
         return None
 
 
+def _handle_of(memory: MemoryFile) -> tuple[Any, ...]:
+    """Return the handle to pickle. Dask may drop a spilled table again before the receiver has attached to it."""
+    return tuple(_spilled.get(memory.handle().name, memory).handle())
+
+
 def _attach_memory(handle: tuple[Any, ...], num_bytes: int) -> MemoryFile:
     try:
         return MemoryFile.attach(MemoryHandle(*handle), num_bytes)
@@ -201,12 +210,18 @@ def _attach_memory(handle: tuple[Any, ...], num_bytes: int) -> MemoryFile:
 def _keep_shared_in_dask() -> None:
     """Make Dask pickle shared tables, if it is imported. It would otherwise copy them like any other array."""
 
-    def decline(table: SharedTable) -> NoReturn:
+    def decline(table: SharedTable | ConsistentTable, context: object = None) -> NoReturn:
+        memory = table._find_memory() if isinstance(table, SharedTable) else table._memory
+        if context is None and memory is not None:  # Dask passes a context when it sends, but not when it spills.
+            handle = memory.handle()
+            # Map only one byte, so that Dask no longer counts the table toward the worker's memory limit.
+            _spilled.setdefault(handle.name, MemoryFile.attach(handle, 1))
         raise NotImplementedError  # Dask then tries its next serializer, which is pickle.
 
     protocol = sys.modules.get("distributed.protocol")
     if hasattr(protocol, "dask_serialize"):
-        protocol.dask_serialize.register(SharedTable)(decline)  # type: ignore[union-attr]
+        for kind in SharedTable, ConsistentTable:
+            protocol.dask_serialize.register(kind)(decline)  # type: ignore[union-attr]
 
 
 def _attach_table(handle: tuple[Any, ...], layout: tuple[Any, ...], num_bytes: int) -> SharedTable:
@@ -250,6 +265,7 @@ class ConsistentTable:
         ]
         self._last: tuple[int, Any] = (0, ...)
         """The last version that this object wrote, and the index that the write assigned to. `...` means all rows."""
+        _keep_shared_in_dask()
 
     @staticmethod
     def num_bytes(layout: _Layout) -> int:
@@ -364,7 +380,7 @@ class ConsistentTable:
         return np.array(self[...])
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _attach_consistent, (tuple(self._memory.handle()), tuple(self._layout))
+        return _attach_consistent, (_handle_of(self._memory), tuple(self._layout))
 
     def __repr__(self) -> str:
         return f"<ConsistentTable {self.dtype.name} {self.shape}: version {self.version}>"
