@@ -211,7 +211,8 @@ class Server(AbstractServer):
     ) -> SparseConditionalAccumulator | ConditionalAccumulator:
         """Return a handle to an accumulator on this server. In this process, its calls bypass the socket.
 
-        After unpickling, and in a forked child, the handle connects through the socket.
+        After unpickling, and in a forked child, the handle connects through the socket. Thousands of such handles slow
+        down this process's own calls through the socket, but not those of other processes.
 
         Args:
             dtype: see `SparseConditionalAccumulator` for details of this argument and the following ones.

@@ -5,7 +5,9 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
+import operator
 import weakref
+from collections.abc import Callable
 from queue import Empty, SimpleQueue
 
 from gradquorum.core.checkpoint.header import check_worker_can_be_saved
@@ -160,8 +162,12 @@ class AccumulatorRegistry:
         self._checkpoints = checkpoints
         self._holders: set[AccumulatorState] | None = set() if has_budget else None
         """The accumulators that may hold gradients, so that a memory budget need not visit the idle ones."""
-        self.direct: set[HostedAccumulator] = set()
-        """The accumulators that this process has opened without the socket. Its threads can be inside only these."""
+        self.direct: dict[HostedAccumulator, Callable[[], bool]] = {}
+        """The accumulators that this process has opened without the socket. Its threads can be inside only these.
+
+        Each value tests whether the calling thread holds that accumulator's lock. It is a C function, because every
+        request from this process to its own server calls all of them.
+        """
         self._lock = new_rlock()
         self._accumulators: dict[str, HostedAccumulator] = {}
         self._unrestored: dict[str, tuple[AccumulatorFile, str]] = {}
@@ -265,7 +271,7 @@ class AccumulatorRegistry:
             count = self._close(hosted, handle, for_all=for_all)
         # A `with` block ignores the count. Leftovers are normal after a take, and no chief can attach without a name.
         is_awaited = not for_all and not hosted.shared_name.startswith(PRIVATE)
-        if count and is_awaited and not hosted.state.overview().num_taken_ever:
+        if count and is_awaited and not hosted.state.view().num_taken_ever:
             background.jobs.put(functools.partial(_logger.warning, _NEVER_TAKEN, count, hosted.shared_name))
         return count
 
@@ -276,7 +282,7 @@ class AccumulatorRegistry:
         if for_all or (hosted.handles == {handle} and hosted.file is None):
             count += hosted.state.close(hosted.own_handle, for_all=for_all)
             hosted.closed = True
-            self.direct.discard(hosted)
+            self.direct.pop(hosted, None)
             if self._accumulators.get(hosted.shared_name) is hosted:
                 del self._accumulators[hosted.shared_name]
         hosted.handles.discard(handle)  # Do this last, so that the next close can finish an interrupted one.
@@ -357,7 +363,7 @@ class AccumulatorRegistry:
     @property
     def is_entered(self) -> bool:
         """Whether this thread is already in a call on the registry or an accumulator, as a signal handler may be."""
-        return self._lock._is_owned() or any(hosted.state.is_entered for hosted in list(self.direct))
+        return self._lock._is_owned() or any(map(operator.call, list(self.direct.values())))
 
     def close_all(self) -> None:
         """Close all handles and reject new ones. The accumulators keep their contents until `discard_all`."""
@@ -399,7 +405,7 @@ class HostedTarget(LocalTarget):
 
     def __init__(self, registry: AccumulatorRegistry, shared_name: str, spec: RoundSpec | None, address: str) -> None:
         hosted, handle = registry.open(shared_name, spec)
-        registry.direct.add(hosted)
+        registry.direct[hosted] = hosted.state._lock._is_owned
         super().__init__(hosted.host, handle)
         self.address = address
         self.shared_name = shared_name
