@@ -25,7 +25,9 @@ _KINDS: dict[str, type[AbstractAccumulator[Any]]] = {
 }
 
 
-def connect(address: str | os.PathLike[str] | None, authkey: bytes | None = None) -> None:
+def connect(
+    address: str | os.PathLike[str] | None, authkey: bytes | None = None, *, timeout: float | None = None
+) -> None:
     """Make a server the default target of this process, and remember its authentication key.
 
     From now on, accumulators and groups with `target=None` are created on that server. Forked children inherit this
@@ -36,14 +38,15 @@ def connect(address: str | os.PathLike[str] | None, authkey: bytes | None = None
             `connect`, so that new accumulators are stored in this process again.
         authkey: the server's `authkey`. If None, the key is read from the file that the server wrote next to its
             socket.
+        timeout: the maximum wait in seconds for the server to start, as for `attach`. None does not wait.
 
     Raises:
         InvalidArgumentError: `address` is not a path, or `authkey` is invalid.
         UnavailableError: no server is running at `address`, or the key is wrong. The default target is unchanged.
+        DeadlineExceededError: the server was still missing after `timeout`.
 
     Threads:
-        Call this function once, from any thread, before other threads start. It fails at once if there is no
-        server. To wait for one, pass a `timeout` to `attach`.
+        Call this function once, from any thread, before other threads start.
 
     Example:
         >>> import gradquorum as gq
@@ -63,7 +66,7 @@ def connect(address: str | os.PathLike[str] | None, authkey: bytes | None = None
         )
     from gradquorum.targets.process.client.session import connect_to
 
-    set_default(connect_to(address, authkey))
+    set_default(wait_until_found("connect", lambda: connect_to(address, authkey), timeout, _describe_missing))
 
 
 def attach(shared_name: str, target: TargetLike | None = None, *, timeout: float | None = None) -> Any:
@@ -107,7 +110,7 @@ def attach(shared_name: str, target: TargetLike | None = None, *, timeout: float
 
 
 def _describe_missing(error: GradQuorumError) -> str | None:
-    """Return what an attach is still waiting for, or None if waiting cannot cure the error."""
+    """Return what a call is still waiting for, or None if waiting cannot cure the error."""
     if isinstance(error, NoSuchNameError):
         return "the name is"
     is_down = isinstance(error, (UnavailableError, ClosedError)) and not isinstance(error, AuthenticationError)

@@ -1,12 +1,15 @@
 """Workers that a launcher or a pool starts: finding the server and the tables, and errors that reach the task."""
 
 import asyncio
+import contextlib
 import multiprocessing
 import operator
 import pickle
 import subprocess
 import sys
+import threading
 import types
+from functools import partial
 from multiprocessing.reduction import ForkingPickler
 
 import pytest
@@ -14,10 +17,11 @@ import pytest
 import gradquorum as gq
 from gradquorum.core.rounds.state import AccumulatorState
 from gradquorum.tables.settings import check_tables
-from gradquorum.tables.shared import SharedTable
+from gradquorum.tables.shared import ConsistentTable, SharedTable
 from gradquorum.tables.view import TableView
 from gradquorum.targets.local_store import LocalStore
 from gradquorum.targets.process.client.session import Client
+from tests.interpreters import run_python
 from tests.manual import block
 from tests.support import STRICT_PYTHON, TIMEOUT, round_of, wait_until
 from tests.targets.process import launched
@@ -46,6 +50,11 @@ def other_chief(server, name, group):
 def pool():
     with multiprocessing.get_context("forkserver").Pool(1) as pool:
         yield pool
+
+
+def set_and_call(event, function, *arguments, **options):
+    event.set()
+    return function(*arguments, **options)
 
 
 # Finding the server
@@ -83,7 +92,52 @@ def test_wrong_key_ends_the_wait_at_once(tmp_path, key, words):
     assert words in done.stderr.splitlines()[-1]
 
 
+def test_connect_waits_for_a_server_that_has_a_key(tmp_path, run_thread, monkeypatch):
+    address, key, has_failed = tmp_path / "server", b"a key that is long enough", threading.Event()
+
+    def handshake(client, token, handshake=Client._handshake):
+        try:
+            return handshake(client, token)
+        finally:
+            has_failed.set()
+
+    monkeypatch.setattr(Client, "_handshake", handshake)
+    monkeypatch.setattr("gradquorum.targets.factory._default", None)
+    connecting = run_thread(gq.connect, address, key, timeout=TIMEOUT)
+    assert has_failed.wait(TIMEOUT)
+    program = "import sys, gradquorum as gq\nwith gq.Server(sys.argv[1], authkey=sys.argv[2].encode()): input()"
+    with subprocess.Popen([sys.executable, "-c", program, address, key], stdin=subprocess.PIPE) as host:
+        connecting.result()
+        with gq.SparseConditionalAccumulator("float32") as acc:
+            assert acc._target.address == str(address)
+        host.communicate(b"\n", TIMEOUT)
+
+
+def test_connect_gives_up_at_its_timeout_or_on_a_wrong_key(tmp_path):
+    address = tmp_path / "server"
+    with pytest.raises(gq.DeadlineExceededError, match="connect: the server is still missing"):
+        gq.connect(address, timeout=0.05)
+    program = "import sys, gradquorum as gq; gq.connect(sys.argv[1], b'another key, as long', timeout=float('inf'))"
+    with gq.Server(address, authkey=b"a key that is long enough"):
+        done = run_python("-c", program, address, timeout=TIMEOUT, status=1)
+    assert "key is wrong" in done.stderr.splitlines()[-1]
+
+
 # Finding the tables
+
+
+def test_manual_snippet_leads_an_early_worker_to_the_new_chief(tmp_path, run_thread, monkeypatch):
+    has_attached = threading.Event()
+    monkeypatch.setattr(gq.Parameters, "attach", partial(set_and_call, has_attached, gq.Parameters.attach))
+    with gq.Server(tmp_path / "server") as server, server.group(MEMBERS, "model"):
+        names = {"gq": gq, "contextlib": contextlib, "address": server.address}
+        attaching = run_thread(exec, block("server-attach-again"), names)
+        assert has_attached.wait(TIMEOUT)
+        exec(block("backups-end-old-round"), names)
+        with server.group(MEMBERS, "model") as group, gq.Parameters(group, SGD, init=[[3.0]] * 4):
+            attaching.result()
+            assert launched.look_up(names["params"]) == 3.0
+            assert names["group"].apply({"emb": ([0], [[1.0]])}) and group.num_accumulated() == 1
 
 
 def test_tables_are_not_found_before_they_are_initialized(group, monkeypatch):
@@ -224,6 +278,27 @@ def test_dask_is_told_to_pickle_shared_tables(monkeypatch):
         serializers[SharedTable](table)
 
 
+@pytest.mark.parametrize("kind", [SharedTable, ConsistentTable])
+def test_only_a_table_that_dask_spills_outlives_its_last_reference(monkeypatch, kind):
+    serializers = {}
+    registry = types.SimpleNamespace(register=lambda kind: lambda function: serializers.update({kind: function}))
+    monkeypatch.setitem(sys.modules, "distributed.protocol", types.SimpleNamespace(dask_serialize=registry))
+    monkeypatch.setattr("gradquorum.tables.shared._spilled", {}, raising=False)
+
+    def serialize(table, **options):
+        table[0] += 1
+        with pytest.raises(NotImplementedError):
+            serializers[kind](table, **options)
+        return pickle.dumps(table)
+
+    new_table = partial(gq.shared_table, 3, "float32", consistent=kind is ConsistentTable)
+    spilled = serialize(pickle.loads(serialize(new_table())))
+    assert pickle.loads(spilled)[0] == 2
+    sent = serialize(new_table(), context={"recipient": "a worker"})
+    with pytest.raises(gq.UnavailableError, match="no longer has it"):
+        pickle.loads(sent)
+
+
 # The end of a `with` block
 
 
@@ -285,3 +360,19 @@ def test_memory_budget_does_not_visit_idle_accumulators(monkeypatch):
         idle[0].apply_grad([0], [[1.0]])
         acc.apply_grad([0], [[1.0]])
         assert len(visited) == 2
+
+
+def test_call_through_the_socket_runs_no_python_for_idle_accumulators():
+    def count_calls():
+        events = []
+        sys.setprofile(lambda _frame, event, _argument: events.append(event))
+        try:
+            acc.num_accumulated()
+        finally:
+            sys.setprofile(None)
+        return len(events)
+
+    with gq.Server() as server, gq.SparseConditionalAccumulator("float32", target=server.address) as acc:
+        alone = count_calls()
+        idle = [server.accumulator("float32") for _ in range(200)]
+        assert count_calls() < alone + len(idle)
