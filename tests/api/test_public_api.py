@@ -76,7 +76,7 @@ SIGNATURES = {
     "Parameters.assign": "self, name, ids, rows",
     "Parameters.contains": "self, name, ids",
     "Parameters.remove": "self, name, ids",
-    "connect": "address, authkey=None",
+    "connect": "address, authkey=None, *, timeout=None",
     "attach": "shared_name, target=None, *, timeout=None",
     "SparseConditionalAccumulator": "dtype, shape=None, shared_name=None, name='sparse_conditional_accumulator',"
     f" reduction_type='MEAN', *, {OPTIONS}",

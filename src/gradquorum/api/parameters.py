@@ -20,6 +20,7 @@ from gradquorum.api.groups import AccumulatorGroup
 from gradquorum.api.reattaching import defer_errors_in_multiprocessing
 from gradquorum.api.waiting import wait_until_found
 from gradquorum.core.errors import (
+    ClosedError,
     GradQuorumError,
     InvalidArgumentError,
     NoTablesError,
@@ -27,6 +28,7 @@ from gradquorum.core.errors import (
     ResourceExhaustedError,
     UnavailableError,
 )
+from gradquorum.core.host.control import TableAddresses
 from gradquorum.core.inputs.arguments import check_choice, check_count, check_timeout
 from gradquorum.core.inputs.arrays import as_integer
 from gradquorum.core.system.locks import new_lock, try_acquire
@@ -38,6 +40,7 @@ from gradquorum.tables.initializers import Initializer
 from gradquorum.tables.keyed import KeyedRows
 from gradquorum.tables.optimizers import RowOptimizer
 from gradquorum.tables.view import AbstractReader, Rows, TableView
+from gradquorum.targets.factory import open_shared
 from gradquorum.targets.store import AbstractStore, Update
 
 P = TypeVar("P", bound="Parameters")
@@ -161,6 +164,8 @@ class Parameters:
         """Return a read-only handle to the `Parameters` that a chief has created for a group. No table is copied.
 
         If several chiefs on a server have `Parameters` for the group, this warns, and the handle reads the newest.
+        If the chief has died, and a new one replaces the group during the wait, `group` moves to the replacement. So
+        create its workers after this call.
 
         Args:
             group: a group on a server or on Ray, for example from `gradquorum.attach`.
@@ -171,7 +176,7 @@ class Parameters:
             InvalidArgumentError: `group` is not on a server or on Ray, or cannot have `Parameters`.
             UnavailableError: the server is gone, or there are no tables and `timeout` is None.
             DeadlineExceededError: the tables were still missing after `timeout`.
-            ClosedError: the group is closed. If a new chief has replaced it, call `gradquorum.attach` again.
+            ClosedError: the group is closed. If a new chief replaced it earlier, call `gradquorum.attach` again.
 
         Example:
             >>> import gradquorum as gq
@@ -190,9 +195,16 @@ class Parameters:
                 "Parameters object"
             )
 
+        is_orphaned = False
+
         def find() -> AbstractReader:
-            reader = target.find_tables(tables, group._spec.options)
+            nonlocal is_orphaned
+            if is_orphaned and group.closed:  # A new chief has closed the dead one's group, and creates another.
+                group._target = open_shared(target.address, target.shared_name, group._spec, create=False)
+            reader = group._target.find_tables(tables, group._spec.options)
             if reader is None:
+                if not is_orphaned and not target.keeps_tables and not group._newest_workers:
+                    is_orphaned = bool(target.control(TableAddresses()))
                 raise NoTablesError(
                     f"no live chief has initialized Parameters for {target.shared_name!r}. Create them in the chief, "
                     "and keep them open. On a server, the chief must be in the same PID namespace"
@@ -200,7 +212,8 @@ class Parameters:
             return reader
 
         def describe(error: GradQuorumError) -> str | None:
-            return "the tables are" if isinstance(error, NoTablesError) else None
+            is_missing = isinstance(error, NoTablesError) or (is_orphaned and isinstance(error, ClosedError))
+            return "the tables are" if is_missing else None
 
         return read_only(cls, tables, wait_until_found("Parameters.attach", find, timeout, describe))
 

@@ -11,6 +11,7 @@ import threading
 import types
 from functools import partial
 from multiprocessing.reduction import ForkingPickler
+from types import SimpleNamespace
 
 import pytest
 
@@ -50,11 +51,6 @@ def other_chief(server, name, group):
 def pool():
     with multiprocessing.get_context("forkserver").Pool(1) as pool:
         yield pool
-
-
-def set_and_call(event, function, *arguments, **options):
-    event.set()
-    return function(*arguments, **options)
 
 
 # Finding the server
@@ -126,18 +122,21 @@ def test_connect_gives_up_at_its_timeout_or_on_a_wrong_key(tmp_path):
 # Finding the tables
 
 
-def test_manual_snippet_leads_an_early_worker_to_the_new_chief(tmp_path, run_thread, monkeypatch):
-    has_attached = threading.Event()
-    monkeypatch.setattr(gq.Parameters, "attach", partial(set_and_call, has_attached, gq.Parameters.attach))
-    with gq.Server(tmp_path / "server") as server, server.group(MEMBERS, "model"):
-        names = {"gq": gq, "contextlib": contextlib, "address": server.address}
-        attaching = run_thread(exec, block("server-attach-again"), names)
-        assert has_attached.wait(TIMEOUT)
-        exec(block("backups-end-old-round"), names)
+def test_worker_that_attaches_before_the_chief_is_replaced_reaches_the_new_chief(tmp_path, run_thread, monkeypatch):
+    has_looked = threading.Event()
+    monkeypatch.setattr("gradquorum.api.waiting.time", SimpleNamespace(sleep=lambda seconds: has_looked.set()))
+    with gq.Server(tmp_path / "server") as server, server.group(MEMBERS, "model") as old:
+        gq.Parameters(old, SGD).close()  # The tables of a dead chief are gone in the same way.
+        early = gq.attach("model", server.address)
+        attaching = run_thread(gq.Parameters.attach, early, timeout=TIMEOUT)
+        assert has_looked.wait(TIMEOUT)
+        exec(block("backups-end-old-round"), {"gq": gq, "contextlib": contextlib, "address": server.address})
+        has_looked.clear()
+        assert has_looked.wait(TIMEOUT)
         with server.group(MEMBERS, "model") as group, gq.Parameters(group, SGD, init=[[3.0]] * 4):
-            attaching.result()
-            assert launched.look_up(names["params"]) == 3.0
-            assert names["group"].apply({"emb": ([0], [[1.0]])}) and group.num_accumulated() == 1
+            assert launched.look_up(attaching.result()) == 3.0
+            assert early.worker(0).apply({"emb": ([0], [[1.0]])})
+            assert group.take(1, timeout=0).workers == (0,)
 
 
 def test_tables_are_not_found_before_they_are_initialized(group, monkeypatch):
