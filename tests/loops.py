@@ -1,12 +1,16 @@
 """Helpers for the tests of a worker's loop, `for step in worker`, and of `wait=True`."""
 
+import contextlib
 import threading
 
 import numpy as np
+import pytest
+from msgspec.structs import replace
 
 import gradquorum as gq
 from gradquorum.targets.process.client.session import Client
 from gradquorum.targets.ray.client.calls import Caller
+from gradquorum.typing import ReplicaWorker
 from tests.support import TIMEOUT, is_on_ray, look_into, round_of, wait_until
 
 ROW = [1], [[1.0]]
@@ -45,6 +49,30 @@ def record_calls(monkeypatch):
     return calls
 
 
+@contextlib.contextmanager
+def interrupted(worker, when):
+    """Expect Ctrl-C in the worker's next apply, "before" or "after" the accumulator processes the gradient."""
+    target = getattr(worker, "_worker", worker)._target
+
+    def interrupting(apply):
+        def call(gradient, options):
+            if when == "after" and apply(gradient, replace(options, hold=None)) is None:
+                return None  # The fast path has declined the gradient.
+            raise KeyboardInterrupt
+
+        return call
+
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        for name in "apply", "apply_plain":
+            patch.setattr(target, name, interrupting(getattr(target, name)))
+        yield
+
+
+def warnings_in(caplog):
+    """Return the logged messages, except those about handles of earlier tests that were garbage-collected."""
+    return [message for message in caplog.messages if "was dropped without close()" not in message]
+
+
 class Training:
     """An accumulator that sums one number, and workers of one kind: "sparse", "dense", "group" or "replicas"."""
 
@@ -65,11 +93,11 @@ class Training:
             self._sync = gq.SyncReplicas(self.acc, 1, num_workers=num_workers, update=None, max_per_worker=limit)
             self.worker = self._sync.worker
 
-    def apply(self, worker, value=1.0, **options):
+    def apply(self, worker, value=1.0, /, **options):
         ids, rows = np.array([1]), np.array([[value]], np.float64)
         if self.kind == "group":
             return worker.apply({"table": (ids, rows), "bias": rows[0]}, **options)
-        if self.kind == "replicas":
+        if isinstance(worker, ReplicaWorker):
             return worker.apply((ids, rows), **options)
         if self.kind == "dense":
             return worker.apply_grad(rows[0], **options)

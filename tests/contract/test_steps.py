@@ -123,7 +123,7 @@ def test_rounds_stops_after_num_rounds_and_publishes_the_last_step(acc):
     assert (acc.published_step, acc.global_step, acc.num_accumulated()) == (2, 2, 1)
 
 
-@pytest.mark.parametrize("number", [0, -1, 1.5, "2"])
+@pytest.mark.parametrize("number", [-1, 1.5, "2"])
 def test_invalid_num_rounds_raises_at_once(acc, number):
     with pytest.raises(gq.InvalidArgumentError, match="num_rounds"):
         acc.rounds(1, num_rounds=number)
@@ -306,5 +306,6 @@ def test_timeouts_name_the_step_that_the_chief_has_not_published(make):
     with pytest.raises(gq.DeadlineExceededError, match=r"step 1 is not published: .* call publish\(\)"):
         acc.take_grad(1, timeout=0)
     acc.publish()
-    with pytest.raises(gq.DeadlineExceededError, match=r"since the round began$"):
+    with pytest.raises(gq.DeadlineExceededError, match="since the round began") as caught:
         acc.take_grad(1, timeout=0)
+    assert "publish" not in str(caught.value)

@@ -5,7 +5,7 @@ import threading
 import pytest
 
 import gradquorum as gq
-from tests.support import TIMEOUT
+from tests.support import TIMEOUT, wait_until
 
 
 @pytest.fixture
@@ -95,3 +95,33 @@ def test_hung_backup_worker_does_not_stop_training_after_an_assign(train, run_th
     assert "workers [1] are late" in caplog.text
     sync.close()
     call.result()
+
+
+def test_gradient_from_before_an_assign_is_dropped_by_a_later_sync_replicas(make, run_thread, monkeypatch):
+    monkeypatch.setattr("gradquorum.core.rounds.pacing.REPEAT_SECONDS", 0.02)
+    group = make.group({"w": gq.DenseSpec("float32", (1,))}, expected_workers=1, max_per_worker=1)
+
+    def work():
+        with group.worker(0) as worker:
+            for _ in worker:
+                worker.apply({"w": params.lookup({"w": None})["w"] - 10})
+
+    with gq.Parameters(group, gq.optim.SGD(1.0), init={"w": [0.0]}) as params:
+        call = run_thread(work)
+        wait_until(group.num_accumulated)
+        params.assign("w", None, [10.0])
+        with gq.SyncReplicas(group, 1, num_workers=1, update=params) as sync:
+            sync.run(1, timeout=TIMEOUT)
+            assert params.export("w").item() == 10
+            wait_until(group.num_accumulated)
+        call.result()
+
+
+def test_warm_start_before_any_worker_drops_no_gradient(make, run_thread):
+    group = make.group({"w": gq.DenseSpec("float32", (1,))}, expected_workers=1, max_per_worker=1)
+    with gq.Parameters(group, gq.optim.SGD(0.25), init={"w": [0.0]}) as params:
+        params.assign("w", None, [1.0])
+        with gq.SyncReplicas(group, 1, num_workers=1, update=params) as sync:
+            assert run_thread(lambda: sync.worker(0).apply(gradient(params))).result()
+            sync.run(1, timeout=0)
+            assert params.export("w").item() == 0.5

@@ -1,6 +1,8 @@
 """The loop over a worker's steps, and applies with `wait=True`, for all accumulators and for `SyncReplicas`."""
 
+import itertools
 import math
+import re
 import threading
 
 import numpy as np
@@ -10,7 +12,7 @@ import gradquorum as gq
 from gradquorum.core.rounds import pacing
 from gradquorum.targets import polling
 from gradquorum.typing import SparseWorker
-from tests.loops import ROW, Training, record_calls, wait_for_workers
+from tests.loops import ROW, Training, interrupted, record_calls, wait_for_workers, warnings_in
 from tests.replicas import make_acc, one
 from tests.support import TIMEOUT, num_blocked, unchanged, wait_until
 
@@ -134,6 +136,152 @@ def test_invalid_timeout_of_a_waiting_apply_raises_and_changes_nothing(acc, time
     worker = acc.worker(0)
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match=r"^timeout: expected"):
         worker.apply_grad(*ROW, wait=True, timeout=timeout)
+
+
+# Bodies that apply in unusual ways
+
+
+def test_loop_waits_if_its_body_applies_to_the_accumulator_in_its_name(make, run_thread, kind, caplog):
+    training = Training(make, kind, 3)
+
+    def work(index):
+        with training.worker(index) as worker:
+            for step in worker:
+                assert training.apply(training.acc, 100.0**index, local_step=step, worker=index)
+
+    calls = [run_thread(work, 0)]
+    wait_for_workers(training.acc)  # This worker is the fast one.
+    calls += [run_thread(work, index) for index in (1, 2)]
+    assert [training.step(3) for _ in range(20)] == [10101] * 20
+    wait_for_workers(training.acc, 3)
+    training.acc.close()
+    assert [call.error() for call in calls] == [None] * 3
+    assert not warnings_in(caplog)
+
+
+@plain_kinds
+@pytest.mark.parametrize("name", [None, "other"])
+def test_body_that_applies_without_the_workers_name_is_warned_once(make, kind, caplog, name):
+    training = Training(make, kind)
+    for step in itertools.islice(training.worker(0), 4):
+        training.apply(training.acc, local_step=step, worker=name)
+    assert caplog.text.count("the loop of worker 0 does not wait") == 1
+
+
+def test_skipping_body_is_not_warned_of_another_threads_unnamed_apply(acc, run_thread, caplog):
+    for _ in itertools.islice(acc.worker(0), 3):
+        assert run_thread(acc.apply_grad, *ROW).result()
+    assert not warnings_in(caplog)
+
+
+@pytest.mark.parametrize("staleness", ["strict", gq.Window(1), gq.Defer()], ids=str)
+def test_second_waiting_apply_of_a_body_is_warned_once(make, run_thread, kind, caplog, staleness):
+    training = Training(make, kind, 1, staleness=staleness)
+
+    def work():
+        with training.worker(0) as worker:
+            for _ in worker:
+                training.apply(worker, wait=True)
+                training.apply(worker, wait=True)
+
+    call = run_thread(work)
+    assert [training.step(1) for _ in range(5)] == [1] * 5
+    training.acc.close()
+    assert call.error() is None
+    (message,) = warnings_in(caplog)
+    assert re.match("worker 0: a gradient was late, .* max_per_worker", message)
+
+
+def test_apply_beyond_max_per_worker_in_a_body_is_warned_once(make, kind, caplog):
+    training = Training(make, kind, 1, max_per_worker=1)
+    worker = training.worker(0)
+    for _ in itertools.islice(worker, 3):
+        assert [training.apply(worker).status for _ in range(2)] == [Status.ACCEPTED, Status.REFUSED]
+        training.step(1)
+    assert caplog.text.count("worker 0: a gradient was refused") == 1
+
+
+@plain_kinds
+def test_several_applies_in_a_body_are_not_warned_without_a_limit(make, kind, caplog):
+    training = Training(make, kind)
+    worker = training.worker(0)
+    for _ in itertools.islice(worker, 3):
+        training.apply(worker)
+        training.apply(worker)
+        assert training.step(2) == 2
+    assert not warnings_in(caplog)
+
+
+@pytest.mark.parametrize("is_taken", [False, True], ids=["open round", "next round"])
+@pytest.mark.parametrize("retries", [False, True], ids=["next batch", "retry"])
+def test_batch_after_an_interrupted_apply_counts(make, run_thread, kind, is_taken, retries):
+    training = Training(make, kind, 1)
+    worker = training.worker(0)
+    steps = iter(worker)
+    next(steps)
+    with interrupted(worker, "after"):
+        training.apply(worker, 1.0, wait=True)
+    totals = [training.step(1)] if is_taken else []
+    if retries:
+        assert training.apply(worker, 1.0).status is Status.DUPLICATE
+    call = run_thread(lambda: [training.apply(worker, batch) for batch, _ in zip([10, 100, 1000], steps, strict=False)])
+    totals += [training.step(1) for _ in range(4 - len(totals))]
+    assert totals == [1, 10, 100, 1000]
+    assert all(call.result())
+
+
+@either_way
+@pytest.mark.parametrize("limit", [1, 2])
+def test_loop_counts_a_deferred_gradient_that_has_moved_into_the_round(make, run_thread, kind, wait, limit):
+    training = Training(make, kind, max_per_worker=limit, staleness=gq.Defer())
+    acc, worker, other = training.acc, training.worker(0), training.worker(1)
+    steps = iter(worker)
+    next(steps)
+    for step in range(2):
+        other.begin()
+        assert training.apply(other, 100.0)
+        if step == 1:
+            assert training.apply(worker).status is Status.DEFERRED
+        assert training.step(1) == 100
+    call = run_thread(lambda: [training.apply(worker, wait=wait).status for _ in steps])
+    for _ in range(2):
+        wait_until(lambda: acc.num_accumulated() == limit)
+        wait_for_workers(acc)
+        assert acc.stats().refused == 0
+        assert training.step(limit) == limit
+    wait_until(lambda: acc.num_accumulated() == limit)
+    acc.close()
+    assert call.result() == [Status.ACCEPTED] * (3 * limit - 1)
+
+
+# Shared names
+
+
+def test_thread_that_joins_with_a_name_in_use_is_warned_once(make, run_thread, kind, caplog):
+    training = Training(make, kind)
+    workers = [training.worker(0)]
+    workers += [run_thread(training.worker, 0).result() for _ in range(2)]
+    assert caplog.text.count("worker 0 is already active in this process") == 1
+
+
+def test_loop_of_a_replaced_handle_is_warned(make, kind, caplog):
+    training = Training(make, kind)
+    older, newer = training.worker(0), training.worker(0)
+    next(iter(newer))
+    assert not warnings_in(caplog)
+    next(iter(older))
+    assert "worker 0 is already active in this process" in caplog.text
+
+
+def test_name_of_a_thread_that_has_ended_or_left_is_reused_without_a_warning(acc, run_thread, caplog):
+    ended = []
+    thread = threading.Thread(target=lambda: ended.append(acc.worker(0)))
+    thread.start()
+    thread.join()
+    with acc.worker(0) as left:
+        pass
+    assert run_thread(acc.worker, 0).result().name == left.name
+    assert not warnings_in(caplog)
 
 
 # Closing
@@ -389,6 +537,15 @@ def test_rounds_publishes_a_lowered_step_only_after_each_update(make, run_thread
     wait_until(acc.num_accumulated)
     acc.close()
     assert call.result()[-2:] == [2, 3]
+
+
+def test_rounds_with_no_rounds_yields_nothing(make, kind):
+    training = Training(make, kind)
+    assert training.apply(training.worker(0))
+    with unchanged(training.acc):
+        assert list(training.acc.rounds(1, num_rounds=0)) == []
+    with pytest.raises(gq.InvalidArgumentError, match="num_rounds: expected 0 or more"):
+        training.acc.rounds(1, num_rounds=-1)
 
 
 def test_rounds_keeps_a_step_that_was_published_ahead(make):

@@ -8,6 +8,7 @@ import gradquorum as gq
 from gradquorum.api.report import timeline
 from gradquorum.core.rounds import activity
 from gradquorum.core.rounds import state as state_module
+from gradquorum.core.rounds.stalls import expire
 from gradquorum.core.rounds.waiters import Ticket
 from tests.support import apply, round_of
 
@@ -106,7 +107,7 @@ def test_timeline_extends_to_the_present_while_a_worker_hangs(acc, clock):
     clock.now += 1
     send(acc, "fast", 1)
     clock.now += 60
-    assert timeline.window_of(round_of(acc).recording(), acc.stats()) == (100, 161)
+    assert timeline.window_of(acc._recording(), acc.stats()) == (100, 161)
 
 
 def test_percentiles_cover_the_last_64_gradients(acc, clock):
@@ -135,7 +136,7 @@ def test_step_phases_include_earlier_takes_that_timed_out(acc, clock):
     round_ = round_of(acc)
     ticket = enqueue(acc, clock, 1)
     clock.now += 1
-    round_.expire(ticket)
+    expire(round_, ticket)
     ticket = enqueue(acc, clock, 1)
     clock.now += 2
     send(acc, "a")
@@ -225,7 +226,7 @@ def test_timeline_shows_the_phases_of_each_worker_and_the_chief(acc, clock):
     send(acc, "slow", 1)
     clock.now += 1
     send(acc, "slow", 3)
-    recording = round_of(acc).recording()
+    recording = acc._recording()
     slow, fast = (list(timeline.work_of(worker, sorted(recording.starts), 122)) for worker in recording.workers)
     assert slow == [(100, 121, "stale"), (121, 122, "accepted")]
     assert fast == [(100, 103, "accepted"), (110, 113, "accepted"), (120, 122, "computing")]
@@ -241,7 +242,7 @@ def test_timeline_starts_where_every_lane_has_history(acc, clock):
         send(acc, "fast")
         acc.take_grad(1)
     send(acc, "slow", 1)
-    assert timeline.window_of(round_of(acc).recording(), acc.stats()) == (137, 200)
+    assert timeline.window_of(acc._recording(), acc.stats()) == (137, 200)
 
 
 def test_old_worker_names_are_evicted_but_totals_and_active_workers_are_kept(acc, clock, monkeypatch):

@@ -122,6 +122,8 @@ class ConditionalAccumulatorBase(AbstractAccumulator[R], Generic[R]):
             TensorFlow, the ids are always sorted and unique. Also, if a take is waiting, the round closes the moment
             it reaches its quorum. No later gradient joins the round, even if the waiting thread is slow to wake up.
         """
+        if name is not None:
+            self._check_take_name(name)
         number = self._check_take(num_required, exact)
         return self._target.take(number, None if timeout is None else check_timeout(timeout), exact, self._build)
 
@@ -133,6 +135,8 @@ class ConditionalAccumulatorBase(AbstractAccumulator[R], Generic[R]):
         The arguments, result and errors are the same as for `take_grad`. Canceling the task loses no gradients: they
         are kept for the next take.
         """
+        if name is not None:
+            self._check_take_name(name)
         return await self._take_async(num_required, timeout, exact)
 
     def submit_take(
@@ -147,6 +151,8 @@ class ConditionalAccumulatorBase(AbstractAccumulator[R], Generic[R]):
             InvalidArgumentError: `num_required` or `exact` is invalid. Nothing has changed.
             ClosedError: this handle is closed.
         """
+        if name is not None:
+            self._check_take_name(name)
         return self._submit_take(num_required, timeout, exact)
 
     def rounds(
@@ -170,7 +176,7 @@ class ConditionalAccumulatorBase(AbstractAccumulator[R], Generic[R]):
 
         Args:
             num_required: the number of gradients to wait for in each round.
-            num_rounds: the number of rounds to take, at least 1, or None for no limit.
+            num_rounds: the number of rounds to take, or None for no limit.
             timeout: the maximum wait for each round in seconds, or None to wait indefinitely.
 
         Raises:
@@ -424,6 +430,8 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase[SparseGradient]):
 
         The arguments and errors are the same as for `take_grad`.
         """
+        if name is not None:
+            self._check_take_name(name)
         number = self._check_take(num_required, exact)
         return self._target.take(number, check_timeout(timeout), exact, self._build_slices)
 
@@ -445,10 +453,10 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase[SparseGradient]):
             ...     with acc.worker("a") as worker:
             ...         for step in worker:
             ...             worker.apply_grad([2], [[float(step)]], wait=True)
-            >>> threading.Thread(target=work).start()
-            >>> [gradient.values.item() for gradient in acc.rounds(1, num_rounds=3)]
+            >>> with acc:  # Closing ends the worker's loop, also after an exception.
+            ...     threading.Thread(target=work).start()
+            ...     [gradient.values.item() for gradient in acc.rounds(1, num_rounds=3)]
             [0.0, 1.0, 2.0]
-            >>> _ = acc.close()
         """
         return SparseWorker(self, name)
 

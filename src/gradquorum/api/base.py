@@ -5,12 +5,14 @@ from __future__ import annotations
 import concurrent.futures
 import itertools
 import logging
+import numbers
 import os
+import threading
 import time
 import warnings
 import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Generator, Iterable, Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Generic, Protocol, Self, SupportsFloat, TypeVar, cast
 
 from msgspec.structs import replace
@@ -65,6 +67,7 @@ _logger = logging.getLogger("gradquorum")
 
 class _WorkerHandle(Protocol):
     _live: bool
+    _thread: threading.Thread
 
 
 class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
@@ -96,6 +99,13 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
         self._warned_stale = False
         self._newest_workers: weakref.WeakValueDictionary[int | str, _WorkerHandle] = weakref.WeakValueDictionary()
         """For each worker name, the object that the subclass's `worker(name)` method last returned."""
+        self._warnings: set[str] = set()
+        """The messages that `_warn_once` has logged."""
+        self._has_loops = False
+        self._latest_apply: tuple[int, int | str | None] | None = None
+        """The thread and the worker of the latest apply without a sequence number, once a worker has begun a loop."""
+        self._barrier: Callable[[], None] | None = None
+        """A function that waits for the applies that a framework has yet to run for the calling thread."""
         self._needs_worker = spec.options.needs_worker
         self._weight_dtypes = [dtype for dtype in spec.weight_dtypes() if dtype is not None]
 
@@ -554,7 +564,10 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
             raise InvalidArgumentError(
                 "worker: expected a name, got None; order='worker' and max_per_worker require one"
             )
-        if sequence is not None:
+        if sequence is None:
+            if self._has_loops:
+                self._latest_apply = threading.get_ident(), worker
+        elif type(sequence) is not int or worker is None or not 0 <= sequence <= MAX_INT64:
             sequence = check_sequence(worker, sequence)
         if type(weight) is not float or weight != 1.0:
             weight = check_weight(weight, self._weight_dtypes)
@@ -563,6 +576,20 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
         if copy is not True:
             copy = check_flag("copy", copy)
         return ApplyOptions(local_step, worker, sequence, weight, not copy, timeout, hold)
+
+    def _set_barrier(self, barrier: Callable[[], None]) -> None:
+        self._barrier = barrier
+
+    def _await_applies(self) -> None:
+        """Wait for this thread's asynchronous applies, which read their worker's step only when they run."""
+        if self._barrier is not None:
+            self._barrier()
+
+    def _warn_once(self, message: str, *arguments: object) -> None:
+        """Log a mistake, unless this handle has logged one of its kind."""
+        if message not in self._warnings:
+            self._warnings.add(message)
+            _logger.warning(message, *arguments)
 
     def _warn_stale(
         self,
@@ -603,6 +630,14 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
             )
         return number
 
+    def _check_take_name(self, name: object) -> None:
+        """Warn if the ignored `name` of a take is a number, which was meant as its timeout."""
+        if isinstance(name, numbers.Real):
+            self._warn_once(
+                "the second argument of a take is its name, which is ignored; got %r. To limit the wait, pass timeout=",
+                name,
+            )
+
     def _take_with_step(self, num_required: int, timeout: float | None) -> tuple[R, int]:
         """Take a round and also return its step, which a dense result does not include."""
         number = self._check_take(num_required, exact=False)
@@ -620,7 +655,7 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
         number = self._check_take(num_required, exact=False)
         rounds: Iterable[int] = itertools.count()
         if num_rounds is not None:
-            rounds = range(check_count("num_rounds", num_rounds, or_none=True))
+            rounds = range(check_count("num_rounds", num_rounds, 0, or_none=True))
         return self._iterate(number, rounds, check_timeout(timeout))
 
     def _iterate(self, num_required: int, rounds: Iterable[int], timeout: float | None) -> Generator[R, None, None]:

@@ -88,8 +88,16 @@ def apply_quietly(
     return group._apply(checked, local_step, worker, None, weight, True, None, warn_stale=False)
 
 
+def paced_worker(accumulator: AbstractAccumulator[Any], name: int) -> AbstractWorker:
+    """Register a worker that begins its steps with `begin_next`."""
+    worker: AbstractWorker = accumulator.worker(name)  # type: ignore[attr-defined]  # All subclasses have it.
+    worker._is_paced = True
+    return worker
+
+
 def begin_next(worker: AbstractWorker, timeout: float | None) -> int:
     """Wait until a worker may compute its next gradient, and begin that step. `worker.begin()` never waits."""
+    worker._accumulator._await_applies()
     return worker._begin_next(timeout)
 
 
@@ -98,9 +106,9 @@ def steps_of(worker: AbstractWorker, begin: Callable[[], int]) -> Iterator[int]:
     return worker._steps(begin)
 
 
-def must_wait(worker: AbstractWorker) -> bool:
-    """Return whether a worker should wait for a step before it computes another gradient."""
-    return worker._pacer.awaited is not None
+def set_barrier(receiver: AbstractReceiver, barrier: Callable[[], None]) -> None:
+    """Make the workers of `receiver`'s accumulator call `barrier` before they begin a step or leave."""
+    receiver._set_barrier(barrier)
 
 
 def close_training(accumulator: AbstractAccumulator[Any]) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 
 from gradquorum.core.errors import (
     CancelledError,
@@ -15,8 +16,10 @@ from gradquorum.core.host.control import GlobalStep, NumAccepted, PublishedStep
 from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.rounds.pacing import step_after
 from gradquorum.core.rounds.records import Hold, Quota
-from gradquorum.core.system.clock import Deadline
+from gradquorum.core.rounds.state import MAX_STEP
+from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.core.values.receipts import ApplyReceipt
+from gradquorum.targets import futures
 from gradquorum.targets.futures import LongWait
 from gradquorum.targets.interface import AbstractTarget
 
@@ -30,41 +33,41 @@ class Pacer:
         awaited: the step to wait for before the next gradient, or None if the worker need not wait.
         ready: the step that an apply with ``wait=True`` has found published, until the worker begins.
         failure: an error that ended the wait of such an apply. The worker's next call raises it.
+        is_outdated: whether the round may have a gradient of this worker whose receipt was not recorded.
+        is_full: whether the worker has used up its quota since it began its step.
     """
 
     def __init__(self, target: AbstractTarget, spec: RoundSpec, worker: int | str) -> None:
         self._target, self._spec, self._worker = target, spec, worker
         self._quota = Quota()
-        self._deadline, self._long_wait = Deadline(None), LongWait()  # These belong to the latest wait.
         self.awaited: int | None = None
         self.ready: int | None = None
         self.failure: GradQuorumError | None = None
-
-    def catch_up(self) -> None:
-        """Find out which step to wait for, without a receipt. An earlier handle may have added to the open round."""
-        step, limit = self._target.control(GlobalStep()), self._spec.options.max_per_worker or 1
-        self.awaited = step + 1 if self._target.control(NumAccepted(self._worker)) >= limit else step
+        self.is_outdated = self.is_full = False
 
     def new_hold(self, timeout: float | None) -> Hold:
         """Return the request to hold an apply's reply. The hold ends in time for the log line about a long wait."""
-        self._deadline, self._long_wait = Deadline(timeout), LongWait()
-        return Hold(self._quota, Deadline(self._deadline.left(self._long_wait.log_after)))
+        return Hold(self._quota, Deadline(_first_slice(timeout)))
 
-    def record(self, receipt: ApplyReceipt, hold: Hold | None) -> None:
-        """Note a receipt. With a `hold`, finish its wait, and raise no error that would hide the receipt."""
-        self.awaited, self._quota = step_after(self._spec, self._quota, receipt)
-        self.ready = None
-        if hold is None:
-            return
-        if hold.published is not None:
+    def record(self, receipt: ApplyReceipt, hold: Hold | None, since: float | None, timeout: float | None) -> None:
+        """Note a receipt. For an apply with ``wait=True``, which began at the time `since`, finish its wait.
+
+        This raises no error that would hide the receipt.
+        """
+        awaited, quota = step_after(self._spec, self._quota, receipt)
+        self.awaited, self.ready, self.is_outdated = awaited, None, False
+        if awaited > receipt.step:
+            self.is_full = True
+        if hold is not None and hold.published is not None:
             self.ready, self.awaited = hold.published, None
-        elif self.awaited is not None and not self._deadline.passed:
+        elif since is not None and (timeout is None or monotonic() < since + timeout):
             try:
-                self.ready = self._wait(self.awaited)
+                self.ready = self._wait(awaited, since, timeout)
             except (DeadlineExceededError, CancelledError, ClosedError):
                 pass  # The next wait finds this out again.
             except GradQuorumError as error:  # Lost gradients are reported only once.
                 self.failure = error
+        self._quota = quota  # After an interrupted wait, the receipt of the retry counts instead.
 
     def raise_failure(self) -> None:
         """Raise `failure` if it is set, and clear it."""
@@ -76,29 +79,51 @@ class Pacer:
 
     def next_step(self, timeout: float | None) -> int:
         """Wait until the worker may begin, and return the published step."""
+        if self.is_outdated:
+            self._catch_up()
         step, self.ready = self.ready, None
-        if step is not None:
-            return step
-        if self.awaited is None:
-            return self._target.control(PublishedStep())
-        self._deadline, self._long_wait = Deadline(timeout), LongWait()
-        return self._wait(self.awaited)
+        if step is None and self.awaited is not None:
+            step = self._wait(self.awaited, monotonic(), timeout)
+        elif step is None:
+            step = self._target.control(PublishedStep())
+        self.is_full = False
+        return step
 
-    def _wait(self, step: int) -> int:
-        deadline, wait = self._deadline, self._long_wait
+    def _catch_up(self) -> None:
+        """Find out which step to wait for, without a receipt."""
+        control = self._target.control
+        # The round may end between these calls. A count at the limit is from the earlier step, and any other count
+        # allows the worker to begin the later one.
+        earlier, used = control(GlobalStep()), control(NumAccepted(self._worker))
+        is_full = used >= (self._spec.options.max_per_worker or 1)
+        self.awaited = min(earlier + 1, MAX_STEP) if is_full else control(GlobalStep())
+        self._quota, self.ready, self.is_outdated = Quota(earlier, used), None, False
+
+    def _wait(self, step: int, since: float, timeout: float | None) -> int:
+        """Wait for a step, until `timeout` seconds after the time `since`."""
+        wait, end = None, math.inf if timeout is None else since + timeout
+        seconds = since + _first_slice(timeout) - monotonic()
         while True:
             try:
-                published = self._target.wait_for_step(self._worker, step, deadline.left(wait.log_after))
+                published = self._target.wait_for_step(self._worker, step, max(seconds, 0.0))
             except DeadlineExceededError as error:
-                if deadline.passed:
-                    words = f"begin: have {error.have}, need {step} after {deadline.timeout} s"
-                    raise DeadlineExceededError(words, have=error.have, need=step) from None
+                need = max(step, error.have + 1)  # If `step` is published, the round has no room for the worker.
+                if monotonic() >= end:
+                    words = f"begin: have {error.have}, need {need} after {timeout} s"
+                    raise DeadlineExceededError(words, have=error.have, need=need) from None
+                wait = wait or LongWait(since)
                 if wait.is_due():
                     words = "worker %r has waited %.0f s for step %d: the chief has published step %d"
-                    _logger.warning(words, self._worker, wait.seconds, step, error.have)
+                    _logger.warning(words, self._worker, wait.seconds, need, error.have)
+                seconds = min(end - monotonic(), wait.log_after)
             except GradientsLostError:
                 self.awaited = None  # The step may have to be repeated.
                 raise
             else:
                 self.awaited = None
                 return published
+
+
+def _first_slice(timeout: float | None) -> float:
+    """Return how long a wait lasts until it times out or is first logged."""
+    return futures.FIRST_LOG_SECONDS if timeout is None else min(timeout, futures.FIRST_LOG_SECONDS)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from abc import abstractmethod
+from collections.abc import Callable
 from typing import Any
 
 from gradquorum.core.inputs.specs import DenseSpec, RoundSpec, SparseSpec
@@ -23,3 +24,7 @@ class AbstractReceiver:
     @abstractmethod
     def _receive(self, gradient: Any, /, **options: Any) -> ApplyReceipt:
         """Pass a gradient to the subclass's public method, such as `apply_grad`, which validates the gradient."""
+
+    @abstractmethod
+    def _set_barrier(self, barrier: Callable[[], None]) -> None:
+        """Make the accumulator's workers call `barrier` before they begin a step or leave."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 import os
+import threading
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NoReturn, Self, SupportsFloat
 
@@ -14,15 +15,18 @@ from gradquorum.api.argument_types import ShapeLike, SparseGradientLike, TensorL
 from gradquorum.api.base import AbstractAccumulator
 from gradquorum.api.pacer import Pacer
 from gradquorum.api.receiver import AbstractReceiver
-from gradquorum.core.errors import CancelledError, ClosedError, InvalidArgumentError
+from gradquorum.core.errors import CancelledError, ClosedError, GradientsLostError, InvalidArgumentError
 from gradquorum.core.inputs.arguments import check_flag, check_timeout, check_worker
 from gradquorum.core.inputs.plain import PlainGradient, plain_gradient
 from gradquorum.core.inputs.slices import check_group, check_slices, plain_group, split_slices
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
 from gradquorum.core.inputs.validation import CheckedGradient, check_dense, check_sparse
 from gradquorum.core.rounds.dedup import WINDOW
-from gradquorum.core.rounds.records import Hold
+from gradquorum.core.rounds.records import ApplyOptions, Hold
+from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
+
+_ACCEPTED = ApplyStatus.ACCEPTED  # Looking up a member on its enum class is slow.
 
 _logger = logging.getLogger("gradquorum")
 
@@ -33,6 +37,7 @@ class AbstractWorker(AbstractReceiver):
     Iterate over the handle to get the steps; see `SparseConditionalAccumulator.worker` for an example.
 
     If an apply raises, you can safely retry it. The retry has the same sequence number, so the gradient counts once.
+    In a loop over the handle, that holds within one iteration: the next iteration's gradient is a new one.
     Exiting a ``with`` block calls `leave`.
 
     Use a handle from one thread at a time, and use only one handle per name. Two handles with the same name use the
@@ -62,6 +67,14 @@ class AbstractWorker(AbstractReceiver):
         self._sequence = accumulator.last_sequence(name) + 1
         self._pacer = Pacer(self._target, self._spec, name)
         self._is_iterated = False
+        self._is_paced = False
+        """Whether a loop or `SyncReplicas` tells this worker when to begin, and repeats the steps that are lost."""
+        self._is_interrupted = False
+        """Whether the latest apply has raised, so that the accumulator may have seen its sequence number."""
+        self._thread = threading.current_thread()
+        older = accumulator._newest_workers.get(name)
+        if older is not None and older._live and older._thread is not self._thread and older._thread.is_alive():
+            self._warn_of_shared_name()
         accumulator._newest_workers[name] = self
 
     @property
@@ -86,8 +99,9 @@ class AbstractWorker(AbstractReceiver):
             ClosedError: this worker has left. If the accumulator is closed, `begin` may still succeed. The next apply
                 then raises.
         """
+        self._accumulator._await_applies()
         self._check_live()
-        self._pacer.ready = None
+        self._pacer.ready, self._pacer.is_full = None, False
         self._step, self._has_begun = self._accumulator.published_step, True
         return self._step
 
@@ -96,22 +110,22 @@ class AbstractWorker(AbstractReceiver):
 
         A worker adds `max_per_worker` gradients to a round, or one if that option is not set. The loop then waits until
         the next step is published. After a gradient that was too late, it waits until the current step is published.
-        If the body applies no gradient, the loop repeats the step. It also repeats a step after half a second if the
-        round has lost the worker's gradient, as after `discard` or a rollback.
+        If the body applies no gradient in this worker's name, the loop repeats the step. It also repeats a step after
+        half a second if the round has lost the worker's gradient, as after `discard` or a rollback.
 
         If the accumulator is closed while the body runs, the apply raises `ClosedError`. Put the loop in the worker's
         ``with`` block, which then ends without an exception.
         """
-        return self._steps(self._begin_in_loop)
-
-    def _begin_in_loop(self) -> int:
-        is_first, self._is_iterated = not self._is_iterated, True
-        if is_first and self._pacer.ready is None:
-            self._check_live()
-            self._pacer.catch_up()
-        return self._begin_next(None)
+        return self._steps(self._begin_next)
 
     def _steps(self, begin: Callable[[], int]) -> Iterator[int]:
+        accumulator, pacer = self._accumulator, self._pacer
+        if not self._is_paced and pacer.ready is None:  # An earlier handle may have added to the open round.
+            pacer.is_outdated = True
+        self._is_iterated = self._is_paced = accumulator._has_loops = True
+        newest = accumulator._newest_workers.get(self._name, self)
+        if newest is not self and newest._live and self._live:
+            self._warn_of_shared_name()
         while True:
             try:
                 step = begin()
@@ -119,16 +133,28 @@ class AbstractWorker(AbstractReceiver):
                 if self._is_usable():
                     return
                 raise
-            sequence = self._sequence
+            pacer.is_outdated = True  # The body may bypass this handle, and apply to the accumulator.
+            earlier = accumulator._latest_apply
             yield step
-            if sequence == self._sequence and self._accumulator.closed:  # Without an apply, no call would notice.
-                return
+            if accumulator._barrier is not None:
+                accumulator._barrier()
+            if pacer.is_outdated and accumulator._latest_apply is not earlier:
+                self._check_name_of_latest_apply()
 
-    def _begin_next(self, timeout: float | None) -> int:
+    def _begin_next(self, timeout: float | None = None) -> int:
         """Wait until the worker may compute its next gradient, and begin that step."""
-        self._check_live()
-        self._step, self._has_begun = self._pacer.next_step(timeout), True
-        return self._step
+        deadline = None if timeout is None else Deadline(timeout)
+        while True:
+            try:
+                self._check_live()
+                if self._is_interrupted:  # The next gradient is no retry.
+                    self._pacer.is_outdated = True
+                    self._skip_used_sequences()
+                    self._is_interrupted = False
+                self._step, self._has_begun = self._pacer.next_step(timeout), True
+                return self._step
+            except GradientsLostError:  # The worker repeats the step, if the round needs it.
+                timeout = None if deadline is None else deadline.left()
 
     def leave(self) -> None:
         """Unregister the worker.
@@ -140,10 +166,14 @@ class AbstractWorker(AbstractReceiver):
         over. While the newer handle exists and has not left, the older handle cannot unregister the worker.
         """
         if self._live:
+            self._accumulator._await_applies()
             newest = self._accumulator._newest_workers.get(self._name, self)
             if newest is self or not newest._live:
                 self._target.leave(self._name)
             self._live = False  # Set this last, so that `leave` can be retried if Ctrl-C interrupts it.
+
+    def _set_barrier(self, barrier: Callable[[], None]) -> None:
+        self._accumulator._set_barrier(barrier)
 
     def _is_usable(self) -> bool:
         """Return whether the worker has neither left nor been inherited by a forked child."""
@@ -157,7 +187,8 @@ class AbstractWorker(AbstractReceiver):
                 f"the handle of worker {self._name!r} cannot be used in a forked child; call worker({self._name!r}) in "
                 "the child instead"
             )
-        self._pacer.raise_failure()
+        if self._pacer.failure is not None:
+            self._pacer.raise_failure()
 
     def _apply(
         self,
@@ -169,16 +200,41 @@ class AbstractWorker(AbstractReceiver):
         wait: bool,
     ) -> ApplyReceipt:
         """Apply the `plain` gradient on the fast path. If that declines it, apply the result of `check`."""
-        accumulator, pacer, receipt, hold = self._accumulator, self._pacer, None, None
-        if wait is not False and check_flag("wait", wait):
-            hold = pacer.new_hold(check_timeout(timeout))
-        if self._live and self._target is accumulator._target and pacer.failure is None:
-            options = self._step, self._name, self._sequence, weight, copy, timeout
-            receipt = accumulator._apply_plain(plain, *options, False, hold)
-        if receipt is None:
-            receipt = self._apply_checked(check(), weight, copy, timeout, hold)
-        pacer.record(receipt, hold)  # This waits before the sequence number advances, so a retry counts once.
-        return self._record(receipt)
+        accumulator, pacer, since, hold = self._accumulator, self._pacer, None, None
+        if wait is True or (wait is not False and check_flag("wait", wait)):
+            since, timeout = monotonic(), None if timeout is None else check_timeout(timeout)
+            if self._target.holds_replies:
+                hold = pacer.new_hold(timeout)
+        is_surplus, has_waited = pacer.is_full, pacer.ready is not None
+        self._is_interrupted, receipt = True, None
+        while receipt is None:
+            try:
+                if self._live and self._target is accumulator._target and pacer.failure is None:
+                    receipt = self._apply_plain(plain, weight, copy, timeout, hold)
+                if receipt is None:
+                    receipt = self._apply_checked(check(), weight, copy, timeout, hold)
+            except GradientsLostError:  # A paced worker submits this gradient again, and repeats the step if needed.
+                if not self._is_paced:
+                    raise
+        pacer.record(receipt, hold, since, timeout)  # This waits before the sequence advances, so a retry counts once.
+        self._sequence += 1
+        self._is_interrupted = False
+        if receipt.status is not _ACCEPTED:
+            self._note_rejected(receipt)
+        if is_surplus:
+            self._warn_of_surplus(receipt, has_waited)
+        return receipt
+
+    def _apply_plain(
+        self, plain: PlainGradient | None, weight: SupportsFloat, copy: bool, timeout: float | None, hold: Hold | None
+    ) -> ApplyReceipt | None:
+        step, name, sequence = self._step, self._name, self._sequence
+        if plain is None or not (type(weight) is float and weight == 1.0) or copy is not True or timeout is not None:
+            return self._accumulator._apply_plain(plain, step, name, sequence, weight, copy, timeout, False, hold)
+        try:  # No option needs a check.
+            return self._target.apply_plain(plain, ApplyOptions(step, name, sequence, 1.0, False, None, hold))
+        except InvalidArgumentError:
+            return None
 
     def _apply_checked(
         self, gradients: CheckedGradient, weight: SupportsFloat, copy: bool, timeout: float | None, hold: Hold | None
@@ -199,11 +255,8 @@ class AbstractWorker(AbstractReceiver):
         """Skip the sequence numbers that the accumulator has already seen, for example in a loaded checkpoint."""
         self._sequence = max(self._sequence, self._accumulator.last_sequence(self._name) + 1)
 
-    def _record(self, receipt: ApplyReceipt) -> ApplyReceipt:
-        """Advance the sequence number, and warn if the gradient is stale because `begin` was never called."""
-        self._sequence += 1
-        if receipt:
-            return receipt
+    def _note_rejected(self, receipt: ApplyReceipt) -> None:
+        """Skip used sequence numbers, and warn if the gradient is stale because `begin` was never called."""
         if receipt.status is ApplyStatus.DUPLICATE:
             self._skip_used_sequences()
         if not self._has_begun and receipt.status is ApplyStatus.STALE:
@@ -212,7 +265,38 @@ class AbstractWorker(AbstractReceiver):
                 f"a gradient of worker {self._name!r}, which has never called begin(),",
                 "Call begin() each time before you read the parameters.",
             )
-        return receipt
+
+    # Mistakes that are no errors
+
+    def _warn_of_surplus(self, receipt: ApplyReceipt, has_waited: bool) -> None:
+        """Warn if a gradient beyond the worker's quota has missed its round."""
+        limit, is_refused = self._spec.options.max_per_worker, receipt.status is ApplyStatus.REFUSED
+        is_late = receipt.lag > 0 and receipt.status is not ApplyStatus.DUPLICATE
+        if (is_refused or is_late) and (has_waited or (self._is_paced and limit is not None)):
+            self._accumulator._warn_once(
+                "worker %r: a gradient was %s, because the worker had already applied its %d for this step. Sum the "
+                "gradients of one iteration of `for step in worker`, or raise max_per_worker",
+                self._name,
+                "refused" if is_refused else "late",
+                limit or 1,
+            )
+
+    def _warn_of_shared_name(self) -> None:
+        self._accumulator._warn_once(
+            "worker %r is already active in this process. Give each worker a unique name, or their gradients may be "
+            "dropped as duplicates",
+            self._name,
+        )
+
+    def _check_name_of_latest_apply(self) -> None:
+        """Warn if the loop's body has applied a gradient that the loop cannot count."""
+        thread, name = self._accumulator._latest_apply or (None, None)
+        if thread == threading.get_ident() and name != self._name:
+            self._accumulator._warn_once(
+                "the loop of worker %r does not wait, because its body applies gradients without that name, so a fast "
+                "worker can fill a round alone. Call the worker's own apply method instead of the accumulator's",
+                self._name,
+            )
 
     def __enter__(self) -> Self:
         return self

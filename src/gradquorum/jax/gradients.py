@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 from collections.abc import Mapping
 from typing import Any, SupportsFloat, SupportsIndex
@@ -14,7 +15,7 @@ from jax.experimental.sparse import BCOO
 
 from gradquorum.api.argument_types import GradientLike, TensorLike
 from gradquorum.api.base import AbstractAccumulator
-from gradquorum.api.internal import build_result, check_take, offer, spec_of, take_as
+from gradquorum.api.internal import build_result, check_take, offer, set_barrier, spec_of, take_as
 from gradquorum.api.receiver import AbstractReceiver
 from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
 from gradquorum.core.inputs.arguments import check_count, check_flag, check_timeout
@@ -54,7 +55,7 @@ def apply_grad(accumulator: AbstractReceiver, grad: GradientLike, **options: obj
     """Submit a gradient to an accumulator. This also works inside a traced function.
 
     Under tracing, the call becomes an ordered `io_callback`, so each run of the function applies its gradient in
-    program order.
+    program order. A worker waits for these callbacks before it begins another step, or leaves.
 
     Args:
         accumulator: a `SparseConditionalAccumulator`, a `ConditionalAccumulator` or an `AccumulatorGroup`. To
@@ -105,7 +106,15 @@ def apply_grad(accumulator: AbstractReceiver, grad: GradientLike, **options: obj
         known = {name: np.asarray(number).item() for name, number in numbers.items()}
         return np.bool_(offer(accumulator, grad, {**options, **known}))
 
+    if isinstance(accumulator, AbstractReceiver):
+        set_barrier(accumulator, _await_callbacks)
     return io_callback(call, jax.ShapeDtypeStruct((), np.bool_), grad, traced, ordered=True)
+
+
+def _await_callbacks() -> None:
+    """Wait for the callbacks that this thread has dispatched. JAX logs their errors, and their results raise them."""
+    with contextlib.suppress(jax.errors.JaxRuntimeError):
+        jax.effects_barrier()
 
 
 def take_grad(

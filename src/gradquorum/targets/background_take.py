@@ -8,8 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Generic, TypeVar
 
+from gradquorum.core.host.control import ExplainStall
 from gradquorum.core.host.host import AccumulatorHost
 from gradquorum.core.rounds.records import Merged
+from gradquorum.core.rounds.stalls import expire
 from gradquorum.core.rounds.waiters import Ticket
 from gradquorum.core.system.background import Timer, background
 from gradquorum.core.system.clock import Deadline, monotonic
@@ -84,13 +86,13 @@ class BackgroundTake(Generic[T]):
         if ticket is None or ticket.decided:
             return
         if deadline.passed:
-            self._host.state.expire(ticket)
+            expire(self._host.state, ticket)
             return
         if self.is_orphan is not None and self.is_orphan():
             self.withdraw(ticket)  # Otherwise the takes queued behind it might wait forever.
             return
         if self._wait.is_due():
-            log_waiting(self._host.state.wait_stats, ticket.num_required, self._wait)
+            log_waiting(lambda: ExplainStall().run(self._host.state, ticket.handle), ticket.num_required, self._wait)
         self._watch(deadline)
 
     def __call__(self) -> None:

@@ -9,6 +9,8 @@ import time
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from gradquorum.core.rounds.records import WaitStats
+from gradquorum.core.rounds.stalls import describe_progress
 from gradquorum.core.rounds.state import AccumulatorState
 from gradquorum.core.system.clock import monotonic
 from gradquorum.core.system.locks import Condition
@@ -30,12 +32,12 @@ _logger = logging.getLogger("gradquorum")
 
 
 class LongWait:
-    """The logging schedule of a wait that starts when this object is created."""
+    """The logging schedule of a wait that started at the time `since`, or else now."""
 
     __slots__ = ("_since", "log_at")
 
-    def __init__(self) -> None:
-        self._since = monotonic()
+    def __init__(self, since: float | None = None) -> None:
+        self._since = monotonic() if since is None else since
         self.log_at = self._since + FIRST_LOG_SECONDS
         """When the next warning is due, on the monotonic clock."""
 
@@ -153,22 +155,15 @@ def _resolve(arrived: Any, result: Any, error: BaseException | None) -> None:
         arrived.set_result([result] if error is None else [result, error])
 
 
-def log_waiting(get_stats: Callable[[], Any], num_required: int, wait: LongWait) -> None:
-    """Log how long a take has waited, and how many gradients it has and needs.
+def log_waiting(explain: Callable[[], tuple[WaitStats, str]], num_required: int, wait: LongWait) -> None:
+    """Log how long a take has waited, and why.
 
-    `get_stats` returns the accumulator's current step and gradient counts. An error in `get_stats` or in a user's log
-    handler does not end the take.
+    `explain` returns the result of `ExplainStall`. An error there or in a user's log handler does not end the take.
     """
     with contextlib.suppress(Exception):
-        wait_stats = get_stats()
-        _logger.warning(
-            "a take request has waited %.0f s: have %d, need %d at step %d; %d dropped as stale since the round began",
-            wait.seconds,
-            wait_stats.have,
-            num_required,
-            wait_stats.step,
-            wait_stats.num_stale,
-        )
+        stats, explanation = explain()
+        progress = describe_progress(stats, num_required)
+        _logger.warning("a take request has waited %.0f s: %s%s", wait.seconds, progress, explanation)
 
 
 def reclaim_abandoned(state: AccumulatorState) -> None:

@@ -48,6 +48,8 @@ class AbstractTarget(ABC):
     """The number of workers that were live when this handle was opened, for example after the chief restarted."""
     is_inheritable = False
     """Whether a forked child process can open its own handle on the same accumulator."""
+    holds_replies = True
+    """Whether an apply can use a `Hold`, which saves a request."""
     keeps_tables = False
     """Whether the target also stores the tables of `gradquorum.Parameters`, our parameter server class.
 

@@ -14,13 +14,14 @@ from typing import Any, TypeVar
 from numpy.typing import NDArray
 
 from gradquorum.core.errors import ClosedError, InvalidArgumentError, NoSuchNameError
-from gradquorum.core.host.control import Operation
+from gradquorum.core.host.control import ExplainStall, Operation
 from gradquorum.core.host.host import AccumulatorHost
 from gradquorum.core.inputs.plain import PlainGradient
 from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.inputs.validation import CheckedGradient
 from gradquorum.core.rounds.pacing import StepWait
 from gradquorum.core.rounds.records import ApplyOptions, Merged, Snapshot
+from gradquorum.core.rounds.stalls import expire
 from gradquorum.core.rounds.state import AccumulatorState
 from gradquorum.core.rounds.waiters import Handle, Ticket
 from gradquorum.core.system.background import background
@@ -98,6 +99,8 @@ def _attach(host: AccumulatorHost, handle: Handle | None) -> LocalTarget:
 
 class LocalTarget(AbstractTarget):
     """One handle on an accumulator in this process."""
+
+    holds_replies = False
 
     def __init__(self, host: AccumulatorHost, handle: Handle) -> None:
         self._host = host
@@ -259,7 +262,7 @@ class LocalTarget(AbstractTarget):
         return self._state.publication.wait(self._handle, step, Deadline(timeout))
 
     def wait_for_step(self, worker: int | str, step: int, timeout: float | None) -> int:
-        state = self._state
+        state = self._checked_host().state
         wait = StepWait(state, worker, step, Deadline(timeout))
         return state.publication.wait(self._handle, step, wait.deadline, wait.seconds_left)
 
@@ -309,9 +312,9 @@ def _wait(state: AccumulatorState, ticket: Ticket, deadline: Deadline) -> None:
     wait = LongWait()
     while not ticket.wait(deadline.left(wait.log_after)):
         if deadline.passed:
-            state.expire(ticket)  # This is a no-op if the ticket already has an outcome.
+            expire(state, ticket)  # This is a no-op if the ticket already has an outcome.
         elif wait.is_due():
-            log_waiting(state.wait_stats, ticket.num_required, wait)
+            log_waiting(lambda: ExplainStall().run(state, ticket.handle), ticket.num_required, wait)
 
 
 def _roll_back_orphaned_takes(host: AccumulatorHost) -> None:

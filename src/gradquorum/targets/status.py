@@ -6,6 +6,7 @@ import logging
 from typing import NamedTuple
 
 from gradquorum.core.rounds.activity import Recording
+from gradquorum.core.rounds.monitoring import overview, recording
 from gradquorum.core.rounds.records import Overview
 from gradquorum.core.rounds.state import AccumulatorState
 from gradquorum.core.system.clock import monotonic
@@ -26,6 +27,12 @@ class AccumulatorStatus(NamedTuple):
     num_failed_saves: int
     save_error: str | None
     """The error of the last save, or None if it succeeded."""
+
+
+def status_of(state: AccumulatorState, num_failed_saves: int = 0, save_error: str | None = None) -> AccumulatorStatus:
+    """Return the status of an accumulator."""
+    view = state.view()
+    return AccumulatorStatus(overview(view), recording(view, state.activity), num_failed_saves, save_error)
 
 
 class Status(NamedTuple):
@@ -65,4 +72,4 @@ class SaveLog:
 
     def status_of(self, state: AccumulatorState) -> AccumulatorStatus:
         """Return the accumulator's status, including its failed saves. `state` is the accumulator's state machine."""
-        return AccumulatorStatus(state.overview(), state.recording(), self._num_failed, self._error)
+        return status_of(state, self._num_failed, self._error)

@@ -26,6 +26,7 @@ from gradquorum.core.errors import (
 from gradquorum.core.host.control import GetRecording, NumAccepted
 from gradquorum.core.inputs.arguments import check_count, check_timeout
 from gradquorum.core.inputs.arrays import as_integer
+from gradquorum.core.rounds.stalls import explanation_in, name_some
 from gradquorum.core.rounds.stats import heard_since_publication
 from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.core.system.locks import new_lock, try_acquire
@@ -168,7 +169,7 @@ class SyncReplicas:
         check_membership(group, self._num_workers, self._max_per_worker)
         self._group: AbstractAccumulator[Any] = group
         self._update = None if update is None else make_update(group, update, params)
-        self._assigns = Assigns.of(self._update) if isinstance(self._update, Parameters) else None
+        self._assigns = Assigns.of(self._update, group) if isinstance(self._update, Parameters) else None
         self._process = os.getpid()
         self._running = new_lock()
         self._failures: list[tuple[int, Exception]] = []
@@ -413,11 +414,11 @@ class SyncReplicas:
             heard = heard_since_publication(target.control(GetRecording()))
             silent = [worker for worker in range(self._num_workers) if worker not in heard]
             missing = tuple(worker for worker in silent if not target.control(NumAccepted(worker)))
-        names = ", ".join(map(str, missing)) or "nobody"
+        names = name_some(missing) or "nobody"
         return DeadlineExceededError(
             f"run: have {error.have}, need {error.need} ({self._declared!r} of {self._num_workers}) at step "
             f"{error.step} {how_long}; {self._group.num_workers} workers live, not heard from since that step was "
-            f"published: {names}; {error.num_stale} dropped as stale since the round began",
+            f"published: {names}; {error.num_stale} dropped as stale since the round began{explanation_in(error)}",
             have=error.have,
             need=error.need,
             step=error.step,

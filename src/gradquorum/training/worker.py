@@ -7,7 +7,6 @@ The thread-local `turn.token` identifies the turn, so changing the token invalid
 from __future__ import annotations
 
 import contextlib
-import logging
 import os
 from collections.abc import Callable, Iterator
 from types import TracebackType
@@ -15,21 +14,12 @@ from typing import Any, Self, SupportsFloat, cast
 
 from gradquorum.api.argument_types import GradientLike
 from gradquorum.api.base import AbstractAccumulator
-from gradquorum.api.internal import begin_next, must_wait, offer, spec_of, steps_of
+from gradquorum.api.internal import begin_next, offer, paced_worker, set_barrier, spec_of, steps_of
 from gradquorum.api.receiver import AbstractReceiver
 from gradquorum.api.turns import turn
-from gradquorum.api.workers import AbstractWorker
-from gradquorum.core.errors import (
-    CancelledError,
-    ClosedError,
-    GradientsLostError,
-    ParametersClosedError,
-)
+from gradquorum.core.errors import CancelledError, ClosedError, ParametersClosedError
 from gradquorum.core.inputs.arguments import check_timeout
-from gradquorum.core.system.clock import Deadline
-from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
-
-_logger = logging.getLogger("gradquorum")
+from gradquorum.core.values.receipts import ApplyReceipt
 
 
 class ReplicaWorker(AbstractReceiver):
@@ -48,18 +38,15 @@ class ReplicaWorker(AbstractReceiver):
         self,
         group: AbstractAccumulator[Any],
         worker: int,
-        max_per_worker: int,
+        max_per_worker: int,  # The group has the same limit, and enforces it.
         report: Callable[[int, Exception], None],
         before_step: Callable[[int, float | None], None] = lambda worker, timeout: None,
         on_leave: Callable[[int], None] = lambda worker: None,
     ) -> None:
         self._group, self._spec = group, spec_of(group)
-        self._worker: AbstractWorker = group.worker(worker)  # type: ignore[attr-defined]  # all subclasses have it
-        self._max_per_worker = max_per_worker
+        self._worker = paced_worker(group, worker)
         self._report, self._before_step, self._on_leave = report, before_step, on_leave
         """Callbacks that tell `SyncReplicas` when this worker fails, begins a step, or leaves."""
-        self._has_warned = False
-        """Whether this worker has been warned that it applied too many gradients without calling `begin`."""
         self._left = False
         self._process = os.getpid()
         self._training_closed = False
@@ -93,24 +80,16 @@ class ReplicaWorker(AbstractReceiver):
             CancelledError: training was closed during the wait.
             ClosedError: training has been closed, or this worker has left.
         """
-        deadline = Deadline(check_timeout(timeout))
+        timeout = check_timeout(timeout)
         turn.token = None
         try:
-            self._before_step(self.name, deadline.timeout)
-            step = self._begin(deadline)
+            self._before_step(self.name, timeout)
+            step = begin_next(self._worker, timeout)
         except (CancelledError, ClosedError):
             self._note_close()
             raise
         turn.token = object()
         return step
-
-    def _begin(self, deadline: Deadline) -> int:
-        timeout = deadline.timeout
-        while True:
-            try:
-                return begin_next(self._worker, timeout)
-            except GradientsLostError:  # The worker repeats the step, if the round needs it.
-                timeout = None if timeout is None else deadline.left()
 
     def __iter__(self) -> Iterator[int]:
         """Call `begin` repeatedly and yield each step, until training is closed."""
@@ -152,31 +131,18 @@ class ReplicaWorker(AbstractReceiver):
         options = {"weight": weight, "copy": copy, "timeout": timeout}
         if wait is not False:  # A subclass of the accumulator's worker may not know this argument.
             options["wait"] = wait
-        turn.token, is_early = None, must_wait(self._worker)
+        turn.token = None
         try:
-            receipt = self._apply_with_retry(gradient, options)
+            return offer(self._worker, gradient, options)
         except (CancelledError, ClosedError):
             self._note_close()
             raise
-        if is_early and receipt.status is ApplyStatus.REFUSED and not self._has_warned:
-            self._has_warned = True
-            _logger.warning(
-                "worker %d: a gradient was refused, because the round already has its limit of %d from this worker; "
-                "stay within it in each iteration of `for step in worker:`, or call begin() before the next gradient",
-                self.name,
-                self._max_per_worker,
-            )
-        return receipt
 
     def _receive(self, gradient: Any, /, **options: Any) -> ApplyReceipt:
         return self.apply(gradient, **options)
 
-    def _apply_with_retry(self, gradient: Any, options: dict[str, Any]) -> ApplyReceipt:
-        while True:
-            try:
-                return offer(self._worker, gradient, options)
-            except GradientsLostError:  # Submit this gradient again. `begin` repeats the step if needed.
-                continue
+    def _set_barrier(self, barrier: Callable[[], None]) -> None:
+        set_barrier(self._group, barrier)
 
     def _note_close(self) -> None:
         """Record that a call has raised `CancelledError` or `ClosedError`.

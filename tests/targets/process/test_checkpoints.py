@@ -189,7 +189,7 @@ def test_close_for_all_during_or_after_shutdown_keeps_the_checkpoint(folder, run
         accept(acc, [0], [1.0])
         if when == "as it ends":
             taking = run_thread(take)
-            wait_until(lambda: server._service.registry.all()[0].state.overview().num_required, "the take")
+            wait_until(lambda: server._service.registry.all()[0].state.view().takes, "the take")
             server.close()
             assert taking.result() == 0
     assert acc.close(for_all=True) == 0

@@ -367,7 +367,7 @@ def test_failed_compaction_is_logged_and_tried_again_with_the_next_gradient(monk
 
     compactor = RemoteCompactor(SPEC, [], None, SimpleNamespace(submit=lambda call, state: call(state)))
     monkeypatch.setattr(compactor, "compact", fail)
-    state = SimpleNamespace(is_log_large=lambda: True, wait_stats=lambda: SimpleNamespace(have=100))
+    state = SimpleNamespace(is_log_large=lambda: True, num_gradients=100)
     with caplog.at_level("INFO", "gradquorum"):
         compactor.compact_if_large(state)
         compactor.compact_if_large(state)

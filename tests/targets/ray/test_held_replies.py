@@ -9,11 +9,13 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.core.errors import GradientsLostError
+from gradquorum.core.rounds.records import WaitStats
 from gradquorum.ray import Target
 from gradquorum.targets import polling
 from gradquorum.targets.ray.client import session
 from gradquorum.targets.ray.client.calls import Caller
 from gradquorum.targets.ray.coordinator.actor import Coordinator
+from gradquorum.targets.ray.protocol.messages import Opened
 from tests.loops import ROW, record_calls, wait_for_workers
 from tests.support import TIMEOUT, Call, assert_rows, look_into, wait_until
 
@@ -174,7 +176,7 @@ def test_lookup_after_a_held_reply_sees_the_update(actors):
 @pytest.mark.usefixtures("pooled")
 def test_worker_polls_a_coordinator_of_an_earlier_release(make, monkeypatch):
     acc, calls = make(), record_calls(monkeypatch)
-    monkeypatch.setattr(acc._target._client, "paces_workers", False)
+    monkeypatch.setattr(acc._target._client, "version", 1)
     monkeypatch.setattr(polling, "REPEAT_SECONDS", 0.01)
     worker = acc.worker(0)
     call = Call(lambda: [worker.apply_grad(*ROW, wait=True).step for _ in worker])
@@ -219,30 +221,72 @@ def test_coordinator_rejects_a_newer_version_of_the_protocol(make, monkeypatch):
     assert acc.apply_grad(*ROW)
 
 
-def test_only_sync_replicas_repeats_a_step_whose_gradients_are_lost(ray_cluster, actors, tmp_path):
+@pytest.mark.usefixtures("pooled")
+def test_client_opens_a_coordinator_of_version_2_and_logs_its_counts(make, monkeypatch, caplog):
+    get, calls = Caller.get, []
+
+    def get_from_earlier_release(self, call, timeout=None):
+        answer = get(self, call, timeout)
+        if isinstance(answer, Opened) and self.version > 2:
+            raise gq.GradQuorumError("the accumulator uses version 2 of the protocol, but this process uses version 3")
+        calls.append(type(answer))
+        return answer
+
+    monkeypatch.setattr(Caller, "get", get_from_earlier_release)
+    monkeypatch.setattr("gradquorum.targets.futures.FIRST_LOG_SECONDS", 0.01)
+    acc = make()
+    assert acc._target._client.version == 2
+    call = Call(acc.take_grad, 1)
+    wait_until(lambda: "have 0, need 1 at step 0" in caplog.text, "a line in the log")
+    assert acc.apply_grad(*ROW)
+    assert call.result().num_gradients == 1
+    assert WaitStats in calls
+
+
+@pytest.mark.parametrize("wait", [False, True], ids=["loop waits", "apply waits"])
+def test_loops_repeat_a_step_whose_gradients_are_lost(ray_cluster, actors, tmp_path, wait):
     pytest.importorskip("safetensors")
     acc, params = table(2, checkpoint=tmp_path / "saved", checkpoint_every=1)
     actors(acc)
     sync = gq.SyncReplicas(acc, 2, num_workers=2, update=params)
 
-    def replica():
-        with sync.worker(0) as worker:
+    def work(worker):
+        with worker:
             for _ in worker:
-                worker.apply(GRADIENT, wait=True)
+                worker.apply(GRADIENT, wait=wait)
 
-    plain = acc.worker(1)
-    calls = Call(replica), Call(lambda: [plain.apply(GRADIENT, wait=True) for _ in plain])
+    calls = Call(work, sync.worker(0)), Call(work, acc.worker(1))
     assert sync.run(1, timeout=TIMEOUT) == 1
     wait_until(lambda: acc.num_accumulated() == 2)
     wait_for_workers(acc, 2)
     restart(ray_cluster, acc, "shard")
-    assert isinstance(calls[1].error(), GradientsLostError)
-    assert calls[1].error().resend == ((1, 1),)
     with pytest.raises(gq.UnavailableError, match="rolled back to the checkpoint of step 1"):
         sync.run(1, timeout=TIMEOUT)
-    assert Call(next, iter(plain)).result() == 1
-    assert plain.apply(GRADIENT)
     assert sync.run(1, timeout=TIMEOUT) == 1
     assert params.lookup({"emb": [1]})["emb"].tolist() == [[-4.0]]
     sync.close()
-    assert calls[0].error() is None
+    assert [call.error() for call in calls] == [None, None]
+
+
+def test_worker_without_a_loop_is_told_to_resend_its_lost_gradient(ray_cluster, actors, tmp_path):
+    pytest.importorskip("safetensors")
+    acc, params = table(2, checkpoint=tmp_path / "saved", checkpoint_every=1)
+    actors(acc)
+    workers = acc.worker(0), acc.worker(1)
+    assert all(worker.apply(GRADIENT) for worker in workers)
+    params.update(2, timeout=TIMEOUT)
+    workers[1].begin()
+    assert workers[1].apply(GRADIENT)
+    restart(ray_cluster, acc, "shard")
+    with pytest.raises(GradientsLostError) as caught:
+        workers[1].apply(GRADIENT)
+    assert caught.value.resend == ((1, 1),)
+
+
+def test_loop_without_parameters_raises_if_its_gradient_is_lost(ray_cluster, make):
+    acc = make(1)
+    worker = acc.worker(0)
+    call = Call(lambda: [worker.apply_grad(*ROW, wait=True) for _ in worker])
+    wait_for_workers(acc)
+    restart(ray_cluster, acc, "shard")
+    assert call.error().resend == ((0, 0),)

@@ -14,6 +14,7 @@ from typing import Annotated, ClassVar, Generic, TypeVar
 
 from msgspec import Meta, Struct
 
+from gradquorum.core.rounds import monitoring, stalls
 from gradquorum.core.rounds.activity import Recording
 from gradquorum.core.rounds.arrivals import ArrivalReport, arrival_report
 from gradquorum.core.rounds.membership import Worker
@@ -163,7 +164,7 @@ class TableAddresses(Operation[list[str]], frozen=True):
     """The addresses that `AddTableAddress` has recorded, oldest first."""
 
     def run(self, state: AccumulatorState, handle: Handle) -> list[str]:
-        state.num_accumulated(handle)  # This raises if the handle is closed.
+        state.check_open(handle)
         return list(state.table_addresses)
 
 
@@ -184,28 +185,39 @@ class ObserveArrivals(Operation[None], frozen=True):
     num_rounds: Count | None
 
     def run(self, state: AccumulatorState, handle: Handle) -> None:
-        state.observe(handle, self.num_rounds)
+        num_gradients = state.num_accumulated(handle)
+        state.activity.observe(self.num_rounds, state.step, num_gradients)
 
 
 class ReportArrivals(Operation[ArrivalReport], frozen=True):
     """The report on the recorded arrival times."""
 
     def run(self, state: AccumulatorState, handle: Handle) -> ArrivalReport:
-        return arrival_report(state.arrival_times(handle))
+        state.check_open(handle)
+        return arrival_report(state.activity.arrival_times())
 
 
 class GetRecording(Operation[Recording], frozen=True):
     """The counters and timestamps from which statistics and reports are computed."""
 
     def run(self, state: AccumulatorState, handle: Handle) -> Recording:
-        return state.recording(handle)
+        state.check_open(handle)
+        return monitoring.recording(state.view(), state.activity)
 
 
 class GetWaitStats(Operation[WaitStats], frozen=True):
-    """The values for the progress message that a take logs during a long wait."""
+    """The counts that a take logs during a long wait. Releases up to 0.11 have only this, and no `ExplainStall`."""
 
     def run(self, state: AccumulatorState, handle: Handle) -> WaitStats:
-        return state.wait_stats()
+        return monitoring.wait_stats(state.view())
+
+
+class ExplainStall(Operation[tuple[WaitStats, str]], frozen=True):
+    """The counts that a take logs during a long wait, and the explanation that follows them."""
+
+    def run(self, state: AccumulatorState, handle: Handle) -> tuple[WaitStats, str]:
+        view = state.view()
+        return monitoring.wait_stats(view), stalls.explain(view)
 
 
 class IsClosed(Operation[bool], frozen=True):

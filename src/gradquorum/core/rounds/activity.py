@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from gradquorum.core.rounds.arrivals import Arrivals
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.system.clock import monotonic
+from gradquorum.core.system.locks import AnyLock
 from gradquorum.core.values.receipts import STATUSES, ApplyStatus
 from gradquorum.core.values.text import to_worker
 
@@ -27,6 +28,7 @@ RECENT_GRADIENTS = 64
 """The number of recent gradients recorded for each worker."""
 RECENT_STEPS = 128
 _MAX_TAKES = 2 * RECENT_STEPS
+_ACCEPTED = ApplyStatus.ACCEPTED  # Looking up a member on its enum class is slow.
 _NO_COUNTS = {status.value: 0 for status in STATUSES}
 
 Event = tuple[float | None, float, str]
@@ -135,11 +137,14 @@ class Activity:
     """
 
     __slots__ = (
-        "_evicted_counts", "_expired_seconds", "_histories", "_older", "_published_step", "_starts", "_takes",
-        "arrivals",
+        "_evicted_counts", "_expired_seconds", "_histories", "_lock", "_older", "_published_step", "_starts", "_takes",
+        "arrivals", "num_rejected",
     )  # fmt: skip
 
-    def __init__(self) -> None:
+    def __init__(self, lock: AnyLock) -> None:
+        self._lock = lock
+        self.num_rejected: dict[ApplyStatus, int] = {}
+        """The number of gradients with each other status than ACCEPTED, since the open round began."""
         self.arrivals: Arrivals | None = None
         """The arrival times of the gradients of recent steps. None unless the user has called `observe_arrivals`."""
         self._histories: dict[Worker | None, _History] = {}
@@ -177,8 +182,10 @@ class Activity:
         history.counts[value] += 1
         known, start = self._starts[local_step % RECENT_STEPS]
         history.events.append((start if known == local_step else None, monotonic(), value))
-        if self.arrivals is not None and (status is ApplyStatus.ACCEPTED or status is ApplyStatus.STALE):
-            self.arrivals.record(step if status is ApplyStatus.ACCEPTED else local_step)
+        if status is not _ACCEPTED:
+            self.num_rejected[status] = self.num_rejected.get(status, 0) + 1
+        if self.arrivals is not None and (status is _ACCEPTED or status is ApplyStatus.STALE):
+            self.arrivals.record(step if status is _ACCEPTED else local_step)
 
     def _add(self, worker: Worker | None) -> _History:
         """Return a new history for a worker. If too many workers are tracked, first evict half of them."""
@@ -200,7 +207,7 @@ class Activity:
         """Record that a take reached its quorum in `step`. The next round starts with `num_initial` gradients."""
         now, takes, following = monotonic(), self._takes, step + 1
         times = TakeTimes(step, called - self._expired_seconds, now)
-        self._expired_seconds = 0.0
+        self._expired_seconds, self.num_rejected = 0.0, {}
         self._starts[following % RECENT_STEPS] = following, now
         takes.append(times)
         if len(takes) > _MAX_TAKES:
@@ -229,11 +236,31 @@ class Activity:
     def restarted(self, step: int, num_initial: int) -> None:
         """Record that a step restarts with `num_initial` gradients, for example after a checkpoint is restored."""
         self._starts[step % RECENT_STEPS] = step, monotonic()
+        self.num_rejected = {}
         if self.arrivals is not None:
             self.arrivals.restart(step, num_initial)
 
+    # The methods above expect their caller to hold the lock. Those below take it.
+
+    def observe(self, num_rounds: int | None, step: int, num_initial: int) -> None:
+        """Record arrival times from the round of `step` on, and keep the last `num_rounds` rounds. None stops this."""
+        arrivals = None if num_rounds is None else Arrivals(num_rounds)
+        if arrivals is not None:
+            arrivals.restart(step, num_initial)
+        with self._lock:
+            self.arrivals = arrivals
+
+    def arrival_times(self) -> list[list[float]]:
+        """Return the arrival times of the recorded rounds, oldest first."""
+        with self._lock:
+            return [] if self.arrivals is None else self.arrivals.times()
+
     def copy(self, is_live: dict[Worker, bool], is_waiting: bool) -> Recording:
         """Return a copy of all records. `is_live` maps each worker to True, or to False if the worker has left."""
+        with self._lock:
+            return self._copy(is_live, is_waiting)
+
+    def _copy(self, is_live: dict[Worker, bool], is_waiting: bool) -> Recording:
         counts, workers = self._evicted_counts.copy(), []
         for name, history in self._histories.copy().items():
             if name is None:

@@ -75,7 +75,7 @@ class Budget:
         Raises:
             CancelledError: the handle was closed meanwhile.
         """
-        wait_in_queue(waiter, self._line, self._lock, deadline)
+        wait_in_queue(waiter, self._line, self._lock, deadline.left())
 
 
 def rejection_reason(num_bytes: int, max_bytes: int, *, block: bool, stuck: str | None = None) -> str | None:

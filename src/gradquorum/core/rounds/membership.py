@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
+from gradquorum.core.errors import UnavailableError
 from gradquorum.core.rounds.log import Log
 from gradquorum.core.values.text import in_digits
 
@@ -25,9 +26,11 @@ class Membership:
         self._live: dict[Worker, bool] = {}
         """Every worker that ever joined, and whether it is live."""
         self.num_live = 0
+        self.num_left = 0
+        """The number of workers that have left. While it is 0, every quorum up to `max_quorum` can be reached."""
         self._version = 0
         """A counter that increases with every change."""
-        self._why: dict[Worker, str] = {}
+        self.reasons: dict[Worker, str] = {}
         """The reason why each worker left, if a reason was given."""
         self._expected = expected_workers
         self._max_per_worker = max_per_worker
@@ -39,19 +42,21 @@ class Membership:
     def join(self, worker: Worker, log: Log, deferred: Log) -> None:
         if worker not in self._live or not self._live[worker]:
             self._set(worker, True, log, deferred)
-        if self._why:
-            self._why.pop(worker, None)
+        if self.reasons:
+            self.reasons.pop(worker, None)
 
     def leave(self, worker: Worker, why: str | None, log: Log, deferred: Log) -> None:
         if worker in self._live:
             self._set(worker, False, log, deferred)
             if why is not None:
-                self._why[worker] = why
+                self.reasons[worker] = why
 
     def _set(self, worker: Worker, is_live: bool, log: Log, deferred: Log) -> None:
         # Commit.
         change = is_live - (worker in self._live and self._live[worker])
         self._version += 1
+        if worker in self._live:
+            self.num_left -= change
         self._live[worker] = is_live
         self.num_live += change
         if log.num_from_departed is not None and worker in log.by_worker:
@@ -62,9 +67,10 @@ class Membership:
     def replace(self, workers: dict[Worker, bool], log: Log, deferred: Log) -> None:
         """Replace all workers. `workers` maps each new worker to whether it is live."""
         live, num_live = dict(workers), sum(workers.values())
+        num_left = len(live) - num_live
         # Commit.
         self._version += 1
-        self._live, self.num_live = live, num_live
+        self._live, self.num_live, self.num_left = live, num_live, num_left
         log.num_from_departed = deferred.num_from_departed = None
 
     @property
@@ -72,22 +78,18 @@ class Membership:
         """A new dict of every worker that ever joined, and whether it is live."""
         return dict(self._live)
 
-    @property
-    def live(self) -> tuple[Worker, ...]:
-        """The live workers, in `sort_workers` order."""
-        return sort_workers([worker for worker, live in self.all.items() if live])
-
-    @property
-    def left(self) -> tuple[Worker, ...]:
-        """The workers that have left, in `sort_workers` order."""
-        return sort_workers([worker for worker, live in self.all.items() if not live])
-
-    @property
-    def left_description(self) -> str:
-        """The workers that have left and their reasons, as text for error messages."""
-        names = {worker: repr(worker) if isinstance(worker, str) else in_digits(worker) for worker in self.left}
-        words = [f"{name} {self._why[worker]}" if worker in self._why else name for worker, name in names.items()]
-        return ", ".join(words) or "nobody"
+    def unreachable_error(self, num_required: int, num_possible: int, num_arrived: int) -> UnavailableError:
+        """Return the error of a take whose quorum the live workers cannot reach."""
+        left = sort_workers([worker for worker, live in self.all.items() if not live])
+        names = {worker: repr(worker) if isinstance(worker, str) else in_digits(worker) for worker in left}
+        words = [f"{name} {self.reasons[worker]}" if worker in self.reasons else name for worker, name in names.items()]
+        return UnavailableError(
+            f"take: {self.num_live} workers live, {num_required} gradients needed, but at most {num_possible} are "
+            f"possible ({num_arrived} have arrived); left: {', '.join(words)}",
+            live=self.num_live,
+            needed=num_required,
+            left=left,
+        )
 
     def max_gradients(self, log: Log) -> int | None:
         """Return the most gradients that `log` can end up with, unless another worker joins.

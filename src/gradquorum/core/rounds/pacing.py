@@ -21,9 +21,15 @@ REPEAT_SECONDS = 0.5
 The delay lets a rollback finish: `load_state_dict` raises if a gradient has arrived since the `discard`.
 """
 
+ANY_STEP = -MAX_STEP - 1
+"""The step to wait for if a worker may go on as soon as the round has room for it.
 
-def step_after(spec: RoundSpec, quota: Quota, receipt: ApplyReceipt) -> tuple[int | None, Quota]:
-    """Return the step that a worker must wait for after a receipt, or None if it need not wait, and its new quota."""
+Receipts cannot tell that, because a deferred gradient, for example, moves into a round without one.
+"""
+
+
+def step_after(spec: RoundSpec, quota: Quota, receipt: ApplyReceipt) -> tuple[int, Quota]:
+    """Return the step that a worker must wait for after a receipt, and its new quota."""
     status, step = receipt.status, receipt.step
     following = min(step + 1, MAX_STEP)
     if status is ApplyStatus.DUPLICATE:
@@ -31,15 +37,17 @@ def step_after(spec: RoundSpec, quota: Quota, receipt: ApplyReceipt) -> tuple[in
         status = ApplyStatus.STALE if receipt.lag else receipt.first_status or status
     if status is ApplyStatus.ACCEPTED:
         used = quota.used + 1 if step == quota.step else 1
-        return following if used >= (spec.options.max_per_worker or 1) else None, Quota(step, used)
-    if status in (ApplyStatus.STALE, ApplyStatus.DEFERRED):
+        quota = Quota(step, used)
+        if used >= (spec.options.max_per_worker or 1):
+            return following, quota
+    elif status in (ApplyStatus.STALE, ApplyStatus.DEFERRED):
         return step, quota  # The gradient was late, and the chief may still be updating the parameters for `step`.
-    if status is ApplyStatus.REFUSED:
+    elif status is ApplyStatus.REFUSED:
         # The worker has reached `max_per_worker`, so it normally waits for the next step. But a late gradient
         # (`lag > max_lag`) was meant to be kept for the next round, so only the next round's limit was reached.
         # The worker may then still contribute to `step`.
         return step if receipt.lag > spec.policy.max_lag else following, quota
-    return None, quota
+    return ANY_STEP, quota
 
 
 class StepWait:
@@ -47,10 +55,9 @@ class StepWait:
 
     __slots__ = ("_needed_at", "_state", "_worker", "deadline", "step")
 
-    def __init__(self, state: AccumulatorState, worker: Worker, step: int | None, deadline: Deadline) -> None:
-        """Begin the wait. If `step` is None, any published step will do."""
+    def __init__(self, state: AccumulatorState, worker: Worker, step: int, deadline: Deadline) -> None:
         self._state, self._worker = state, worker
-        self.step = -MAX_STEP - 1 if step is None else step
+        self.step = step
         self.deadline = deadline
         self._needed_at = math.inf
         """Since when the open round has needed the worker."""
@@ -58,12 +65,14 @@ class StepWait:
     def seconds_left(self) -> float:
         """Return the time until the worker may begin, unless the state changes. The caller holds the state's lock."""
         state = self._state
+        published = state.publication.step
         # A published step that is ahead of the global step predates a rollback, and does not announce an update.
-        if self.step <= state.publication.step <= state.step:
-            return 0.0
-        if not state.needs_gradient_of(self._worker):
+        is_ready = self.step <= published <= state.step or self.step == ANY_STEP
+        if not (is_ready or published >= state.step) or not state.has_room_for(self._worker):
             self._needed_at = math.inf
             return math.inf
+        if is_ready:
+            return 0.0
         now = monotonic()
         self._needed_at = min(self._needed_at, now)
         return max(min(self._needed_at + REPEAT_SECONDS, self.deadline.at) - now, 0.0)

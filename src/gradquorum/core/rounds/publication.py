@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import functools
 import math
+import threading
 from collections import deque
 from collections.abc import Callable
 
@@ -22,7 +23,7 @@ from gradquorum.core.rounds.waiters import (
     wait_in_queue,
     wake_all,
 )
-from gradquorum.core.system.clock import Deadline
+from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.core.system.locks import AnyLock
 
 _CANCELLED = "wait_published was cancelled"
@@ -40,6 +41,11 @@ class Publication:
         self.is_outdated = False
         """Whether the global step was lowered below `step` since it was published."""
         self._line: deque[Waiter] = deque()
+
+    @property
+    def num_waiting(self) -> int:
+        """The number of calls that wait for a step."""
+        return len(self._line)
 
     def publish(self, step: int) -> None:
         """Publish a step and wake all waiters. The caller holds the lock."""
@@ -69,7 +75,7 @@ class Publication:
                 if seconds is None:
                     return self.step
                 waiter = join_queue(self._line, handle)
-            wait_in_queue(waiter, self._line, self._lock, Deadline(seconds))
+            wait_in_queue(waiter, self._line, self._lock, seconds)
             has_waited = True
 
     async def wait_async(
@@ -102,7 +108,7 @@ class Publication:
     ) -> float | None:
         """Return None if the wait is over. Raise if it is canceled or timed out. The caller holds the lock."""
         # Read the clock first, because `seconds_left` may end the wait at the same deadline.
-        published, is_overdue = self.step, deadline.passed
+        published, remaining = self.step, deadline.at - monotonic()
         if handle.closed and not has_waited:
             raise ClosedError("this handle has been closed")
         seconds = 0.0 if published >= step else math.inf
@@ -112,10 +118,10 @@ class Publication:
             return None
         if handle.closed:
             raise CancelledError(_CANCELLED)
-        if is_overdue:
+        if remaining <= 0:
             raise DeadlineExceededError(
                 f"wait_published: have step {published}, need step {step} after {deadline.timeout} s",
                 have=published,
                 need=step,
             )
-        return min(seconds, deadline.left())
+        return min(seconds, remaining, threading.TIMEOUT_MAX)

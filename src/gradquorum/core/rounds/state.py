@@ -32,14 +32,14 @@ import threading
 import weakref
 from collections import deque
 
-from gradquorum.core.errors import ClosedError, DeadlineExceededError, InvalidArgumentError, UnavailableError
+from gradquorum.core.errors import ClosedError, DeadlineExceededError, InvalidArgumentError
 from gradquorum.core.inputs.staleness import STRICT, AbstractStaleness
-from gradquorum.core.rounds.activity import Activity, Recording
-from gradquorum.core.rounds.arrivals import Arrivals
+from gradquorum.core.rounds.activity import Activity
 from gradquorum.core.rounds.budget import Budget
 from gradquorum.core.rounds.dedup import NO_MARKS, Marks
 from gradquorum.core.rounds.log import Log
 from gradquorum.core.rounds.membership import Membership, Worker
+from gradquorum.core.rounds.monitoring import View
 from gradquorum.core.rounds.publication import Publication
 from gradquorum.core.rounds.records import (
     CONTRIBUTION_BYTES,
@@ -47,22 +47,13 @@ from gradquorum.core.rounds.records import (
     Contribution,
     LagConflict,
     NotFinite,
-    Overview,
     Prefix,
     RowShapes,
     Snapshot,
-    WaitStats,
     check_row_shapes,
     merged_row_shapes,
 )
-from gradquorum.core.rounds.waiters import (
-    Handle,
-    Ticket,
-    cancel_closed,
-    check_may_wait,
-    describe_older_takes,
-    leave_queue,
-)
+from gradquorum.core.rounds.waiters import Handle, Ticket, cancel_closed, check_may_wait, leave_queue
 from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.core.system.locks import new_rlock
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
@@ -135,7 +126,7 @@ class AccumulatorState:
         self._membership = Membership(expected_workers, max_per_worker)
         self._marks: dict[Worker, Marks] = {}
         """The sequence numbers recently seen from each worker, which identify duplicate gradients."""
-        self.activity = Activity()
+        self.activity = Activity(self._lock)
         self.table_addresses: deque[str] = deque(maxlen=_MAX_TABLE_ADDRESSES)
         """Where the recent `Parameters` of a server's group have their tables, oldest first. It is not saved."""
         self.holders: set[AccumulatorState] | None = None
@@ -178,7 +169,8 @@ class AccumulatorState:
         self._num_orphaned = 0
         """The number of gradients lost because their take was interrupted after the accumulator was closed."""
 
-    def _check_open(self, handle: Handle) -> None:
+    def check_open(self, handle: Handle) -> None:
+        """Raise `ClosedError` if the handle has been closed."""
         if handle.closed:
             raise ClosedError("this handle has been closed; make a new accumulator or group to continue")
 
@@ -246,11 +238,11 @@ class AccumulatorState:
         worker, sequence = contribution.worker, contribution.sequence
         with self._lock:
             while True:
-                if self._queue or self.abandoned:  # `_recover` checks this too, but skipping the call is faster.
-                    self._recover()
+                if self.abandoned or (self._queue and self._open.num_gradients >= self._queue[0].num_required):
+                    self._recover()  # Otherwise this gradient could slip into a round whose quorum is complete.
                 version = self._version
                 if handle.closed:
-                    self._check_open(handle)
+                    self.check_open(handle)
                 step, log, marks, accepted = self.step, self._open, NO_MARKS, 0
                 if worker is not None and sequence is not None:
                     marks = self._marks.get(worker, NO_MARKS)
@@ -319,7 +311,7 @@ class AccumulatorState:
             if self.holders is not None:
                 self.holders.add(self)
             self.activity.record_apply(worker, status, step, None if local_step is None else lag)
-            if self._queue:
+            if self._queue and (count >= self._queue[0].num_required or self._undelivered or self._membership.num_left):
                 self._serve()
         borrower = None  # With `copy=False`, this tells the caller whether the log still uses the caller's array.
         if contribution.is_zero_copy and (status is _ACCEPTED or status is _DEFERRED):
@@ -371,7 +363,7 @@ class AccumulatorState:
         num_bytes = contribution.num_bytes
         with self._lock:
             self._recover()
-            self._check_open(handle)
+            self.check_open(handle)
             if self.budget.has_room(num_bytes, self.held_bytes):
                 return
             if self.drops(local_step, contribution.worker, contribution.sequence):
@@ -412,7 +404,7 @@ class AccumulatorState:
             if self._queue or self.abandoned:
                 self._recover()
             if ticket.handle.closed:
-                self._check_open(ticket.handle)
+                self.check_open(ticket.handle)
             most = self._membership.max_quorum
             if most is not None and ticket.num_required > most:
                 raise InvalidArgumentError(
@@ -428,38 +420,13 @@ class AccumulatorState:
                 # applies that wait for memory must wake up and fail.
                 self.budget.notify_waiters()
 
-    def expire(self, ticket: Ticket) -> None:
-        """Fail a take that has timed out, unless it has already been served or failed."""
-        with self._lock:
-            self._recover()
-            have, need = self._open.num_gradients, ticket.num_required
-            error = DeadlineExceededError(
-                f"take: have {have}, need {need} at step {self.step}; {self._num_stale} dropped as stale "
-                f"since the round began{self._describe_deferred()}{describe_older_takes(self._queue, ticket)}"
-                f"{self._describe_unpublished()}",
-                have=have,
-                need=need,
-                step=self.step,
-                num_stale=self._num_stale,
-            )
-            if self._remove(ticket, error):
-                self.activity.expired(ticket.called)
-            self._serve()
-
-    def _describe_unpublished(self) -> str:
-        if self._num_stale and self.publication.step < self.step:
-            return f"; step {self.step} is not published: if the workers use begin(), call publish() after each update"
-        return ""
-
-    def _describe_deferred(self) -> str:
-        waiting = len(self._deferred.contributions)
-        return f", {waiting} deferred to the next round" if waiting else ""
-
     def withdraw(self, ticket: Ticket, error: Exception | None = None) -> bool:
         """Remove a ticket from the queue, and fail it with `error` if given. Return False if it is no longer queued."""
         with self._lock:
             self._recover()
             withdrawn = self._remove(ticket, error)
+            if withdrawn and isinstance(error, DeadlineExceededError):
+                self.activity.expired(ticket.called)
             self._serve()
             return withdrawn
 
@@ -473,11 +440,6 @@ class AccumulatorState:
                 self.budget.notify_waiters()
             if ticket.times is not None:
                 ticket.times.delivered = monotonic()
-
-    @property
-    def is_entered(self) -> bool:
-        """Whether this thread holds the lock, as in a signal handler or finalizer that interrupted a method."""
-        return bool(self._lock._is_owned())
 
     def check_may_wait(self) -> None:
         """Raise if the caller must not block, because it is a signal handler or finalizer that holds the lock."""
@@ -545,7 +507,7 @@ class AccumulatorState:
                     ticket.wake()
             elif self._open.num_gradients >= ticket.num_required:
                 self._detach_for(ticket, version)
-            elif not self._fail_unsatisfiable():
+            elif not self._membership.num_left or not self._fail_unsatisfiable():
                 return
 
     def _detach_for(self, ticket: Ticket, version: int) -> None:
@@ -610,17 +572,9 @@ class AccumulatorState:
             is_head = bool(self._queue) and self._queue[0] is ticket
             # A take that is not first in the queue may still get the open round, if the takes before it fail.
             possible = now if is_head else max(now, later)
-            if ticket.num_required <= possible:
-                continue
-            live, left = self._membership.num_live, self._membership.left
-            error = UnavailableError(
-                f"take: {live} workers live, {ticket.num_required} gradients needed, but at most {possible} are "
-                f"possible ({self._open.num_gradients} have arrived); left: {self._membership.left_description}",
-                live=live,
-                needed=ticket.num_required,
-                left=left,
-            )
-            ended = self._remove(ticket, error) or ended
+            if ticket.num_required > possible:
+                error = self._membership.unreachable_error(ticket.num_required, possible, self._open.num_gradients)
+                ended = self._remove(ticket, error) or ended
         return ended
 
     # Compaction
@@ -680,7 +634,7 @@ class AccumulatorState:
         """Set the global step and return its previous value."""
         with self._lock:
             self._recover()
-            self._check_open(handle)
+            self.check_open(handle)
             before = self.step
             # Commit.
             self._version += 1
@@ -700,7 +654,7 @@ class AccumulatorState:
         step was lowered since the last publication, publish the global step.
         """
         with self._lock:
-            self._check_open(handle)
+            self.check_open(handle)
             step = self.step if step is None else step
             if only_increase and self.publication.is_outdated:
                 step = self.step
@@ -718,14 +672,14 @@ class AccumulatorState:
         stale, because the parameters that it was computed from have since been rolled back.
         """
         with self._lock:
-            self._check_open(handle)
+            self.check_open(handle)
             self._version += 1
             self._has_parameters = True
 
     def add_table_address(self, handle: Handle, address: str) -> list[str]:
         """Record where new `Parameters` have their tables, and return the earlier addresses."""
         with self._lock:
-            self._check_open(handle)
+            self.check_open(handle)
             earlier = list(self.table_addresses)
             self.table_addresses.append(address)
             return earlier
@@ -734,7 +688,7 @@ class AccumulatorState:
         """Drop the open round, the deferred gradients and the undelivered rounds. Then set and `publish` the step."""
         with self._lock:
             self._recover()
-            self._check_open(handle)
+            self.check_open(handle)
             dropped = self._clear(), self._undelivered
             self._undelivered = []
             self.set_step(handle, step)
@@ -748,7 +702,7 @@ class AccumulatorState:
         """Mark a worker as live."""
         with self._lock:
             self._recover()
-            self._check_open(handle)
+            self.check_open(handle)
             self._version += 1
             self._membership.join(worker, self._open, self._deferred)
             self.activity.joined(worker)
@@ -766,19 +720,19 @@ class AccumulatorState:
     def last_sequence(self, handle: Handle, worker: Worker) -> int:
         """Return the highest sequence number seen from a worker, or -1 if there is none."""
         with self._lock:
-            self._check_open(handle)
+            self.check_open(handle)
             return self._marks.get(worker, NO_MARKS).highest
 
     def num_accepted(self, handle: Handle, worker: Worker) -> int:
         """Return how many gradients of a worker the open round holds."""
         with self._lock:
             self._recover()
-            self._check_open(handle)
+            self.check_open(handle)
             return self._open.by_worker.get(worker, 0)
 
-    def needs_gradient_of(self, worker: Worker) -> bool:
-        """Return whether the open round is published, and lacks a worker's gradients. The caller holds the lock."""
-        return self.publication.step >= self.step and self._open.by_worker.get(worker, 0) < (self._max_per_worker or 1)
+    def has_room_for(self, worker: Worker) -> bool:
+        """Return whether the open round lacks some of a worker's gradients. The caller holds the lock."""
+        return self._open.by_worker.get(worker, 0) < (self._max_per_worker or 1)
 
     @property
     def num_workers(self) -> int:
@@ -805,6 +759,11 @@ class AccumulatorState:
         return self._open.num_bytes + self._deferred.num_bytes + self.detached_bytes
 
     @property
+    def num_gradients(self) -> int:
+        """The number of gradients in the open round. It may be read without the lock."""
+        return self._open.num_gradients
+
+    @property
     def num_in_flight(self) -> int:
         """The number of rounds that a take is about to deliver."""
         return len(self._in_flight)
@@ -828,43 +787,33 @@ class AccumulatorState:
             batches = [*self._undelivered, *self._in_flight.values()]
             return min([batch.serial for batch in batches], default=self._serial)
 
-    def wait_stats(self) -> WaitStats:
-        """Return the values for the progress message that a take logs during a long wait."""
+    def view(self) -> View:
+        """Return a copy of what `monitoring.py` and `stalls.py` report."""
         with self._lock:
             self._recover()
-            return WaitStats(self._open.num_gradients, self.step, self._num_stale)
-
-    def overview(self) -> Overview:
-        """Return a monitoring snapshot."""
-        with self._lock:
-            self._recover()
-            live = self._membership.live
-            return Overview(
-                self.step,
-                self.publication.step,
-                self._open.num_gradients,
-                self._queue[0].num_required if self._queue else None,
-                self._num_stale,
-                self._num_stale_before + self._num_stale,
-                self._num_taken,
-                len(self._undelivered),
-                self.held_bytes,
-                live,
-                tuple(worker for worker in live if worker not in self._open.by_worker),
+            return View(
+                step=self.step,
+                published_step=self.publication.step,
+                num_gradients=self._open.num_gradients,
+                num_stale=self._num_stale,
+                num_stale_ever=self._num_stale_before + self._num_stale,
+                num_taken_ever=self._num_taken,
+                num_undelivered=len(self._undelivered),
+                num_bytes=self.held_bytes,
+                num_deferred=len(self._deferred.contributions),
+                num_rejected=self.activity.num_rejected.copy(),
+                num_waiting=self.publication.num_waiting,
+                takes=list(self._queue),
+                contributors=set(self._open.by_worker),
+                workers=self._membership.all,
+                reasons=self._membership.reasons.copy(),
             )
-
-    def recording(self, handle: Handle | None = None) -> Recording:
-        """Return a copy of the counters and timestamps in `activity`. If `handle` is given, it must be open."""
-        with self._lock:
-            if handle is not None:
-                self._check_open(handle)
-            return self.activity.copy(self._membership.all, bool(self._queue))
 
     def num_accumulated(self, handle: Handle) -> int:
         """Return the number of gradients in the open round."""
         with self._lock:
             self._recover()
-            self._check_open(handle)
+            self.check_open(handle)
             return self._open.num_gradients
 
     @property
@@ -879,26 +828,11 @@ class AccumulatorState:
             self._recover()
             return len(self._deferred.contributions)
 
-    def observe(self, handle: Handle, num_rounds: int | None) -> None:
-        """Record the gradients' arrival times from now on, and keep the last `num_rounds` rounds. None stops this."""
-        arrivals = None if num_rounds is None else Arrivals(num_rounds)
-        with self._lock:
-            self._check_open(handle)
-            if arrivals is not None:
-                arrivals.restart(self.step, self._open.num_gradients)
-            self.activity.arrivals = arrivals
-
-    def arrival_times(self, handle: Handle) -> list[list[float]]:
-        """Return the arrival times of the recorded rounds, oldest first."""
-        with self._lock:
-            self._check_open(handle)
-            return [] if self.activity.arrivals is None else self.activity.arrivals.times()
-
     def snapshot(self, handle: Handle) -> Snapshot:
         """Return the current state. Contributions are immutable, so later calls do not affect the snapshot."""
         with self._lock:
             self._recover()
-            self._check_open(handle)
+            self.check_open(handle)
             while True:
                 version = self._version
                 snapshot = Snapshot(
@@ -944,7 +878,7 @@ class AccumulatorState:
             while True:
                 self._recover()
                 version, serial = self._version, self._serial
-                self._check_open(handle)
+                self.check_open(handle)
                 held = self._open.num_gradients + self._deferred.num_gradients
                 may_drop = overwrite or self._replaceable == (serial, held)
                 if self._in_flight or ((held or self._undelivered) and not may_drop):
@@ -982,7 +916,7 @@ class AccumulatorState:
         """Drop the open round and the deferred gradients, and return the number of dropped gradients."""
         with self._lock:
             self._recover()
-            self._check_open(handle)
+            self.check_open(handle)
             count, dropped = self._clear()
             self.activity.restarted(self.step, self._open.num_gradients)
             self._serve()  # Workers that have left cannot resend their gradients, so a take may now fail.

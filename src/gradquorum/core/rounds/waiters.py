@@ -6,7 +6,6 @@ wakes the blocked call.
 
 from __future__ import annotations
 
-import itertools
 import threading
 from collections import deque
 from collections.abc import Callable
@@ -17,7 +16,7 @@ from msgspec import Struct, field
 from gradquorum.core.errors import CancelledError, GradQuorumError
 from gradquorum.core.rounds.activity import TakeTimes
 from gradquorum.core.rounds.records import Batch
-from gradquorum.core.system.clock import Deadline, monotonic
+from gradquorum.core.system.clock import monotonic
 from gradquorum.core.system.locks import AnyLock
 
 _SIGNAL_POLL_SECONDS = 0.5
@@ -59,15 +58,14 @@ class Waiter(Struct, eq=False):
 
     def wait(self, seconds: float) -> bool:
         """Block until woken, and return False on timeout. In the main thread, Ctrl-C interrupts the wait."""
-        if threading.get_ident() != threading.main_thread().ident:
-            woken: bool = self._gate.acquire(timeout=seconds)
-            return woken
         # A signal that arrives just before CPython blocks on the lock does not interrupt it, so wake up periodically.
-        until = monotonic() + seconds
-        while not self._gate.acquire(timeout=min(seconds, _SIGNAL_POLL_SECONDS)):
+        until, limit = monotonic() + seconds, _SIGNAL_POLL_SECONDS
+        while not self._gate.acquire(True, seconds if seconds < limit else limit):
             seconds = until - monotonic()
             if seconds <= 0:
                 return False
+            if threading.get_ident() != threading.main_thread().ident:  # Only the main thread gets signals.
+                limit = threading.TIMEOUT_MAX
         return True
 
     def raise_error(self) -> None:
@@ -97,12 +95,6 @@ class Ticket(Waiter, eq=False, kw_only=True):
     def decided(self) -> bool:
         """Whether the take has received its gradients or has failed."""
         return self.batch is not None or self.error is not None
-
-
-def describe_older_takes(queue: deque[Ticket], ticket: Ticket) -> str:
-    """Describe the takes that are queued ahead of `ticket`, for an error message. Return "" if there are none."""
-    needs = [other.num_required for other in itertools.takewhile(lambda other: other is not ticket, list(queue))]
-    return f"; earlier take_grad calls in the queue: {len(needs)} (the oldest needs {needs[0]})" if needs else ""
 
 
 def wake_all(queue: deque[Waiter]) -> None:
@@ -164,8 +156,8 @@ def check_may_wait(lock: AnyLock) -> None:
         )
 
 
-def wait_in_queue(waiter: Waiter, queue: deque[Waiter], lock: AnyLock, deadline: Deadline) -> None:
-    """Block until woken or until the deadline, then leave the queue.
+def wait_in_queue(waiter: Waiter, queue: deque[Waiter], lock: AnyLock, seconds: float) -> None:
+    """Block until woken or for `seconds`, then leave the queue.
 
     Raises:
         CancelledError: the handle was closed meanwhile.
@@ -173,10 +165,11 @@ def wait_in_queue(waiter: Waiter, queue: deque[Waiter], lock: AnyLock, deadline:
     woken = False
     try:
         check_may_wait(lock)
-        woken = waiter.wait(deadline.left())
+        woken = waiter.wait(seconds)
     finally:
         # A woken waiter has already been removed. Searching for it would needlessly scan all waiters in the queue.
         if not woken:
             with lock:
                 leave_queue(queue, waiter)
-    waiter.raise_error()
+    if waiter.error is not None:
+        waiter.raise_error()

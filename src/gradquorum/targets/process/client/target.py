@@ -15,11 +15,11 @@ from typing import Any, TypeVar
 from numpy.typing import NDArray
 
 from gradquorum.core.errors import ClosedError, GradQuorumError, InvalidArgumentError, NoSuchNameError, UnavailableError
-from gradquorum.core.host.control import GetWaitStats, IsClosed, NumUndelivered, Operation
+from gradquorum.core.host.control import ExplainStall, GetWaitStats, IsClosed, NumUndelivered, Operation
 from gradquorum.core.inputs.plain import PlainGradient
 from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
 from gradquorum.core.inputs.validation import CheckedGradient
-from gradquorum.core.rounds.records import ApplyOptions, Merged
+from gradquorum.core.rounds.records import ApplyOptions, Merged, WaitStats
 from gradquorum.core.system.background import background
 from gradquorum.core.system.memfd import map_private
 from gradquorum.core.values.receipts import ApplyReceipt
@@ -148,12 +148,18 @@ class ProcessTarget(AbstractTarget):
         """Return the reply to a take."""
 
         def log(wait: LongWait) -> None:
-            log_waiting(lambda: self.control(GetWaitStats()), num_required, wait)
+            log_waiting(self._explain_stall, num_required, wait)
 
         try:
             return self._client.receive(connection, log, on_progress)
         except BrokenChannel as error:
             self._client.fail(error)
+
+    def _explain_stall(self) -> tuple[WaitStats, str]:
+        try:
+            return self.control(ExplainStall())
+        except InvalidArgumentError:  # The server is from release 0.11 or earlier.
+            return self.control(GetWaitStats()), ""
 
     def _acknowledge(self, connection: Connection) -> None:
         """Acknowledge the round. If that fails, the server may keep the round for the next take."""

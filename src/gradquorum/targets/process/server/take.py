@@ -14,6 +14,7 @@ import select
 
 from gradquorum.core.errors import no_descriptor
 from gradquorum.core.rounds.records import Merged
+from gradquorum.core.rounds.stalls import expire
 from gradquorum.core.rounds.waiters import Handle, Ticket
 from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.targets.codec import to_worker
@@ -116,7 +117,7 @@ class ServerTake:
                 if hosted.state.withdraw(ticket):
                     return True
             elif deadline.passed:
-                hosted.state.expire(ticket)
+                expire(hosted.state, ticket)
         return False
 
     def _reply(self, hosted: HostedAccumulator, merged: Merged) -> tuple[Taken, int | None]:

@@ -181,8 +181,8 @@ class Client(Caller):
         super().__init__()
         self.shared_name = shared_name
         self.coordinator = coordinator
-        self.paces_workers = True
-        """Whether the coordinator has at least version 2 of the protocol. The first `open` finds out."""
+        self.version = VERSION
+        """The version of the protocol that we use with this coordinator. The first `open` finds out."""
         self.token = secrets.token_bytes(16)
         """Identifies this session to the coordinator."""
         self.in_flight = InFlight()
@@ -221,6 +221,11 @@ class Client(Caller):
     def over(self) -> bool:
         """Whether the accumulator is known to be closed."""
         return self._over
+
+    @property
+    def paces_workers(self) -> bool:
+        """Whether the coordinator can hold a reply, and wait on behalf of a worker."""
+        return self.version >= 2
 
     def new_number(self) -> int:
         """Return a number that this session has not used."""
@@ -329,7 +334,7 @@ class Client(Caller):
         from ray.exceptions import GetTimeoutError, RayActorError, RayError, RayTaskError
 
         while True:
-            has_version = self.paces_workers
+            has_version = self.version > 1
             try:
                 # Close the garbage-collected handles first. Otherwise they could keep an abandoned accumulator alive,
                 # and this call would reopen it.
@@ -339,17 +344,22 @@ class Client(Caller):
                     self._keepalive = self.submit(self.coordinator.keepalive, self.token)
                 arguments = self.token, [self._keepalive], number, spec
                 if has_version:
-                    call = self.submit(self.coordinator.open, *arguments, VERSION)
+                    call = self.submit(self.coordinator.open, *arguments, self.version)
                 else:
                     call = self.submit(self.coordinator.open, *arguments)
                 return cast(Opened, self.get(call, _seconds_left(deadline)))
             except ClosedError as error:
                 raise _GoneError(str(error)) from error
+            except GradQuorumError as error:
+                if self.version <= 2 or "uses version 2 of the protocol, but" not in str(error):
+                    raise
+                self.version = 2  # Release 0.11 rejects later versions, and tells its own only in this message.
+                continue
             except GetTimeoutError:
                 raise
             except RayError as error:
                 if has_version and isinstance(error, RayTaskError) and isinstance(error.cause, TypeError):
-                    self.paces_workers = False  # In version 1, `open` takes no version.
+                    self.version = 1  # In version 1, `open` takes no version.
                     continue
                 is_gone = self._is_gone
                 never_ran = not isinstance(error, RayActorError) or error.actor_init_failed

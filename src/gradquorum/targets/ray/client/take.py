@@ -25,9 +25,9 @@ from gradquorum.core.errors import (
     UnavailableError,
     describe_memory_error,
 )
-from gradquorum.core.host.control import GetWaitStats
+from gradquorum.core.host.control import ExplainStall, GetWaitStats
 from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
-from gradquorum.core.rounds.records import Merged
+from gradquorum.core.rounds.records import Merged, WaitStats
 from gradquorum.core.system.threads import Daemon
 from gradquorum.tables.optimizers import RowOptimizer, is_custom
 from gradquorum.targets.futures import LongWait, TakeFuture, log_waiting, outcome_of, try_to_resolve
@@ -165,7 +165,9 @@ class Taker:
 
         def attempt(seen: int) -> UpdateAnswer | Aborted:
             renewed = request._replace(timeout=next(left))
-            return client.attempt(client.coordinator.update, seen, self._number, take, renewed)
+            client.check()
+            call = client.submit(client.coordinator.update, client.token, seen, self._number, take, renewed)
+            return self._wait(call, request.num_required)
 
         is_waiting = True
         try:
@@ -226,8 +228,8 @@ class Taker:
         merged = client.retry(attempt, on_retry, seen)
         return None if merged is None else (build(merged),)
 
-    def _wait(self, call: TakeCall, num_required: int) -> Detached | Aborted | None:
-        """Wait for the reply to a take, and log long waits."""
+    def _wait(self, call: Call[T], num_required: int) -> T:
+        """Wait for the reply to a take or an update, and log long waits."""
         from ray.exceptions import GetTimeoutError
 
         wait = LongWait()
@@ -236,7 +238,13 @@ class Taker:
                 return self._client.get(call, timeout=min(wait.log_after, _POLL_SECONDS))
             except GetTimeoutError:
                 if wait.is_due():
-                    log_waiting(lambda: self._client.control(self._number, GetWaitStats()), num_required, wait)
+                    log_waiting(self._explain_stall, num_required, wait)
+
+    def _explain_stall(self) -> tuple[WaitStats, str]:
+        client = self._client
+        if client.version < 3:
+            return client.control(self._number, GetWaitStats()), ""
+        return cast(tuple[WaitStats, str], client.control(self._number, ExplainStall()))
 
     def _merge(self, seen: int, detached: Detached) -> Merged | Aborted:
         """Make the shards merge a round, and join their results."""

@@ -30,7 +30,7 @@ from gradquorum.targets.ray.coordinator.reducers import RemoteCompactor, RemoteR
 from gradquorum.targets.ray.coordinator.sessions import Session
 from gradquorum.targets.ray.protocol.messages import Aborted, Key
 from gradquorum.targets.ray.tables import ShardTables
-from gradquorum.targets.status import AccumulatorStatus
+from gradquorum.targets.status import AccumulatorStatus, status_of
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
@@ -159,7 +159,7 @@ class Recovery:
         if self.is_lost:
             return f"it could not be started or restored: {self._beginning.exception()}"
         if self.checkpoint is None:
-            return AccumulatorStatus(self.host.state.overview(), self.host.state.recording(), 0, None)
+            return status_of(self.host.state)
         return self.checkpoint.saves.status_of(self.host.state)
 
     @property

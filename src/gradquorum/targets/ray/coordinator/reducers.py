@@ -275,9 +275,9 @@ class RemoteCompactor(Compactor):
 
     def compact_large(self, state: AccumulatorState) -> None:
         # Compaction pays off only if it shrinks the gradients by more than a factor of `_growth`. Summing n gradients
-        # shrinks them by at most a factor of n. So wait until their number, `have`, exceeds `_growth`. Otherwise the
+        # shrinks them by at most a factor of n. So wait until their number exceeds `_growth`. Otherwise the
         # thread would keep rechecking a single large gradient, which is never compacted.
-        if not self._is_compacting and state.wait_stats().have > self._growth:
+        if not self._is_compacting and state.num_gradients > self._growth:
             self._is_compacting = True
             self._threads.submit(self._try_to_compact, state)
 

@@ -7,6 +7,7 @@ import functools
 from collections.abc import Mapping
 
 from gradquorum.core.rounds.records import Batch
+from gradquorum.core.rounds.stalls import expire
 from gradquorum.core.rounds.waiters import Handle, Ticket
 from gradquorum.core.system.clock import Deadline
 from gradquorum.targets.futures import reclaim_abandoned
@@ -64,7 +65,7 @@ class TakeQueue:
                 left = None if take.deadline.timeout is None else take.deadline.left()
                 await asyncio.wait_for(take.decided.wait(), left)
             except TimeoutError:
-                host.state.expire(ticket)
+                expire(host.state, ticket)
         if take.incarnation != self._recovery.incarnation:
             return Aborted(self._recovery.reason, began=True)
         if take.withdrawn:

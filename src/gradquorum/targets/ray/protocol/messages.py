@@ -40,10 +40,11 @@ from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.system.clock import Deadline
 from gradquorum.core.values.receipts import ApplyReceipt
 
-VERSION = 2
+VERSION = 3
 """The protocol version. A coordinator also serves earlier versions, because detached actors outlive upgrades.
 
 Version 1, of the releases up to 0.10, cannot hold a reply or wait on behalf of a worker. Its `open` has no version.
+Version 2, of release 0.11, has no `ExplainStall`.
 
 Give an actor's method an optional argument instead of adding a method. Ray rebuilds an actor's class in each process
 that uses the actor, and fails if that process's release lacks one of the methods.

@@ -1,0 +1,72 @@
+"""Snapshots of an accumulator for monitoring.
+
+`AccumulatorState.view` only copies under the state lock. Everything else is computed from that copy, outside the lock.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from gradquorum.core.rounds.activity import Activity, Recording
+from gradquorum.core.rounds.membership import Worker, sort_workers
+from gradquorum.core.rounds.records import Overview, WaitStats
+from gradquorum.core.rounds.waiters import Ticket
+from gradquorum.core.values.receipts import ApplyStatus
+
+
+class View(NamedTuple):
+    """A consistent copy of the counters and workers of an `AccumulatorState`. `Overview` describes the other fields."""
+
+    step: int
+    published_step: int
+    num_gradients: int
+    num_stale: int
+    num_stale_ever: int
+    num_taken_ever: int
+    num_undelivered: int
+    num_bytes: int
+    num_deferred: int
+    num_rejected: dict[ApplyStatus, int]
+    """The number of gradients with each other status than ACCEPTED, since the open round began."""
+    num_waiting: int
+    """The number of calls that wait for a step to be published."""
+    takes: list[Ticket]
+    """The waiting takes, oldest first."""
+    contributors: set[Worker]
+    """The workers that have a gradient in the open round."""
+    workers: dict[Worker, bool]
+    """Each worker that ever joined, and whether it is live."""
+    reasons: dict[Worker, str]
+    """Why workers have left, where that is known."""
+
+    @property
+    def missing(self) -> list[Worker]:
+        """The live workers that have no gradient in the open round."""
+        return [worker for worker, is_live in self.workers.items() if is_live and worker not in self.contributors]
+
+
+def wait_stats(view: View) -> WaitStats:
+    """Return the counts that a take logs during a long wait."""
+    return WaitStats(view.num_gradients, view.step, view.num_stale)
+
+
+def recording(view: View, activity: Activity) -> Recording:
+    """Return a copy of the counters and timestamps from which statistics are computed."""
+    return activity.copy(view.workers, bool(view.takes))
+
+
+def overview(view: View) -> Overview:
+    """Return the snapshot for `gradquorum top` and the metrics."""
+    return Overview(
+        step=view.step,
+        published_step=view.published_step,
+        num_gradients=view.num_gradients,
+        num_required=view.takes[0].num_required if view.takes else None,
+        num_stale=view.num_stale,
+        num_stale_ever=view.num_stale_ever,
+        num_taken_ever=view.num_taken_ever,
+        num_undelivered=view.num_undelivered,
+        num_bytes=view.num_bytes,
+        workers=sort_workers([worker for worker, is_live in view.workers.items() if is_live]),
+        missing=sort_workers(view.missing),
+    )

@@ -1,0 +1,92 @@
+"""A traced apply runs after its function has returned, and must still carry the step that it was computed for."""
+
+import jax
+import jax.numpy as jnp
+import pytest
+
+import gradquorum as gq
+import gradquorum.jax as gqj
+from tests.support import TIMEOUT, wait_until
+
+NUM_STEPS = 5
+
+
+@jax.jit
+def slow_rows(step):
+    """Return the row `[step]`, after enough work that JAX dispatches the call asynchronously."""
+    matrix = jax.lax.fori_loop(0, 20, lambda _, m: jnp.tanh(m @ m), jnp.full((200, 200), step + 1.0))
+    return jnp.full((1, 1), step) + 0 * matrix[:1, :1]
+
+
+@pytest.fixture
+def acc():
+    with gq.SparseConditionalAccumulator("float32", (5, 1), expected_workers=1, max_per_worker=1) as acc:
+        yield acc
+
+
+def worker_of(acc, kind):
+    return acc.worker(0) if kind == "plain" else gq.SyncReplicas(acc, 1, num_workers=1, update=None).worker(0)
+
+
+def take_all(acc):
+    return [gradient.values.item() for gradient in acc.rounds(1, num_rounds=NUM_STEPS, timeout=TIMEOUT)]
+
+
+@pytest.mark.parametrize("kind", ["plain", "replicas"])
+@pytest.mark.parametrize("receiver", ["worker", "waiting worker", "accumulator"])
+def test_each_round_gets_the_gradient_of_its_step(acc, run_thread, kind, receiver):
+    def work():
+        steps = []
+        with worker_of(acc, kind) as worker:
+
+            @jax.jit
+            def submit(rows, step):
+                if receiver == "accumulator":
+                    return gqj.apply_grad(acc, (jnp.array([1]), rows), local_step=step, worker=0)
+                return gqj.apply_grad(worker, (jnp.array([1]), rows), wait=receiver == "waiting worker")
+
+            for step in worker:
+                steps.append(step)
+                submit(slow_rows(float(step)), step)
+        return steps
+
+    call = run_thread(work)
+    assert take_all(acc) == list(range(NUM_STEPS))
+    wait_until(acc.num_accumulated)
+    acc.close()
+    assert call.result() == list(range(NUM_STEPS + 1))
+
+
+@pytest.mark.parametrize("kind", ["plain", "replicas"])
+def test_begin_and_leave_wait_for_the_traced_apply(acc, run_thread, kind):
+    def work():
+        with worker_of(acc, kind) as worker:
+            submit = jax.jit(lambda rows: gqj.apply_grad(worker, (jnp.array([1]), rows)))
+            for _ in range(2):
+                submit(slow_rows(0.0))
+                acc.take_grad(1, timeout=TIMEOUT)
+                acc.publish()
+                worker.begin()
+            acc.set_global_step(3)
+            acc.publish()
+            submit(slow_rows(2.0))
+            assert worker.begin() == 3
+            assert acc.stats().stale == 1
+            submit(slow_rows(3.0))
+        assert acc.take_grad(1, timeout=0).values.item() == 3
+
+    run_thread(work).result()
+
+
+def test_close_before_the_traced_apply_ends_the_loop(acc, run_thread):
+    def work():
+        with acc.worker(0) as worker:
+            submit = jax.jit(lambda rows: gqj.apply_grad(worker, (jnp.array([1]), rows)))
+            for step in worker:
+                steps.append(step)
+                submit(slow_rows(0.0))
+                acc.close()
+
+    steps = []
+    run_thread(work).result()
+    assert steps == [0]
