@@ -39,6 +39,7 @@ BENCHMARKS = (
     "shapes",
     "forms",
     "drop_in",
+    "session_steps",
     "micro_batches",
 )
 """The order of a run. Only the last one loads frameworks into this process. The others use subprocesses."""
@@ -48,6 +49,7 @@ FOLDERS = {
     "shapes": "accumulator.shapes",
     "forms": "accumulator.forms",
     "drop_in": "accumulator.drop_in",
+    "session_steps": "accumulator.drop_in.steps",
     "micro_batches": "accumulator.micro_batches",
 }
 """The package of each benchmark whose folder does not simply have its name."""

@@ -53,6 +53,7 @@ RESULTS = {
     "shapes": SHAPES,
     "forms": "benchmarks/results/forms.json",
     "drop_in": "benchmarks/results/drop_in.json",
+    "session_steps": "benchmarks/results/session_steps.json",
     "whole_rounds": "benchmarks/results/whole_rounds.json",
     "micro_batches": "benchmarks/results/micro_batches.json",
 }
@@ -78,12 +79,13 @@ SECTIONS = {
     "Accumulator rounds": "shapes",
     "Forms of a gradient": "forms",
     "The TensorFlow drop-in": "drop_in",
+    "Training steps in one session": "session_steps",
     "Whole rounds": "whole_rounds",
     "Micro-batches": "micro_batches",
 }
 """The benchmark under each heading of the summary and of the pages."""
 MAIN_PAGE = "docs/benchmarks.md"
-_MAIN = "real_data", "keras", "shapes", "forms", "drop_in", "dense_adam", "ddp"
+_MAIN = "real_data", "keras", "shapes", "forms", "drop_in", "session_steps", "dense_adam", "ddp"
 """The benchmarks on the main page. Each other one is in the README of its top folder."""
 _PICTURES = {
     "real_data": ["![Held-out metric vs. training time](real_data.svg)\n"],
@@ -122,7 +124,7 @@ COMMAND = "make bench RIVALS=1 BENCH_ARGS=--write-docs"
 def missing(benchmarks: Collection[str]) -> list[str]:
     """Return a message for each thing that `--write-docs` lacks for these benchmarks."""
     lines = rivals.missing()
-    if set(benchmarks) - {"forms", "drop_in", "whole_rounds"}:  # These need no models and no data.
+    if set(benchmarks) - {"forms", "drop_in", "session_steps", "whole_rounds"}:  # These need no models and no data.
         lines += bench_dense_adam.missing()
     if "forms" in benchmarks:
         lines += bench_forms.missing().values()

@@ -122,7 +122,8 @@ def other_speedups(figures: Figures) -> Iterator[Speedups]:
         ("Keras, late steps with L2 penalties", TUNED, "keras", ".*L2 .*", f"vs. {TUNED}", "late step"),
         ("the TensorFlow drop-in, eagerly", "TensorFlow", "drop_in", ".*", "eager vs. .*"),
         ("the drop-in in a `tf.function` or session", "TensorFlow", "drop_in", ".*", "(`tf.function`|session) vs. .*"),
-        ("`SyncReplicasOptimizer`", "TensorFlow", "tf_cluster", ".*", "speedup"),
+        ("training steps in one session", "TensorFlow", "session_steps", ".*", "ours vs. .*"),
+        ("`SyncReplicasOptimizer`, parameter servers", "TensorFlow", "tf_cluster", ".*", "speedup"),
         ("TensorFlow checkpoints with data", "without gradquorum", "tf_checkpoint", ".*", ".*", "speedup"),
     ]:
         yield Speedups(programs, baseline, _medians(figures, *source))
