@@ -244,21 +244,29 @@ def test_round_of_an_interrupted_take_is_restored_once(kind, save, restore):
     assert kind.take(acc, 2) == 3
 
 
-def test_round_that_a_function_has_just_taken_is_not_stored(tf, gqtf, kind, save, restore, monkeypatch):
+@pytest.mark.parametrize("must_wait", [True, False])
+def test_round_that_a_function_has_just_taken_is_not_stored(tf, gqtf, kind, save, restore, monkeypatch, must_wait):
     """The accumulator learns of the delivery only when somebody waits for that."""
     takes, is_awaited = gqtf.callbacks.pending_takes, threading.Event()
-    offer, wait = takes._Take.offer, takes._wait
+    offer, resolve, wait = takes._Take.offer, takes.PendingTakes._resolve, takes._wait
 
     def slow_offer(take, result):
         offer(take, result)
         is_awaited.wait(TIMEOUT)
+
+    def slow_resolve(*arguments):
+        is_awaited.wait(TIMEOUT)
+        resolve(*arguments)
 
     def releasing_wait(pending):
         if pending:
             is_awaited.set()
         wait(pending)
 
+    if must_wait:
+        monkeypatch.setattr(takes.PendingTakes, "take_now", lambda *_: None)
     monkeypatch.setattr(takes._Take, "offer", slow_offer)
+    monkeypatch.setattr(takes.PendingTakes, "_resolve", slow_resolve)
     monkeypatch.setattr(takes, "_wait", releasing_wait)
     monkeypatch.setattr(takes, "_RESOLVE_SECONDS", TIMEOUT)
     acc, resumed = filled(kind), kind.make()

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from tests.support import TIMEOUT, wait_for_waiters, wait_until
+from tests.support import TIMEOUT, round_of, wait_for_waiters, wait_until
 
 pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
@@ -269,10 +269,12 @@ def test_unfetched_round_is_rolled_back(tf, gqtf, run_thread):
     assert [acc.take_grad(1).values.numpy().tolist() for _ in range(2)] == [[[5.0]], [[6.0]]]
 
 
-def test_round_read_after_the_run_failed_is_rolled_back(tf, gqtf, run_thread, monkeypatch):
+@pytest.mark.parametrize("must_wait", [True, False])
+def test_round_read_after_the_run_failed_is_rolled_back(tf, gqtf, run_thread, monkeypatch, must_wait):
     acc = gqtf.SparseConditionalAccumulator(tf.float32)
     wait, reading, go_on = acc._backend._operations._wait, threading.Event(), threading.Event()
-    read = type(wait)._read
+    callback = "_read" if must_wait else "_take_now"
+    read = getattr(type(wait), callback)
 
     def slow(*arguments):
         result = read(wait, *arguments)
@@ -288,9 +290,14 @@ def test_round_read_after_the_run_failed_is_rolled_back(tf, gqtf, run_thread, mo
         return queue.dequeue_many(2) + acc.take_grad(1).values
 
     with monkeypatch.context() as patch:
-        patch.setattr(wait, "_read", slow)
-        running = run_thread(both)
-        acc.apply_grad([1], [[5.0]])
+        patch.setattr(wait, callback, slow)
+        if must_wait:
+            running = run_thread(both)
+            wait_for_waiters(acc.accumulator_ref, 1)
+            acc.apply_grad([1], [[5.0]])
+        else:
+            acc.apply_grad([1], [[5.0]])
+            running = run_thread(both)
         assert reading.wait(TIMEOUT)
         wait_until(lambda: queue.size() == 0)  # The dequeue has begun, and waits for its second element.
         queue.close()  # So it fails before this returns, and the run fails with it.
@@ -319,6 +326,63 @@ def test_unused_take_is_delivered_with_op_determinism(tf, gqtf):
     assert acc.take_grad(1).values.numpy().tolist() == [[2.0]]
 
 
+@pytest.fixture
+def takes_that_wait(gqtf, monkeypatch):
+    """Make every take use a queue, as if its last gradient had arrived a moment too late."""
+    monkeypatch.setattr(gqtf.callbacks.pending_takes.PendingTakes, "take_now", lambda *_: None)
+
+
+@pytest.mark.parametrize("is_sparse", [True, False])
+def test_only_a_take_that_waits_creates_a_queue_and_hands_over(tf, gqtf, run_thread, monkeypatch, is_sparse):
+    from gradquorum.targets.background_take import BackgroundTake
+    from gradquorum.tensorflow.eager import function_wait
+
+    events, new_name, start = [], function_wait._new_name, BackgroundTake.start
+    monkeypatch.setattr(function_wait, "_new_name", lambda: events.append("queue") or new_name())
+    monkeypatch.setattr(BackgroundTake, "start", lambda *arguments: events.append("thread") or start(*arguments))
+    acc = (gqtf.SparseConditionalAccumulator if is_sparse else gqtf.ConditionalAccumulator)(tf.float32)
+    ids = [[1]] if is_sparse else []
+    take = tf.function(lambda: acc.take_grad(1).values if is_sparse else acc.take_grad(1), autograph=False)
+    for step in range(3):
+        acc.apply_grad(*ids, [[float(step)]], local_step=step)
+        assert take().numpy().tolist() == [[step]]
+    wait_until(lambda: not round_of(acc.accumulator_ref).num_in_flight)
+    assert (events, acc.accumulator_ref.num_undelivered) == ([], 0)
+    taking = run_thread(take)
+    wait_for_waiters(acc.accumulator_ref, 1)
+    acc.apply_grad(*ids, [[3.0]], local_step=3)
+    assert taking.result().numpy().tolist() == [[3.0]]
+    assert events == ["queue", "thread"]
+
+
+def test_take_whose_quorum_is_present_stays_behind_an_earlier_take(tf, gqtf, run_thread):
+    acc = gqtf.SparseConditionalAccumulator(tf.float32)
+    first = acc.accumulator_ref.submit_take(2)
+    acc.apply_grad([1], [[1.0]])
+    second = run_thread(tf.function(lambda: acc.take_grad(1).values))
+    wait_for_waiters(acc.accumulator_ref, 2)
+    acc.apply_grad([1], [[3.0]])
+    acc.apply_grad([1], [[7.0]], local_step=1)
+    assert first.result(TIMEOUT).values.tolist() == [[2.0]]
+    assert second.result().numpy().tolist() == [[7.0]]
+
+
+def test_failed_merge_in_a_function_keeps_the_round(tf, gqtf, monkeypatch):
+    def merge(*_):
+        raise MemoryError("injected")
+
+    acc = gqtf.SparseConditionalAccumulator(tf.float32)
+    take = tf.function(lambda: acc.take_grad(1).values)
+    acc.apply_grad([1], [[5.0]])
+    with monkeypatch.context() as patch:
+        patch.setattr("gradquorum.core.host.host.AccumulatorHost.merge", merge)
+        with pytest.raises(tf.errors.ResourceExhaustedError, match="injected"):
+            take()
+    assert acc.accumulator_ref.num_undelivered == 1
+    assert take().numpy().tolist() == [[5.0]]
+
+
+@pytest.mark.usefixtures("takes_that_wait")
 def test_takes_leave_no_queues_behind(tf, gqtf):
     acc = gqtf.SparseConditionalAccumulator(tf.float32)
 
@@ -334,6 +398,7 @@ def test_takes_leave_no_queues_behind(tf, gqtf):
     assert (len(wait._queues), len(wait._dead)) == (0, 0)
 
 
+@pytest.mark.usefixtures("takes_that_wait")
 def test_sequential_takes_reuse_queue_names_to_avoid_a_leak(tf, gqtf):
     from gradquorum.tensorflow.eager import function_wait
 

@@ -175,6 +175,12 @@ class LocalTarget(AbstractTarget):
             reclaim_abandoned(state)
             raise
 
+    def immediate_take(self, num_required: int) -> ImmediateTake:
+        """Return a take that never waits. It has not begun yet."""
+        host = self._checked_host()
+        _roll_back_orphaned_takes(host)
+        return ImmediateTake(host, Ticket(self._handle, num_required=num_required, exact=False))
+
     def submit_take(
         self, num_required: int, timeout: float | None, exact: bool, build: Callable[[Merged], T]
     ) -> concurrent.futures.Future[T]:
@@ -301,6 +307,33 @@ class LocalTarget(AbstractTarget):
     @property
     def closed(self) -> bool:
         return self._handle.closed
+
+
+class ImmediateTake:
+    """A take that never waits, for a caller that learns only later whether the result has arrived.
+
+    After `begin`, the caller must call `deliver` or `abandon`, from any thread. That includes a `begin` that raised.
+    """
+
+    def __init__(self, host: AccumulatorHost, ticket: Ticket) -> None:
+        self._host = host
+        self._ticket = ticket
+
+    def begin(self) -> Merged | None:
+        """Merge the round in this thread. Return None if an ordinary take would wait, or fail for lack of a round."""
+        self._host.state.enqueue_if_ready(self._ticket)
+        batch = self._ticket.batch
+        return None if batch is None else self._host.merge(batch)
+
+    def deliver(self) -> None:
+        """Make the accumulator forget the round."""
+        self._host.state.deliver(self._ticket)
+        self._ticket.batch = None
+
+    def abandon(self) -> None:
+        """Keep the round, if there is one, for the next take. Repeating this call is harmless."""
+        self._host.state.abandoned.append(self._ticket)
+        reclaim_abandoned(self._host.state)
 
 
 def _wait(state: AccumulatorState, ticket: Ticket, deadline: Deadline) -> None:

@@ -420,6 +420,13 @@ class AccumulatorState:
                 # applies that wait for memory must wake up and fail.
                 self.budget.notify_waiters()
 
+    def enqueue_if_ready(self, ticket: Ticket) -> None:
+        """Like `enqueue`, but do nothing if the take would have to wait for gradients or for an earlier take."""
+        with self._lock:
+            self._recover()
+            if not self._queue and (self._undelivered or self._open.num_gradients >= ticket.num_required):
+                self.enqueue(ticket)
+
     def withdraw(self, ticket: Ticket, error: Exception | None = None) -> bool:
         """Remove a ticket from the queue, and fail it with `error` if given. Return False if it is no longer queued."""
         with self._lock:

@@ -9,15 +9,16 @@ import logging
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 from numpy.typing import NDArray
 
-from gradquorum.api.internal import submit_take_if
+from gradquorum.api.internal import build_result, check_take, submit_take_if, target_of
 from gradquorum.core.errors import CancelledError
 from gradquorum.core.system.clock import monotonic
 from gradquorum.core.system.threads import Daemon, SignalSafeEvent
+from gradquorum.targets.local import ImmediateTake, LocalTarget
 from gradquorum.tensorflow.callbacks.run_finalizers import run_token
 
 _logger = logging.getLogger("gradquorum")
@@ -101,7 +102,7 @@ class _Take:
 
 
 _open: set[_Take] = set()
-"""The takes whose futures have not completed, across all accumulators."""
+"""The takes that are not yet delivered, rolled back or withdrawn, across all accumulators."""
 
 
 def _wait(takes: Iterable[_Take]) -> None:
@@ -168,6 +169,30 @@ class PendingTakes:
         take.future.add_done_callback(lambda _: self._done(number, self._takes[number]))
         return token
 
+    def take_now(self, number: int, num_required: Any) -> tuple[NDArray[np.int64], Any] | None:
+        """Take a round in this thread, and return the run token and the result. Return None instead of waiting.
+
+        The accumulator must be in this process. The listener is not called. The round is delivered or rolled back when
+        the token is freed.
+        """
+        accumulator = self.after_cleanup()
+        target = cast(LocalTarget, target_of(accumulator))
+        immediate = target.immediate_take(check_take(accumulator, num_required, False))
+        try:
+            merged = immediate.begin()
+            if merged is None:
+                immediate.abandon()
+                return None
+            result = build_result(accumulator, merged)
+            token, is_marked = run_token(functools.partial(self._resolve, number, immediate))
+            take = self._takes[number] = _Take(lambda: None, token, is_marked)
+            take.end()
+            _open.add(take)
+            return token, result
+        except BaseException:
+            immediate.abandon()
+            raise
+
     def has_ended(self, number: int) -> bool:
         """Return whether the take has a result or an error to read."""
         return self._takes[number].has_ended
@@ -179,6 +204,17 @@ class PendingTakes:
             GradQuorumError: the take failed.
         """
         return self._takes[number].read()
+
+    def _resolve(self, number: int, immediate: ImmediateTake, is_marked: bool) -> None:
+        """Deliver or roll back the round of `take_now`, because its token was freed."""
+        if is_marked:
+            immediate.deliver()
+        else:
+            immediate.abandon()
+        take = self._takes.pop(number, None)
+        if take is not None:  # Ctrl-C may have interrupted `take_now` before it stored the take.
+            _open.discard(take)
+            take.resolved.set()
 
     def _done(self, number: int, take: _Take) -> None:
         """Notify the listener after the take's future has completed."""

@@ -15,6 +15,7 @@ from gradquorum.api.argument_types import TensorLike
 from gradquorum.api.internal import build_result, take_as, target_of
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.rounds.records import Merged
+from gradquorum.targets.local import LocalTarget
 from gradquorum.tensorflow.backend import AbstractBackend, as_tensor, plain, set_static_shapes, tensorflow_errors
 from gradquorum.tensorflow.callbacks.operations import OperationsBackend, as_list
 from gradquorum.tensorflow.eager.checkpoint import CheckpointState
@@ -32,7 +33,8 @@ class EagerBackend(AbstractBackend):
         self.reference = accumulator
         self._acc = accumulator
         self._sparse = sparse
-        self._operations = OperationsBackend(accumulator, FunctionWait(), sparse=sparse, dtype=dtype)
+        is_local = isinstance(target_of(accumulator), LocalTarget)
+        self._operations = OperationsBackend(accumulator, FunctionWait(is_local=is_local), sparse=sparse, dtype=dtype)
         # A server saves its own state. Otherwise a worker that restores its model would rewind all the other workers.
         if target_of(accumulator).address is None:
             self.checkpoint_state = CheckpointState(accumulator, self._operations.steps.restored)

@@ -34,15 +34,35 @@ class FunctionWait(AbstractWait):
     A successful call would also release the run token, and the Python callback would delay the result. So the graph
     keeps the token alive by putting it into the take's queue. A background thread later destroys the queue, which
     releases the token.
+
+    If the accumulator is in this process, the graph first tries to take a round without waiting. That take needs only
+    one callback, and neither a queue of its own nor a thread that merges.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_local: bool) -> None:
+        self._is_local = is_local
         self._queues: dict[int, tuple[tf.Tensor, int]] = {}
         """The queue of each take, and its name."""
         self._dead: list[tuple[tf.Tensor, int | None]] = []
         """The queues to destroy, each with its name, or None if the name must not be reused. No lock is needed."""
 
     def build(
+        self, takes: PendingTakes, num_required: tf.Tensor, empty: list[NDArray[Any]], name: str
+    ) -> list[tf.Tensor]:
+        wait = functools.partial(self._build_wait, takes, num_required, empty)
+        if not self._is_local:
+            return wait(name)
+        take_now = functools.partial(self._take_now, takes, empty)
+        dtypes = [tf.bool, tf.int64, *(tf.as_dtype(array.dtype) for array in empty)]
+        with on_device(_QUEUE_DEVICE):
+            # A `tf.numpy_function` would keep the token of a failed run until the next call into TensorFlow.
+            has_result, token, *result = tf.py_function(take_now, [num_required], dtypes)
+        with on_device(token.device):
+            delivered = deliver(token, result, "now")
+            either = tf.cond(tf.reshape(has_result, []), lambda: delivered, lambda: wait("later"))
+            return list(tf.identity_n(tf.nest.flatten(either), name=name))  # `tf.cond` unpacks a list of one.
+
+    def _build_wait(
         self, takes: PendingTakes, num_required: tf.Tensor, empty: list[NDArray[Any]], name: str
     ) -> list[tf.Tensor]:
         begin, read = functools.partial(self._begin, takes), functools.partial(self._read, takes, empty)
@@ -78,6 +98,17 @@ class FunctionWait(AbstractWait):
             self._dead.append((queue, None))
 
     # Called by operations
+
+    def _take_now(
+        self, takes: PendingTakes, empty: list[NDArray[Any]], num_required: tf.Tensor
+    ) -> list[bool | tf.Tensor]:
+        """Return ``[has_result, token, *result]``. If the take must wait, the tensors are placeholders."""
+        taken = takes.take_now(next(_numbers), plain(num_required))
+        with tf.device(None), tf.device(_QUEUE_DEVICE):  # This may run in the caller's thread and device scope.
+            if taken is None:
+                return [False, *map(tf.constant, [np.zeros(1, np.int64), *empty])]
+            token, result = taken
+            return [True, as_tensor(token), *map(as_tensor, as_list(result))]
 
     def _begin(self, takes: PendingTakes, num_required: tf.Tensor) -> tuple[int, tf.Tensor, tf.Tensor]:
         """Start a take in the accumulator. Return its number, its run token and the TensorFlow queue to wait on."""
