@@ -46,6 +46,14 @@ def test_timeout_says_that_workers_wait_for_an_unpublished_step(make, run_thread
     assert training.take(2) == 101
 
 
+def test_timeout_says_that_the_quorum_needs_more_workers(make, run_thread):
+    training = Training(make, "sparse")
+    run_thread(training.work, 0, False)
+    wait_for_workers(training.acc)
+    (cause,) = causes_of(training.acc, 2)
+    assert cause.startswith("all live workers have contributed, and wait: start more")
+
+
 def test_timeout_does_not_advise_publishing_if_no_worker_needs_it(acc):
     acc.apply_grad(*ROW)
     acc.take_grad(1)

@@ -121,7 +121,7 @@ def test_warm_start_before_any_worker_drops_no_gradient(make, run_thread):
     group = make.group({"w": gq.DenseSpec("float32", (1,))}, expected_workers=1, max_per_worker=1)
     with gq.Parameters(group, gq.optim.SGD(0.25), init={"w": [0.0]}) as params:
         params.assign("w", None, [1.0])
+        assert run_thread(lambda: group.worker(0).apply(gradient(params))).result()
         with gq.SyncReplicas(group, 1, num_workers=1, update=params) as sync:
-            assert run_thread(lambda: sync.worker(0).apply(gradient(params))).result()
             sync.run(1, timeout=0)
             assert params.export("w").item() == 0.5

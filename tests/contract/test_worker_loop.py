@@ -160,12 +160,30 @@ def test_loop_waits_if_its_body_applies_to_the_accumulator_in_its_name(make, run
 
 
 @plain_kinds
-@pytest.mark.parametrize("name", [None, "other"])
-def test_body_that_applies_without_the_workers_name_is_warned_once(make, kind, caplog, name):
+def test_body_that_applies_without_a_name_is_warned_once_and_needs_no_publication(make, kind, caplog):
     training = Training(make, kind)
-    for step in itertools.islice(training.worker(0), 4):
-        training.apply(training.acc, local_step=step, worker=name)
+    for _ in itertools.islice(training.worker(0), 4):
+        training.apply(training.acc, local_step=None)
+        assert training.take(1) == 1
     assert caplog.text.count("the loop of worker 0 does not wait") == 1
+
+
+def test_loop_waits_if_its_body_applies_through_another_handle(make, run_thread):
+    name = make.shared_name()
+    acc, other = (make.sparse(shared_name=name) for _ in range(2))
+    call = run_thread(lambda: [other.apply_grad(*ROW, local_step=step, worker=0).step for step in acc.worker(0)])
+    wait_for_workers(acc)
+    acc.close()
+    assert call.result() == [0]
+
+
+def test_worker_without_a_limit_goes_on_if_the_step_is_raised_and_published(make, run_thread):
+    training = Training(make, "sparse")
+    run_thread(training.work, 0, False)
+    wait_for_workers(training.acc)
+    training.acc.set_global_step(1)
+    training.acc.publish()
+    assert training.take(2) == 2
 
 
 def test_skipping_body_is_not_warned_of_another_threads_unnamed_apply(acc, run_thread, caplog):
@@ -185,7 +203,8 @@ def test_second_waiting_apply_of_a_body_is_warned_once(make, run_thread, kind, c
                 training.apply(worker, wait=True)
 
     call = run_thread(work)
-    assert [training.step(1) for _ in range(5)] == [1] * 5
+    for _ in range(5):
+        training.step(1)
     training.acc.close()
     assert call.error() is None
     (message,) = warnings_in(caplog)

@@ -125,7 +125,8 @@ class Program:
             return
         if step != self.awaited[index]:
             assert step == model.published
-            assert model.has_room_for(index), "the worker exceeds its quota"
+            is_unlimited = model.policy == "defer" and model.limit is None  # A deferred gradient is then an extra one.
+            assert model.has_room_for(index) or is_unlimited, "the worker exceeds its quota"
         self.body_steps[index], self.awaited[index] = step, None
 
     def apply(self, index, how):

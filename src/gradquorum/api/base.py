@@ -69,6 +69,8 @@ class _WorkerHandle(Protocol):
     _live: bool
     _thread: threading.Thread
 
+    def _note_apply(self) -> None: ...
+
 
 class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
     """A handle to an accumulator or a group. `R` is the type that a take returns.
@@ -102,8 +104,8 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
         self._warnings: set[str] = set()
         """The messages that `_warn_once` has logged."""
         self._has_loops = False
-        self._latest_apply: tuple[int, int | str | None] | None = None
-        """The thread and the worker of the latest apply without a sequence number, once a worker has begun a loop."""
+        self._unnamed_apply: list[int] = []
+        """The thread of the latest apply without a name, once a loop has begun. Each such apply makes a new list."""
         self._barrier: Callable[[], None] | None = None
         """A function that waits for the applies that a framework has yet to run for the calling thread."""
         self._needs_worker = spec.options.needs_worker
@@ -564,10 +566,9 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
             raise InvalidArgumentError(
                 "worker: expected a name, got None; order='worker' and max_per_worker require one"
             )
-        if sequence is None:
-            if self._has_loops:
-                self._latest_apply = threading.get_ident(), worker
-        elif type(sequence) is not int or worker is None or not 0 <= sequence <= MAX_INT64:
+        if self._has_loops:
+            self._tell_loops(worker)
+        if sequence is not None:
             sequence = check_sequence(worker, sequence)
         if type(weight) is not float or weight != 1.0:
             weight = check_weight(weight, self._weight_dtypes)
@@ -576,6 +577,13 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
         if copy is not True:
             copy = check_flag("copy", copy)
         return ApplyOptions(local_step, worker, sequence, weight, not copy, timeout, hold)
+
+    def _tell_loops(self, worker: int | str | None) -> None:
+        """Record an apply that may bypass the handle of a worker's loop."""
+        if worker is None:
+            self._unnamed_apply = [threading.get_ident()]
+        elif (handle := self._newest_workers.get(worker)) is not None:
+            handle._note_apply()
 
     def _set_barrier(self, barrier: Callable[[], None]) -> None:
         self._barrier = barrier

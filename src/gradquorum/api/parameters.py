@@ -224,6 +224,7 @@ class Parameters:
         self._failure: UnavailableError | None = None
         self._store = self._autosave = None
         self._owner_pid, self._last_step, self._num_assigns = 0, 0, 0
+        self._has_outdated_gradients = False
         if isinstance(reader, TableView) and reader.is_shared:
             defer_errors_in_multiprocessing(type(self), _reduce_for_multiprocessing)
 
@@ -362,6 +363,7 @@ class Parameters:
             if autosave is not None:
                 autosave.before_update()
             record = store.update(num_required, timeout)
+            self._has_outdated_gradients = False
         finally:
             self._updating.release()
         if autosave is not None:
@@ -416,6 +418,9 @@ class Parameters:
         finally:
             if self._autosave is not None:
                 self._autosave.edited()
+        with contextlib.suppress(GradQuorumError):  # A closed group gets no more gradients.
+            if not self._has_outdated_gradients:
+                self._has_outdated_gradients = bool(self._group.num_workers or self._group.num_accumulated())
 
     # Checkpoints
 
@@ -540,6 +545,11 @@ def _read_only_or_failed(
         handle = read_only(kind, tables, None)
         handle._failure = error
         return handle
+
+
+def has_outdated_gradients(parameters: Parameters) -> bool:
+    """Return whether an `assign` or `remove` since the last update has found workers or gradients in the group."""
+    return parameters._has_outdated_gradients
 
 
 def num_assigns(parameters: Parameters) -> int:

@@ -22,6 +22,7 @@ from gradquorum.core.inputs.slices import check_group, check_slices, plain_group
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
 from gradquorum.core.inputs.validation import CheckedGradient, check_dense, check_sparse
 from gradquorum.core.rounds.dedup import WINDOW
+from gradquorum.core.rounds.pacing import ANY_STEP
 from gradquorum.core.rounds.records import ApplyOptions, Hold
 from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
@@ -133,13 +134,14 @@ class AbstractWorker(AbstractReceiver):
                 if self._is_usable():
                     return
                 raise
-            pacer.is_outdated = True  # The body may bypass this handle, and apply to the accumulator.
-            earlier = accumulator._latest_apply
+            sequence, unnamed = self._sequence, accumulator._unnamed_apply
             yield step
             if accumulator._barrier is not None:
                 accumulator._barrier()
-            if pacer.is_outdated and accumulator._latest_apply is not earlier:
-                self._check_name_of_latest_apply()
+            if sequence == self._sequence:  # The body may have applied through another handle.
+                pacer.awaited = ANY_STEP
+                if accumulator._unnamed_apply is not unnamed and not pacer.is_outdated:
+                    self._warn_of_unnamed_apply()
 
     def _begin_next(self, timeout: float | None = None) -> int:
         """Wait until the worker may compute its next gradient, and begin that step."""
@@ -171,6 +173,10 @@ class AbstractWorker(AbstractReceiver):
             if newest is self or not newest._live:
                 self._target.leave(self._name)
             self._live = False  # Set this last, so that `leave` can be retried if Ctrl-C interrupts it.
+
+    def _note_apply(self) -> None:
+        """Record that the accumulator is getting a gradient in this worker's name, whose receipt may not come here."""
+        self._pacer.is_outdated = True
 
     def _set_barrier(self, barrier: Callable[[], None]) -> None:
         self._accumulator._set_barrier(barrier)
@@ -283,17 +289,16 @@ class AbstractWorker(AbstractReceiver):
 
     def _warn_of_shared_name(self) -> None:
         self._accumulator._warn_once(
-            "worker %r is already active in this process. Give each worker a unique name, or their gradients may be "
-            "dropped as duplicates",
+            "worker %r is already active in this process. Unless its older handle is no longer used, give each worker "
+            "a unique name, or their gradients may be dropped as duplicates",
             self._name,
         )
 
-    def _check_name_of_latest_apply(self) -> None:
-        """Warn if the loop's body has applied a gradient that the loop cannot count."""
-        thread, name = self._accumulator._latest_apply or (None, None)
-        if thread == threading.get_ident() and name != self._name:
+    def _warn_of_unnamed_apply(self) -> None:
+        """Warn if the latest apply without a name is from the loop's body. The loop cannot count it."""
+        if self._accumulator._unnamed_apply == [threading.get_ident()]:
             self._accumulator._warn_once(
-                "the loop of worker %r does not wait, because its body applies gradients without that name, so a fast "
+                "the loop of worker %r does not wait, because its body applies gradients without a name, so a fast "
                 "worker can fill a round alone. Call the worker's own apply method instead of the accumulator's",
                 self._name,
             )

@@ -12,9 +12,8 @@ import time
 import weakref
 from typing import Any, ClassVar
 
-from gradquorum.api.base import AbstractAccumulator
 from gradquorum.api.internal import target_of
-from gradquorum.api.parameters import Parameters, num_assigns
+from gradquorum.api.parameters import Parameters, has_outdated_gradients, num_assigns
 from gradquorum.core.errors import DeadlineExceededError
 from gradquorum.core.host.control import GetRecording, NumAccepted
 from gradquorum.core.system.clock import Deadline
@@ -42,18 +41,15 @@ class Assigns:
 
     _of_parameters: ClassVar[weakref.WeakKeyDictionary[Parameters, Assigns]] = weakref.WeakKeyDictionary()
 
-    def __init__(self, params: Parameters, group: AbstractAccumulator[Any]) -> None:
-        self._seen = num_assigns(params)
-        # An earlier assign matters only if a worker may have read the rows before it. Usually it is a warm start.
-        if self._seen and not group.closed and (group.num_workers or group.num_accumulated()):
-            self._seen = 0
+    def __init__(self, params: Parameters) -> None:
+        self._seen = 0 if has_outdated_gradients(params) else num_assigns(params)
         self.chief = threading.get_ident()
         self.threads: dict[int | str, int | None] = {}
 
     @classmethod
-    def of(cls, params: Parameters, group: AbstractAccumulator[Any]) -> Assigns:
+    def of(cls, params: Parameters) -> Assigns:
         """Return the instance that every `SyncReplicas` of these parameters shares."""
-        return cls._of_parameters.setdefault(params, cls(params, group))
+        return cls._of_parameters.setdefault(params, cls(params))
 
     def drop_older(
         self, params: Parameters, group: Any, requirement: Requirement, max_per_worker: int, timeout: float | None

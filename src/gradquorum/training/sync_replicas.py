@@ -169,7 +169,7 @@ class SyncReplicas:
         check_membership(group, self._num_workers, self._max_per_worker)
         self._group: AbstractAccumulator[Any] = group
         self._update = None if update is None else make_update(group, update, params)
-        self._assigns = Assigns.of(self._update, group) if isinstance(self._update, Parameters) else None
+        self._assigns = Assigns.of(self._update) if isinstance(self._update, Parameters) else None
         self._process = os.getpid()
         self._running = new_lock()
         self._failures: list[tuple[int, Exception]] = []

@@ -214,7 +214,7 @@ def test_coordinator_has_no_method_that_release_0_10_lacks():
 @pytest.mark.usefixtures("pooled")
 def test_coordinator_rejects_a_newer_version_of_the_protocol(make, monkeypatch):
     acc, version = make(), session.VERSION
-    monkeypatch.setattr(session, "VERSION", version + 1)
+    monkeypatch.setattr(acc._target._client, "version", version + 1)
     words = f"uses version {version} of the protocol, but this process uses version {version + 1}; install the same"
     with pytest.raises(gq.GradQuorumError, match=words):
         make()

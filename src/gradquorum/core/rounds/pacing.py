@@ -67,7 +67,10 @@ class StepWait:
         state = self._state
         published = state.publication.step
         # A published step that is ahead of the global step predates a rollback, and does not announce an update.
-        is_ready = self.step <= published <= state.step or self.step == ANY_STEP
+        is_ready = self.step <= published <= state.step
+        if is_ready and self.step != ANY_STEP and state.max_per_worker is None:  # No gradient can be refused.
+            return 0.0
+        is_ready = is_ready or self.step == ANY_STEP
         if not (is_ready or published >= state.step) or not state.has_room_for(self._worker):
             self._needed_at = math.inf
             return math.inf

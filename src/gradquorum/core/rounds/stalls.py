@@ -88,6 +88,8 @@ def _causes(view: View) -> Iterator[str]:
         yield f"step {view.step} is not published: {effect}; call publish() after each update, or loop over rounds()"
     if missing and not (is_unpublished and view.num_waiting >= len(missing)):
         yield f"live workers that have not contributed: {name_some(missing)}; check them, or lower num_required"
+    if view.contributors and view.num_waiting and not missing and not is_unpublished:
+        yield "all live workers have contributed, and wait: start more, lower num_required, or raise max_per_worker"
     if left := [worker for worker, is_live in view.workers.items() if not is_live]:
         yield (
             f"workers that have left or died: {name_some(left, view.reasons)}; look for their errors, which a thread "

@@ -84,10 +84,11 @@ class AccumulatorState:
     # Without slots, CPython is slow at attribute reads and method calls on an object with more than 30 attributes.
     __slots__ = (
         "__weakref__", "_closed", "_compact_from_bytes", "_compaction", "_declared_row_shapes", "_deferred", "_handles",
-        "_has_parameters", "_in_flight", "_is_bounded", "_lock", "_marks", "_max_per_worker", "_membership",
+        "_has_parameters", "_in_flight", "_is_bounded", "_lock", "_marks", "_membership",
         "_num_orphaned", "_num_stale", "_num_stale_before", "_num_taken", "_open", "_queue", "_raises_nonfinite",
         "_replaceable", "_serial", "_staleness", "_undelivered", "_unknown_shapes", "_version", "_weighs", "abandoned",
-        "activity", "budget", "compact_above_bytes", "holders", "publication", "step", "table_addresses",
+        "activity", "budget", "compact_above_bytes", "holders", "max_per_worker", "publication", "step",
+        "table_addresses",
     )  # fmt: skip
 
     def __init__(
@@ -111,7 +112,7 @@ class AccumulatorState:
         self._declared_row_shapes = declared_row_shapes or self._unknown_shapes
         self._has_parameters = False
         """Whether this accumulator feeds a `Parameters` object; see `bind_parameters`."""
-        self._max_per_worker = max_per_worker
+        self.max_per_worker = max_per_worker
         self._is_bounded = max_bytes is not None
         """Whether there is a memory budget."""
         self._compact_from_bytes = compact_from_bytes  # Each round starts with this as its `compact_above_bytes`.
@@ -282,7 +283,7 @@ class AccumulatorState:
                         if self._raises_nonfinite:
                             raise NotFinite
                         status = ApplyStatus.SKIPPED
-                    elif self._max_per_worker is not None and accepted >= self._max_per_worker:
+                    elif self.max_per_worker is not None and accepted >= self.max_per_worker:
                         status = ApplyStatus.REFUSED
                     elif self._is_bounded and not self.budget.has_room(contribution.num_bytes, self.held_bytes):
                         return None
@@ -545,7 +546,7 @@ class AccumulatorState:
             taken.by_worker,
         )
         if late.contributions:
-            rest, late = rest.followed_by(late, self._max_per_worker, self._unknown_shapes)
+            rest, late = rest.followed_by(late, self.max_per_worker, self._unknown_shapes)
         if version != self._version:
             return  # `_serve` checks again.
         # Commit.
@@ -739,7 +740,7 @@ class AccumulatorState:
 
     def has_room_for(self, worker: Worker) -> bool:
         """Return whether the open round lacks some of a worker's gradients. The caller holds the lock."""
-        return self._open.by_worker.get(worker, 0) < (self._max_per_worker or 1)
+        return self._open.by_worker.get(worker, 0) < (self.max_per_worker or 1)
 
     @property
     def num_workers(self) -> int:
