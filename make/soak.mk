@@ -36,10 +36,12 @@ soak-released: $(ALL_INSTALLED) $(ESTIMATOR)/.group-test
 soak-released-%:
 	@$(MAKE) --no-print-directory soak-released RELEASE=$*
 
-# The second command runs the large merges that sanitize-python leaves out.
-soak-sanitize: $(SANITIZED)/.group-test
+# The second command runs the large merges that sanitize-python leaves out. The third runs our kernels in TensorFlow.
+soak-sanitize: $(SANITIZED)/.group-test $(SANITIZED)/.group-keras-stock
 	$(call run_tests,$(INSTRUMENTED),$(SANITIZER_OPTIONS) $(NATIVE_TESTS))
 	$(INSTRUMENTED) $(PYTEST) $(SANITIZER_OPTIONS) $(BEYOND_CI) tests/core/test_engines_agree.py $(PYTEST_ARGS)
+	$(CONFINED) env $(INSTRUMENTED) $(PYTEST) $(SANITIZER_OPTIONS) --require-all -m frameworks \
+	  $(call test_files,tensorflow,graph native_store) $(PYTEST_ARGS)
 
 soak-threads: $(MAIN)/.package
 	$(call cpp_tests,thread,$(LONG_CPP_TESTS))

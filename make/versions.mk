@@ -64,7 +64,7 @@ LOWER_BOUND_TESTS := $(call test_files,api,string_ids) $(call test_files,cli,dem
                      tests/released/test_formats.py
 
 ESTIMATOR_TESTS := $(addprefix tests/tensorflow/,estimator cluster/test_blocked_steps.py \
-                     test_checkpoint.py test_eager.py test_graph.py test_model_attributes.py test_tracing.py)
+                     test_checkpoint.py test_eager.py test_graph.py test_model_attributes.py test_native_store.py test_tracing.py)
 
 # `grep` prints each package that installing gradquorum has changed.
 test-estimator: $(ESTIMATOR)/.group-test

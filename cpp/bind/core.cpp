@@ -102,5 +102,6 @@ NB_MODULE(_native, m) {
   bind_dense(m);
   bind_table(m);
   bind_keras(m);
+  bind_session(m);
   bind_memory(m);
 }

@@ -216,7 +216,7 @@ std::string define_all_operations() {
   // Another copy of this library has another address, so no name is ever defined twice.
   const std::string prefix = "Gradquorum" + std::to_string(reinterpret_cast<std::uintptr_t>(&has_started));
   if (!has_started) {
-    tf::find_functions();
+    tf::find_functions_for_operations();
     has_started = true;
     define_operations<float>(prefix);
     define_operations<double>(prefix);

@@ -257,6 +257,16 @@ def num_keras_updates(key: int) -> int:
     Return how often those operations have been called to update weights, with this key.
     """
 
+def define_session_kernel(name: str, definition: bytes, explain: object) -> None:
+    """
+    Register a kernel in the loaded TensorFlow, for a serialized `KernelDef` without null bytes. `explain` words the error of an invalid gradient. Raise RuntimeError if TensorFlow lacks a function.
+    """
+
+def count_tickets(key: int) -> tuple[int, int]:
+    """
+    Return how many gradients an accumulator holds in all sessions, and how many of its takes wait.
+    """
+
 def trim_memory(min_bytes: int = 0) -> int:
     """
     Free the cached buffers of at least `min_bytes` bytes each. Return the number of bytes freed.

@@ -27,3 +27,4 @@ static_assert(+ok == TF_OK && +invalid_argument == TF_INVALID_ARGUMENT);
 static_assert(+resource_exhausted == TF_RESOURCE_EXHAUSTED && +internal == TF_INTERNAL);
 static_assert(data_type<float>().code == TF_FLOAT && data_type<double>().code == TF_DOUBLE);
 static_assert(data_type<bool>().code == TF_BOOL && data_type<std::int64_t>().code == TF_INT64);
+static_assert(data_type<std::int32_t>().code == TF_INT32 && float16_code == TF_HALF);

@@ -50,3 +50,18 @@ def in_graph(tf):
                 yield session
 
     return InGraph()
+
+
+@pytest.fixture
+def python_store(gqtf, monkeypatch):
+    """Give the sparse accumulators of new graphs the store in Python."""
+    monkeypatch.setattr(gqtf.session.native, "why_unavailable", lambda: "a test has switched it off")
+
+
+@pytest.fixture(params=["python store", "native store"])
+def either_store(request, gqtf):
+    """Run a test with each store of a session's sparse accumulator."""
+    if request.param == "python store":
+        request.getfixturevalue("python_store")
+    elif reason := gqtf.session.native.why_unavailable():
+        pytest.skip(reason)

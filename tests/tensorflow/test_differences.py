@@ -21,10 +21,12 @@ pytestmark = [
 ]
 
 
-@pytest.fixture(params=["eager", "graph"])
+@pytest.fixture(params=["eager", "graph", "graph with the store in Python"])
 def apply_and_take(request, tf):
     """Return a function that applies gradients `(ids, values, options)`, and returns the taken rows or the error."""
     v1 = tf.compat.v1
+    if "Python" in request.param:
+        request.getfixturevalue("python_store")
 
     def run_in_graph(classes, gradients, num_required, kind, arguments):
         with v1.Graph().as_default(), v1.Session() as session:
@@ -41,7 +43,7 @@ def apply_and_take(request, tf):
     def run(classes, gradients, num_required=1, kind="SparseConditionalAccumulator", **arguments):
         arguments = {"dtype": tf.float32, **arguments}
         gradients = [gradient if isinstance(gradient[-1], dict) else (*gradient, {}) for gradient in gradients]
-        if request.param == "graph" or classes is v1:  # TensorFlow's sparse class has no eager mode.
+        if request.param != "eager" or classes is v1:  # TensorFlow's sparse class has no eager mode.
             result = run_in_graph(classes, gradients, num_required, kind, arguments)
         else:
             acc = getattr(classes, kind)(**arguments)

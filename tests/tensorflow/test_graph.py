@@ -13,11 +13,19 @@ import pytest
 import gradquorum.core.engine
 from tests.support import TIMEOUT, wait_until
 
-pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+pytestmark = [
+    pytest.mark.frameworks,
+    pytest.mark.usefixtures("either_store"),
+    pytest.mark.filterwarnings("ignore::DeprecationWarning"),
+]
+
+
+patches_python = pytest.mark.parametrize("either_store", ["python store"], indirect=True)
+"""Marks a test that patches the store in Python. test_native_store.py has its counterpart."""
 
 
 @pytest.fixture
-def built(tf, gqtf, in_graph):
+def built(tf, gqtf, in_graph, either_store):
     """A graph with one accumulator and its operations, fed from placeholders."""
     v1 = tf.compat.v1
     with in_graph.build():
@@ -244,14 +252,13 @@ def test_gradients_are_freed_with_their_session(tf, built):
         assert rows(other.run(built.take, {built.number: 1})) == [(1, 7.0)]
 
 
-def test_gradient_rejected_by_the_gate_is_freed_by_the_next_take(tf, gqtf, in_graph, monkeypatch):
+def test_gradient_rejected_by_the_gate_is_freed_by_the_next_take(tf, gqtf, in_graph):
     v1 = tf.compat.v1
     with in_graph.build():
         acc = gqtf.SparseConditionalAccumulator(tf.float32)
         values = v1.placeholder(tf.float32)
         apply, take = acc.apply_grad([1], values), acc.take_grad(1)
     in_graph.acc = acc
-    monkeypatch.setattr(type(acc._backend._store), "_row_shape_of_round", lambda *_: None)  # Skip our shape check.
     with in_graph.session() as session:
         session.run(apply, {values: np.ones((1, 2))})
         with pytest.raises(tf.errors.InvalidArgumentError, match="expected values dim 1 to be 2, got 3"):
@@ -260,6 +267,7 @@ def test_gradient_rejected_by_the_gate_is_freed_by_the_next_take(tf, gqtf, in_gr
         assert num_held(in_graph) == 0
 
 
+@patches_python
 def test_round_merged_after_the_timeout_goes_to_the_next_take(tf, built, monkeypatch, run_thread):
     """TensorFlow's own accumulator would lose this round."""
     store = built.acc._backend._store
@@ -295,6 +303,7 @@ def test_empty_gradient_counts(tf, built):
         assert (taken.indices.shape, taken.values.shape, taken.shape.tolist()) == ((0,), (0, 1), [1000, 1])
 
 
+@patches_python
 def test_out_of_memory_merge_raises_and_keeps_the_round(tf, built, monkeypatch):
     def failing(*_):
         raise MemoryError("injected")
@@ -309,6 +318,7 @@ def test_out_of_memory_merge_raises_and_keeps_the_round(tf, built, monkeypatch):
         assert [rows(session.run(built.take, {built.number: 1})) for _ in range(2)] == [[(1, 1.0)], [(1, 2.0)]]
 
 
+@patches_python
 def test_signal_during_a_take_reaches_the_caller_and_keeps_the_round(tf, built, monkeypatch):
     """The signal handler runs when `Session.run` returns, after TensorFlow has released the run's arrays."""
 
@@ -346,6 +356,7 @@ def test_vector_num_required_raises_and_keeps_the_gradients(tf, built):
         assert rows(session.run(built.take, {built.number: 1})) == [(1, 1.0)]
 
 
+@patches_python
 def test_graph_accumulator_uses_the_default_engine(built):
     reducer = built.acc._backend._store._reducer
     assert type(reducer).__module__.endswith(gradquorum.core.engine.engine_name)

@@ -5,7 +5,11 @@ import pytest
 
 from tests.support import TIMEOUT
 
-pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+pytestmark = [
+    pytest.mark.frameworks,
+    pytest.mark.usefixtures("either_store"),
+    pytest.mark.filterwarnings("ignore::DeprecationWarning"),
+]
 
 
 def rows(taken):

@@ -60,6 +60,7 @@ def run_in(request, tf, gqtf, in_graph):
     return run
 
 
+@pytest.mark.usefixtures("python_store")
 @pytest.mark.parametrize("mode", ["eager", "function", "session"])
 @pytest.mark.parametrize("dtype", ["int32", "int64"])
 def test_indexed_slices_skip_the_full_checks(tf, run_in, mode, dtype):
@@ -90,6 +91,7 @@ def test_eager_apply_avoids_tensorflows_slow_inspections(tf, gqtf, count_calls):
     assert not counts
 
 
+@pytest.mark.usefixtures("python_store")
 @pytest.mark.parametrize("mode", ["function", "session"])
 def test_callback_passes_its_step_on_as_an_int(gqtf, run_in, monkeypatch, mode):
     steps = []
@@ -99,9 +101,10 @@ def test_callback_passes_its_step_on_as_an_int(gqtf, run_in, monkeypatch, mode):
     assert [(type(step), step) for step in steps] == [(int, 3)]
 
 
+@pytest.mark.usefixtures("python_store")
 def test_round_in_a_session_makes_one_callback_for_each_apply_and_no_round_trip(tf, gqtf, in_graph, count_calls):
     finalizers = gqtf.callbacks.run_finalizers
-    counts = count_calls(gqtf.session.sparse.SessionSparseBackend, "_offer", "_drop")
+    counts = count_calls(gqtf.session.python.PythonBackend, "_offer", "_drop")
     with in_graph.build():
         acc = gqtf.SparseConditionalAccumulator(tf.float32, [5, 1])
         apply, stale = (acc.apply_grad([1], [[1.0]], local_step=step) for step in (0, -1))

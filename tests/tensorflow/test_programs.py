@@ -20,6 +20,7 @@ MODES = (
     ("eager", 156),
     ("function", 48),
     ("graph", 156),
+    ("graph with the store in Python", 156),
     ("function over a server", 12),
     ("graph over a server", 48),
     ("stock operations", 36),
@@ -43,6 +44,7 @@ def adapters(tf, gqtf, server):
         "eager": lambda program: EagerFacade(tf, gqtf, program),
         "function": lambda program: FunctionFacade(tf, gqtf, program),
         "graph": facade_graphs.adapter,
+        "graph with the store in Python": FacadeGraphs(tf, gqtf).adapter,
         "function over a server": lambda program: FunctionFacade(tf, gqtf, program, server.address),
         "graph over a server": server_graphs.adapter,
         "stock operations": FacadeGraphs(tf, classes_on(gqtf, "graph")).adapter,
@@ -61,7 +63,9 @@ def marks_of(mode, start):
      for start in range(0, count, CHUNK)]
     + [pytest.param("stock operations", start, marks=pytest.mark.soak) for start in range(36, 156, CHUNK)],
 )  # fmt: skip
-def test_programs_in_each_mode_are_bitwise_identical(mode, start, live, adapters):
+def test_programs_in_each_mode_are_bitwise_identical(request, mode, start, live, adapters):
+    if "Python" in mode:
+        request.getfixturevalue("python_store")
     live.check_chunk(start, adapters[mode])
 
 

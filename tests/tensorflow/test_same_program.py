@@ -17,8 +17,11 @@ pytestmark = [
 ]
 
 
-@pytest.fixture(params=["tensorflow", "gradquorum", "server", "stock"])
+@pytest.fixture(params=["tensorflow", "gradquorum", "python store", "server", "stock"])
 def classes(request, tf, gqtf):
+    if request.param == "python store":
+        request.getfixturevalue("python_store")
+        return gqtf
     if request.param == "server":
         return classes_on(gqtf, request.getfixturevalue("server").address)
     return {"tensorflow": tf.compat.v1, "gradquorum": gqtf, "stock": classes_on(gqtf, "graph")}[request.param]

@@ -11,7 +11,11 @@ import pytest
 from tests.manual import block
 from tests.support import TIMEOUT, wait_until
 
-pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+pytestmark = [
+    pytest.mark.frameworks,
+    pytest.mark.usefixtures("either_store"),
+    pytest.mark.filterwarnings("ignore::DeprecationWarning"),
+]
 
 
 @pytest.fixture

@@ -127,12 +127,16 @@ def _check_extra(package: str, module: str) -> str:
     adapter = importlib.import_module(module)
     for name in getattr(adapter, "__all__", ()):
         getattr(adapter, name)  # Some names are loaded lazily.
+    words = f"{package} {getattr(importlib.import_module(package), '__version__', '')}".rstrip()
     if package == "tensorflow":
         from gradquorum.tensorflow._compat import FEATURES
+        from gradquorum.tensorflow.session import native
 
         if reasons := [feature.why_unavailable() for feature in FEATURES if not feature.is_available]:
             raise ImportError(". ".join(reasons))
-    return f"{package} {getattr(importlib.import_module(package), '__version__', '')}".rstrip()
+        reason = native.why_unavailable()
+        return f"{words}; sessions use the {f'store in Python, because {reason}' if reason else 'native store'}"
+    return words
 
 
 def _check_keras() -> str:

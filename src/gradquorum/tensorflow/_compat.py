@@ -201,6 +201,12 @@ def exempt_from_program_order(op: tf.Operation) -> None:
     op.graph.experimental_acd_manager.run_independently(op)
 
 
+# Sessions
+
+NATIVE_STORE = Feature("sparse accumulators in sessions use the slower store in Python")
+evaluate_constant = NATIVE_STORE.needs("python.framework.tensor_util:try_evaluate_constant")
+"""Takes a tensor of stateless operations, and returns its value or None. It runs their kernels without a session."""
+
 # SyncReplicasOptimizer
 
 WATCHDOG = Feature("SyncReplicasOptimizer does not report blocked steps")

@@ -26,7 +26,7 @@ from gradquorum.tensorflow.eager.wrappers import skip_untrackable_containers, wa
 from gradquorum.tensorflow.placement import GRAPH_TARGET, current_device, is_in_cluster, is_served_here
 from gradquorum.tensorflow.session.dense import SessionDenseBackend
 from gradquorum.tensorflow.session.server_wait import ServerWait
-from gradquorum.tensorflow.session.sparse import SessionSparseBackend
+from gradquorum.tensorflow.session.sparse import sparse_backend
 
 _logger = logging.getLogger("gradquorum")
 
@@ -50,7 +50,7 @@ class _Forms(NamedTuple):
     """The backend that uses only built-in TensorFlow operations, and so can run on a parameter server."""
 
 
-_SPARSE = _Forms(accumulators.SparseConditionalAccumulator, SessionSparseBackend, ClusterSparseBackend)
+_SPARSE = _Forms(accumulators.SparseConditionalAccumulator, sparse_backend, ClusterSparseBackend)
 _DENSE = _Forms(accumulators.ConditionalAccumulator, SessionDenseBackend, ClusterDenseBackend)
 
 

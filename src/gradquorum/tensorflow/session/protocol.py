@@ -32,7 +32,7 @@ from gradquorum.tensorflow.optimizer.replica import (
     signature,
 )
 from gradquorum.tensorflow.session.dense import SessionDenseBackend
-from gradquorum.tensorflow.session.sparse import SessionSparseBackend
+from gradquorum.tensorflow.session.sparse import sparse_backend
 
 _COLLECTION = ("gradquorum/replica rounds",)  # The key is not a string, so graph exports skip this collection.
 
@@ -156,7 +156,7 @@ class _Accumulator:
         self._is_sparse = isinstance(gradient, tf.IndexedSlices)
         arguments = gradient.dtype.base_dtype, self._shape, None, "accumulator"
         if self._is_sparse:
-            self._backend: AbstractBackend = SessionSparseBackend(*arguments, sparse_reduction)
+            self._backend: AbstractBackend = sparse_backend(*arguments, sparse_reduction)
         else:
             self._backend = SessionDenseBackend(*arguments, "MEAN")
 

@@ -127,9 +127,9 @@ class SessionReplica(AbstractReplica):
 
 
 class _ProcessProbe:
-    """Finds out whether a session can run the `tf.numpy_function` operations of a sparse accumulator.
+    """Finds out whether a session can run the operations of a sparse accumulator.
 
-    Such operations call Python functions of this process, so they fail if another process executes the graph.
+    Such operations call kernels or functions of this process, so they fail if another process executes the graph.
     """
 
     def __init__(self) -> None:

@@ -1,20 +1,20 @@
-"""Stores the gradients of a sparse accumulator in a TensorFlow 1 graph (see `sparse.py`), and reduces them."""
+"""Stores the gradients of a sparse accumulator in a TensorFlow 1 graph (see `python.py`), and reduces them."""
 
 from __future__ import annotations
 
 import itertools
 import weakref
 from collections import defaultdict
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import numpy as np
-import tensorflow as tf
 from numpy.typing import ArrayLike, NDArray
 
 from gradquorum.core.engine import get_engine
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.specs import Options, RoundSpec, SparseSpec
-from gradquorum.core.inputs.validation import check_row_shape, check_sparse
+from gradquorum.core.inputs.validation import CheckedSparse, check_row_shape, check_sparse
 from gradquorum.core.system.locks import new_lock
 from gradquorum.tensorflow.callbacks.run_finalizers import run_token, wait_for_finalizers
 from gradquorum.tensorflow.session.gates import Gate, HeldGradient, Round
@@ -22,10 +22,6 @@ from gradquorum.tensorflow.session.tracking import AbstractSessionObserver, obse
 
 _tickets = itertools.count()
 _take_numbers = itertools.count()
-_stores: weakref.WeakKeyDictionary[tf.Graph, weakref.WeakValueDictionary[tuple[str, str], TicketStore]]
-_stores = weakref.WeakKeyDictionary()
-"""The `TicketStore` of each accumulator that has a `shared_name`, by graph and then by ``(container, shared_name)``."""
-_stores_lock = new_lock()
 
 
 class Offered(NamedTuple):
@@ -95,23 +91,16 @@ class TicketStore(AbstractSessionObserver):
             InvalidArgumentError: the gradient is invalid. docs/guarantees.md lists the checks.
             MemoryError: the gradient could not be stored.
         """
-        gradient, _ = check_sparse(self.spec, "", indices, values, shape, local_step, allow_empty_shape=False)
-        if gradient.shape_error is not None:
-            # The row shape is wrong. Like TensorFlow, first check for a mismatch with the accumulated gradients.
-            assert gradient.row_shape is not None
-            expected = self._row_shape_of_round(gate)
-            if expected is not None:
-                check_row_shape("", self.spec, expected, gradient.row_shape)
-            raise InvalidArgumentError(gradient.shape_error)
-        row_shape = gradient.row_shape
-        seen = self._row_shape_of_empty(gate) if row_shape is None else row_shape
+        gradient, seen = check_offer(
+            self.spec, indices, values, shape, local_step, lambda: self._row_shape_of_round(gate)
+        )
         # `borrowed` means that the values are in the caller's memory, which may change later, so they must be copied.
         block = self._reducer.block(gradient.indices, gradient.values, zero_copy=not gradient.borrowed)
         ticket = next(_tickets)
         token = run_token()
         with self._lock:
             state = self._gates[gate]
-            state.held[ticket] = HeldGradient(block, row_shape, state, token)
+            state.held[ticket] = HeldGradient(block, gradient.row_shape, state, token)
         return Offered(ticket, np.zeros((1, *seen), np.float16), token.array)
 
     def drop(self, gate: int, ticket: int) -> None:
@@ -223,38 +212,36 @@ class TicketStore(AbstractSessionObserver):
             shapes = list(held.row_shape for held in self._gates[gate].held.values() if held.seems_counted)
         return next((shape for shape in reversed(shapes) if shape is not None), None)
 
-    def _row_shape_of_empty(self, gate: int) -> tuple[int, ...]:
-        """Return the row shape to pass to the gate for an empty gradient that has no row shape."""
-        expected = self._row_shape_of_round(gate)
-        if expected is not None:
-            return expected
-        known = tuple(size for size in self.spec.shape[1:] if size is not None)
-        if len(known) < len(self.spec.shape[1:]):
-            raise InvalidArgumentError(
-                f"Shape mismatch: expected values rank at least {len(self.spec.shape)}, got 1; "
-                "in a graph, give an empty gradient the shape [0, *row]"
-            )
-        return known
 
-
-def open_store(spec: SparseSpec, graph: tf.Graph, container: str, shared_name: str | None) -> TicketStore:
-    """Return a new store or, with a shared name, the store of that name in the graph and container.
-
-    Stores are not shared between graphs: a session has only one graph, so two graphs never share a gate.
+def check_offer(
+    spec: SparseSpec,
+    indices: ArrayLike,
+    values: ArrayLike,
+    shape: ArrayLike | None,
+    local_step: object,
+    row_shape_of_round: Callable[[], tuple[int, ...] | None],
+) -> tuple[CheckedSparse, tuple[int, ...]]:
+    """Validate a gradient. Return it, and the row shape to pass to the gate.
 
     Raises:
-        InvalidArgumentError: the existing store has a different dtype, shape or reduction.
+        InvalidArgumentError: the gradient is invalid. docs/guarantees.md lists the checks.
     """
-    if not shared_name:
-        return TicketStore(spec)
-    with _stores_lock:
-        stores = _stores.setdefault(graph, weakref.WeakValueDictionary())
-        store = stores.get((container, shared_name))
-        if store is None:
-            store = stores[container, shared_name] = TicketStore(spec)
-    if store.spec != spec:
+    gradient, _ = check_sparse(spec, "", indices, values, shape, local_step, allow_empty_shape=False)
+    if gradient.row_shape is not None and gradient.shape_error is None:
+        return gradient, gradient.row_shape
+    expected = row_shape_of_round()
+    if gradient.shape_error is not None:
+        # The row shape is wrong. Like TensorFlow, first check for a mismatch with the accumulated gradients.
+        assert gradient.row_shape is not None
+        if expected is not None:
+            check_row_shape("", spec, expected, gradient.row_shape)
+        raise InvalidArgumentError(gradient.shape_error)
+    if expected is not None:  # The gradient is empty, and has no row shape.
+        return gradient, expected
+    known = tuple(size for size in spec.shape[1:] if size is not None)
+    if len(known) < len(spec.shape[1:]):
         raise InvalidArgumentError(
-            f"shared_name {shared_name!r}: expected the spec it was made with, {store.spec.describe()}, got "
-            f"{spec.describe()}"
+            f"Shape mismatch: expected values rank at least {len(spec.shape)}, got 1; "
+            "in a graph, give an empty gradient the shape [0, *row]"
         )
-    return store
+    return gradient, known

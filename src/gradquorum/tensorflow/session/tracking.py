@@ -1,7 +1,7 @@
 """Tracking of TensorFlow 1 sessions: which session runs an operation, and when a session is deleted.
 
-Each session has its own gate, but TensorFlow does not tell a Python function which session is calling. So each session
-gets a number, which is stored in the session and passed to the Python functions.
+Each session has its own gate, but TensorFlow does not tell a kernel which session is calling. So each session
+gets a number, which is stored in the session and passed to the store.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import functools
 import itertools
 import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import numpy as np
 import tensorflow as tf
@@ -18,7 +18,9 @@ from numpy.typing import NDArray
 
 from gradquorum.tensorflow.callbacks.run_finalizers import run_token
 
-_COLLECTION = "gradquorum/session"
+BuildOpen = Callable[[tf.Tensor], Sequence[tf.Tensor]]
+"""Builds the operation that takes the stored number or 0, and returns the session's number and a token."""
+
 _numbers = itertools.count(1)
 
 
@@ -38,59 +40,78 @@ def observe_sessions(observer: AbstractSessionObserver) -> None:
     _observers.add(observer)
 
 
-def session_number(gate: tf.Tensor) -> tf.Tensor:
-    """Return a tensor that evaluates to the number of the running session.
+def session_number(gate: tf.Tensor, *, is_shared: bool) -> tf.Tensor:
+    """Return a tensor that evaluates to the number of the running session, for the store in Python."""
+    return stored_number(gate, "python", _build_open, is_shared=is_shared)
 
-    A gate keeps its state on its own device, so the number is stored on the device of `gate` too. A session with gates
-    on several devices therefore has one number per device.
+
+def stored_number(gate: tf.Tensor, kind: str, build_open: BuildOpen, *, is_shared: bool) -> tf.Tensor:
+    """Return a tensor with a number that is assigned in the session's first run, and is then stored in the session.
+
+    The sessions of an in-process server share their resources that have a name. So if the gate `is_shared`, they must
+    get one number, and otherwise one each. Each `kind` of store has its own numbers.
+    """
+    name = f"gradquorum/{kind} numbers" if is_shared else ""
+    return once_on_device(gate, f"{kind} {is_shared}", functools.partial(_build_number, name, build_open))
+
+
+def once_on_device(gate: tf.Tensor, what: str, build: Callable[[], tf.Tensor]) -> tf.Tensor:
+    """Return a tensor that is built outside of all scopes, once for each graph and each device of a gate.
+
+    A gate keeps its state on its own device, so a session with gates on several devices has one number per device.
     """
     op = gate.op
     # The actual device is chosen at run time. It depends on `op.device` and on the operations colocated with the gate.
     others = [group for group in op.colocation_groups() if group != f"loc:@{op.name}".encode()]
-    return _once_in_graph(f"number of {op.device} {others}", functools.partial(_build_number, op))
-
-
-def _once_in_graph(what: str, build: Callable[[], tf.Tensor]) -> tf.Tensor:
-    """Return a tensor that is built once per graph, outside of all scopes."""
     with tf.init_scope():  # get the session's graph, not that of a branch or loop inside it
         graph = tf.compat.v1.get_default_graph()
-        made: list[tf.Tensor] = graph.get_collection_ref(f"{_COLLECTION}/{what}")
+        # The key is not a string, so graph exports skip this collection.
+        made: list[tf.Tensor] = graph.get_collection_ref(("gradquorum/session", what, op.device, *others))
         if not made:
-            with graph.as_default(), tf.control_dependencies(None), tf.compat.v1.name_scope("gradquorum/"):
+            with (
+                graph.as_default(),
+                tf.control_dependencies(None),
+                tf.compat.v1.name_scope("gradquorum/"),
+                graph.colocate_with(op, ignore_existing=True),
+            ):
                 made.append(build())
         return made[0]
 
 
-def _build_number(gate: tf.Operation) -> tf.Tensor:
-    """Build operations on the gate's device that return the session's number. The first run assigns it, under a mutex.
+def _build_number(shared_name: str, build_open: BuildOpen) -> tf.Tensor:
+    """Build operations that return the session's number. The first run assigns it, under a mutex.
 
-    The first run also stores a small array, the *token*, in the session. TensorFlow frees the token when the session is
-    deleted, which triggers `_notify_observers`.
+    The first run also stores a token in the session. TensorFlow frees the token when the session is deleted.
     """
-    with tf.compat.v1.get_default_graph().colocate_with(gate, ignore_existing=True):
-        key = tf.constant(0, tf.int64)
-        table = tf.raw_ops.MutableHashTableV2(
-            key_dtype=tf.int64, value_dtype=tf.int64, shared_name="gradquorum/numbers", name="numbers"
-        )
+    key = tf.constant(0, tf.int64)
+    table = tf.raw_ops.MutableHashTableV2(
+        key_dtype=tf.int64, value_dtype=tf.int64, shared_name=shared_name, name="numbers"
+    )
 
-        def find() -> tf.Tensor:
-            return tf.raw_ops.LookupTableFindV2(table_handle=table, keys=key, default_value=key)
+    def find() -> tf.Tensor:
+        return tf.raw_ops.LookupTableFindV2(table_handle=table, keys=key, default_value=key)
 
-        found = find()
-        # Switch and Merge form a conditional. The operations between them run only if there is no number yet.
-        old, absent = tf.raw_ops.Switch(data=found, pred=tf.equal(found, 0))
-        with tf.control_dependencies([tf.identity(absent)]):  # depend on this output, not on the whole Switch
-            lock = tf.raw_ops.MutexLock(mutex=tf.raw_ops.MutexV2(shared_name="gradquorum/opening", name="opening"))
-        with tf.control_dependencies([lock]):
-            number, token = tf.numpy_function(_open, [find()], [tf.int64, tf.int64])
-            number = tf.reshape(number, [])
-            kept = tf.raw_ops.LookupTableInsertV2(table_handle=table, keys=key, values=number)
-            staged = tf.raw_ops.Stage(values=[token])  # This stores the token in the session.
-        with tf.control_dependencies([kept, staged]):
-            unlock = tf.raw_ops.ConsumeMutexLock(mutex_lock=lock)
-        with tf.control_dependencies([unlock]):
-            new = tf.identity(number)
-        return tf.raw_ops.Merge(inputs=[old, new])[0]
+    found = find()
+    # Switch and Merge form a conditional. The operations between them run only if there is no number yet.
+    old, absent = tf.raw_ops.Switch(data=found, pred=tf.equal(found, 0))
+    with tf.control_dependencies([tf.identity(absent)]):  # depend on this output, not on the whole Switch
+        lock = tf.raw_ops.MutexLock(mutex=tf.raw_ops.MutexV2(shared_name="gradquorum/opening", name="opening"))
+    tokens = tf.raw_ops.FIFOQueueV2(component_types=[tf.int64], shared_name=shared_name, name="tokens")
+    with tf.control_dependencies([lock]):
+        number, token = build_open(find())
+        number = tf.reshape(number, [])
+        kept = tf.raw_ops.QueueEnqueueV2(handle=tokens, components=[token])
+    with tf.control_dependencies([kept]):  # A number is valid only as long as its token is kept.
+        stored = tf.raw_ops.LookupTableInsertV2(table_handle=table, keys=key, values=number)
+    with tf.control_dependencies([stored]):
+        unlock = tf.raw_ops.ConsumeMutexLock(mutex_lock=lock)
+    with tf.control_dependencies([unlock]):
+        new = tf.identity(number)
+    return tf.raw_ops.Merge(inputs=[old, new])[0]
+
+
+def _build_open(found: tf.Tensor) -> Sequence[tf.Tensor]:
+    return list(tf.numpy_function(_open, [found], [tf.int64, tf.int64]))
 
 
 def _open(found: np.int64) -> tuple[np.int64, NDArray[np.int64]]:
