@@ -5,6 +5,7 @@ import re
 import signal
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 import gradquorum as gq
@@ -20,10 +21,15 @@ pytestmark = [
 EXAMPLES = Path(__file__).parents[3] / "examples"
 
 
-def run_example(name):
+def load_example(name):
     spec = importlib.util.spec_from_file_location(name, EXAMPLES / f"{name}.py")
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
+    return module
+
+
+def run_example(name):
+    module = load_example(name)
     handler = signal.getsignal(signal.SIGINT)
     try:
         module.main()
@@ -66,3 +72,20 @@ def test_ray_train_example_converges(ray_cluster, capsys):
     pytest.importorskip("pyarrow")
     run_example("ray_train")
     assert_trained(capsys.readouterr().out.splitlines())
+
+
+@pytest.mark.linux
+def test_node_sums_example_trains_the_same_table_as_one_accumulator(ray_cluster, capsys):
+    example = load_example("ray_node_sums")
+    table = example.main()
+    assert_trained(capsys.readouterr().out.splitlines())
+
+    # The gradients are integers and the rate is a power of two, so the order of the sums cannot matter.
+    num_workers = 2 * example.WORKERS_PER_NODE
+    group = gq.AccumulatorGroup(example.MEMBERS)
+    with gq.Parameters(group, gq.optim.SGD(example.LEARNING_RATE)) as flat:
+        for step in range(example.NUM_STEPS):
+            for index in range(num_workers):
+                group.apply(example.gradient_of(flat, index, step), local_step=step)
+            flat.update(num_workers, timeout=0)
+        np.testing.assert_array_equal(table, flat.export("emb"))
