@@ -133,6 +133,13 @@ class Table(AbstractTable):
         rows = self._engine.gather_rows(self._rows, self._slots.of(ids.ravel()), IDLE_THREADS)
         return rows.reshape(ids.shape + self._shaped.shape[1:])
 
+    def view(self, span: slice) -> NDArray[Any]:
+        """Return the rows of this share whose ids are in `span`, in order. The result may be a view of the table."""
+        if self.layout.share.num_shards == 1:
+            return self._shaped[span]
+        ids = np.arange(span.start, span.stop, dtype=np.int64)
+        return self.lookup(ids[self.layout.share.find(ids)])
+
     def assign(self, ids: NDArray[np.int64] | None, rows: NDArray[Any]) -> None:
         self._shaped[... if ids is None else self._slots.of(ids)] = rows
 

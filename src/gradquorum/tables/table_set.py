@@ -49,6 +49,12 @@ class TableSet(dict[str, AbstractTable]):
         assert isinstance(table, KeyedTable)
         return table
 
+    def fixed(self, name: str) -> Table:
+        """Return a table that is known to have a fixed size."""
+        table = self[name]
+        assert isinstance(table, Table)
+        return table
+
     def initialize(self, inits: Mapping[str, Init], seed: int) -> None:
         """Set the initial values of the tables that are not keyed."""
         for name, table in self.items():

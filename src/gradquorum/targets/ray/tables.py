@@ -9,12 +9,18 @@ import asyncio
 import contextlib
 import socket
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
-from gradquorum.core.errors import DeadlineExceededError, InvalidArgumentError, ParametersClosedError, parameters_lost
+from gradquorum.core.errors import (
+    DeadlineExceededError,
+    InvalidArgumentError,
+    ParametersClosedError,
+    ResourceExhaustedError,
+    parameters_lost,
+)
 from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
 from gradquorum.core.system.memory import available_bytes
 from gradquorum.tables import checkpoint
@@ -23,7 +29,10 @@ from gradquorum.tables.settings import Keying
 from gradquorum.tables.table import Part
 from gradquorum.tables.table_set import TableSet
 from gradquorum.targets.ray.protocol.messages import Stamp
-from gradquorum.targets.ray.protocol.parameters import Layout, Order, TableStatus, Version
+from gradquorum.targets.ray.protocol.parameters import BulkLookup, Layout, Order, TableStatus, Version
+
+if TYPE_CHECKING:
+    from ray import ObjectRef
 
 R = TypeVar("R")
 
@@ -46,6 +55,8 @@ class ShardTables:
         self._tables: TableSet | None = None
         self._stamp: Stamp = (0, 0)
         """The id of the latest update. These ids increase, so a lookup can wait for a given update."""
+        self._stored: dict[str, ObjectRef] = {}
+        """The object in Ray's store that has each dense member's current values. Every write must clear this."""
         self._is_coordinator_gone = False
         self._chiefs: dict[bytes, asyncio.Future[None]] = {}
         """An asyncio task for each chief, by the chief's id. The task waits for the chief's process to die."""
@@ -56,7 +67,8 @@ class ShardTables:
         """Yields the rows that `read_part` has yet to return, one batch at a time."""
 
     def _set(self, **fields: Any) -> None:
-        """Change the status, and wake all waiters."""
+        """Change the status, drop the stored objects, and wake all waiters."""
+        self._stored.clear()
         self.status = self.status._replace(**fields)
         changed, self._changed = self._changed, asyncio.Event()
         changed.set()
@@ -86,8 +98,8 @@ class ShardTables:
     ) -> tuple[Version, Any]:
         """Wait for the update whose id is `stamp`, and then run `request`.
 
-        `request` is a tuple `(function, *arguments)`. The result is the tables' version and the value of
-        `function(tables, *arguments)`. The function must only read the tables.
+        `request` is a `BulkLookup` or a tuple `(function, *arguments)`. The result is the tables' version and the
+        reply, which for a tuple is `function(tables, *arguments)`. The function must only read the tables.
 
         With `waits_for_chief`, also wait until a chief has loaded or restored the tables. If the tables are lost and
         the chief has no checkpoint to restore them from, raise at once.
@@ -101,7 +113,24 @@ class ShardTables:
                 raise DeadlineExceededError(
                     f"lookup: shard {self._index} is still being updated or restored after {timeout} s", have=0, need=1
                 ) from None
+        if isinstance(request, BulkLookup):
+            return self._valid_version(), self._read_in_bulk(request)
         return self._valid_version(), request[0](self._allocated(), *request[1:])
+
+    def _read_in_bulk(self, request: BulkLookup) -> dict[str, NDArray[Any] | ObjectRef]:
+        import ray
+
+        tables = self._allocated()
+        # Store only the members that no object has yet, so that there is at most one copy of each.
+        if new := {name: tables.fixed(name).view(slice(None)) for name in request.stored if name not in self._stored}:
+            try:
+                self._stored |= dict.fromkeys(new, ray.put(new))  # This blocks the loop, so no update can interleave.
+            except (ray.exceptions.ObjectStoreFullError, ray.exceptions.OutOfDiskError) as error:
+                raise ResourceExhaustedError(f"Ray's object store is full: {error}; nothing has changed") from None
+        # Copy the spans, because an update may run before Ray has serialized the reply.
+        spans = {name: tables.fixed(name).view(span).copy() for name, span in request.spans.items()}
+        stored = {name: self._stored[name] for name in request.stored}
+        return {**tables.lookup(request.ids, request.initialize_missing), **spans, **stored}
 
     async def step_if_in_use(self) -> int | None:
         """Return the tables' step, or None unless they are valid and have a live chief."""
@@ -224,9 +253,13 @@ class ShardTables:
 
     async def work(self, function: Callable[..., R], *arguments: Any) -> R:
         """Run `function(tables, *arguments)` in a thread."""
-        return await self._in_thread(function, self._allocated(), *arguments)
+        try:
+            return await self._in_thread(function, self._allocated(), *arguments)
+        finally:
+            self._stored.clear()  # Clear it afterward, because a lookup may store a member while the thread writes.
 
     async def assign(self, name: str, ids: NDArray[np.int64], rows: NDArray[Any]) -> None:
+        self._stored.clear()
         self._allocated()[name].assign(ids, rows)
 
     async def remove(self, name: str, ids: NDArray[np.int64]) -> None:
@@ -257,6 +290,7 @@ class ShardTables:
 
     async def write_part(self, name: str, part: Part) -> None:
         """Overwrite rows and their optimizer state."""
+        self._stored.clear()
         self._allocated()[name].restore(part)
 
     async def set_num_updates(self, name: str, num_updates: int) -> None:

@@ -1,7 +1,8 @@
 """Row lookups on Ray for `Parameters`.
 
 An embedding table is split across all shards by id, and a dense parameter is stored on one shard. A lookup deduplicates
-its ids, and reads several tables from a shard in one call.
+its ids, and reads several tables from a shard in one call. A shard puts dense parameters into Ray's object store once
+for each step, and all lookups copy from there.
 
 The tables get a new *generation* tag whenever the chief initializes them or loads a checkpoint. A lookup never mixes
 rows from different generations.
@@ -38,11 +39,16 @@ from gradquorum.targets.coalescing import is_coalesced
 from gradquorum.targets.ray.client.calls import Caller, raise_unless_lost
 from gradquorum.targets.ray.client.session import stamp_seen
 from gradquorum.targets.ray.cluster import connected_ray, find_actor
-from gradquorum.targets.ray.protocol.parameters import Layout, Version
+from gradquorum.targets.ray.protocol.parameters import BulkLookup, Layout, Version
 from gradquorum.targets.ray.protocol.sharding import owned_copy
+from gradquorum.targets.ray.shutdown import while_connected
 
 _PIECE_BYTES = 1 << 24
 """Whole tables are sent in pieces of this size, because Ray's object store may be much smaller than a table."""
+_INLINE_BYTES = 100_000
+"""Ray sends a reply of up to about this size without its object store, which is faster."""
+_STORE_FRACTION = 0.25
+"""How much of an object store the dense parameters may fill. Gradients and the previous step's copy need room too."""
 _RESTART_SECONDS = 60.0
 _RETRY_SECONDS = 0.1
 _ANSWER_SECONDS = 5.0
@@ -80,6 +86,17 @@ class Placement(NamedTuple):
         each = np.split(order, np.cumsum(np.bincount(owners))[:-1])
         return [(shard, positions) for shard, positions in enumerate(each) if len(positions)]
 
+    def route_span(self, name: str, span: slice | None) -> list[tuple[int, Any]]:
+        """Like `route`, for a range of ids. None stands for a whole dense member."""
+        if span is None or name in self.homes or len(self.shard_names) == 1:
+            return [(self.homes.get(name, 0), slice(None))]
+        return self.route(name, _ids_in(span))
+
+    def num_bytes(self, name: str) -> int:
+        """Return the size of a whole table that is not keyed."""
+        shape, dtype = self.tables[name]
+        return math.prod(shape) * dtype.itemsize
+
     def pieces(self, name: str, num_rows: int, num_columns: int = 1) -> Iterator[slice]:
         """Split `num_rows` rows into slices that each fit in one call.
 
@@ -94,18 +111,47 @@ class Placement(NamedTuple):
         return max(_PIECE_BYTES // (8 + num_columns * math.prod(shape[1:]) * dtype.itemsize), 1)
 
 
+def _ids_in(span: slice) -> NDArray[np.int64]:
+    return np.arange(span.start, span.stop, dtype=np.int64)
+
+
+def _storable(placement: Placement) -> dict[str, int]:
+    """Choose the dense members that may go into the object store whole, and return the size of each in bytes."""
+    sizes = {name: placement.num_bytes(name) for name in placement.homes}
+    if sum(sizes.values()) <= _INLINE_BYTES:
+        return {}
+    chosen, room = {}, _STORE_FRACTION * _smallest_store_bytes()
+    for name, size in sizes.items():
+        if size <= room:
+            chosen[name], room = size, room - size
+    return chosen
+
+
+@while_connected
+def _smallest_store_bytes() -> float:
+    """Return the capacity of the cluster's smallest object store. Any node may have to hold what a lookup reads."""
+    import ray
+
+    sizes = [node["Resources"].get("object_store_memory") for node in ray.nodes() if node["Alive"]]
+    return float(min(filter(None, sizes), default=0))
+
+
 class ShardReader(AbstractReader):
     """Reads rows directly from the shards, so lookups work even after the gradient accumulator is closed.
 
     A shard that dies loses its rows. With `waits_for_chief`, the reader waits for the chief to restore the tables. The
     chief's own reader must raise instead, because that error is what makes the chief restore them.
+
+    `version` is the actors' version of the protocol.
     """
 
     def __init__(
-        self, placement: Placement, shards: tuple[Any, ...], engine: str | None, waits_for_chief: bool
+        self, placement: Placement, shards: tuple[Any, ...], engine: str | None, *, waits_for_chief: bool, version: int
     ) -> None:
         self._placement, self._shards, self._engine = placement, shards, engine
         self._waits_for_chief = waits_for_chief
+        self._reads_in_bulk = version >= 3
+        self._storable = _storable(placement) if self._reads_in_bulk else {}
         self._caller = Caller()
         self.last_step = 0
         """The latest known step of the tables. The `step` property falls back to it if the shards cannot be read."""
@@ -123,14 +169,14 @@ class ShardReader(AbstractReader):
         An id that is absent from a keyed table gets its initial values, or zeros if `initialize_missing` is False.
         """
         tables, deadline = self._placement.tables, Deadline(timeout)
-        large = [name for name, wanted in ids.items() if wanted is None and self._is_large(name)]
+        large = [name for name, wanted in ids.items() if wanted is None and self._needs_pieces(name)]
         while True:
             small = {name: one for name, one in ids.items() if name not in large}
             arrays, versions = self._fetch(small, deadline, initialize_missing)
             for name in large:
                 arrays[name] = np.empty(tables[name].shape, tables[name].dtype.name)
                 for piece in self._placement.pieces(name, len(arrays[name])):
-                    found, more = self._fetch({name: np.arange(piece.start, piece.stop, dtype=np.int64)}, deadline)
+                    found, more = self._fetch({name: piece}, deadline)
                     arrays[name][piece], versions = found[name], versions | more
             # Rows from different generations mean that a checkpoint was loaded meanwhile, so retry.
             if len({version.generation for version in versions}) == 1:
@@ -167,37 +213,55 @@ class ShardReader(AbstractReader):
     def _ask_all(self, *request: Any) -> list[tuple[Version, Any]]:
         return list(self._ask(dict.fromkeys(range(len(self._shards)), request), Deadline(None)).values())
 
-    def _is_large(self, name: str) -> bool:
-        shape, dtype = self._placement.tables[name]
-        return math.prod(shape) * dtype.itemsize > _PIECE_BYTES
+    def _needs_pieces(self, name: str) -> bool:
+        return name not in self._storable and self._placement.num_bytes(name) > _PIECE_BYTES
 
     def _fetch(
-        self, ids: Wanted, deadline: Deadline, initialize_missing: bool = True
+        self, ids: Mapping[str, NDArray[np.int64] | slice | None], deadline: Deadline, initialize_missing: bool = True
     ) -> tuple[dict[str, NDArray[Any]], set[Version]]:
         """Return the rows, and the versions (generation and step) that the shards reported."""
         placement = self._placement
         requests: dict[int, dict[str, Any]] = {}
         routes: dict[str, tuple[list[tuple[int, Any]], Any]] = {}
         for name, wanted in ids.items():
-            if wanted is None and name in placement.homes:
-                requests.setdefault(placement.homes[name], {})[name] = None
-                routes[name] = [(placement.homes[name], slice(None))], None
+            if wanted is None and name not in placement.homes:
+                wanted = slice(0, placement.tables[name].shape[0])
+            if wanted is None or (isinstance(wanted, slice) and self._reads_in_bulk):
+                routes[name] = placement.route_span(name, wanted), None
+                for shard, _ in routes[name][0]:
+                    requests.setdefault(shard, {})[name] = wanted
                 continue
-            distinct = np.arange(placement.tables[name].shape[0], dtype=np.int64) if wanted is None else wanted.ravel()
-            inverse = None
+            distinct, inverse = _ids_in(wanted) if isinstance(wanted, slice) else wanted.ravel(), None
             if not is_coalesced(distinct):
                 distinct, inverse = np.unique(distinct, return_inverse=True)
             routes[name] = placement.route(name, distinct), inverse
             for shard, positions in routes[name][0]:
                 requests.setdefault(shard, {})[name] = distinct[positions]
-        calls = {shard: (TableSet.lookup, one, initialize_missing) for shard, one in (requests or {0: {}}).items()}
+        calls = {shard: self._request(one, initialize_missing) for shard, one in (requests or {0: {}}).items()}
         answers = self._ask(calls, deadline)
         arrays = {}
         for name, (route, inverse) in routes.items():
             shape, wanted = placement.tables[name].shape, ids[name]
             rows = self._joined(name, [(at, as_matrix(answers[shard][1][name])) for shard, at in route], inverse)
-            arrays[name] = rows.reshape(shape if wanted is None else wanted.shape + shape[1:])
+            arrays[name] = rows.reshape((wanted.shape if isinstance(wanted, np.ndarray) else (len(rows),)) + shape[1:])
         return arrays, {version for version, _ in answers.values()}
+
+    def _request(self, wanted: dict[str, Any], initialize_missing: bool) -> tuple[Any, ...]:
+        """Return the request for one shard. It is a `BulkLookup` only if it has to be."""
+        spans = {name: one for name, one in wanted.items() if isinstance(one, slice)}
+        stored = {name: self._storable[name] for name, one in wanted.items() if one is None and name in self._storable}
+        if sum(stored.values()) <= _INLINE_BYTES:
+            stored = {}
+        if not spans and not stored:
+            return TableSet.lookup, wanted, initialize_missing
+        ids = {name: one for name, one in wanted.items() if name not in spans and name not in stored}
+        return BulkLookup(ids, initialize_missing, spans, list(stored))
+
+    def _open_stored(self, names: list[str], found: dict[str, Any], timeout: float | None) -> None:
+        """Replace the references in the reply to a `BulkLookup` with read-only views of the object store."""
+        objects = {reference: self._caller.get(reference, timeout) for reference in {found[name] for name in names}}
+        for name in names:
+            found[name] = objects[found[name]][name]
 
     def _joined(self, name: str, parts: list[tuple[Any, NDArray[Any]]], inverse: NDArray[Any] | None) -> NDArray[Any]:
         """Join the rows from the shards into one new matrix, in the requested order."""
@@ -215,7 +279,7 @@ class ShardReader(AbstractReader):
     def _ask(self, requests: dict[int, tuple[Any, ...]], deadline: Deadline) -> dict[int, tuple[Version, Any]]:
         """Send requests to some shards, and return the replies.
 
-        A request is a tuple of a `TableSet` method and its arguments. A shard calls the method on its own tables.
+        A request is a `BulkLookup`, or a tuple of a `TableSet` method and its arguments, for the shard's own tables.
         All replies are from the same generation. The calls are retried while a shard restarts or loads a checkpoint.
         """
         from ray.exceptions import GetTimeoutError, RayError
@@ -233,6 +297,9 @@ class ShardReader(AbstractReader):
                 }
                 patience = None if timeout is None else timeout + _ANSWER_SECONDS
                 answers = {shard: caller.get(call, patience) for shard, call in calls.items()}
+                for shard, request in requests.items():
+                    if isinstance(request, BulkLookup):  # An object dies with its shard, so this too may need a retry.
+                        self._open_stored(request.stored, answers[shard][1], patience)
                 if len({version.generation for version, _ in answers.values()}) == 1:
                     return answers
             except GetTimeoutError:
@@ -257,7 +324,9 @@ class ShardReader(AbstractReader):
             raise UnavailableError(f"lookup: a shard did not restart in time: {error}") from error
 
     def __reduce__(self) -> tuple[object, ...]:
-        return _attach, (_Connection(), self._placement, self._shards, self._engine, self.last_step)
+        # These fields are state, and not arguments, so that earlier releases can unpickle a reader.
+        state = {"_reads_in_bulk": self._reads_in_bulk, "_storable": self._storable}
+        return _attach, (_Connection(), self._placement, self._shards, self._engine, self.last_step), state
 
 
 class _Connection:
@@ -268,6 +337,7 @@ class _Connection:
 
 
 def _attach(ray: object, placement: Placement, shards: tuple[Any, ...], engine: str | None, step: int) -> ShardReader:
-    reader = ShardReader(placement, shards, engine, waits_for_chief=True)
+    """Return a reader that works with actors of any release. The pickle's state may then enable bulk lookups."""
+    reader = ShardReader(placement, shards, engine, waits_for_chief=True, version=1)
     reader.last_step = step
     return reader

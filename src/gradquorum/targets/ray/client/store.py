@@ -144,7 +144,8 @@ def find_reader(client: Client, spec: RoundSpec, tables: dict[str, TableSpec]) -
     known = [step for step in steps if step is not None]
     if len(known) < len(steps):
         return None
-    reader = ShardReader(_placement_of(client, spec, tables), client.shards, spec.options.engine, waits_for_chief=True)
+    placement = _placement_of(client, spec, tables)
+    reader = ShardReader(placement, client.shards, spec.options.engine, waits_for_chief=True, version=client.version)
     reader.last_step = min(known)
     return reader
 
@@ -175,7 +176,9 @@ class ShardStore(AbstractStore):
         optimizers = {member: replace(optimizer, lr=0.0) for member, optimizer in settings.optimizers.items()}
         layouts = [self._placement.layout(shard, optimizers, settings.keyings) for shard in range(len(shards))]
         self._shard_calls = _ShardCalls(name, shards, layouts, settings.folder is not None)
-        self.reader = ShardReader(self._placement, shards, spec.options.engine, waits_for_chief=False)
+        self.reader = ShardReader(
+            self._placement, shards, spec.options.engine, waits_for_chief=False, version=client.version
+        )
         self._lock = new_rlock()
         self._unreported: dict[str, int] = {}
         """For each kind of call ("update" or "other") that has yet to report a rollback, the step that was restored."""

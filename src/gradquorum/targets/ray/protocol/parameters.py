@@ -23,6 +23,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+import numpy as np
+from numpy.typing import NDArray
+
 from gradquorum.tables.folder import History
 from gradquorum.tables.optimizers import RowOptimizer
 from gradquorum.tables.table import TableLayout
@@ -58,6 +61,21 @@ class TableStatus(NamedTuple):
     """The id of the latest `UpdateRequest`, and its reply. If the reply is lost, the chief's retry gets this copy."""
     history: History | None = None
     """The checkpoints that belong to this training run. A chief that takes over the run needs this record."""
+
+
+class BulkLookup(NamedTuple):
+    """A lookup that reads whole members, or ranges of their rows, without ids. It needs version 3 of the protocol.
+
+    The reply maps each member's name to its rows. For a name in `stored`, it has an `ObjectRef` instead, whose object
+    maps that name, and maybe others, to whole members. All lookups share that object until the next write.
+    """
+
+    ids: dict[str, NDArray[np.int64] | None]
+    initialize_missing: bool
+    spans: dict[str, slice]
+    """A range of ids for each member. A shard returns the rows that it has of this range, in order."""
+    stored: list[str]
+    """The dense members to read through Ray's object store."""
 
 
 class MemberStep(NamedTuple):
