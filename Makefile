@@ -116,6 +116,7 @@ test-frameworks: $(ALL_INSTALLED)
 
 test-ray: $(ALL_INSTALLED)
 	$(call run_tests,$(ALL)/bin/python,--tier ci --require-all $(RAY_TESTS))
+	$(call run_tests,$(ALL)/bin/python,--tier ci --require-all $(ONE_SHARD_TESTS))
 	$(PASSED)
 
 sanitize: sanitize-cpp sanitize-python

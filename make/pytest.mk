@@ -50,3 +50,6 @@ FRAMEWORK_FOLDERS := tests --ignore=tests/tensorflow/estimator
 FRAMEWORK_TESTS := $(FRAMEWORK_FOLDERS) -m frameworks
 SLOW_FRAMEWORK_TESTS := $(FRAMEWORK_FOLDERS) -m "frameworks and not quick"
 RAY_TESTS := $(NO_FRAMEWORK_FOLDERS) -m "ray and not frameworks"
+# With one shard the coordinator holds the rows, so the guarantees are checked again on that path.
+ONE_SHARD_TESTS := --ray-shards 1 -m "ray and not frameworks" tests/contract \
+	$(patsubst %,tests/targets/ray/test_%.py,durability failures interrupt pipelines_shards_and_watch)

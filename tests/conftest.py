@@ -72,6 +72,12 @@ class Maker:
 def pytest_addoption(parser):
     parser.addoption("--require-all", action="store_true", help="count a skipped test as failed")
     parser.addoption("--no-fork-server", action="store_true", help="start each program in a new interpreter")
+    parser.addoption(
+        "--ray-shards",
+        type=int,
+        default=2,
+        help="the shards of an accumulator on Ray, unless the test chooses; with 1, the coordinator holds the rows",
+    )
 
 
 def pytest_configure(config):
@@ -182,11 +188,16 @@ def ray_pool(ray_cluster):
     return pool.Pool(ray_cluster)
 
 
+@pytest.fixture(scope="session")
+def ray_shards(request):
+    return request.config.getoption("--ray-shards")
+
+
 @pytest.fixture(params=TARGETS)
 def target(request):
     """Return the value to pass as `target=`."""
     if request.param == "ray":
-        with request.getfixturevalue("ray_pool").used(num_shards=2):
+        with request.getfixturevalue("ray_pool").used(num_shards=request.getfixturevalue("ray_shards")):
             yield "ray"
     else:
         yield "local" if request.param == "local" else request.getfixturevalue("server").address

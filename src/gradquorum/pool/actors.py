@@ -14,10 +14,9 @@ from gradquorum.pool.backend import AbstractBackend, Events
 from gradquorum.pool.pickling import decode, encode
 from gradquorum.pool.worker import Parcel, Request, Worker
 from gradquorum.targets.ray.cluster import connected_ray, connection
+from gradquorum.targets.ray.protocol.pieces import PIECE_BYTES, split
 from gradquorum.targets.ray.shutdown import while_connected
 
-_SMALL_BYTES = 100_000
-"""Ray sends an argument of up to this size with the call itself. Larger arguments go through the object store."""
 _MAX_PIECES = 64
 """The maximum number of small arguments into which a request is split. A larger request is sent as one argument.
 
@@ -107,8 +106,7 @@ class ActorBackend(AbstractBackend):
     @while_connected
     def send(self, worker: int, request: Request) -> None:
         head = encode((request.task, request.further, request.program, request.job is not None, list(request.parcels)))
-        size = _SMALL_BYTES if len(head) <= _MAX_PIECES * _SMALL_BYTES else len(head)
-        pieces = [head[start : start + size] for start in range(0, len(head), size)]
+        pieces = split(head) if len(head) <= _MAX_PIECES * PIECE_BYTES else [head]
         contents = [
             self._as_argument(parcel) for parcel in (*request.parcels.values(), request.job) if parcel is not None
         ]
@@ -116,7 +114,7 @@ class ActorBackend(AbstractBackend):
 
     def _as_argument(self, parcel: Parcel) -> Any:
         """Return a small parcel's content, or a reference to a large parcel in the object store."""
-        if parcel.reference is None and len(parcel.content) > _SMALL_BYTES:
+        if parcel.reference is None and len(parcel.content) > PIECE_BYTES:
             parcel.reference = self._ray.put(parcel.content)
         return parcel.content if parcel.reference is None else parcel.reference
 

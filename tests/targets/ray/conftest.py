@@ -36,13 +36,13 @@ def actors(ray_cluster):
 
 
 @pytest.fixture
-def make(ray_cluster, name):
+def make(ray_cluster, name, ray_shards):
     """Return a function that creates accumulators of 100 rows, which are closed when the test ends."""
     from gradquorum.ray import Target
 
     made = []
 
-    def sparse(num_shards=2, row=(1,), **options):
+    def sparse(num_shards=ray_shards, row=(1,), **options):
         target = Target(num_shards)
         options = {"reduction_type": "SUM", **options}
         made.append(gq.SparseConditionalAccumulator("float64", (100, *row), name, target=target, **options))

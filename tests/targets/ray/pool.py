@@ -25,11 +25,11 @@ class PooledCoordinator(Coordinator):
     def __init__(self):
         self._free = True
 
-    async def adopt(self, shards, shared_name, spec, target):
-        adopted = [shard.adopt.remote(spec, i, len(shards)) for i, shard in enumerate(shards)]
+    async def adopt(self, shards, shared_name, spec, target, holds_rows):
+        adopted = [shard.adopt.remote(spec, i, len(shards), None, holds_rows) for i, shard in enumerate(shards)]
         await asyncio.gather(*[answer(call) for call in adopted])
         actor.make_shards = lambda *_: shards
-        Coordinator.__init__(self, shared_name, spec, target)
+        Coordinator.__init__(self, shared_name, spec, target, holds_rows)
         self._free = False
 
     async def _kill(self):
@@ -74,7 +74,8 @@ class Pool:
         shards = self._shards.setdefault(coordinator, [])
         num_shards = num_shards or target.num_shards
         shards += [self._actor(PooledShard) for _ in range(num_shards - len(shards))]
-        self._ray.get(coordinator.adopt.remote(shards[:num_shards], shared_name, spec, target))
+        holds_rows = session.holds_rows(spec, num_shards, target.resources)
+        self._ray.get(coordinator.adopt.remote(shards[:num_shards], shared_name, spec, target, holds_rows))
         self._by_name[shared_name] = coordinator
         return coordinator
 

@@ -18,9 +18,9 @@ pytestmark = [pytest.mark.ray, pytest.mark.slow]
 
 
 @pytest.fixture
-def acc(ray_cluster, name, tmp_path):
+def acc(ray_cluster, name, tmp_path, ray_shards):
     pytest.importorskip("safetensors")
-    target = Target(2, durability="checkpoint", folder=tmp_path)
+    target = Target(ray_shards, durability="checkpoint", folder=tmp_path)
     acc = gq.SparseConditionalAccumulator("float64", (100, 1), name, reduction_type="SUM", target=target)
     yield acc
     acc.close(for_all=True)

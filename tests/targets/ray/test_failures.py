@@ -130,7 +130,7 @@ def test_restart_raises_nothing_for_a_worker_without_pending_gradients(make, str
 
 
 def test_shards_free_the_rows_of_a_process_that_dies_mid_apply(ray_cluster, make, actors):
-    acc = make()
+    acc = make(2)
     _, shards = actors(acc)
 
     @ray_cluster.remote(num_cpus=0)
@@ -269,7 +269,7 @@ def test_idle_handle_stays_usable_when_another_closes_after_a_restart(ray_cluste
 @pytest.mark.usefixtures("pooled")
 @pytest.mark.parametrize("who", ["worker", "taker"])
 def test_shard_with_a_different_incarnation_aborts_the_round(ray_cluster, make, who):
-    acc = make()
+    acc = make(2)
     assert offer(acc, 1, 0)
     client = acc._target._client
     later = CommittedState(None).record()[0]._replace(incarnation=client.incarnation + 1)

@@ -16,6 +16,7 @@ from gradquorum.targets.ray.client import session
 from gradquorum.targets.ray.client.calls import Caller
 from gradquorum.targets.ray.coordinator.actor import Coordinator
 from gradquorum.targets.ray.protocol.messages import Opened
+from gradquorum.targets.ray.shard import Shard
 from tests.loops import ROW, record_calls, wait_for_workers
 from tests.support import TIMEOUT, Call, assert_rows, look_into, wait_until
 
@@ -27,6 +28,10 @@ __init__ _clean_up_after_death _close _end _end_if_never_opened _end_if_no_clien
 _session _watch abandon await_take close control deliver enqueue give_back join_worker keepalive leave load_state norms
 offer open pause_updates resume resume_updates state status take update wait_for_death wait_published watch_worker
 withdraw withdraw_offer
+"""
+SHARD_METHODS_OF_0_10 = """
+__init__ _block _find _logs _merged _run_on_blocks begin compact end_session export free hold keepalive lookup merge
+merge_remotely norm norms on_tables put record reserve rollback_point update
 """
 GRADIENT = {"emb": ROW}
 
@@ -206,9 +211,12 @@ def test_client_opens_a_coordinator_that_knows_no_version(make, monkeypatch):
     assert acc.apply_grad(*ROW)
 
 
-def test_coordinator_has_no_method_that_release_0_10_lacks():
+@pytest.mark.parametrize(
+    ("actor", "methods"), [(Coordinator, METHODS_OF_0_10), (Shard, SHARD_METHODS_OF_0_10)], ids=["coordinator", "shard"]
+)
+def test_actor_has_no_method_that_release_0_10_lacks(actor, methods):
     # Ray rebuilds the class in each client, and fails if the client's release lacks a method.
-    assert {name for name, _ in inspect.getmembers(Coordinator, inspect.isfunction)} <= set(METHODS_OF_0_10.split())
+    assert {name for name, _ in inspect.getmembers(actor, inspect.isfunction)} <= set(methods.split())
 
 
 @pytest.mark.usefixtures("pooled")

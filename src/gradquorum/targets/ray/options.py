@@ -17,7 +17,8 @@ class Target:
     """The options for creating an accumulator on a Ray cluster. A `Target` can be pickled.
 
     An accumulator runs on Ray actors. One actor, the *coordinator*, accepts gradients and answers `take_grad` calls.
-    The others, the *shards*, hold the gradients' rows.
+    The others, the *shards*, hold the gradients' rows. With one shard and no `resources`, the coordinator holds them
+    itself, which is faster, unless dense members may exceed 1 MiB in all.
 
     Accumulator objects in one Ray namespace share their actors if they were given the same `shared_name` argument. The
     first object creates the actors. Later objects attach to them, and ignore every `Target` option but `start_timeout`.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from pickle import PickleBuffer
 from typing import Any, TypeVar
 
 import numpy as np
@@ -27,6 +28,7 @@ from gradquorum.targets.ray.cluster import find_actor, runtime_context
 from gradquorum.targets.ray.protocol.codec import unpack_plans, unpack_rows
 from gradquorum.targets.ray.protocol.messages import Aborted, Entry, Failure, Key, Plan, RollbackPoint, Rows, Stamp
 from gradquorum.targets.ray.protocol.parameters import Order, TableStatus, Version
+from gradquorum.targets.ray.protocol.pieces import from_pieces
 from gradquorum.targets.ray.protocol.sharding import dense_shard
 from gradquorum.targets.ray.tables import ShardTables
 
@@ -45,9 +47,16 @@ class Shard:
 
     `owner` holds the name by which to look up the coordinator, and the coordinator's actor id. The shard exits when the
     coordinator is permanently dead and no `Parameters` need the shard anymore.
+
+    A coordinator that holds the rows uses an instance of this class in its own process. The shard actor then keeps only
+    the rollback point and the tables, and `relays` is set: `put` and `merge` return what they receive. That serves
+    `take_shards`, and the clients of earlier releases, which always call the shards.
     """
 
-    def __init__(self, spec: RoundSpec, index: int, num_shards: int, owner: tuple[str, str] | None = None) -> None:
+    def __init__(
+        self, spec: RoundSpec, index: int, num_shards: int, owner: tuple[str, str] | None = None, relays: bool = False
+    ) -> None:
+        self._relays = relays
         self._names, self._specs = tuple(spec.members), tuple(spec.members.values())
         self._index = index
         self._dtypes = [member.dtype for member in self._specs]
@@ -106,14 +115,18 @@ class Shard:
 
     # Rows
 
-    async def put(
-        self, incarnation: int, session: bytes, rows: bytes, buffers: Sequence[Any]
-    ) -> Failure | Aborted | None:
-        """Store rows packed by `pack_rows`. The coordinator gets their offer only after this call returns."""
+    async def put(self, incarnation: int, session: bytes, *packed: object) -> list[object] | Failure | Aborted | None:
+        """Store rows packed by `pack_rows`, possibly in pieces. Ray passes the reply to the coordinator's `offer`."""
         if incarnation != self._incarnation:
             return Aborted("a shard was restarted")
         if session in self._ended_sessions:
             return Failure(ClosedError("the process that sent this gradient has ended"))
+        try:
+            rows, buffers = from_pieces(packed)
+        except MemoryError as error:
+            return _failure(error)
+        if self._relays:
+            return [rows, [PickleBuffer(buffer) for buffer in buffers]]
         self._held.update(unpack_rows(session, rows, buffers, self._dtypes))
         return None
 
@@ -140,14 +153,18 @@ class Shard:
         """
         return await self.on_tables(ShardTables.lookup, request, stamp, timeout, waits_for_chief)
 
-    async def update(self, order: Order, freed: Sequence[Key]) -> Failure | Aborted | None:
-        """Merge one step's gradients, update the tables, and free the `freed` rows. No other call runs in between."""
+    async def update(self, order: Order, freed: Sequence[Key], *merged: object) -> Failure | Aborted | None:
+        """Merge one step's gradients, update the tables, and free the `freed` rows. No other call runs in between.
+
+        A coordinator that holds the rows passes `merged`: the merged gradients by name, possibly in pieces.
+        """
         if order.stamp[0] != self._incarnation:
             return Aborted("a shard was restarted")
         if order.recorded is not None:
             await self.record(order.recorded)
         try:
-            self._tables.update(order, self._merged(self._logs(order.plans)))
+            gradients = from_pieces(merged)[0].items() if merged else self._merged(self._logs(order.plans))
+            self._tables.update(order, gradients)
         except (GradQuorumError, MemoryError) as error:
             return _failure(error)
         finally:
@@ -191,6 +208,8 @@ class Shard:
 
     async def merge(self, incarnation: int, plans: Sequence[Plan]) -> list[Any] | Failure | Aborted:
         """Return the merged gradient of each plan's member, or None for a dense member on another shard."""
+        if self._relays:
+            return list(plans)
         names = [self._names[plan.member] for plan in plans]
         return await self._run_on_blocks(
             incarnation, plans, lambda logs: list(map(dict(self._merged(logs)).get, names))

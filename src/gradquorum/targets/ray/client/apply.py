@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections.abc import Sequence
+from pickle import PickleBuffer
 from typing import Any
 
 import numpy as np
@@ -25,6 +26,7 @@ from gradquorum.targets.ray.client.calls import Call
 from gradquorum.targets.ray.client.session import Client, RetryCause
 from gradquorum.targets.ray.protocol.codec import PackedAnswers, pack_offers, pack_rows, unpack_replies
 from gradquorum.targets.ray.protocol.messages import Aborted, Answer, Failure, Held, Part, PartMetadata, Prepared
+from gradquorum.targets.ray.protocol.pieces import MAX_INLINE_BYTES, to_pieces
 from gradquorum.targets.ray.protocol.sharding import dense_shard
 
 OfferCall = Call[PackedAnswers | Aborted]
@@ -208,16 +210,23 @@ class Sender:
         """Send the gradients' rows to the shards, and their offers to the coordinator. Return the coordinator call.
 
         Ray delivers the offer only after the shards have replied. The rows are copied before this method returns. The
-        calls to the shards are appended to `put_calls`.
+        calls to the shards are appended to `put_calls`. A coordinator that holds the rows gets them with the offers.
         """
         client = self._client
+        stored: Sequence[object] = put_calls
         for shard, actor in enumerate(client.shards):
             items = [(one.number, one.parts[shard]) for one in prepared if shard in one.parts]
-            if items:
-                put_calls.append(client.submit(actor.put, seen, client.token, *pack_rows(items)))
-        return client.submit(
-            client.coordinator.offer, client.token, seen, self._number, pack_offers(prepared), *put_calls
-        )
+            if items and client.coordinator_holds_rows:
+                stored = self._as_arguments(*pack_rows(items))
+            elif items:
+                put_calls.append(client.submit(actor.put, seen, client.token, *self._as_arguments(*pack_rows(items))))
+        return client.submit(client.coordinator.offer, client.token, seen, self._number, pack_offers(prepared), *stored)
+
+    def _as_arguments(self, header: bytes, buffers: list[PickleBuffer]) -> Sequence[object]:
+        """Return packed rows as the arguments of a call. Rows of moderate size avoid the object store."""
+        if self._client.version >= 3 and sum(buffer.raw().nbytes for buffer in buffers) <= MAX_INLINE_BYTES:
+            return to_pieces(header, buffers)
+        return header, buffers
 
     def prepare(self, gradients: CheckedGradient, options: ApplyOptions, *, keep: bool = False) -> Prepared:
         """Coalesce a gradient and split it by shard. With `keep`, the result shares no memory with the user's arrays.

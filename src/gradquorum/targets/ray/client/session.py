@@ -24,7 +24,17 @@ from gradquorum.targets.ray._compat import actor_id
 from gradquorum.targets.ray.client.calls import Caller, future_of, raise_unless_lost
 from gradquorum.targets.ray.client.in_flight import InFlight
 from gradquorum.targets.ray.cluster import ACTOR_OPTIONS, actor_name, find_actor, placed, runtime_context
-from gradquorum.targets.ray.protocol.messages import VERSION, Abandoned, Aborted, Opened, Published, Resumed, Stamp
+from gradquorum.targets.ray.protocol.messages import (
+    VERSION,
+    Abandoned,
+    Aborted,
+    Opened,
+    OpenedWithRows,
+    Published,
+    Resumed,
+    Stamp,
+)
+from gradquorum.targets.ray.protocol.sharding import holds_rows
 from gradquorum.targets.ray.shutdown import while_connected
 
 if TYPE_CHECKING:
@@ -109,7 +119,8 @@ def make_coordinator(shared_name: str, spec: RoundSpec, target: Any) -> Any:
     # Ray can restart the coordinator elsewhere.
     here = NodeAffinitySchedulingStrategy(runtime_context().get_node_id(), soft=True)
     options = {**actor_name(shared_name), **ACTOR_OPTIONS, **placed(here, {})}
-    return actor_class.options(**options).remote(shared_name, spec, target)
+    has_rows = holds_rows(spec, target.num_shards, target.resources)
+    return actor_class.options(**options).remote(shared_name, spec, target, has_rows)
 
 
 def timeouts(timeout: float | None) -> Iterator[float | None]:
@@ -195,6 +206,8 @@ class Client(Caller):
         """The last keepalive call that `_watch_keepalive` has started to watch."""
         self._lock, self._stamp_lock = new_rlock(), new_rlock()
         self.incarnation = 0
+        self.is_reconnecting = False
+        """Whether the coordinator is known to have died, and this process has not reconnected yet."""
         self.reason = ""
         """Why the last rollback happened."""
         self.is_durable = False
@@ -203,6 +216,8 @@ class Client(Caller):
         This process only finds out at its first rollback. Until then, the value is False.
         """
         self.shards: tuple[Any, ...] = ()
+        self.coordinator_holds_rows = False
+        """Whether the coordinator holds and merges the rows, so that applies and takes need no call to a shard."""
         self.bounds: tuple[int, ...] | None = None
         """The id boundaries between the shards, or None if ids are assigned to shards by hash."""
         self._over = False
@@ -313,6 +328,7 @@ class Client(Caller):
             with self._lock:
                 self._open.add(number)
                 self.shards, self.bounds = opened.shards, opened.bounds
+                self.coordinator_holds_rows = isinstance(opened, OpenedWithRows)
                 if not self.incarnation:
                     self.incarnation = opened.incarnation
                 with contextlib.suppress(RayError, ClosedError, UnavailableError):  # The next call reports the error.
@@ -474,6 +490,7 @@ class Client(Caller):
 
         # This runs in one of Ray's threads, which must not block.
         if isinstance(keepalive.exception(), RayError) and self.usable:
+            self.is_reconnecting = True
             Daemon(self._try_to_reconnect, "reconnect").start()
 
     def _try_to_reconnect(self) -> None:
@@ -483,6 +500,7 @@ class Client(Caller):
         while True:
             with contextlib.suppress(GradQuorumError, RayError):  # The next call reports the error.
                 self.resume(self.incarnation)
+                self.is_reconnecting = False
                 return
             time.sleep(_POLL_SECONDS)
             if not (self.usable and self._open):

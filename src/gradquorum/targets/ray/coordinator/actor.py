@@ -36,6 +36,7 @@ from gradquorum.targets.ray.protocol.messages import (
     Detached,
     Failure,
     Opened,
+    OpenedWithRows,
     Published,
     Resumed,
 )
@@ -111,7 +112,8 @@ class Coordinator:
     has seen. If that number is out of date, the reply is `Aborted`, which makes the client call `resume`.
     """
 
-    def __init__(self, shared_name: str, spec: RoundSpec, target: Any) -> None:
+    def __init__(self, shared_name: str, spec: RoundSpec, target: Any, holds_rows: bool = False) -> None:
+        # The creator decides `holds_rows`, so that a restart under a later release cannot change it.
         self._shared_name = shared_name
         self._spec = spec
         self._resources = target.resources
@@ -125,11 +127,13 @@ class Coordinator:
         checkpoint = failure = None
         try:
             checkpoint = None if target.folder is None else CheckpointFile(target.folder, shared_name)
-            self._actors = make_shards(shared_name, spec, target)
+            self._actors = make_shards(shared_name, spec, target, holds_rows)
         except GradQuorumError as error:  # Ray would pass only the text of a constructor's error to the client.
             failure = error
         is_gone = functools.partial(is_shard_gone, shared_name)
-        self.recovery = Recovery(spec, self._actors, target.bounds, self._threads, self._sessions, checkpoint, is_gone)
+        self.recovery = Recovery(
+            spec, self._actors, target.bounds, self._threads, self._sessions, checkpoint, is_gone, holds_rows
+        )
         if failure is not None:
             self.recovery.fail(failure)
         self._leases = Leases(self.recovery)  # Tracks the sessions that submit gradients for each worker.
@@ -185,7 +189,7 @@ class Coordinator:
                 # Recovery has failed permanently. Report a closed accumulator, so that the client creates a new one.
                 self._end()
                 return Failure(ClosedError("the accumulator has been closed"))
-            return await self._open(session, number, spec)
+            return await self._open(session, number, spec, version)
         finally:
             session.opening.discard(number)
 
@@ -200,7 +204,7 @@ class Coordinator:
         return Abandoned(self._is_over, tuple(sorted(self.recovery.unanswered)), self._resources)
 
     @_rpc
-    async def _open(self, session: Session, number: int, spec: RoundSpec | None) -> Opened:
+    async def _open(self, session: Session, number: int, spec: RoundSpec | None, version: int) -> Opened:
         if self._is_over or number in session.cancelled or session.ended.is_set():
             raise ClosedError("the accumulator has been closed")
         if spec is not None:
@@ -210,7 +214,8 @@ class Coordinator:
         session.handles[number] = handle
         self._was_opened = True
         host, bounds = self.recovery.host, self.recovery.shards.bounds
-        return Opened(
+        reply = OpenedWithRows if self.recovery.local_shard is not None and version >= 3 else Opened
+        return reply(
             host.engine_name, self._spec, self.recovery.incarnation, self._actors, bounds, host.state.num_workers
         )
 
@@ -402,11 +407,12 @@ class Coordinator:
 
     @_rpc
     async def offer(
-        self, token: bytes, incarnation: int, number: int, offers: bytes, *stored: Failure | Aborted | None
+        self, token: bytes, incarnation: int, number: int, offers: bytes, *stored: object
     ) -> PackedAnswers | Aborted:
         """Accept or reject a batch of gradients.
 
-        `stored` holds a reply from each shard that received rows. Ray starts this call once all replies exist.
+        `stored` holds a reply from each shard that received rows. Ray starts this call once all replies exist. If this
+        actor holds the rows, `stored` holds the rows themselves.
         """
         return await self._applies.process_offers(self._get(token, incarnation, number), token, offers, stored)
 
@@ -420,10 +426,20 @@ class Coordinator:
 
     @_on_handle
     async def take(
-        self, session: Session, handle: Handle, take: int, num_required: int, timeout: float | None, exact: bool
+        self,
+        session: Session,
+        handle: Handle,
+        take: int,
+        num_required: int,
+        timeout: float | None,
+        exact: bool,
+        publish: int | None = None,
     ) -> Detached | Aborted | None:
+        """Publish the step `publish`, if any, and wait for a round. The round's delivery records the publication."""
+        if publish is not None:
+            self.recovery.host.state.publish(handle, publish, only_increase=True)
         self._takes.enqueue(session, handle, take, num_required, timeout, exact)
-        return await self._takes.wait(session.token, take)
+        return await self._takes.reply(session.token, take)
 
     @_on_handle
     async def enqueue(
@@ -434,7 +450,7 @@ class Coordinator:
 
     @_rpc
     async def await_take(self, token: bytes, take: int) -> Detached | Aborted | None:
-        return await self._takes.wait(token, take)
+        return await self._takes.reply(token, take)
 
     @_rpc
     async def withdraw(self, token: bytes, take: int) -> bool:

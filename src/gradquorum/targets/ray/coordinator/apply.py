@@ -36,7 +36,7 @@ class ApplyHandler:
         caller: tuple[Session, Handle] | None,
         token: bytes,
         offers: bytes,
-        stored: Sequence[Failure | Aborted | None],
+        stored: Sequence[object],
     ) -> PackedAnswers | Aborted:
         """Accept or reject each gradient in a batch of offers from one client.
 
@@ -45,7 +45,8 @@ class ApplyHandler:
                 offers were sent to an incarnation that has ended.
             token: the random id of the client process.
             offers: the serialized offers.
-            stored: the replies of the shards that received the rows.
+            stored: the replies of the shards that received the rows. If this process holds the rows, these are the
+                arguments for `Shard.put` instead, either directly or as a list that the shard has relayed.
 
         Returns:
             The packed replies. A gradient whose reply is `Aborted` was not processed, or was rolled back.
@@ -65,6 +66,10 @@ class ApplyHandler:
         if caller is None:
             return recovery.aborted_reply()
         unpacked = unpack_offers(token, offers)
+        if recovery.local_shard is not None and stored:  # Store the rows only now, or a refused call would leak them.
+            packed = stored[0] if isinstance(stored[0], list) else stored
+            if isinstance(failure := await recovery.local_shard.put(recovery.incarnation, token, *packed), Failure):
+                raise failure.error
         if unpacked[0].options.hold is None:
             answers = await self._process_and_save(caller, unpacked)
         else:  # A worker that waits sends only one gradient.

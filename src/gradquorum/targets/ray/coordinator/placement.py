@@ -26,10 +26,11 @@ _NAMED_OPTIONS = ("num_cpus", "num_gpus", "memory", "accelerator_type", "schedul
 """The keys of `Target.resources` that are arguments of `ray.remote`. All other keys are custom resources."""
 
 
-def make_shards(shared_name: str, spec: RoundSpec, target: Any) -> tuple[Any, ...]:
+def make_shards(shared_name: str, spec: RoundSpec, target: Any, relay: bool) -> tuple[Any, ...]:
     """Return the shards of the calling coordinator, creating them if necessary.
 
-    `target` is the user's `Target`, which gives the number of shards and their resources.
+    `target` is the user's `Target`, which gives the number of shards and their resources. With `relay`, the
+    coordinator holds the rows itself.
 
     Raises:
         InvalidArgumentError: Ray rejects the target's resources.
@@ -48,7 +49,7 @@ def make_shards(shared_name: str, spec: RoundSpec, target: Any) -> tuple[Any, ..
         classes = [
             shard_class.options(**actor_name(_shard_name(shared_name, i)), **options) for i in range(target.num_shards)
         ]
-        return tuple(one.remote(spec, i, target.num_shards, owner) for i, one in enumerate(classes))
+        return tuple(one.remote(spec, i, target.num_shards, owner, relay) for i, one in enumerate(classes))
     except (TypeError, ValueError) as error:
         raise InvalidArgumentError(
             f"resources: expected {', '.join(_NAMED_OPTIONS)} or custom resources as for `ray.remote`, got "

@@ -14,6 +14,7 @@ import logging
 import time
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import Executor
+from types import SimpleNamespace
 from typing import Any, TypeVar, TypeVarTuple
 
 from gradquorum.core.errors import GradQuorumError, UnavailableError
@@ -28,7 +29,8 @@ from gradquorum.targets.ray.coordinator.checkpoints import CheckpointFile, Check
 from gradquorum.targets.ray.coordinator.committed import CommittedState
 from gradquorum.targets.ray.coordinator.reducers import RemoteCompactor, RemoteReducer, Shards, as_reducers
 from gradquorum.targets.ray.coordinator.sessions import Session
-from gradquorum.targets.ray.protocol.messages import Aborted, Key
+from gradquorum.targets.ray.protocol.messages import Aborted, Failure, Key, Plan
+from gradquorum.targets.ray.shard import Shard
 from gradquorum.targets.ray.tables import ShardTables
 from gradquorum.targets.status import AccumulatorStatus, status_of
 
@@ -60,6 +62,7 @@ class Recovery:
         bounds: the ids at which the table is split among the shards, or None to split by hash.
         sessions: the state of each client process, keyed by the process's random token.
         is_gone: returns whether Ray has given up on restarting a shard.
+        holds_rows: whether this process holds and merges the rows, in place of the only shard.
     """
 
     def __init__(
@@ -71,10 +74,15 @@ class Recovery:
         sessions: Mapping[bytes, Session],
         checkpoint: CheckpointFile | None,
         is_gone: Callable[[int], bool] = lambda shard: False,
+        holds_rows: bool = False,
     ) -> None:
         self._is_gone = is_gone
         self._spec = spec
-        self._actors = actors
+        self.actors = actors
+        """The shard actors. They store the rollback point and the tables, wherever the rows are."""
+        self.local_shard = Shard(spec, 0, 1) if holds_rows else None
+        """The rows, if this process holds them."""
+        self._row_holders = actors if self.local_shard is None else [_AsActor(self.local_shard)]
         self._bounds = bounds
         self._threads = threads
         self._sessions = sessions
@@ -229,7 +237,9 @@ class Recovery:
             self.binding.learn(await self._call_all("begin", committed.record()[0]))
             if self.binding.is_lost:
                 await self._call_all("on_tables", ShardTables.lose, self.binding.status.is_recoverable)
-            self.shards = Shards(self._actors, self.incarnation, self._bounds, wait)
+            if self.local_shard is not None:
+                await self.local_shard.begin(committed.record()[0])
+            self.shards = Shards(self._row_holders, self.incarnation, self._bounds, wait)
             reducers = [RemoteReducer(self._spec, member, self.shards) for member in range(len(self._spec.members))]
             compactor = RemoteCompactor(self._spec, reducers, self.shards, self._threads)
             self.host = AccumulatorHost(self._spec, as_reducers(reducers), compactor)
@@ -299,7 +309,7 @@ class Recovery:
         Raises:
             UnavailableError: a shard cannot be started, or is permanently dead.
         """
-        shards = range(len(self._actors))
+        shards = range(len(self.actors))
         self.unanswered = set(shards)
         return list(await asyncio.gather(*[self._call_with_retry(shard, method, *arguments) for shard in shards]))
 
@@ -308,7 +318,7 @@ class Recovery:
 
         for attempt in itertools.count(1):
             try:
-                answer = await getattr(self._actors[shard], method).remote(*arguments)
+                answer = await getattr(self.actors[shard], method).remote(*arguments)
             except RayError as error:
                 if attempt % _RETRIES_PER_LOOKUP == 0 and self._is_gone(shard):
                     raise UnavailableError(
@@ -324,7 +334,7 @@ class Recovery:
         """Start watching all shards, so that the death of any shard triggers a rollback."""
         self.stop()
         self._must_begin_again = False
-        self._watches = [asyncio.ensure_future(self._watch(i, actor)) for i, actor in enumerate(self._actors)]
+        self._watches = [asyncio.ensure_future(self._watch(i, actor)) for i, actor in enumerate(self.actors)]
 
     async def _watch(self, index: int, actor: Any) -> None:
         from ray.exceptions import RayError
@@ -336,7 +346,7 @@ class Recovery:
 
     async def check(self) -> None:
         """Roll back if a shard has died or restarted. Call this after a call to a shard has failed."""
-        calls = [actor.rollback_point.remote() for actor in self._actors]
+        calls = [actor.rollback_point.remote() for actor in self.actors]
         incarnation = self.incarnation
         answers = await asyncio.gather(*calls, return_exceptions=True)
         if any(getattr(answer, "incarnation", None) != incarnation for answer in answers):
@@ -360,7 +370,7 @@ class Recovery:
             if is_saved:
                 committed.mark_recorded(deliveries)
             return is_saved
-        calls = [actor.record.remote(recorded) for actor in self._actors]
+        calls = [actor.record.remote(recorded) for actor in self.actors]
         answers = await asyncio.gather(*calls, return_exceptions=True)
         if any(isinstance(answer, (Aborted, BaseException)) for answer in answers):
             if recorded.incarnation == self.incarnation:
@@ -388,6 +398,17 @@ class Recovery:
                 return self.aborted_reply()
             raise
 
+    async def merge(self, plans: Sequence[Plan]) -> list[object] | Aborted:
+        """Merge rows that this process holds. The rows stay, so a failure loses nothing."""
+        assert self.local_shard is not None
+        incarnation = self.incarnation
+        results = await self.local_shard.merge(incarnation, plans)
+        if incarnation != self.incarnation:
+            return Aborted(self.reason, began=True)
+        if isinstance(results, Failure):
+            raise results.error
+        return results
+
     # Freeing rows on the shards
 
     def flush(self) -> None:
@@ -397,7 +418,7 @@ class Recovery:
         self._collect(self._unneeded)
         for shard in set(self._unneeded) - self._freeing:
             self._freeing.add(shard)
-            self._spawn(self._free(shard, self._actors[shard].free.remote(self._unneeded.pop(shard))))
+            self._spawn(self._free(shard, self._row_holders[shard].free.remote(self._unneeded.pop(shard))))
 
     @contextlib.contextmanager
     def updating(self) -> Iterator[dict[int, list[Key]]]:
@@ -406,9 +427,9 @@ class Recovery:
         The caller sends the keys with the update, which saves a call. `flush` is a no-op inside the context, because a
         separate `free` call could overtake the update, and free rows that the update needs.
         """
-        self._is_updating = True
+        self._is_updating = self.local_shard is None  # Our own rows are merged before the update.
         try:
-            yield self._collect({})
+            yield self._collect({}) if self._is_updating else {}
         finally:
             self._is_updating = False
 
@@ -426,7 +447,7 @@ class Recovery:
         try:
             await _ignore_death(call)
             while keys := self._unneeded.pop(shard, None):
-                await _ignore_death(self._actors[shard].free.remote(keys))
+                await _ignore_death(self._row_holders[shard].free.remote(keys))
         finally:
             self._freeing.discard(shard)
 
@@ -438,7 +459,7 @@ class Recovery:
     def forget_session(self, token: bytes) -> None:
         """Tell the shards to free a dead client's gradients, except those that the coordinator still uses."""
         kept = [key for key in self.shards.pins if key[0] == token]
-        for actor in self._actors:
+        for actor in self._row_holders:
             self._spawn(_ignore_death(actor.end_session.remote(token, kept)))
 
     def _spawn(self, call: Coroutine[Any, Any, None]) -> None:
@@ -446,6 +467,16 @@ class Recovery:
         task = asyncio.ensure_future(call)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+
+
+class _AsActor:
+    """Gives a shard in this process the interface of an actor handle."""
+
+    def __init__(self, shard: Shard) -> None:
+        self._shard = shard
+
+    def __getattr__(self, method: str) -> SimpleNamespace:
+        return SimpleNamespace(remote=getattr(self._shard, method))
 
 
 async def _ignore_death(call: Any) -> None:

@@ -7,16 +7,17 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
 
-from gradquorum.core.errors import DeadlineExceededError, parameters_lost
+from gradquorum.core.errors import DeadlineExceededError, ResourceExhaustedError, no_memory, parameters_lost
 from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
 from gradquorum.core.rounds.records import Batch
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.values.norms import Norm, p_norm
+from gradquorum.tables.table_set import norm_of, split
 from gradquorum.targets.ray.coordinator.recovery import Recovery
 from gradquorum.targets.ray.coordinator.sessions import Session
 from gradquorum.targets.ray.coordinator.take import TakeQueue
@@ -30,6 +31,7 @@ from gradquorum.targets.ray.protocol.parameters import (
     UpdateRequest,
     Version,
 )
+from gradquorum.targets.ray.protocol.pieces import MAX_INLINE_BYTES, to_pieces
 from gradquorum.targets.ray.tables import ShardTables
 from gradquorum.targets.store import Update, check_round_fits
 
@@ -82,12 +84,23 @@ class UpdateHandler:
             # The chief must ask again, with the learning rates for this step.
             return LearningRatesNeeded(detached.step)
         steps = request.members
+        plans = tuple(
+            plan
+            for plan in detached.plans
+            if self._members[plan.member][0] in steps and plan.member not in detached.left_out
+        )
+        detached, merged = detached._replace(plans=plans), None
+        if recovery.local_shard is not None:  # Merge before any wait, in which the chief could give the round back.
+            results = await recovery.merge(plans)
+            if isinstance(results, Aborted):
+                return results
+            merged = {self._members[plan.member][0]: result for plan, result in zip(plans, results, strict=True)}
 
         async def apply(sent: asyncio.Future[Published] | None) -> Update | Aborted | None:
             async with self._update_lock:
                 if incarnation != recovery.incarnation:
                     return recovery.aborted_reply()
-                return await self._apply(session, number, detached, steps, request, sent)
+                return await self._apply(session, number, detached, merged, steps, request, sent)
 
         if request.waits:
             return await apply(None)
@@ -116,7 +129,7 @@ class UpdateHandler:
             raise DeadlineExceededError(f"norms: have {have}, need {num_required}", have=have, need=num_required)
         merged = recovery.host.merge(Batch(held.log, held.row_shapes, held.num_gradients, 0, held.step, 0, ()))
         plans = [plan for plan in merged.members if plan.member not in merged.left_out]
-        each = await self._ask_shards(lambda _, shard: shard.norms.remote(incarnation, plans, order))
+        each = await self._ask_shards(lambda _, shard: shard.norms.remote(incarnation, plans, order), on_rows=True)
         if each is None:
             return recovery.aborted_reply()
         names = [self._members[plan.member][0] for plan in plans]
@@ -143,31 +156,34 @@ class UpdateHandler:
         session: Session,
         number: int,
         detached: Detached,
+        merged: dict[str, object] | None,
         steps: dict[str, MemberStep],
         request: UpdateRequest,
         sent: asyncio.Future[Published] | None,
     ) -> Update | Aborted | None:
-        """Check that the shards can apply a complete round, compute its clipping factor, and send the update."""
-        recovery, key = self._recovery, (session.token, number)
+        """Check that the shards can apply a complete round, compute its clipping factor, and send the update.
+
+        `merged` holds the merged gradients by name, or None if the shards hold the rows.
+        """
+        recovery, key, plans = self._recovery, (session.token, number), tuple(detached.plans)
         self._valid_version()
-        names = {i: name for i, (name, _) in enumerate(self._members) if name in steps and i not in detached.left_out}
-        plans = tuple([plan for plan in detached.plans if plan.member in names])
+        names = {plan.member: self._members[plan.member][0] for plan in plans}
         self._check_shapes(plans)
         if request.is_custom:  # Do a dry run of user-defined optimizers, so that an error in one loses no gradients.
             arguments = ShardTables.try_steps, {name: steps[name].rate for name in names.values()}
             if await self._ask_shards(lambda _, shard: shard.on_tables.remote(*arguments)) is None:
                 return recovery.aborted_reply()
-        if keyed := [plan for plan in plans if self._members[plan.member][1].keyed]:  # Keyed tables may need to grow.
-            incarnation = recovery.incarnation
-            if await self._ask_shards(lambda _, shard: shard.reserve.remote(incarnation, keyed)) is None:
-                return recovery.aborted_reply()
+        keyed = [plan for plan in plans if self._members[plan.member][1].keyed]  # Keyed tables may need to grow.
+        if keyed and await self._reserve(keyed, merged) is None:
+            return recovery.aborted_reply()
         if request.max_norm is not None:
-            incarnation = recovery.incarnation
-            norms = await self._ask_shards(lambda _, shard: shard.norm.remote(incarnation, plans))
+            norms = await self._global_norms(plans, merged)
             if norms is None:
                 return recovery.aborted_reply()
             factor = Norm.of(norms).factor(request.max_norm)
             steps = {name: step._replace(factor=factor) for name, step in steps.items()}
+        # Serialize before the commit, so that a full object store keeps the round.
+        gradients = () if merged is None else _as_arguments(merged)
         batch = None if session.ended.is_set() else self._takes.commit(session, number, final=True)
         if batch is None or batch.serial < self._binding.first_serial:
             # The round is no longer assigned to this request, or its gradients predate the last checkpoint load.
@@ -175,8 +191,25 @@ class UpdateHandler:
         # The shards keep gradients while we reference them. Drop `batch` now, so that the update also frees them.
         del batch
         record = Update(detached.step, detached.num_gradients, detached.workers)
-        is_applied = await self._send_update(detached.step + 1, plans, steps, (key, record), sent)
+        is_applied = await self._send_update(detached.step + 1, plans, steps, (key, record), sent, gradients)
         return record if is_applied else recovery.aborted_reply()
+
+    async def _reserve(self, plans: list[Plan], merged: dict[str, object] | None) -> list[None] | None:
+        """Make the shards reserve memory for the new ids of keyed tables. Return None after a rollback."""
+        if merged is None:
+            incarnation = self._recovery.incarnation
+            return await self._ask_shards(lambda _, shard: shard.reserve.remote(incarnation, plans))
+        names = [self._members[plan.member][0] for plan in plans]
+        counts = {name: len(split(merged[name])[1]) for name in names}
+        return await self._ask_shards(lambda _, shard: shard.on_tables.remote(ShardTables.reserve, counts))
+
+    async def _global_norms(self, plans: tuple[Plan, ...], merged: dict[str, object] | None) -> list[Norm] | None:
+        """Return the norm of each shard's part of the merged gradient, or None after a rollback."""
+        incarnation = self._recovery.incarnation
+        if merged is None:
+            return await self._ask_shards(lambda _, shard: shard.norm.remote(incarnation, plans))
+        norm = await asyncio.to_thread(norm_of, merged.items())
+        return [norm] if incarnation == self._recovery.incarnation else None
 
     def _check_shapes(self, plans: tuple[Plan, ...]) -> None:
         for plan in plans:
@@ -191,12 +224,13 @@ class UpdateHandler:
         members: dict[str, MemberStep],
         update: tuple[TakeKey, Update] | None = None,
         sent: asyncio.Future[Published] | None = None,
+        gradients: Sequence[object] = (),
     ) -> bool:
         """Send an update to the shards, and wait until they have applied it. Return False after a rollback.
 
         The new step is announced to the workers, and through the future `sent`, before the shards reply. Workers still
         cannot read old rows, because each read waits until the shard has applied this update. Reads identify the update
-        by `binding.stamp`.
+        by `binding.stamp`. `gradients` are the arguments that carry the merged gradients, if this process merged them.
         """
         recovery, binding, committed = self._recovery, self._binding, self._recovery.committed
         binding.stamp = (recovery.incarnation, binding.stamp[1] + 1)
@@ -206,14 +240,15 @@ class UpdateHandler:
             recovery.host.state.publish(recovery.own_handle, step)
             committed.capture(recovery.host, recovery.own_handle)
             recorded, deliveries = committed.record()  # The shards store `recorded`, the state to roll back to.
-        order = Order(binding.stamp, step, plans, members, update, recorded)
+        order = Order(binding.stamp, step, () if gradients else plans, members, update, recorded)
         if sent is not None:
             # The chief still gets its reply only after `order` has been sent to every shard. `self.update` cannot
             # reply until this coroutine is suspended, and `_ask_shards` sends all its calls before it waits.
             sent.set_result(Published(step, binding.stamp))
         try:
             with recovery.updating() as freed:
-                if await self._ask_shards(lambda i, shard: shard.update.remote(order, freed.get(i, []))) is None:
+                done = await self._ask_shards(lambda i, shard: shard.update.remote(order, freed.get(i, []), *gradients))
+                if done is None:
                     return False
         except Exception as error:
             _logger.warning("a shard has failed in the middle of an update: %s", error)
@@ -224,8 +259,10 @@ class UpdateHandler:
             committed.mark_recorded(deliveries)
         return True
 
-    async def _ask_shards(self, call: Callable[[int, Any], Any]) -> list[Any] | None:
+    async def _ask_shards(self, call: Callable[[int, Any], Any], *, on_rows: bool = False) -> list[Any] | None:
         """Run `call(index, actor)` for each shard, and return the replies, or None after a rollback.
+
+        Set `on_rows` for a call that reads the rows, which this process may hold.
 
         Raises:
             GradQuorumError: a shard replied with this error.
@@ -234,7 +271,7 @@ class UpdateHandler:
 
         recovery, incarnation = self._recovery, self._recovery.incarnation
         answers = []
-        for pending in [call(*shard) for shard in enumerate(recovery.shards.actors)]:
+        for pending in [call(*shard) for shard in enumerate(recovery.shards.actors if on_rows else recovery.actors)]:
             try:
                 answers.append(await pending)
             except RayActorError as error:
@@ -302,3 +339,21 @@ class UpdateHandler:
         ):
             return await recovery.record()
         return True
+
+
+def _as_arguments(merged: dict[str, object]) -> Sequence[object]:
+    """Return the arguments that carry merged gradients to the shard.
+
+    Raises:
+        ResourceExhaustedError: memory has run out, or Ray's object store is full.
+    """
+    import ray
+
+    try:
+        if sum(split(gradient)[1].nbytes for gradient in merged.values()) <= MAX_INLINE_BYTES:
+            return to_pieces(merged)
+        return [ray.put(merged)]
+    except (ray.exceptions.ObjectStoreFullError, ray.exceptions.OutOfDiskError) as error:
+        raise ResourceExhaustedError(f"Ray's object store is full: {error}; the round is kept") from error
+    except MemoryError as error:
+        raise no_memory(error) from error

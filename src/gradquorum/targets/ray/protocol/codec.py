@@ -8,7 +8,7 @@ A `session` argument is the token that identifies a client. `messages.py` descri
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from pickle import PickleBuffer  # Nothing is pickled with this. It makes Ray send a buffer without copying.
+from pickle import PickleBuffer  # This makes Ray send a buffer without copying it first.
 from typing import Any, NamedTuple
 
 import numpy as np

@@ -19,6 +19,9 @@ coordinator stores its new state on every shard, as a `RollbackPoint`, and the s
 
 A compaction sums gradients before the take, to save memory.
 
+With a single shard, the coordinator usually *holds the rows* itself; see `holds_rows` in `sharding.py`. The rows then
+travel with the offer, and the merged rows travel with the reply to the take.
+
 When an actor dies, the accumulator returns to the rollback point, and workers must resend their undelivered gradients.
 A delivery can also be undone, if Ctrl-C or a cancellation interrupts the take. So each client tracks its gradients
 until their delivery is *final*: every shard has recorded it, and the take can no longer be undone. Once a client starts
@@ -31,7 +34,7 @@ Gradients that were *discarded* (dropped on purpose, for example by the accumula
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from gradquorum.core.rounds.dedup import Marks
@@ -44,7 +47,8 @@ VERSION = 3
 """The protocol version. A coordinator also serves earlier versions, because detached actors outlive upgrades.
 
 Version 1, of the releases up to 0.10, cannot hold a reply or wait on behalf of a worker. Its `open` has no version.
-Version 2, of release 0.11, has no `ExplainStall`.
+Version 2, of release 0.11, has no `ExplainStall`, no rows in pieces and no publication with a take. Its coordinator
+never holds the rows. If ours does, the shard relays the rows of a client that uses an earlier version.
 
 Give an actor's method an optional argument instead of adding a method. Ray rebuilds an actor's class in each process
 that uses the actor, and fails if that process's release lacks one of the methods.
@@ -160,7 +164,8 @@ class Plan(NamedTuple):
 class Detached(NamedTuple):
     """The reply to a take: a complete round, which accepts no more gradients and is ready to be merged."""
 
-    plans: tuple[Plan, ...]
+    plans: Sequence[Any]
+    """Each member's `Plan`. A coordinator that holds the rows sends each member's merged gradient instead."""
     num_gradients: int
     step: int
     workers: tuple[Worker, ...]
@@ -182,6 +187,10 @@ class Opened(NamedTuple):
     """The id boundaries between shards, or None for hash partitioning. See `parts_of` in core/engine/partition.py."""
     num_workers: int
     """The number of workers that had already joined, and had not left."""
+
+
+class OpenedWithRows(Opened):
+    """The reply of a coordinator that holds the rows. Clients before version 3 could not unpickle another field."""
 
 
 class Abandoned(NamedTuple):

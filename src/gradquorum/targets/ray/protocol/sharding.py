@@ -1,14 +1,33 @@
-"""Assigns dense members to shards, and joins the shards' results."""
+"""Decides which actors hold the gradients, and joins the shards' results."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from gradquorum.core.inputs.specs import DenseSpec, RoundSpec
+from gradquorum.targets.ray.protocol.pieces import MAX_INLINE_BYTES
+
 _INT64 = np.dtype(np.int64)
+
+
+def holds_rows(spec: RoundSpec, num_shards: int, resources: Mapping[str, object]) -> bool:
+    """Return whether the coordinator of a new accumulator should hold and merge the gradients, in place of a shard.
+
+    That saves a call for each gradient. Large dense gradients gain nothing, and a dense member of unknown shape may be
+    large. A user who passes `resources` has chosen the node for the rows.
+    """
+    dense_bytes = 0
+    for member in spec.members.values():
+        if isinstance(member, DenseSpec):
+            if not member.shape or None in member.shape:
+                return False
+            dense_bytes += math.prod(member.shape) * member.dtype.itemsize  # type: ignore[arg-type]  # No None is left.
+    return num_shards == 1 and not resources and dense_bytes <= MAX_INLINE_BYTES
 
 
 def dense_shard(member: int, num_shards: int) -> int:

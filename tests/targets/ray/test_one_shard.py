@@ -1,0 +1,305 @@
+"""With one shard the coordinator holds and merges the rows, and a round takes few calls."""
+
+import asyncio
+import collections
+import os
+
+import numpy as np
+import pytest
+
+import gradquorum as gq
+import gradquorum.ray as gqr
+from gradquorum.core.inputs.specs import Options, RoundSpec
+from gradquorum.ray import Target
+from gradquorum.targets.ray.client import session
+from gradquorum.targets.ray.client.calls import Caller
+from gradquorum.targets.ray.protocol.pieces import MAX_INLINE_BYTES, PIECE_BYTES
+from gradquorum.targets.ray.protocol.sharding import holds_rows
+from tests.support import TIMEOUT, Call, assert_rows, look_into, wait_until
+
+pytestmark = [pytest.mark.ray, pytest.mark.slow]
+
+SPARSE = gq.SparseSpec("float32", (10**9, 64))
+WIDE = MAX_INLINE_BYTES // 8 + 1
+"""The width of a float64 row that is too large to travel in pieces."""
+
+
+@pytest.fixture
+def calls(monkeypatch):
+    """Return a list that receives the method's name and the arguments of each call from this process to an actor."""
+    made, submit = [], Caller.submit
+
+    def record(self, method, *arguments):
+        made.append((getattr(method, "_method_name", None), arguments))
+        return submit(self, method, *arguments)
+
+    monkeypatch.setattr(Caller, "submit", record)
+    return made
+
+
+def coordinator_of(acc):
+    return acc._target._client.coordinator
+
+
+def num_held(acc):
+    return look_into(coordinator_of(acc), lambda self: len(self.recovery.local_shard._held))
+
+
+def restart(ray, acc, actor):
+    client = acc._target._client
+    before = client.incarnation
+    ray.kill(actor, no_restart=False)
+    wait_until(lambda: client.incarnation > before, "the next incarnation")
+
+
+@pytest.mark.parametrize(
+    ("dense", "target", "expected"),
+    [
+        (None, Target(), True),
+        ((512, 512), Target(lifetime="detached"), True),
+        ((512, 513), Target(), False),
+        ((None, 2), Target(), False),
+        ((), Target(), False),
+        (None, Target(2), False),
+        (None, Target(resources={"memory": 1}), False),
+    ],
+)
+def test_coordinator_holds_rows_only_for_one_plain_shard_without_large_dense_members(dense, target, expected):
+    members = {"emb": SPARSE} if dense is None else {"emb": SPARSE, "dense": gq.DenseSpec("float32", dense)}
+    assert holds_rows(RoundSpec("group", members, Options()), target.num_shards, target.resources) is expected
+
+
+@pytest.mark.usefixtures("pooled")
+@pytest.mark.parametrize(
+    ("num_shards", "expected"),
+    [(1, {"offer": 3, "take": 1, "deliver": 1}), (2, {"put": 6, "offer": 3, "take": 1, "merge": 2, "deliver": 1})],
+)
+def test_round_takes_these_calls(make, calls, num_shards, expected):
+    acc = make(num_shards)
+    rounds = acc.rounds(3, timeout=TIMEOUT)
+    for step in range(2):
+        calls.clear()
+        for _ in range(3):
+            acc.apply_grad(np.arange(100), np.ones((100, 1)), local_step=step)
+        assert_rows(next(rounds), range(100), [3] * 100)
+    assert collections.Counter(name for name, _ in calls) == expected
+    assert acc.published_step == 1
+
+
+@pytest.mark.usefixtures("pooled")
+@pytest.mark.parametrize("num_shards", [1, 2])
+@pytest.mark.parametrize("width", [1, PIECE_BYTES // 8, WIDE - 10, WIDE])
+def test_rows_of_up_to_a_megabyte_travel_in_pieces(make, calls, num_shards, width):
+    acc, row = make(num_shards, (width,)), np.random.default_rng(0).normal(size=(1, width))
+    calls.clear()
+    assert acc.apply_grad([7], row)
+    arguments = [argument for _, arguments in calls for argument in arguments]
+    assert any(isinstance(argument, list) for argument in arguments) is (width == WIDE)
+    assert max(len(argument) for argument in arguments if isinstance(argument, bytes)) <= PIECE_BYTES
+    np.testing.assert_array_equal(acc.take_grad(1).values, row)
+
+
+@pytest.mark.usefixtures("pooled")
+@pytest.mark.parametrize("width", [1, WIDE])
+def test_client_of_version_2_shares_rounds_with_a_current_client(make, monkeypatch, calls, width):
+    new = make(1, (width,))
+    monkeypatch.setattr(session, "VERSION", 2)
+    monkeypatch.setattr(session, "_clients", {})
+    old = make(1, (width,))
+    assert (new._target._client.coordinator_holds_rows, old._target._client.coordinator_holds_rows) == (True, False)
+    for taker in (old, new):
+        for acc, value in ((old, 1.0), (new, 10.0)):
+            assert acc.apply_grad([3], np.full((1, width), value), local_step=None)
+        result = Call(taker.take_grad, 2).result()
+        assert (result.indices.tolist(), set(result.values.flat), result.counts.tolist()) == ([3], {11}, [2])
+    assert {"put", "merge"} <= {name for name, _ in calls}
+    wait_until(lambda: num_held(new) == 0, "the rows to be freed")
+
+
+@pytest.mark.usefixtures("pooled")
+def test_take_shards_returns_the_merged_rows(ray_cluster, make):
+    acc = make(1)
+    for ids in ([5, 1], [5]):
+        acc.apply_grad(ids, np.ones((len(ids), 1)))
+    (((ids, rows, counts),),) = ray_cluster.get(gqr.take_shards(acc, 2).parts)
+    assert (ids.tolist(), rows.tolist(), counts.tolist()) == ([1, 5], [[1], [2]], [1, 2])
+
+
+@pytest.mark.usefixtures("pooled")
+def test_rows_of_stale_and_refused_offers_are_freed(make):
+    acc, closed = make(1), make(1)
+    acc.set_global_step(1)
+    with pytest.warns(gq.StaleGradientWarning):
+        assert not acc.apply_grad([1], [[1.0]], local_step=0)
+    client, number = acc._target._client, closed._target._number
+    client.close(number, for_all=False)  # The object does not know, so its offer reaches the coordinator.
+    with pytest.raises(gq.ClosedError):
+        closed.apply_grad([1], [[1.0]], local_step=1)
+    wait_until(lambda: num_held(acc) == 0, "the rows to be freed")
+
+
+def test_rows_of_a_dead_client_are_taken_and_then_freed(ray_cluster, make):
+    acc = make(1, (WIDE,))
+
+    @ray_cluster.remote(num_cpus=0, max_retries=0)
+    def apply_and_die(acc):
+        acc.apply_grad([1], np.ones((1, WIDE)))
+        os._exit(1)
+
+    with pytest.raises(ray_cluster.exceptions.WorkerCrashedError):
+        ray_cluster.get(apply_and_die.remote(acc))
+    wait_until(lambda: look_into(coordinator_of(acc), lambda self: len(self._sessions)) == 1, "the end of its session")
+    assert Call(acc.take_grad, 1).result().values.sum() == WIDE  # The main thread could still undo its take.
+    wait_until(lambda: num_held(acc) == 0, "the rows to be freed")
+
+
+def fail_next_merge(acc):
+    def patch(self):
+        shard = self.recovery.local_shard
+
+        def fail(logs):
+            del shard._merged
+            raise MemoryError
+
+        shard._merged = fail
+
+    look_into(coordinator_of(acc), patch)
+
+
+@pytest.mark.usefixtures("pooled")
+def test_failed_merge_keeps_its_round(make):
+    acc = make(1)
+    acc.apply_grad([1], [[2.0]])
+    fail_next_merge(acc)
+    with pytest.raises(gq.ResourceExhaustedError, match="nothing is lost"):
+        acc.take_grad(1)
+    assert_rows(acc.take_grad(1, timeout=TIMEOUT), [1], [2])
+
+
+@pytest.mark.usefixtures("pooled")
+def test_rollback_during_the_merge_fails_the_take(make):
+    acc = make(1)
+    acc.apply_grad([1], [[2.0]], worker=0, sequence=0)
+
+    def patch(self):
+        shard, merge = self.recovery.local_shard, self.recovery.local_shard.merge
+
+        async def merge_and_roll_back(*arguments):
+            del shard.merge
+            results = await merge(*arguments)
+            self.recovery.roll_back("a test")
+            await asyncio.sleep(0)
+            return results
+
+        shard.merge = merge_and_roll_back
+
+    look_into(coordinator_of(acc), patch)
+    with pytest.raises(gq.UnavailableError, match="the current round was lost"):
+        acc._target.take(1, TIMEOUT, False, lambda merged: pytest.fail("a lost round was built"))
+    with pytest.raises(gq.UnavailableError) as caught:
+        acc.last_sequence(0)
+    assert (caught.value.resend, acc.global_step, num_held(acc)) == (((0, 0),), 0, 0)
+
+
+# Parameters
+
+
+@pytest.fixture
+def table(pooled):
+    """Return a group with a keyed table of wide rows, and its parameters."""
+    members = {"emb": gq.SparseSpec("float64", (None, WIDE), "SUM", keyed=True)}
+    with gq.AccumulatorGroup(members, target="ray") as group, gq.Parameters(group, gq.optim.SGD(1.0)) as params:
+        group.apply({"emb": ([-5], np.ones((1, WIDE)))})
+        yield group, params
+
+
+def check_round_is_kept(group, params, words):
+    with pytest.raises(gq.ResourceExhaustedError, match=words):
+        params.update(1, timeout=TIMEOUT)
+    assert params.step == 0
+    assert params.update(1, timeout=TIMEOUT).step == 0
+    assert set(params.lookup({"emb": [-5]})["emb"].flat) == {-1}
+    wait_until(lambda: num_held(group) == 0, "the rows to be freed")
+
+
+def test_update_keeps_its_round_if_the_merge_fails(table):
+    fail_next_merge(table[0])
+    check_round_is_kept(*table, "nothing is lost")
+
+
+def test_update_keeps_its_round_if_a_keyed_table_cannot_grow(table):
+    def patch(self):
+        emb = self._tables._tables["emb"]
+
+        def fail(count):
+            del emb.reserve
+            raise MemoryError(f"{count} rows")
+
+        emb.reserve = fail
+
+    look_into(table[0]._target._client.shards[0], patch)
+    check_round_is_kept(*table, "1 rows")
+
+
+def test_update_keeps_its_round_if_the_object_store_is_full(table):
+    def patch(self):
+        import ray
+
+        put = ray.put
+
+        def fail(value):
+            ray.put = put
+            raise ray.exceptions.ObjectStoreFullError("no room")
+
+        ray.put = fail
+
+    look_into(coordinator_of(table[0]), patch)
+    check_round_is_kept(*table, "object store is full")
+
+
+@pytest.mark.usefixtures("pooled")
+@pytest.mark.parametrize("dtype", ["float32", "float64"])
+@pytest.mark.parametrize("width", [3, 100_000])
+@pytest.mark.parametrize("max_norm", [None, 0.5])
+def test_update_is_bitwise_identical_to_one_process(dtype, width, max_norm):
+    members = {"emb": gq.SparseSpec(dtype, (4, width)), "bias": gq.DenseSpec(dtype, (2,))}
+    rows, results = np.random.default_rng(0).normal(size=(2, width)).astype(members["emb"].dtype), []
+    for target in ("local", "ray"):
+        with (
+            gq.AccumulatorGroup(members, target=target) as group,
+            gq.Parameters(group, gq.optim.Adagrad(0.1), max_norm=max_norm) as params,
+        ):
+            for ids in ([0, 2], [2, 3]):
+                group.apply({"emb": (ids, rows), "bias": rows[0, :2]})
+            params.update(2, timeout=TIMEOUT)
+            results.append([params.export(name).tobytes() for name in members])
+    assert results[0] == results[1]
+
+
+# The publication of `rounds`
+
+
+@pytest.mark.parametrize("ending", ["take fails", "loop ends"])
+def test_publication_survives_the_coordinator_without_another_delivery(ray_cluster, make, ending):
+    acc = make(1)
+    acc.apply_grad([1], [[1.0]])
+    if ending == "loop ends":
+        assert len(list(acc.rounds(1, num_rounds=1))) == 1
+    else:
+        with pytest.raises(gq.DeadlineExceededError):
+            list(acc.rounds(1, timeout=0.2))
+    restart(ray_cluster, acc, coordinator_of(acc))
+    assert acc.published_step == 1
+
+
+def test_rounds_continue_if_the_coordinator_dies_between_two_takes(ray_cluster, make):
+    acc = make(1)
+    acc.apply_grad([1], [[1.0]])
+    rounds = acc.rounds(1, timeout=TIMEOUT)
+    next(rounds)
+    ray_cluster.kill(coordinator_of(acc), no_restart=False)
+    wait_until(lambda: acc._target._client.is_reconnecting, "the death to be noticed")
+    second = Call(next, rounds)
+    assert acc.wait_published(1, timeout=TIMEOUT) == 1
+    acc.apply_grad([1], [[2.0]], local_step=1)
+    assert_rows(second.result(), [1], [2])
