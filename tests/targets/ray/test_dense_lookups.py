@@ -119,6 +119,7 @@ def test_caller_owns_the_arrays(params):
     for name, array in first.items():
         assert array.dtype is np.dtype(MEMBERS[name].dtype.name)
         array[...] = -1
+    assert first["bias"].flags.owndata  # Keeping a small array must not keep the large ones.
     assert_initial(params.lookup(DENSE))
     step(params)
     assert_initial(second)

@@ -19,7 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradquorum.core.engine import get_engine
-from gradquorum.core.engine.partition import parts_of
+from gradquorum.core.engine.partition import aligned, parts_of
 from gradquorum.core.errors import (
     DeadlineExceededError,
     GradQuorumError,
@@ -113,6 +113,20 @@ class Placement(NamedTuple):
 
 def _ids_in(span: slice) -> NDArray[np.int64]:
     return np.arange(span.start, span.stop, dtype=np.int64)
+
+
+def _owned_copies(views: dict[str, NDArray[Any]]) -> dict[str, NDArray[Any]]:
+    """Copy arrays. The large ones share one allocation, which is twice as fast to fill because it gets huge pages.
+
+    A small array gets its own allocation, so that a caller who keeps a bias does not keep the whole model.
+    """
+    sizes = {name: aligned(view.nbytes) for name, view in views.items() if view.nbytes > _INLINE_BYTES}
+    memory, copies, offset = np.empty(sum(sizes.values()), np.uint8), {}, 0
+    for name, view in views.items():
+        copies[name] = np.ndarray(view.shape, view.dtype.char, memory[offset:] if name in sizes else None)
+        copies[name][...] = view
+        offset += sizes.get(name, 0)
+    return copies
 
 
 def _storable(placement: Placement) -> dict[str, int]:
@@ -239,8 +253,11 @@ class ShardReader(AbstractReader):
                 requests.setdefault(shard, {})[name] = distinct[positions]
         calls = {shard: self._request(one, initialize_missing) for shard, one in (requests or {0: {}}).items()}
         answers = self._ask(calls, deadline)
-        arrays = {}
+        stored = [(shard, name) for shard, one in calls.items() if isinstance(one, BulkLookup) for name in one.stored]
+        arrays = _owned_copies({name: answers[shard][1][name] for shard, name in stored}) if stored else {}
         for name, (route, inverse) in routes.items():
+            if name in arrays:
+                continue
             shape, wanted = placement.tables[name].shape, ids[name]
             rows = self._joined(name, [(at, as_matrix(answers[shard][1][name])) for shard, at in route], inverse)
             arrays[name] = rows.reshape((wanted.shape if isinstance(wanted, np.ndarray) else (len(rows),)) + shape[1:])
