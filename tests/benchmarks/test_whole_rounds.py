@@ -77,6 +77,10 @@ def test_gloo_gives_the_sum():
 @pytest.mark.ray
 @pytest.mark.usefixtures("ray_cluster")
 def test_systems_on_ray_give_the_sum_and_the_coordinator_has_a_clock():
-    assert list(benchmark.compare_on_ray([CASE], ENGINE, ONCE)[CASE.name]) == ["ours", "one actor"]
-    with benchmark.on_coordinator(CASE, ENGINE) as (rounds, clock):
-        assert timing.alternate({"ours": rounds}, CASE, ONCE, clock)["ours"][0] > 0
+    from benchmarks.accumulator.whole_rounds import on_ray
+
+    crowded = benchmark.case_of(5, 16, 4)  # Its workers share the two processes.
+    with on_ray.workers(2) as start:
+        assert list(benchmark.compare_on_ray(CASE, ENGINE, ONCE, start)) == ["ours", "one actor"]
+        with benchmark.on_coordinator(crowded, ENGINE, start) as (rounds, clock):
+            assert timing.alternate({"ours": rounds}, crowded, ONCE, clock)["ours"][0] > 0

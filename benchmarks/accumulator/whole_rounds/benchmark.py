@@ -7,7 +7,8 @@ import importlib.util
 import resource
 import statistics
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
 import gradquorum as gq
@@ -32,6 +33,8 @@ def case_of(num_workers: int, num_ids: int = 256, dim: int = 32) -> Case:
 
 CASES = [case_of(2), case_of(8), case_of(64), case_of(8, 4096, 64)]
 RAY_CASES = [case_of(8), case_of(8, 4096, 64)]
+NUM_RAY_PROCESSES = 8
+"""The workers on Ray share this many processes, so that they do not share a GIL and a connection with the chief."""
 MAX_GLOO_RANKS = 8
 """With 64 ranks on two cores, a round of Gloo takes seconds."""
 NUMS_BUSY, NUM_WAITING = (8, 256), 96
@@ -93,21 +96,18 @@ def compare_processes(case: Case, engine: str, turns: Turns, with_gloo: bool) ->
     return alternate(compared, case, turns)
 
 
-def compare_on_ray(cases: Sequence[Case], engine: str, turns: Turns) -> dict[str, Times]:
-    """Return the times of each case. All cases have the same number of workers."""
+def compare_on_ray(case: Case, engine: str, turns: Turns, start: systems.Start) -> Times:
     from benchmarks.accumulator.whole_rounds import on_ray
 
-    times = {}
-    with on_ray.workers(cases[0].num_gradients) as start:
-        for case in cases:
-            compared = {OURS: on_ray.ours(case, engine, start), "one actor": on_ray.one_actor(case, start)}
-            times[case.name] = alternate(compared, case, turns)
-    return times
+    return alternate({OURS: on_ray.ours(case, engine, start), "one actor": on_ray.one_actor(case, start)}, case, turns)
 
 
 def _measure_ray(engine: str, turns: Turns) -> tuple[dict[str, Times], dict[str, Any]]:
-    with gq.ray.local_cluster(num_cpus=2, object_store_memory=1 << 30):
-        return compare_on_ray(RAY_CASES, engine, turns), measure_costs(on_coordinator, engine, turns)
+    from benchmarks.accumulator.whole_rounds import on_ray
+
+    with gq.ray.local_cluster(num_cpus=2, object_store_memory=1 << 30), on_ray.workers(NUM_RAY_PROCESSES) as start:
+        times = {case.name: compare_on_ray(case, engine, turns, start) for case in RAY_CASES}
+        return times, measure_costs(partial(on_coordinator, start=start), engine, turns)
 
 
 @contextlib.contextmanager
@@ -117,12 +117,12 @@ def on_server(case: Case, engine: str) -> Iterator[tuple[systems.Rounds, Clock]]
 
 
 @contextlib.contextmanager
-def on_coordinator(case: Case, engine: str) -> Iterator[tuple[systems.Rounds, Clock]]:
+def on_coordinator(case: Case, engine: str, start: systems.Start) -> Iterator[tuple[systems.Rounds, Clock]]:
     from benchmarks.accumulator.whole_rounds import on_ray
 
     with systems.accumulator(case, engine, "ray") as acc:
         process = on_ray.coordinator_process(case.name)
-        yield systems.rounds_of(acc, case, systems.in_threads), lambda: cpu_seconds([process])[process]
+        yield systems.rounds_of(acc, case, start), lambda: cpu_seconds([process])[process]
 
 
 def measure_costs(host: Host, engine: str, turns: Turns) -> dict[str, Any]:
@@ -137,11 +137,11 @@ def measure_costs(host: Host, engine: str, turns: Turns) -> dict[str, Any]:
         return {"gradient_s": per_gradient, "waiting_share": waiting_load(rounds, turns, clock)}
 
 
-def round_figures(times: dict[str, dict[str, Times]]) -> Iterator[Figure]:
-    """Yield our time for a round, and our speedups within each turn, in a table for each target."""
+def round_figures(times: dict[str, dict[str, Times]], unit: str = "round") -> Iterator[Figure]:
+    """Yield our time for a round or step, and our speedups within each turn, in a table for each target."""
     for target, cases in times.items():
         for case, seconds in cases.items():
-            yield Figure.of("our round, ms", [1e3 * ours for ours in seconds[OURS]], case, target)
+            yield Figure.of(f"our {unit}, ms", [1e3 * ours for ours in seconds[OURS]], case, target)
             for rival in [name for name in seconds if name != OURS]:
                 speedups = [theirs / ours for theirs, ours in zip(seconds[rival], seconds[OURS], strict=True)]
                 yield Figure.of(f"ours vs. {rival}", speedups, case, target)

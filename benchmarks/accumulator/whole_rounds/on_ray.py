@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import os
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import ray
@@ -16,18 +17,23 @@ from gradquorum.targets.ray.cluster import actor_name
 
 
 class _Runner:
-    def run(self, job: Callable[[], object]) -> None:
-        job()
+    def run(self, jobs: Sequence[Callable[[], object]]) -> None:
+        with ThreadPoolExecutor(len(jobs)) as threads:
+            for result in [threads.submit(job) for job in jobs]:
+                result.result()
 
 
 @contextlib.contextmanager
 def workers(number: int) -> Iterator[Start]:
-    """Start actors, and give a function that runs a job in each. All systems share them, since they start slowly."""
+    """Start actors, and give a function that spreads jobs over them, each in a thread. It needs a job for each actor.
+
+    All systems share the actors, since they start slowly.
+    """
     runners = [ray.remote(_Runner).options(num_cpus=0, max_concurrency=2).remote() for _ in range(number)]
 
     @contextlib.contextmanager
     def start(jobs: Sequence[Callable[[], object]]) -> Iterator[None]:
-        results = [runner.run.remote(job) for runner, job in zip(runners, jobs, strict=True)]
+        results = [runner.run.remote(jobs[index::number]) for index, runner in enumerate(runners)]
         yield
         ray.get(results, timeout=TIMEOUT)
 
