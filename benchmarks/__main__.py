@@ -36,6 +36,7 @@ BENCHMARKS = (
     "tf_checkpoint",
     "tf_cluster",
     "whole_rounds",
+    "dense_steps",
     "shapes",
     "forms",
     "drop_in",
@@ -46,6 +47,7 @@ BENCHMARKS = (
 FOLDERS = {
     "keras": "keras_fit",
     "whole_rounds": "accumulator.whole_rounds",
+    "dense_steps": "accumulator.dense_steps",
     "shapes": "accumulator.shapes",
     "forms": "accumulator.forms",
     "drop_in": "accumulator.drop_in",

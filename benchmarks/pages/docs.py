@@ -55,6 +55,7 @@ RESULTS = {
     "drop_in": "benchmarks/results/drop_in.json",
     "session_steps": "benchmarks/results/session_steps.json",
     "whole_rounds": "benchmarks/results/whole_rounds.json",
+    "dense_steps": "benchmarks/results/dense_steps.json",
     "micro_batches": "benchmarks/results/micro_batches.json",
 }
 """The results file of each benchmark."""
@@ -81,6 +82,7 @@ SECTIONS = {
     "The TensorFlow drop-in": "drop_in",
     "Training steps in one session": "session_steps",
     "Whole rounds": "whole_rounds",
+    "Dense steps": "dense_steps",
     "Micro-batches": "micro_batches",
 }
 """The benchmark under each heading of the summary and of the pages."""
@@ -124,11 +126,12 @@ COMMAND = "make bench RIVALS=1 BENCH_ARGS=--write-docs"
 def missing(benchmarks: Collection[str]) -> list[str]:
     """Return a message for each thing that `--write-docs` lacks for these benchmarks."""
     lines = rivals.missing()
-    if set(benchmarks) - {"forms", "drop_in", "session_steps", "whole_rounds"}:  # These need no models and no data.
+    without_models = {"forms", "drop_in", "session_steps", "whole_rounds", "dense_steps"}
+    if set(benchmarks) - without_models:
         lines += bench_dense_adam.missing()
     if "forms" in benchmarks:
         lines += bench_forms.missing().values()
-    if "whole_rounds" in benchmarks:
+    if {"whole_rounds", "dense_steps"} & set(benchmarks):
         lines += bench_whole_rounds.missing().values()
     if importlib.util.find_spec("matplotlib") is None:
         lines.append("matplotlib is not installed")
@@ -218,7 +221,7 @@ def pages(runs: dict[str, Any]) -> dict[str, str]:
 def _page_of(benchmark: str) -> str:
     if benchmark in _MAIN:
         return MAIN_PAGE
-    folder = "accumulator" if benchmark in ("whole_rounds", "micro_batches") else benchmark
+    folder = "accumulator" if benchmark in ("whole_rounds", "dense_steps", "micro_batches") else benchmark
     return f"benchmarks/{folder}/README.md"
 
 

@@ -114,6 +114,8 @@ def other_speedups(figures: Figures) -> Iterator[Speedups]:
         ("whole rounds on a server", "pipes and NumPy", "whole_rounds", ".*", "ours vs. pipes"),
         ("whole rounds on a server", "Gloo", "whole_rounds", ".*", "ours vs. Gloo"),
         ("whole rounds on Ray", "one NumPy actor", "whole_rounds", ".*", "ours vs. one actor"),
+        ("dense steps on a server", "Gloo", "dense_steps", ".*", "ours vs. Gloo"),
+        ("dense steps on Ray", "one NumPy actor", "dense_steps", ".*", "ours vs. one actor"),
         ("programs left to PyTorch", UNMODIFIED, "overhead", ".*", "speedup .*", "left to PyTorch"),
         ("evaluation lookups under `gradquorum run`", "PyTorch", "overhead", "evaluation: .*", "speedup .*"),
         ("evaluation lookups after `sparsify`", "PyTorch", "dense_adam", "lookups of .*"),

@@ -1,0 +1,1 @@
+"""Training steps with dense parameters, on a server and on Ray."""
