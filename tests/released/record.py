@@ -1,6 +1,6 @@
-"""Record this version's API and stored data, which later versions must support, in a new folder beside this file.
+"""Record this version's API and stored data, which later versions must support, in a new archive beside this file.
 
-Run it once for each release, with all frameworks installed: ``python -m tests.released.record``. A folder that has been
+Run it once for each release, with all frameworks installed: ``python -m tests.released.record``. An archive that has been
 recorded is never changed.
 """
 
@@ -9,6 +9,7 @@ import json
 import pickle
 import pickletools
 import tempfile
+import zipfile
 from pathlib import Path
 
 import gradquorum as gq
@@ -75,8 +76,18 @@ def _one_entry_a_line(content):
     return "{\n" + ",\n".join(entries) + "\n}"
 
 
+def archive(folder, path):
+    """Store the files of `folder` in a new archive."""
+    with zipfile.ZipFile(path, "x", zipfile.ZIP_DEFLATED) as stored:
+        for file in sorted(folder.rglob("*")):
+            if file.is_file():
+                stored.write(file, file.relative_to(folder))
+
+
 if __name__ == "__main__":
     from tests.released import models  # This needs PyTorch, which tests that import this file may lack.
 
-    record(Path(__file__).parent / gq.__version__)
-    models.record(Path(__file__).parent / gq.__version__ / "models")
+    with tempfile.TemporaryDirectory() as recorded:
+        record(Path(recorded))
+        models.record(Path(recorded) / "models")
+        archive(Path(recorded), Path(__file__).with_name(f"{gq.__version__}.zip"))

@@ -1,10 +1,12 @@
-"""Programs written against a release keep working, and its stored data loads. `record.py` creates the folders."""
+"""Programs written against a release keep working, and its stored data loads. `record.py` creates the archives."""
 
+import fnmatch
 import importlib
 import json
 import pickle
 import re
 import shutil
+import zipfile
 from pathlib import Path
 
 import pytest
@@ -13,7 +15,7 @@ import gradquorum as gq
 from tests.released import samples, surface
 from tests.released.record import ADDRESS
 
-RELEASES = sorted(file.parent for file in Path(__file__).parent.glob("*/names.json"))
+ARCHIVES = {file.stem: file for file in sorted(Path(__file__).parent.glob("*.zip"))}
 MODULES = [
     pytest.param(name, marks=[pytest.mark.frameworks] if needs else []) for name, needs in surface.MODULES.items()
 ]
@@ -26,9 +28,18 @@ def module(request):
     return request.param
 
 
-@pytest.fixture(params=RELEASES, ids=lambda folder: folder.name)
-def release(request):
-    return request.param
+@pytest.fixture(scope="module")
+def releases(tmp_path_factory):
+    """Return a folder in which each release's archive is unpacked."""
+    folder = tmp_path_factory.mktemp("releases")
+    for version, archive in ARCHIVES.items():
+        shutil.unpack_archive(archive, folder / version)
+    return folder
+
+
+@pytest.fixture(params=ARCHIVES)
+def release(request, releases):
+    return releases / request.param
 
 
 def read(release, name):
@@ -41,7 +52,7 @@ def load(text):
 
 def test_every_release_in_the_changelog_is_recorded():
     changelog = (Path(__file__).parents[2] / "CHANGELOG.md").read_text(encoding="utf-8")
-    assert {folder.name for folder in RELEASES} == set(re.findall(r"^## \[([\d.]+)\]", changelog, re.MULTILINE))
+    assert set(ARCHIVES) == set(re.findall(r"^## \[([\d.]+)\]", changelog, re.MULTILINE))
 
 
 def test_public_signatures_are_backward_compatible(release, module):
@@ -108,6 +119,11 @@ def test_server_folder_opens_and_pickled_handles_attach_to_it(release, tmp_path)
                 assert samples.drain(acc) == read(release, "rounds")[name], name
 
 
+@pytest.fixture
+def file(request, releases):
+    return releases / request.param
+
+
 def saved_case(file):
     has_keyed_table = file.stem.split("-")[0] not in ("Adam", "frozen")
     marks = [pytest.mark.linux] if has_keyed_table else []
@@ -115,8 +131,12 @@ def saved_case(file):
 
 
 def for_each_saved(*patterns):
-    files = sorted(file for pattern in patterns for file in Path(__file__).parent.glob(f"*/models/{pattern}"))
-    return pytest.mark.parametrize("file", [saved_case(file) for file in files])
+    files = []
+    for version, archive in ARCHIVES.items():
+        with zipfile.ZipFile(archive) as stored:
+            names = {Path(name).parts[1] for name in stored.namelist() if name.startswith("models/")}
+        files += [Path(version, "models", name) for pattern in patterns for name in fnmatch.filter(names, pattern)]
+    return pytest.mark.parametrize("file", [saved_case(file) for file in sorted(files)], indirect=True)
 
 
 @pytest.mark.frameworks
