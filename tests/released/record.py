@@ -1,7 +1,7 @@
 """Record this version's API and stored data, which later versions must support, in a new archive beside this file.
 
-Run it once for each release, with all frameworks installed: ``python -m tests.released.record``. An archive that has been
-recorded is never changed.
+Run it once for each release, with all frameworks installed: ``python -m tests.released.record``. An archive that has
+been recorded is never changed.
 """
 
 import inspect
