@@ -98,6 +98,7 @@ _PICTURES = {
 OMITTED = {
     "real_data": ["limit / ours"],
     "forms": ["round, us"],
+    "whole_rounds": [bench_whole_rounds.SATURATION],  # docs/targets.md has this table.
     "overhead": ["unmodified, us", "ours, us", ".*`SGD.step`"],
     "ddp": ["step, ms", "4 ranks, .*"],
     "dlrm": [".* ranks: .* vs. limit.*", ".*memory, stacked / separate"],
@@ -105,7 +106,6 @@ OMITTED = {
     "dense_adam": [
         "one table of width 16",
         ".* frozen tables",
-        "26 small tables",
         "2 tables of .*",
         "the same with .*weight_decay.*",
         "torchfm's DeepFM.*",

@@ -128,8 +128,8 @@ def test_readme_leaves_out_the_edited_program_and_keeps_the_losses():
 
 def test_every_summary_row_and_every_omission_finds_its_figures():
     figures = docs.figures_by_benchmark(docs.stored())
-    rows = *readme.headline_speedups(figures), *readme.main_speedups(figures), *readme.other_speedups(figures)
-    assert [row for row in rows if not row.ratios] == []
+    sources = [source for *_, sources in (*readme.HEADLINE, *readme.OVERVIEW) for source in sources]
+    assert [source for source in sources if not source.speedups(figures)] == []
     for benchmark, patterns in docs.OMITTED.items():
         for pattern in patterns:
             assert any(docs.has_label(figure, [pattern]) for figure in figures[benchmark]), pattern

@@ -44,8 +44,8 @@ def test_time_of_a_group_is_divided_among_its_tables():
 def test_slower_drop_in_is_a_loss_in_the_overview():
     timings = {TENSORFLOW: timing_of(1.0), "eager": timing_of(0.5), "session": timing_of(4.0)}
     overview = readme.overview({"drop_in": bench_drop_in.figures_of(CASES["small"], timings)})
-    rows = [line.replace("|", " ").split() for line in overview.splitlines()[2:]]
-    assert [(row[0], row[-1]) for row in rows] == [("win", "2.0"), ("lose", "0.25")]
+    [row] = [line.replace("|", " ").split() for line in overview.splitlines()[2:]]
+    assert (row[0], row[-3:]) == ("mixed", ["0.25", "to", "2.0"])
 
 
 @pytest.mark.slow

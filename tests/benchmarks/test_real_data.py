@@ -33,8 +33,8 @@ def test_figures_compare_ours_with_each_variant():
     seconds = {UNMODIFIED: 16, TUNED: 8, OTHER_SEED: 10, OURS: 4, LIMIT: 3}
     figures = bench_real_data.figures_of({"recbole": {name: run_of(seconds=one) for name, one in seconds.items()}})
     assert [figure.median for figure in figures] == [4, 4, 2, 1.25, 0.75, 25]
-    speedups = readme.main_speedups({"real_data": figures})
-    assert {one.baseline: one.ratios for one in speedups if one.ratios} == {UNMODIFIED: [4], TUNED: [2]}
+    [row] = readme.overview({"real_data": figures}).splitlines()[2:]
+    assert row.replace("|", " ").split()[-2:] == [TUNED, "2.0"]
 
 
 @pytest.mark.frameworks

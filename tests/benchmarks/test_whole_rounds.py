@@ -7,8 +7,8 @@ import time
 
 import pytest
 
-from benchmarks.accumulator.whole_rounds import benchmark, timing
-from benchmarks.accumulator.whole_rounds.systems import numpy_sum
+from benchmarks.accumulator.whole_rounds import benchmark, sums, timing
+from benchmarks.accumulator.whole_rounds.sums import numpy_sum
 from benchmarks.harness.network import is_confined
 from benchmarks.pages import readme
 from gradquorum.core.engine import available_engines
@@ -27,6 +27,24 @@ def test_system_that_loses_a_value_is_rejected():
     values[-1, -1] = 0
     with pytest.raises(AssertionError):
         timing.alternate({"wrong": repeat((ids, values))}, CASE, ONCE)
+
+
+@pytest.mark.frameworks
+@pytest.mark.parametrize(("package", "sum_of"), sums.SUMS.items(), ids=list(sums.SUMS))
+def test_each_sum_of_the_rivals_is_right(package, sum_of):
+    pytest.importorskip(package)
+    timing.alternate({package: repeat(sum_of(CASE.gradients()))}, CASE, ONCE)
+
+
+def test_rivals_get_the_fastest_installed_sum(monkeypatch):
+    now = [0.0]
+
+    def taking(seconds):
+        return lambda gradients: now.append(now.pop() + seconds)
+
+    candidates = {"numpy": taking(3), "pytest": taking(2), "not_installed": taking(1)}
+    monkeypatch.setattr(sums, "SUMS", candidates)
+    assert sums.fastest([CASE], lambda: now[0]) == {CASE.name: candidates["pytest"]}
 
 
 def test_slower_rounds_are_a_loss_in_the_overview():

@@ -13,7 +13,8 @@ from typing import Any
 
 import gradquorum as gq
 from benchmarks.accumulator.cases import Case
-from benchmarks.accumulator.whole_rounds import systems
+from benchmarks.accumulator.whole_rounds import sums, systems
+from benchmarks.accumulator.whole_rounds.sums import Sum, numpy_sum
 from benchmarks.accumulator.whole_rounds.timing import Clock, Turns, alternate, waiting_load
 from benchmarks.harness import tuning
 from benchmarks.harness.network import is_confined
@@ -62,15 +63,19 @@ def run(options: Options) -> Report:
     engine, skipped = options.engines[0], missing()
     turns = Turns(3, 0.1) if options.quick else Turns(7, 0.25)
     long_turns = Turns(3, 0.3) if options.quick else Turns(5, 0.7)
-    times = {
-        THREADS: {case.name: call_tuned(compare_threads, case, engine, turns) for case in CASES},
-        SERVER: {case.name: call_tuned(compare_processes, case, engine, turns, GLOO not in skipped) for case in CASES},
-    }
+    best = call_tuned(sums.fastest, CASES)
+    times: dict[str, dict[str, Times]] = {THREADS: {}, SERVER: {}}
+    for case in CASES:
+        times[THREADS][case.name] = call_tuned(compare_threads, case, engine, turns, best[case.name])
+        with_gloo = GLOO not in skipped
+        times[SERVER][case.name] = call_tuned(compare_processes, case, engine, turns, with_gloo, best[case.name])
     costs = {SERVER: call_tuned(measure_costs, on_server, engine, long_turns)}
     if RAY not in skipped:
-        times[RAY], costs["Ray's coordinator"] = call_tuned(_measure_ray, engine, long_turns)
+        times[RAY], costs["Ray's coordinator"] = call_tuned(_measure_ray, engine, long_turns, best)
     figures = [*round_figures(times), *cost_figures(costs)]
-    return Report(TITLE, [*skipped.values(), figures_tables(figures)], figures, {"round_s": times, "costs": costs})
+    chosen = {name: sum_of.__name__ for name, sum_of in best.items()}
+    lines = [*skipped.values(), f"the rivals' sums: {chosen}", figures_tables(figures)]
+    return Report(TITLE, lines, figures, {"round_s": times, "costs": costs, "rivals_sums": chosen})
 
 
 def call_tuned(function: Callable[..., Any], *arguments: Any) -> Any:
@@ -85,28 +90,29 @@ def _allow_more_files() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
 
 
-def compare_threads(case: Case, engine: str, turns: Turns) -> Times:
-    return alternate({OURS: systems.threads(case, engine), "queues": systems.queues(case)}, case, turns)
+def compare_threads(case: Case, engine: str, turns: Turns, sum_of: Sum = numpy_sum) -> Times:
+    return alternate({OURS: systems.threads(case, engine), "queues": systems.queues(case, sum_of)}, case, turns)
 
 
-def compare_processes(case: Case, engine: str, turns: Turns, with_gloo: bool) -> Times:
-    compared = {OURS: systems.server(case, engine), "pipes": systems.pipes(case)}
+def compare_processes(case: Case, engine: str, turns: Turns, with_gloo: bool, sum_of: Sum = numpy_sum) -> Times:
+    compared = {OURS: systems.server(case, engine), "pipes": systems.pipes(case, sum_of)}
     if with_gloo and case.num_gradients <= MAX_GLOO_RANKS:
         compared[GLOO] = systems.gloo(case)  # It starts last, because nothing may fork beside its threads.
     return alternate(compared, case, turns)
 
 
-def compare_on_ray(case: Case, engine: str, turns: Turns, start: systems.Start) -> Times:
+def compare_on_ray(case: Case, engine: str, turns: Turns, start: systems.Start, sum_of: Sum = numpy_sum) -> Times:
     from benchmarks.accumulator.whole_rounds import on_ray
 
-    return alternate({OURS: on_ray.ours(case, engine, start), "one actor": on_ray.one_actor(case, start)}, case, turns)
+    compared = {OURS: on_ray.ours(case, engine, start), "one actor": on_ray.one_actor(case, start, sum_of)}
+    return alternate(compared, case, turns)
 
 
-def _measure_ray(engine: str, turns: Turns) -> tuple[dict[str, Times], dict[str, Any]]:
+def _measure_ray(engine: str, turns: Turns, best: dict[str, Sum]) -> tuple[dict[str, Times], dict[str, Any]]:
     from benchmarks.accumulator.whole_rounds import on_ray
 
     with gq.ray.local_cluster(num_cpus=2, object_store_memory=1 << 30), on_ray.workers(NUM_RAY_PROCESSES) as start:
-        times = {case.name: compare_on_ray(case, engine, turns, start) for case in RAY_CASES}
+        times = {case.name: compare_on_ray(case, engine, turns, start, best[case.name]) for case in RAY_CASES}
         return times, measure_costs(partial(on_coordinator, start=start), engine, turns)
 
 

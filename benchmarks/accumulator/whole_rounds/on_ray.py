@@ -12,7 +12,8 @@ from functools import partial
 import ray
 
 from benchmarks.accumulator.cases import Case, Gradient
-from benchmarks.accumulator.whole_rounds.systems import TIMEOUT, Rounds, Start, accumulator, numpy_sum, rounds_of
+from benchmarks.accumulator.whole_rounds.sums import Sum
+from benchmarks.accumulator.whole_rounds.systems import TIMEOUT, Rounds, Start, accumulator, rounds_of
 from gradquorum.targets.ray.cluster import actor_name
 
 
@@ -56,7 +57,8 @@ def coordinator_process(shared_name: str) -> int:
 class _Summer:
     """The rival: an async actor, which a worker calls once in each round."""
 
-    def __init__(self) -> None:
+    def __init__(self, sum_of: Sum) -> None:
+        self._sum_of = sum_of
         self._arrived: asyncio.Queue[Gradient] = asyncio.Queue()
         self._next_step = asyncio.Event()
 
@@ -65,7 +67,7 @@ class _Summer:
         await self._next_step.wait()
 
     async def take(self, num_required: int) -> Gradient:
-        return numpy_sum([await self._arrived.get() for _ in range(num_required)])
+        return self._sum_of([await self._arrived.get() for _ in range(num_required)])
 
     async def publish(self) -> None:
         self._next_step.set()
@@ -78,8 +80,8 @@ def _send(summer: ray.actor.ActorHandle, gradient: Gradient) -> None:
             ray.get(summer.apply.remote(gradient))
 
 
-def one_actor(case: Case, start: Start) -> Rounds:
-    summer = ray.remote(_Summer).options(num_cpus=0, enable_task_events=False).remote()
+def one_actor(case: Case, start: Start, sum_of: Sum) -> Rounds:
+    summer = ray.remote(_Summer).options(num_cpus=0, enable_task_events=False).remote(sum_of)
     jobs = [partial(_send, summer, gradient) for gradient in case.gradients()]
     with start(jobs), contextlib.suppress(GeneratorExit), contextlib.ExitStack() as stack:
         stack.callback(ray.kill, summer)

@@ -17,11 +17,9 @@ from functools import partial
 from multiprocessing.connection import Connection
 from typing import Any
 
-import numpy as np
-
 import gradquorum as gq
 from benchmarks.accumulator.cases import Case, Gradient
-from benchmarks.accumulator.rivals.numpy_reduceat import grouped
+from benchmarks.accumulator.whole_rounds.sums import Sum
 
 Rounds = Generator[Gradient, None, None]
 Start = Callable[[Sequence[Callable[[], object]]], contextlib.AbstractContextManager[None]]
@@ -86,13 +84,7 @@ def server(case: Case, engine: str) -> Rounds:
         yield from rounds_of(accumulator(case, engine, target), case, in_processes)
 
 
-def numpy_sum(gradients: Sequence[Gradient]) -> Gradient:
-    all_ids, all_values = (np.concatenate(parts) for parts in zip(*gradients, strict=True))
-    order, ids, starts, _ = grouped(all_ids, None)
-    return ids, np.add.reduceat(all_values[order], starts, axis=0)
-
-
-def queues(case: Case) -> Rounds:
+def queues(case: Case, sum_of: Sum) -> Rounds:
     """Threads get each step from their own queue, and put their gradients into a common queue."""
     arrived: queue.SimpleQueue[Gradient] = queue.SimpleQueue()
     inboxes: list[queue.SimpleQueue[bool]] = [queue.SimpleQueue() for _ in range(case.num_gradients)]
@@ -106,12 +98,12 @@ def queues(case: Case) -> Rounds:
             while True:
                 for inbox in inboxes:
                     inbox.put(True)
-                yield numpy_sum([arrived.get() for _ in inboxes])
+                yield sum_of([arrived.get() for _ in inboxes])
         for inbox in inboxes:
             inbox.put(False)
 
 
-def pipes(case: Case) -> Rounds:
+def pipes(case: Case, sum_of: Sum) -> Rounds:
     """Processes get each step through a pipe, and answer with a pickled gradient."""
     chief_ends, worker_ends = zip(*(multiprocessing.Pipe() for _ in range(case.num_gradients)), strict=True)
 
@@ -123,7 +115,7 @@ def pipes(case: Case) -> Rounds:
         while True:
             for connection in chief_ends:
                 connection.send(True)
-            yield numpy_sum([connection.recv() for connection in chief_ends])
+            yield sum_of([connection.recv() for connection in chief_ends])
 
 
 def gloo(case: Case) -> Rounds:
