@@ -180,9 +180,10 @@ def test_readme_links_to_every_page():
 
 def test_readme_example_can_be_repeated(capsys):
     example, names = blocks_of(ROOT / "README.md")[0], {}
-    exec(example.code.replace("take_grad(2)", "take_grad(2, timeout=0)"), names)
-    exec(example.code[example.code.index("\nfor ") :].replace("take_grad(2)", "take_grad(2, timeout=0)"), names)
-    assert capsys.readouterr().out == example.output + "2 [1 3] [3. 2.]\n3 [1 3] [3. 2.]\nSTALE\n"
+    code = example.code.replace("num_rounds=2", f"num_rounds=2, timeout={TIMEOUT}")
+    exec(code, names)
+    exec(code[code.index("\nwith ") :], names)
+    assert capsys.readouterr().out == 2 * example.output
 
 
 def test_index_of_the_examples_lists_each_once():
