@@ -463,24 +463,51 @@ def test_adam_does_not_decay_its_moments_while_waiting_for_gradients(v1, gqtf, t
     assert final.final_ops_values.tolist() == [0, 1]
 
 
-def test_cluster_example_in_the_manual_trains(v1, tf_cluster):
-    def build_model():
-        names["global_step"] = v1.train.get_or_create_global_step()
-        names["table"] = v1.Variable([0.0, 0.0])
-        return v1.reduce_sum(v1.gather(names["table"], [1, 0, 1]))
+@pytest.fixture
+def manuals_worker(v1, tf_cluster):
+    """Return a function that runs the manual's recipe for a worker, with one edit, and opens its session."""
 
-    names = {"tf": v1, "build_model": build_model, "adagrad": v1.train.AdagradOptimizer(1.0, 5.0)}
-    names.update(cluster=tf_cluster.spec, device="/job:worker/task:0")
-    with v1.Graph().as_default():
-        exec(manual.sides_of(manual.block("tf-cluster"))[1], names)
-        hook = names["optimizer"].make_session_run_hook(True)
-        with v1.train.MonitoredTrainingSession(
-            tf_cluster.masters[0], hooks=[hook], config=tf_cluster.config
-        ) as session:
-            for _ in range(2):
-                session.run(names["train"])
-            wait_until(lambda: session.run(names["global_step"]) == 1)
-            np.testing.assert_allclose(session.run(names["table"]), [-(6**-0.5), -2 / 3], rtol=1e-5)
+    def start(index, old="", new=""):
+        w = SimpleNamespace(tf=v1, cluster=tf_cluster.spec, device=f"/job:worker/task:{index}", is_chief=index == 0)
+
+        def build_model():
+            w.global_step, w.table = v1.train.get_or_create_global_step(), v1.Variable([0.0, 0.0])
+            return v1.reduce_sum(v1.gather(w.table, [index, index]))
+
+        w.build_model, w.adagrad = build_model, v1.train.AdagradOptimizer(1.0, 5.0)
+        with v1.Graph().as_default() as w.graph:
+            exec(manual.sides_of(manual.block("tf-cluster"))[1].replace(old, new), vars(w))
+            w.session = v1.train.MonitoredTrainingSession(
+                tf_cluster.masters[index], w.is_chief, hooks=[w.hook], config=tf_cluster.config
+            )
+        return w
+
+    return start
+
+
+def test_cluster_example_in_the_manual_waits_for_both_workers(manuals_worker, threads):
+    fast, slow = manuals_worker(0), manuals_worker(1)
+    with fast.session, slow.session:
+        waiting = threads.submit(fast.session.run, fast.train)
+        wait_for_gradients(slow, 1)
+        assert slow.session.run(slow.train) == waiting.result(TIMEOUT) == 1
+        np.testing.assert_allclose(slow.session.run(slow.table), [-2 / 3, -2 / 3], rtol=1e-5)
+
+
+def test_cluster_example_with_the_default_tokens_lets_one_worker_fill_a_round(manuals_worker):
+    fast = manuals_worker(0, ", num_tokens=0", "")
+    with fast.session as session:
+        for _ in range(2):
+            session.run(fast.train)
+        wait_until(lambda: session.run(fast.global_step) == 1)
+        np.testing.assert_allclose(session.run(fast.table), [-2 / 3, 0], rtol=1e-5)
+
+
+def test_cluster_example_with_a_backup_lets_one_worker_fill_a_later_round(manuals_worker, threads):
+    fast, slow = (manuals_worker(index, "total_num_replicas=2", "total_num_replicas=3") for index in range(2))
+    with fast.session, slow.session:
+        assert list(threads.map(lambda w: w.session.run(w.train), [fast, slow])) == [1, 1]
+        assert [fast.session.run(fast.train) for _ in range(2)] == [1, 2]
 
 
 def test_readme_import_replaces_tensorflows_classes_with_ours(v1, gqtf):
