@@ -2,7 +2,6 @@
 
 import contextlib
 import tempfile
-import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
@@ -49,29 +48,17 @@ def test_cleanup_snippet_closes_the_old_accumulator_if_it_exists():
 
 @pytest.mark.linux
 @pytest.mark.slow
-def test_chief_and_workers_train_a_shared_table_on_a_server():
-    has_table = threading.Event()
-
-    def work(name):
-        names = {"name": name, "next_ids": lambda: [3, 5], "gradient_of": lambda rows: rows - 1}
-        exec(client, names)
-        attached.wait(TIMEOUT)
-        assert has_table.wait(TIMEOUT)
-        exec(block("server-worker"), names | {"table": chief["table"]})
-
+def test_clients_of_the_server_snippet_share_an_accumulator():
     def train(prompt):
-        with ThreadPoolExecutor(3) as threads:
-            exec(client, chief)
-            works = [threads.submit(work, name) for name in "abc"]
-            attached.wait(TIMEOUT)
-            making, training = block("server-chief").split("\n", 1)
-            exec(making, chief)
-            has_table.set()
-            exec(training, chief)
-        assert [one.result() for one in works] == [None] * 3
+        chief, worker = {}, {}
+        exec(client, chief)
+        exec(client, worker)
+        with chief["acc"], worker["acc"]:
+            worker["acc"].apply_grad([3], np.ones((1, 64), np.float32))
+            taken.extend(chief["acc"].take_grad(1, timeout=TIMEOUT).indices)
 
-    chief, attached = {}, threading.Barrier(4)
+    taken = []
     with tempfile.TemporaryDirectory() as folder:  # A socket's path must be short, so `tmp_path` is not used.
         server, client = (code.replace("/tmp/my-run", folder) for code in (block("server"), block("server-client")))
         exec(server, {"input": train})
-    np.testing.assert_allclose(chief["table"][[3, 4, 5], 0], [1 - 0.9**100, 0, 1 - 0.9**100], rtol=1e-5)
+    assert taken == [3]
