@@ -5,15 +5,25 @@ from types import MethodType, SimpleNamespace
 
 from gradquorum.targets.ray.client import session
 from gradquorum.targets.ray.client.session import Client
-from tests.support import wait_until
+from tests.support import look_into, wait_until
 
 
 def stand_in(**members):
     """Return a fake session with these attributes, and with the real call and retry logic."""
-    client = SimpleNamespace(**members)
+    client = SimpleNamespace(**{"version": session.VERSION, "coordinator_holds_rows": False, **members})
     for method in (Client.call, Client.attempt, Client.retry):
         setattr(client, method.__name__, MethodType(method, client))
     return client
+
+
+def num_held(acc):
+    """Return how many gradients' rows the accumulator's actors hold, counting each actor's part as one."""
+    client = acc._target._client
+    on_shards = sum(look_into(shard, lambda self: len(self._held)) for shard in client.shards)
+    local = look_into(
+        client.coordinator, lambda self: self.recovery.local_shard and len(self.recovery.local_shard._held)
+    )
+    return on_shards + (local or 0)
 
 
 def _is_reconnecting():

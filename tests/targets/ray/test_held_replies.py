@@ -18,7 +18,8 @@ from gradquorum.targets.ray.coordinator.actor import Coordinator
 from gradquorum.targets.ray.protocol.messages import Opened
 from gradquorum.targets.ray.shard import Shard
 from tests.loops import ROW, record_calls, wait_for_workers
-from tests.support import TIMEOUT, Call, assert_rows, look_into, wait_until
+from tests.support import TIMEOUT, Call, assert_rows, wait_until
+from tests.targets.ray.support import num_held
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
 
@@ -153,8 +154,7 @@ def test_shards_free_a_stale_gradient_while_its_reply_is_held(make):
     acc.set_global_step(1)
     call = Call(worker.apply_grad, *ROW, wait=True)
     wait_for_workers(acc)
-    (shard,) = acc._target._client.shards
-    wait_until(lambda: not look_into(shard, lambda self: len(self._held)), "an empty shard")
+    wait_until(lambda: num_held(acc) == 0, "the rows to be freed")
     acc.publish()
     assert call.result().status is Status.STALE
 

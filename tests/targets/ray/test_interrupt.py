@@ -10,15 +10,12 @@ import gradquorum as gq
 from gradquorum.targets.ray.client import apply
 from gradquorum.targets.ray.client.session import Client
 from gradquorum.targets.ray.client.take import Taker
-from tests.support import TIMEOUT, Call, assert_rows, look_into, num_blocked, wait_until
+from tests.support import TIMEOUT, Call, assert_rows, num_blocked, wait_until
+from tests.targets.ray.support import num_held
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.usefixtures("pooled")]
 
 ROW = [1], [[1.0]]
-
-
-def num_held(acc):
-    return sum([look_into(shard, lambda self: len(self._held)) for shard in acc._target._client.shards])
 
 
 def wait_for_held(acc, number):
@@ -46,7 +43,7 @@ def test_ctrl_c_during_a_blocked_apply_withdraws_its_gradient(make):
 
 
 def test_ctrl_c_before_a_gradient_is_submitted_leaves_nothing_on_the_shards(make, monkeypatch):
-    acc = make()
+    acc = make(2)  # With one shard, the rows travel with the offer.
 
     def interrupt(prepared):
         wait_for_held(acc, 1)

@@ -16,6 +16,7 @@ from gradquorum.targets.ray.client.calls import Caller
 from gradquorum.targets.ray.protocol.pieces import MAX_INLINE_BYTES, PIECE_BYTES
 from gradquorum.targets.ray.protocol.sharding import holds_rows
 from tests.support import TIMEOUT, Call, assert_rows, look_into, wait_until
+from tests.targets.ray.support import num_held
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
 
@@ -39,10 +40,6 @@ def calls(monkeypatch):
 
 def coordinator_of(acc):
     return acc._target._client.coordinator
-
-
-def num_held(acc):
-    return look_into(coordinator_of(acc), lambda self: len(self.recovery.local_shard._held))
 
 
 def restart(ray, acc, actor):
@@ -151,6 +148,17 @@ def test_rows_of_a_dead_client_are_taken_and_then_freed(ray_cluster, make):
     wait_until(lambda: look_into(coordinator_of(acc), lambda self: len(self._sessions)) == 1, "the end of its session")
     assert Call(acc.take_grad, 1).result().values.sum() == WIDE  # The main thread could still undo its take.
     wait_until(lambda: num_held(acc) == 0, "the rows to be freed")
+
+
+@pytest.mark.usefixtures("pooled")
+def test_repeated_ids_are_compacted(make):
+    acc = make(1, (64,))
+    with gqr.Pipeline(acc) as pipeline:
+        for _ in range(200):
+            pipeline.submit_apply(np.arange(100), np.ones((100, 64)), local_step=None)
+    wait_until(lambda: num_held(acc) < 60, "a compaction")
+    result = acc.take_grad(200, timeout=TIMEOUT)
+    assert (set(result.values.flat), set(result.counts)) == ({200}, {200})
 
 
 def fail_next_merge(acc):

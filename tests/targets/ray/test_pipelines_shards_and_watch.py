@@ -13,6 +13,7 @@ import gradquorum.ray as gqr
 from gradquorum.targets.ray.client.take import Taker
 from gradquorum.targets.ray.coordinator import actor
 from tests.support import TIMEOUT, Call, assert_rows, look_into, num_blocked, wait_for_waiters, wait_until
+from tests.targets.ray.support import num_held
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
 
@@ -46,7 +47,7 @@ def test_pipeline_of_a_closed_accumulator_raises_and_leaves_the_shards_empty(ray
         pipeline.submit_apply([1], [[1.0]])
     pipeline.close()
     assert acc.num_accumulated() == 0
-    assert [look_into(shard, lambda self: len(self._held)) for shard in acc._target._client.shards] == [0, 0]
+    assert num_held(acc) == 0
 
 
 @pytest.mark.usefixtures("pooled")
