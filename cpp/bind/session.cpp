@@ -159,7 +159,9 @@ class Operation {
   /// (session, num_required) -> (take, whether it skips the gate). Freeing `take` ends it, and keeps its round.
   void begin(tf::Inputs& inputs, tf::Outputs& outputs) const {
     const Store store = store_of(inputs);
-    const bool is_valid = inputs.shape(1).empty() && inputs.scalar<std::int32_t>(1, "num_required") >= 1;
+    // The gate would crash the process, because it goes on after it has reported this error.
+    if (!inputs.shape(1).empty()) throw std::invalid_argument("Argument num_required must be scalar");
+    const bool is_valid = inputs.scalar<std::int32_t>(1, "num_required") >= 1;
     const auto [take, has_round] = store->begin_take(is_valid);  // The gate rejects any other quorum.
     outputs.owner(0, take, [store, take = take] { store->end_take(take, /*is_delivered=*/false); });
     outputs.copy<bool>(1, {}, &has_round);
