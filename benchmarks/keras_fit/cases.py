@@ -18,7 +18,7 @@ NUM_HELD_OUT = 8192
 NUM_LATE_TURNS = 5
 """A late step is timed in this many turns at the end of a run."""
 NUM_EARLY_STEPS = 400
-"""Our Adam needs about 250 steps to reach its steady cost, so none of these steps counts as late."""
+"""Our Adam's cost grows while rows keep moving, for about 160 steps, so none of these steps counts as late."""
 
 
 class Case(NamedTuple):
