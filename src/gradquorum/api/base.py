@@ -649,10 +649,7 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
     def _take_with_step(self, num_required: int, timeout: float | None) -> tuple[R, int]:
         """Take a round and also return its step, which a dense result does not include."""
         number = self._check_take(num_required, exact=False)
-        return self._target.take(number, timeout, False, self._build_with_step)
-
-    def _build_with_step(self, merged: Merged) -> tuple[R, int]:
-        return self._build(merged), merged.step
+        return self._target.take(number, timeout, False, lambda merged: (self._build(merged), merged.step))
 
     async def _take_async(self, num_required: int, timeout: float | None, exact: bool) -> R:
         number = self._check_take(num_required, exact)
@@ -678,18 +675,11 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
             step = self.global_step
             if self.published_step != step and not self.num_undelivered:
                 self._target.control(control.Publish(step, only_increase=True))
-            taken = None  # The step of the last round, whose successor is not published yet.
             for _ in rounds:
-                if taken is None:
-                    result, taken = self._take_with_step(num_required, timeout)
-                else:
-                    result, taken = self._target.publish_and_take(
-                        taken + 1, num_required, timeout, self._build_with_step
-                    )
+                result, step = self._take_with_step(num_required, timeout)
                 yield result
                 del result  # Free the result while waiting for the next round.
-            if taken is not None:
-                self._target.control(control.Publish(taken + 1, only_increase=True))
+                self._target.control(control.Publish(step + 1, only_increase=True))
         except CancelledError:
             return
         except ClosedError:

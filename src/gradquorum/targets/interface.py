@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from numpy.typing import NDArray
 
 from gradquorum.core.errors import GradQuorumError, InvalidArgumentError
-from gradquorum.core.host.control import Operation, Publish, TableAddresses
+from gradquorum.core.host.control import Operation, TableAddresses
 from gradquorum.core.inputs.plain import PlainGradient
 from gradquorum.core.inputs.specs import Options, RoundSpec
 from gradquorum.core.inputs.validation import CheckedGradient
@@ -74,11 +74,6 @@ class AbstractTarget(ABC):
         With `exact`, use only the first `num_required` gradients, even if more have arrived. If this method raises, the
         accumulator keeps the gradients for the next call.
         """
-
-    def publish_and_take(self, step: int, num_required: int, timeout: float | None, build: Callable[[Merged], T]) -> T:
-        """Publish `step`, unless that would lower the published step, and then `take` the next round."""
-        self.control(Publish(step, only_increase=True))
-        return self.take(num_required, timeout, False, build)
 
     @abstractmethod
     async def take_async(

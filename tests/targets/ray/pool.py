@@ -5,6 +5,7 @@ Each test gets a real coordinator and real shards in their own processes, reinit
 
 import asyncio
 import contextlib
+from types import SimpleNamespace
 
 from gradquorum.targets.ray import cluster
 from gradquorum.targets.ray.client import session
@@ -25,11 +26,11 @@ class PooledCoordinator(Coordinator):
     def __init__(self):
         self._free = True
 
-    async def adopt(self, shards, shared_name, spec, target, holds_rows):
-        adopted = [shard.adopt.remote(spec, i, len(shards), None, holds_rows) for i, shard in enumerate(shards)]
+    async def adopt(self, shards, shared_name, spec, target):
+        adopted = [shard.adopt.remote(spec, i, len(shards), None, target.holds_rows) for i, shard in enumerate(shards)]
         await asyncio.gather(*[answer(call) for call in adopted])
         actor.make_shards = lambda *_: shards
-        Coordinator.__init__(self, shared_name, spec, target, holds_rows)
+        Coordinator.__init__(self, shared_name, spec, target)
         self._free = False
 
     async def _kill(self):
@@ -75,7 +76,8 @@ class Pool:
         num_shards = num_shards or target.num_shards
         shards += [self._actor(PooledShard) for _ in range(num_shards - len(shards))]
         holds_rows = session.holds_rows(spec, num_shards, target.resources)
-        self._ray.get(coordinator.adopt.remote(shards[:num_shards], shared_name, spec, target, holds_rows))
+        target = SimpleNamespace(**target.__getstate__()[1], holds_rows=holds_rows)
+        self._ray.get(coordinator.adopt.remote(shards[:num_shards], shared_name, spec, target))
         self._by_name[shared_name] = coordinator
         return coordinator
 

@@ -42,13 +42,6 @@ def coordinator_of(acc):
     return acc._target._client.coordinator
 
 
-def restart(ray, acc, actor):
-    client = acc._target._client
-    before = client.incarnation
-    ray.kill(actor, no_restart=False)
-    wait_until(lambda: client.incarnation > before, "the next incarnation")
-
-
 @pytest.mark.parametrize(
     ("dense", "target", "expected"),
     [
@@ -69,7 +62,10 @@ def test_coordinator_holds_rows_only_for_one_plain_shard_without_large_dense_mem
 @pytest.mark.usefixtures("pooled")
 @pytest.mark.parametrize(
     ("num_shards", "expected"),
-    [(1, {"offer": 3, "take": 1, "deliver": 1}), (2, {"put": 6, "offer": 3, "take": 1, "merge": 2, "deliver": 1})],
+    [
+        (1, {"offer": 3, "control": 1, "take": 1, "deliver": 1}),
+        (2, {"put": 6, "offer": 3, "control": 1, "take": 1, "merge": 2, "deliver": 1}),
+    ],
 )
 def test_round_takes_these_calls(make, calls, num_shards, expected):
     acc = make(num_shards)
@@ -284,29 +280,14 @@ def test_update_is_bitwise_identical_to_one_process(dtype, width, max_norm):
     assert results[0] == results[1]
 
 
-# The publication of `rounds`
-
-
-@pytest.mark.parametrize("ending", ["take fails", "loop ends"])
-def test_publication_survives_the_coordinator_without_another_delivery(ray_cluster, make, ending):
-    acc = make(1)
-    acc.apply_grad([1], [[1.0]])
-    if ending == "loop ends":
-        assert len(list(acc.rounds(1, num_rounds=1))) == 1
-    else:
-        with pytest.raises(gq.DeadlineExceededError):
-            list(acc.rounds(1, timeout=0.2))
-    restart(ray_cluster, acc, coordinator_of(acc))
-    assert acc.published_step == 1
-
-
 def test_rounds_continue_if_the_coordinator_dies_between_two_takes(ray_cluster, make):
     acc = make(1)
     acc.apply_grad([1], [[1.0]])
     rounds = acc.rounds(1, timeout=TIMEOUT)
     next(rounds)
+    keepalive = acc._target._client._keepalive
     ray_cluster.kill(coordinator_of(acc), no_restart=False)
-    wait_until(lambda: acc._target._client.is_reconnecting, "the death to be noticed")
+    ray_cluster.wait([keepalive], timeout=TIMEOUT)
     second = Call(next, rounds)
     assert acc.wait_published(1, timeout=TIMEOUT) == 1
     acc.apply_grad([1], [[2.0]], local_step=1)

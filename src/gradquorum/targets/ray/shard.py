@@ -42,7 +42,7 @@ _RETRY_SECONDS = 0.2
 class Shard:
     """The shard actor. Its methods run in one event loop, and use threads for merging.
 
-    Gradient rows stay in Ray's shared memory while the shard holds them. Each new incarnation drops them all. If the
+    Large gradients stay in Ray's shared memory while the shard holds them. Each new incarnation drops all rows. If the
     user creates `gq.Parameters`, the shard also acts as a parameter server: it stores and updates part of each table.
 
     `owner` holds the name by which to look up the coordinator, and the coordinator's actor id. The shard exits when the

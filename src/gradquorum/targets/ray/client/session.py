@@ -11,6 +11,7 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from queue import SimpleQueue
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, TypeVarTuple, cast
 
 from gradquorum.core.errors import ClosedError, GradQuorumError, UnavailableError
@@ -119,8 +120,11 @@ def make_coordinator(shared_name: str, spec: RoundSpec, target: Any) -> Any:
     # Ray can restart the coordinator elsewhere.
     here = NodeAffinitySchedulingStrategy(runtime_context().get_node_id(), soft=True)
     options = {**actor_name(shared_name), **ACTOR_OPTIONS, **placed(here, {})}
-    has_rows = holds_rows(spec, target.num_shards, target.resources)
-    return actor_class.options(**options).remote(shared_name, spec, target, has_rows)
+    # The creator decides who holds the rows, so that a restart under a later release cannot change that. The decision
+    # is an extra attribute, because the nodes may run an earlier release, whose constructor takes no further argument.
+    _, settings = target.__getstate__()
+    extended = SimpleNamespace(**settings, holds_rows=holds_rows(spec, target.num_shards, target.resources))
+    return actor_class.options(**options).remote(shared_name, spec, extended)
 
 
 def timeouts(timeout: float | None) -> Iterator[float | None]:
@@ -206,8 +210,6 @@ class Client(Caller):
         """The last keepalive call that `_watch_keepalive` has started to watch."""
         self._lock, self._stamp_lock = new_rlock(), new_rlock()
         self.incarnation = 0
-        self.is_reconnecting = False
-        """Whether the coordinator is known to have died, and this process has not reconnected yet."""
         self.reason = ""
         """Why the last rollback happened."""
         self.is_durable = False
@@ -490,7 +492,6 @@ class Client(Caller):
 
         # This runs in one of Ray's threads, which must not block.
         if isinstance(keepalive.exception(), RayError) and self.usable:
-            self.is_reconnecting = True
             Daemon(self._try_to_reconnect, "reconnect").start()
 
     def _try_to_reconnect(self) -> None:
@@ -500,7 +501,6 @@ class Client(Caller):
         while True:
             with contextlib.suppress(GradQuorumError, RayError):  # The next call reports the error.
                 self.resume(self.incarnation)
-                self.is_reconnecting = False
                 return
             time.sleep(_POLL_SECONDS)
             if not (self.usable and self._open):

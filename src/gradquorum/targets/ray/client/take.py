@@ -47,9 +47,7 @@ _POLL_SECONDS = 30.0
 class _Request:
     """The arguments of a take. Its timeout spans all retries."""
 
-    def __init__(self, num_required: int, timeout: float | None, exact: bool, publish: int | None = None) -> None:
-        self.publish = () if publish is None else (publish,)
-        """The step to publish first, as optional arguments."""
+    def __init__(self, num_required: int, timeout: float | None, exact: bool) -> None:
         self.num_required = num_required
         self._timeouts = timeouts(timeout)
         self._exact = exact
@@ -90,19 +88,14 @@ class Taker:
         exact: bool,
         build: Callable[[Any], T],
         merge: Callable[[int, Detached], Any] | None = None,
-        publish: int | None = None,
     ) -> T:
-        """Wait for a round, merge it with `merge` (by default `_merge`), and return `build(merged)`.
-
-        The coordinator first publishes the step `publish`, if any. Such a take skips the rounds that only this process
-        holds, so check `needs_coordinator` first.
-        """
+        """Wait for a round, merge it with `merge` (by default `_merge`), and return `build(merged)`."""
         self.reclaim()
-        if merge is None and publish is None and (kept := self._take_kept(build)):
+        if merge is None and (kept := self._take_kept(build)):
             return kept[0]
         take, merged = self._client.new_number(), None
         try:
-            request, both = _Request(num_required, timeout, exact, publish), _with_merged(build)
+            request, both = _Request(num_required, timeout, exact), _with_merged(build)
             while True:
                 received = self._receive(take, request, both, merge)
                 assert received is not None  # None means canceled, and a blocking take cannot be canceled.
@@ -215,7 +208,7 @@ class Taker:
         def attempt(seen: int) -> Any:
             if not under_way:
                 client.check()
-                arguments = client.token, seen, self._number, take, *request.options(), *request.publish
+                arguments = client.token, seen, self._number, take, *request.options()
                 under_way.append(client.submit(client.coordinator.take, *arguments))
             answer = self._wait(under_way.pop(), request.num_required)
             return (merge or self._merge)(seen, answer) if isinstance(answer, Detached) else answer
@@ -345,11 +338,6 @@ class Taker:
     def num_kept(self) -> int:
         """The number of rounds that only this process holds. Its next takes return them."""
         return len(self._kept)
-
-    @property
-    def needs_coordinator(self) -> bool:
-        """Whether the next take will ask the coordinator, because this process cannot hold a round for it."""
-        return not (self._kept or self._to_give_back or self._loops)
 
     def discard_kept(self) -> int:
         """Discard the rounds that only this process holds, and return their total number of gradients."""

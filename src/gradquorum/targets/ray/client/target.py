@@ -23,7 +23,6 @@ from gradquorum.core.host.control import (
     NumAccumulated,
     NumUndelivered,
     Operation,
-    Publish,
     PublishedStep,
 )
 from gradquorum.core.inputs.specs import Options, RoundSpec
@@ -145,20 +144,6 @@ class RayTarget(AbstractTarget):
     def take(self, num_required: int, timeout: float | None, exact: bool, build: Callable[[Merged], T]) -> T:
         self.check_open()
         return self._taker.take(num_required, timeout, exact, build)
-
-    def publish_and_take(self, step: int, num_required: int, timeout: float | None, build: Callable[[Merged], T]) -> T:
-        """Send the publication with the take, which saves two calls."""
-        # A separate publication waits for a restarting coordinator, whereas a take would fail.
-        if self._client.version < 3 or self._client.is_reconnecting or not self._taker.needs_coordinator:
-            return super().publish_and_take(step, num_required, timeout, build)
-        self.check_open()
-        try:
-            return self._taker.take(num_required, timeout, False, build, publish=step)
-        except BaseException:
-            # No delivery has recorded the publication, and the take may not even have arrived.
-            with contextlib.suppress(GradQuorumError):
-                self.control(Publish(step, only_increase=True))
-            raise
 
     async def take_async(
         self, num_required: int, timeout: float | None, exact: bool, build: Callable[[Merged], T]

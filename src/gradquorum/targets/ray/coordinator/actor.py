@@ -112,8 +112,8 @@ class Coordinator:
     has seen. If that number is out of date, the reply is `Aborted`, which makes the client call `resume`.
     """
 
-    def __init__(self, shared_name: str, spec: RoundSpec, target: Any, holds_rows: bool = False) -> None:
-        # The creator decides `holds_rows`, so that a restart under a later release cannot change it.
+    def __init__(self, shared_name: str, spec: RoundSpec, target: Any) -> None:
+        holds_rows = getattr(target, "holds_rows", False)  # Creators before release 0.12 do not set it.
         self._shared_name = shared_name
         self._spec = spec
         self._resources = target.resources
@@ -426,18 +426,8 @@ class Coordinator:
 
     @_on_handle
     async def take(
-        self,
-        session: Session,
-        handle: Handle,
-        take: int,
-        num_required: int,
-        timeout: float | None,
-        exact: bool,
-        publish: int | None = None,
+        self, session: Session, handle: Handle, take: int, num_required: int, timeout: float | None, exact: bool
     ) -> Detached | Aborted | None:
-        """Publish the step `publish`, if any, and wait for a round. The round's delivery records the publication."""
-        if publish is not None:
-            self.recovery.host.state.publish(handle, publish, only_increase=True)
         self._takes.enqueue(session, handle, take, num_required, timeout, exact)
         return await self._takes.reply(session.token, take)
 

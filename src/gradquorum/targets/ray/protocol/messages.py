@@ -17,7 +17,8 @@ coordinator stores its new state on every shard, as a `RollbackPoint`, and the s
     compaction, keys to free     2 for each shard and compaction                     about 50 per gradient
     rollback point to a shard    1 for each round, `publish` and `set_global_step`   about 200 per worker
 
-A compaction sums gradients before the take, to save memory.
+A compaction sums gradients before the take, to save memory. `publish` stays a call of its own: sent with the next take,
+it would turn a restart between two takes into an error, because a lost take may already have been waiting.
 
 With a single shard, the coordinator usually *holds the rows* itself; see `holds_rows` in `sharding.py`. The rows then
 travel with the offer, and the merged rows travel with the reply to the take.
@@ -47,8 +48,8 @@ VERSION = 3
 """The protocol version. A coordinator also serves earlier versions, because detached actors outlive upgrades.
 
 Version 1, of the releases up to 0.10, cannot hold a reply or wait on behalf of a worker. Its `open` has no version.
-Version 2, of release 0.11, has no `ExplainStall`, no rows in pieces and no publication with a take. Its coordinator
-never holds the rows. If ours does, the shard relays the rows of a client that uses an earlier version.
+Version 2, of release 0.11, has no `ExplainStall`, no `BulkLookup` and no rows in pieces. Its coordinator never holds
+the rows. If ours does, the shard relays the rows of a client that uses an earlier version.
 
 Give an actor's method an optional argument instead of adding a method. Ray rebuilds an actor's class in each process
 that uses the actor, and fails if that process's release lacks one of the methods.
