@@ -5,9 +5,11 @@ They hold the accumulators of `samples.fill` in three forms: written by `save`, 
 `save_checkpoint` writes format 3, and `format_3.py` describes the contents of that folder.
 """
 
+import io
 import json
 import math
 import shutil
+import zipfile
 from pathlib import Path
 
 import msgspec
@@ -26,9 +28,17 @@ from tests.support import unchanged
 
 HERE = Path(__file__).parent
 FORMATS = HERE / "formats"
-EXPECTED = json.loads((HERE / "0.1.0" / "rounds.json").read_text())
-FILES = {1: HERE / "0.1.0" / "files", 2: FORMATS / "2" / "files"}
+FIRST_RELEASE = zipfile.Path(io.BytesIO((HERE / "0.1.0.zip").read_bytes()))
+EXPECTED = json.loads((FIRST_RELEASE / "rounds.json").read_text())
+FILES = {1: FIRST_RELEASE / "files", 2: FORMATS / "2" / "files"}
 ON_RAY = ["sparse", "deferring-group"]
+
+
+def copy_of_file(version, name, folder):
+    """Return the path of a copy of a stored file, which may be inside an archive."""
+    path = folder / f"{name}.safetensors"
+    path.write_bytes((FILES[version] / path.name).read_bytes())
+    return path
 
 
 @pytest.mark.parametrize("name", EXPECTED)
@@ -153,19 +163,19 @@ def add_option(monkeypatch, value):
 
 @pytest.mark.parametrize("version", FILES)
 @pytest.mark.parametrize("name", EXPECTED)
-def test_old_files_load_if_a_new_option_has_its_default(monkeypatch, version, name):
+def test_old_files_load_if_a_new_option_has_its_default(monkeypatch, tmp_path, version, name):
     with samples.make(name) as acc:
         add_option(monkeypatch, 5)
-        acc.load(FILES[version] / f"{name}.safetensors")
+        acc.load(copy_of_file(version, name, tmp_path))
         assert samples.drain(acc) == EXPECTED[name]
 
 
 @pytest.mark.parametrize("version", FILES)
-def test_old_files_are_rejected_if_a_new_option_is_not_at_its_default(monkeypatch, version):
+def test_old_files_are_rejected_if_a_new_option_is_not_at_its_default(monkeypatch, tmp_path, version):
     with samples.make("dense") as acc:
         add_option(monkeypatch, 6)
         with pytest.raises(gq.InvalidArgumentError, match=r"the state of .*new=6\), got the state of .*'strict'\)"):
-            acc.load(FILES[version] / "dense.safetensors")
+            acc.load(copy_of_file(version, "dense", tmp_path))
 
 
 POLICIES = {
