@@ -52,6 +52,8 @@ class Target:
         `Parameters` object closes that object or dies.
 
     Limits:
+        * The large dense arrays of one `Parameters.lookup` share an allocation, so keeping one keeps them all alive.
+        * If the coordinator holds the rows, the result of `take_shards` reaches the shard through the caller.
         * Ctrl-C cancels an `apply_grad` call. If the gradient may have been accepted anyway, a note on the
           `KeyboardInterrupt` says so.
         * If a `take_grad` call is interrupted or canceled after it has received its result, the next `take_grad` call
