@@ -156,14 +156,17 @@ class Shard:
     async def update(self, order: Order, freed: Sequence[Key], *merged: object) -> Failure | Aborted | None:
         """Merge one step's gradients, update the tables, and free the `freed` rows. No other call runs in between.
 
-        A coordinator that holds the rows passes `merged`: the merged gradients by name, possibly in pieces.
+        A coordinator that holds the rows passes `merged`: the merged gradient, packed as for `put`.
         """
         if order.stamp[0] != self._incarnation:
             return Aborted("a shard was restarted")
         if order.recorded is not None:
             await self.record(order.recorded)
         try:
-            gradients = from_pieces(merged)[0].items() if merged else self._merged(self._logs(order.plans))
+            gradients = self._merged(self._logs(order.plans))
+            if merged:
+                (members,) = unpack_rows(b"", *from_pieces(merged), self._dtypes).values()
+                gradients = ((self._names[i], one.values if one.indices is None else one) for i, one in members.items())
             self._tables.update(order, gradients)
         except (GradQuorumError, MemoryError) as error:
             return _failure(error)

@@ -26,7 +26,7 @@ from gradquorum.targets.ray.client.calls import Call
 from gradquorum.targets.ray.client.session import Client, RetryCause
 from gradquorum.targets.ray.protocol.codec import PackedAnswers, pack_offers, pack_rows, unpack_replies
 from gradquorum.targets.ray.protocol.messages import Aborted, Answer, Failure, Held, Part, PartMetadata, Prepared
-from gradquorum.targets.ray.protocol.pieces import MAX_INLINE_BYTES, to_pieces
+from gradquorum.targets.ray.protocol.pieces import to_pieces
 from gradquorum.targets.ray.protocol.sharding import dense_shard
 
 OfferCall = Call[PackedAnswers | Aborted]
@@ -224,9 +224,8 @@ class Sender:
 
     def _as_arguments(self, header: bytes, buffers: list[PickleBuffer]) -> Sequence[object]:
         """Return packed rows as the arguments of a call. Rows of moderate size avoid the object store."""
-        if self._client.version >= 3 and sum(buffer.raw().nbytes for buffer in buffers) <= MAX_INLINE_BYTES:
-            return to_pieces(header, buffers)
-        return header, buffers
+        pieces = to_pieces(header, buffers) if self._client.version >= 3 else None
+        return pieces or (header, buffers)
 
     def prepare(self, gradients: CheckedGradient, options: ApplyOptions, *, keep: bool = False) -> Prepared:
         """Coalesce a gradient and split it by shard. With `keep`, the result shares no memory with the user's arrays.

@@ -21,7 +21,8 @@ from gradquorum.tables.table_set import norm_of, split
 from gradquorum.targets.ray.coordinator.recovery import Recovery
 from gradquorum.targets.ray.coordinator.sessions import Session
 from gradquorum.targets.ray.coordinator.take import TakeQueue
-from gradquorum.targets.ray.protocol.messages import Aborted, Detached, Failure, Plan, Published, TakeKey
+from gradquorum.targets.ray.protocol.codec import pack_rows
+from gradquorum.targets.ray.protocol.messages import Aborted, Detached, Failure, Part, Plan, Published, TakeKey
 from gradquorum.targets.ray.protocol.parameters import (
     LearningRatesNeeded,
     MemberStep,
@@ -31,7 +32,7 @@ from gradquorum.targets.ray.protocol.parameters import (
     UpdateRequest,
     Version,
 )
-from gradquorum.targets.ray.protocol.pieces import MAX_INLINE_BYTES, to_pieces
+from gradquorum.targets.ray.protocol.pieces import to_pieces
 from gradquorum.targets.ray.tables import ShardTables
 from gradquorum.targets.store import Update, check_round_fits
 
@@ -183,7 +184,7 @@ class UpdateHandler:
             factor = Norm.of(norms).factor(request.max_norm)
             steps = {name: step._replace(factor=factor) for name, step in steps.items()}
         # Serialize before the commit, so that a full object store keeps the round.
-        gradients = () if merged is None else _as_arguments(merged)
+        gradients = () if merged is None else _as_arguments({member: merged[name] for member, name in names.items()})
         batch = None if session.ended.is_set() else self._takes.commit(session, number, final=True)
         if batch is None or batch.serial < self._binding.first_serial:
             # The round is no longer assigned to this request, or its gradients predate the last checkpoint load.
@@ -341,18 +342,22 @@ class UpdateHandler:
         return True
 
 
-def _as_arguments(merged: dict[str, object]) -> Sequence[object]:
-    """Return the arguments that carry merged gradients to the shard.
+def _as_arguments(merged: dict[int, object]) -> Sequence[object]:
+    """Return the arguments that carry each member's merged gradient to the shard.
 
     Raises:
         ResourceExhaustedError: memory has run out, or Ray's object store is full.
     """
     import ray
 
+    parts = {}
+    for member, gradient in merged.items():
+        ids, rows = split(gradient)
+        rows = np.ascontiguousarray(rows)
+        parts[member] = Part(None, rows.shape, (rows,)) if ids is None else Part(len(ids), rows.shape[1:], (ids, rows))
     try:
-        if sum(split(gradient)[1].nbytes for gradient in merged.values()) <= MAX_INLINE_BYTES:
-            return to_pieces(merged)
-        return [ray.put(merged)]
+        header, buffers = pack_rows([(0, parts)])
+        return to_pieces(header, buffers) or (header, ray.put(buffers))
     except (ray.exceptions.ObjectStoreFullError, ray.exceptions.OutOfDiskError) as error:
         raise ResourceExhaustedError(f"Ray's object store is full: {error}; the round is kept") from error
     except MemoryError as error:
