@@ -12,6 +12,7 @@ import subprocess
 import sys
 import tempfile
 import tomllib
+import zipfile
 from pathlib import Path
 
 import pytest
@@ -46,6 +47,12 @@ def export(commit, folder):
     subprocess.run(["tar", "-x"], cwd=folder, input=archive.stdout, check=True)
 
 
+def record_of(version):
+    """Return the public names that were recorded for a release."""
+    with zipfile.ZipFile(HERE.parent / f"{version}.zip") as archive:
+        return json.loads(archive.read("names.json"))
+
+
 def prepare(folder, record, listing, seen):
     """Make an exported release ready to run, and return the verdict on each of its tests."""
     release = Release(folder, record)
@@ -75,10 +82,9 @@ def prepared(versions):
     seen = {today.fingerprint(test) for test in today.tests.values()}
     for version in RELEASES[: max(map(RELEASES.index, versions)) + 1]:
         listing = (HERE / f"{version}.toml").read_text()
-        record = json.loads((HERE.parent / version / "names.json").read_text())
         with tempfile.TemporaryDirectory(prefix=f"tests-{version}-") as folder:
             export(tomllib.loads(listing)["commit"], folder)
-            verdicts = prepare(Path(folder), record, listing, seen)
+            verdicts = prepare(Path(folder), record_of(version), listing, seen)
             if version in versions:
                 yield version, Path(folder), verdicts
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.released.old_tests.__main__ import prepare, summary
+from tests.released.old_tests.__main__ import RELEASES, prepare, record_of, summary
 from tests.released.old_tests.selection import PRIVATE, REPEATED, SELECTED, STARTS_RAY, Release
 
 RECORD = {"gradquorum": {"Server": {}, "removed": {}}}
@@ -75,6 +75,11 @@ def test_renamed_test_is_repeated_unless_something_that_it_runs_differs(tmp_path
     Release(write(tmp_path, f"def test_new(): 'New.'; {body}"), RECORD).select(seen)
     older = Release(write(tmp_path, f"def test_old(): 'Old.'; {body}", changes), RECORD)
     assert list(older.select(seen).values()) == [verdict]
+
+
+@pytest.mark.parametrize("version", RELEASES)
+def test_each_listed_release_has_a_record(version):
+    assert "SparseConditionalAccumulator" in record_of(version)["gradquorum"]
 
 
 OLD_TESTS = """
