@@ -231,6 +231,22 @@ def test_several_applies_in_a_body_are_not_warned_without_a_limit(make, kind, ca
     assert not warnings_in(caplog)
 
 
+def test_worker_waits_after_retrying_a_late_gradient_that_was_accepted(make, run_thread, kind):
+    training = Training(make, kind, 2, staleness=gq.Window(1))
+    worker = training.worker(0)
+    steps = iter(worker)
+    next(steps)
+    training.apply(training.worker(1))
+    training.step(1)
+    with interrupted(worker, "after"):
+        training.apply(worker)
+    assert training.apply(worker).first_status is Status.ACCEPTED
+    call = run_thread(lambda: next(steps))
+    wait_for_workers(training.acc)
+    training.step(1)
+    assert call.result() == 2
+
+
 @pytest.mark.parametrize("is_taken", [False, True], ids=["open round", "next round"])
 @pytest.mark.parametrize("retries", [False, True], ids=["next batch", "retry"])
 def test_batch_after_an_interrupted_apply_counts(make, run_thread, kind, is_taken, retries):

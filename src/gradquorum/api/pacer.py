@@ -18,7 +18,7 @@ from gradquorum.core.rounds.pacing import step_after
 from gradquorum.core.rounds.records import Hold, Quota
 from gradquorum.core.rounds.state import MAX_STEP
 from gradquorum.core.system.clock import Deadline, monotonic
-from gradquorum.core.values.receipts import ApplyReceipt
+from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
 from gradquorum.targets import futures
 from gradquorum.targets.futures import LongWait
 from gradquorum.targets.interface import AbstractTarget
@@ -55,7 +55,9 @@ class Pacer:
         This raises no error that would hide the receipt.
         """
         awaited, quota = step_after(self._spec, self._quota, receipt)
-        self.awaited, self.ready, self.is_outdated = awaited, None, False
+        self.awaited, self.ready = awaited, None
+        # The receipt of a late retry does not tell whether the original is in this round or in an earlier one.
+        self.is_outdated = receipt.lag > 0 and receipt.status is ApplyStatus.DUPLICATE
         if awaited > receipt.step:
             self.is_full = True
         if hold is not None and hold.published is not None:
