@@ -270,7 +270,10 @@ class ProcessTarget(AbstractTarget):
                 self._client.check_in(connection)
                 on_error(to_error(reply))
 
-        queue = functools.partial(self._queue, num_required, timeout, exact)
+        def queue() -> Connection:
+            # This is no `functools.partial`, because Ctrl-C could then arrive before the caller has the connection.
+            return self._queue(num_required, timeout, exact)
+
         wait = functools.partial(self._receive, num_required=num_required)
         return ThreadedTake(self._client, queue, wait, on_reply, on_error, on_withdrawn, is_orphan)
 
@@ -284,13 +287,13 @@ class ProcessTarget(AbstractTarget):
         try:
             message = m.Take(self._handle, number, num_required, timeout, exact, announce=True)
             reply = client.exchange(connection, message)
+            if type(reply) is not m.Failure:
+                return connection
         except BaseException:
             client.give_up(connection)
             raise
-        if type(reply) is m.Failure:
-            client.check_in(connection)
-            raise to_error(reply)
-        return connection
+        client.check_in(connection)
+        raise to_error(reply)
 
     def _sync_handovers(self) -> None:
         """Wait until the server knows which results the callers of `take_async` have accepted or rejected."""
