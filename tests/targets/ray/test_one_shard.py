@@ -59,6 +59,10 @@ def test_coordinator_holds_rows_only_for_one_plain_shard_without_large_dense_mem
     assert holds_rows(RoundSpec("group", members, Options()), target.num_shards, target.resources) is expected
 
 
+def test_shard_holds_the_rows_of_an_accumulator_with_a_memory_budget():
+    assert not holds_rows(RoundSpec("group", {"emb": SPARSE}, Options(max_bytes=1 << 30)), 1, {})
+
+
 @pytest.mark.usefixtures("pooled")
 @pytest.mark.parametrize(
     ("num_shards", "expected"),

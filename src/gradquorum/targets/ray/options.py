@@ -17,8 +17,8 @@ class Target:
     """The options for creating an accumulator on a Ray cluster. A `Target` can be pickled.
 
     An accumulator runs on Ray actors. One actor, the *coordinator*, accepts gradients and answers `take_grad` calls.
-    The others, the *shards*, hold the gradients' rows. With one shard and no `resources`, the coordinator holds them
-    itself, which is faster, unless dense members may exceed 1 MiB in all.
+    The others, the *shards*, hold the gradients' rows. With one shard, the coordinator holds them itself, which is
+    faster. It does not if you pass `resources` or `max_bytes`, or if dense members may exceed 1 MiB in all.
 
     Accumulator objects in one Ray namespace share their actors if they were given the same `shared_name` argument. The
     first object creates the actors. Later objects attach to them, and ignore every `Target` option but `start_timeout`.
@@ -53,7 +53,8 @@ class Target:
 
     Limits:
         * The large dense arrays of one `Parameters.lookup` share an allocation, so keeping one keeps them all alive.
-        * If the coordinator holds the rows, the result of `take_shards` reaches the shard through the caller.
+        * If the coordinator holds the rows, the result of `take_shards` reaches the shard through the caller. Also,
+          `Parameters.update` is far slower unless a round fits into the object store twice. Set `max_bytes` then.
         * Ctrl-C cancels an `apply_grad` call. If the gradient may have been accepted anyway, a note on the
           `KeyboardInterrupt` says so.
         * If a `take_grad` call is interrupted or canceled after it has received its result, the next `take_grad` call

@@ -19,15 +19,18 @@ def holds_rows(spec: RoundSpec, num_shards: int, resources: Mapping[str, object]
     """Return whether the coordinator of a new accumulator should hold and merge the gradients, in place of a shard.
 
     That saves a call for each gradient. Large dense gradients gain nothing, and a dense member of unknown shape may be
-    large. A user who passes `resources` has chosen the node for the rows.
+    large. A user who passes `resources` has chosen the node for the rows. A user who sets `max_bytes` expects rounds
+    to fill the object store, which then has no room for the merged rows that an update sends to the shard.
     """
+    if num_shards > 1 or resources or spec.options.max_bytes is not None:
+        return False
     dense_bytes = 0
     for member in spec.members.values():
         if isinstance(member, DenseSpec):
             if not member.shape or None in member.shape:
                 return False
             dense_bytes += math.prod(member.shape) * member.dtype.itemsize  # type: ignore[arg-type]  # No None is left.
-    return num_shards == 1 and not resources and dense_bytes <= MAX_INLINE_BYTES
+    return dense_bytes <= MAX_INLINE_BYTES
 
 
 def dense_shard(member: int, num_shards: int) -> int:
