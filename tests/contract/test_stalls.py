@@ -60,6 +60,15 @@ def test_timeout_does_not_advise_publishing_if_no_worker_needs_it(acc):
     assert causes_of(acc, 1) == []
 
 
+@pytest.mark.filterwarnings("ignore::gradquorum.StaleGradientWarning")
+def test_timeout_advises_local_step_if_every_gradient_was_stale(acc):
+    acc.apply_grad(*ROW)
+    acc.take_grad(1)
+    acc.publish()
+    acc.apply_grad(*ROW)
+    assert causes_of(acc, 1) == ["every gradient of this round was stale: pass each gradient's step as local_step"]
+
+
 def test_timeout_names_the_workers_whose_errors_a_thread_pool_hides(acc):
     def work(name):
         with acc.worker(name):

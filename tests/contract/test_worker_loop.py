@@ -231,6 +231,18 @@ def test_several_applies_in_a_body_are_not_warned_without_a_limit(make, kind, ca
     assert not warnings_in(caplog)
 
 
+def test_body_within_its_limit_gets_no_warning_if_rounds_end_between_its_applies(make, caplog, kind):
+    training = Training(make, kind, 1, staleness=gq.Window(1), max_per_worker=2)
+    worker = training.worker(0)
+    steps = iter(worker)
+    for num_required in 1, 2:
+        next(steps)
+        assert training.apply(worker)
+        training.step(num_required)
+        assert training.apply(worker)
+    assert not warnings_in(caplog)
+
+
 def test_worker_waits_after_retrying_a_late_gradient_that_was_accepted(make, run_thread, kind):
     training = Training(make, kind, 2, staleness=gq.Window(1))
     worker = training.worker(0)
@@ -548,6 +560,17 @@ def test_long_wait_of_an_apply_is_logged_and_goes_on(make, run_thread, monkeypat
     assert training.step(1) == 1
     assert call.result()
     assert caplog.text.count(line) == 1
+
+
+def test_long_wait_after_a_named_apply_names_the_option_for_several_gradients(make, run_thread, monkeypatch, caplog):
+    monkeypatch.setattr("gradquorum.targets.futures.FIRST_LOG_SECONDS", 0.01)
+    training = Training(make, "sparse")
+    steps = iter(training.worker(0))
+    training.apply(training.acc, local_step=next(steps), worker=0)
+    call = run_thread(lambda: next(steps))
+    wait_until(lambda: "set max_per_worker" in caplog.text, "a line in the log")
+    training.step(1)
+    assert call.result() == 1
 
 
 # Rollbacks with `rounds`, and new handles

@@ -116,6 +116,8 @@ class Pacer:
                 wait = wait or LongWait(since)
                 if wait.is_due():
                     words = "worker %r has waited %.0f s for step %d: the chief has published step %d"
+                    if self._quota.used and self._spec.options.max_per_worker is None:
+                        words += ". If the round needs several gradients of this worker, set max_per_worker"
                     _logger.warning(words, self._worker, wait.seconds, need, error.have)
                 seconds = min(end - monotonic(), wait.log_after)
             except GradientsLostError:

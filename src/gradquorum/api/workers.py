@@ -278,6 +278,8 @@ class AbstractWorker(AbstractReceiver):
         """Warn if a gradient beyond the worker's quota has missed its round."""
         limit, is_refused = self._spec.options.max_per_worker, receipt.status is ApplyStatus.REFUSED
         is_late = receipt.lag > 0 and receipt.status is not ApplyStatus.DUPLICATE
+        if receipt.status is _ACCEPTED and not has_waited:
+            return  # The quota may include a late gradient of the previous iteration.
         if (is_refused or is_late) and (has_waited or (self._is_paced and limit is not None)):
             self._accumulator._warn_once(
                 "worker %r: a gradient was %s, because the worker had already applied its %d for this step. Sum the "
