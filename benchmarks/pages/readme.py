@@ -41,6 +41,7 @@ class Source(NamedTuple):
 Rows = Sequence[tuple[str, str, Sequence[Source]]]
 """The programs, the baseline and the figures of each row of a table."""
 
+_LOCAL_ROUNDS = Source("whole_rounds", column="ours vs. (queues|pipes)")
 _ROUNDS_ON_RAY = Source("whole_rounds", column="ours vs. one actor")
 _STEPS_ON_RAY = (
     Source("dense_steps", column="ours vs. one actor"),
@@ -52,15 +53,15 @@ _KERAS_RUNS = Source("keras", column=f"vs. {TUNED}", corner="training run")
 
 HEADLINE: Rows = [
     ("our class: one thread applies and takes", "TensorFlow's class", [Source("shapes", column="TF op / ours")]),
-    ("whole rounds, with worker processes", "pipes", [Source("whole_rounds", column="ours vs. pipes")]),
-    ("whole training steps with the drop-in", "TensorFlow's classes", _DROP_IN_STEPS),
+    ("whole rounds, with threads or processes", "queues or pipes", [_LOCAL_ROUNDS]),
+    ("the drop-in: whole steps in sessions", "TensorFlow's classes", _DROP_IN_STEPS),
     ("whole training steps on Ray", "one bare actor", _STEPS_ON_RAY),
     ("training on real data", "tuned PyTorch", [_PYTORCH_RUNS]),
     ("training on real data", "tuned Keras", [_KERAS_RUNS]),
 ]
 OVERVIEW: Rows = [
     ("the accumulator alone", "the best of four others", [Source("shapes", column="best other / ours")]),
-    ("whole rounds on one machine", "queues or pipes", [Source("whole_rounds", column="ours vs. (queues|pipes)")]),
+    ("whole rounds on one machine", "queues or pipes", [_LOCAL_ROUNDS]),
     ("dense steps on a server", "Gloo", [Source("dense_steps", column="ours vs. Gloo")]),
     ("rounds and steps on Ray", "one bare actor", [_ROUNDS_ON_RAY, *_STEPS_ON_RAY]),
     ("the drop-in alone", "TensorFlow", [Source("drop_in", column="(eager|`tf.function`|session) vs. .*")]),
@@ -82,21 +83,14 @@ OVERVIEW: Rows = [
         ],
     ),
     (
-        "PyTorch: evaluation, and unsupported programs",
+        "PyTorch: evaluation",
         "unmodified",
-        [
-            Source("overhead", column="speedup .*", corner="left to PyTorch"),
-            Source("overhead", "evaluation: .*", "speedup .*"),
-            Source("dense_adam", "lookups of .*"),
-        ],
+        [Source("overhead", "evaluation: .*", "speedup .*"), Source("dense_adam", "lookups of .*")],
     ),
     (
-        "PyTorch: 2 to 26 tables",
+        "PyTorch: DLRM's 26 tables",
         "FBGEMM or TorchRec",
-        [
-            Source("step", "our optimizer and `fuse` vs. FBGEMM"),
-            Source("dlrm", "(stacked|separate) vs. FBGEMM|[28] ranks: (stacked|separate) vs. TorchRec.*"),
-        ],
+        [Source("dlrm", "(stacked|separate) vs. FBGEMM|[28] ranks: (stacked|separate) vs. TorchRec.*")],
     ),
     (
         "keyed tables",
