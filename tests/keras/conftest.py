@@ -24,6 +24,8 @@ def only_our_updates(caplog, monkeypatch):
     call_if_keras_is_too_old(lambda: excused.append(True), monkeypatch)
     yield
     messages = [record.getMessage() for record in caplog.get_records("call") if record.name == "gradquorum"]
+    # The garbage collector may find an accumulator of an earlier test.
+    messages = [one for one in messages if "was dropped without close()" not in one]
     # A dense gradient is logged too, but is the program's own doing.
     assert excused or [one for one in messages if "dense" not in one.partition(";")[0]] == []
 
