@@ -216,7 +216,8 @@ class ProcessTarget(AbstractTarget):
             return future
         except BaseException:
             future.is_handed_out = False
-            job.withdraw(_CANCEL_SECONDS)
+            if not job.withdraw(_CANCEL_SECONDS):
+                job.done.wait(_CANCEL_SECONDS)  # The take has a round, which its thread now gives back.
             raise
 
     async def take_async(
