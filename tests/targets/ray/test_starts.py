@@ -59,6 +59,9 @@ def test_killing_the_coordinator_or_a_shard_for_good_ends_all_actors(ray_cluster
         wait_until(lambda: not named(ray_cluster, name), "the end of the shard")
     with sparse(name) as acc:
         ray_cluster.kill(acc._target._client.shards[0])
+        # An apply does not call the only shard, so it would succeed until the coordinator has noticed.
+        coordinator = acc._target._client.coordinator
+        wait_until(lambda: look_into(coordinator, lambda self: self.recovery.is_lost), "the loss of the shard")
         with pytest.raises((gq.UnavailableError, gq.ClosedError), match=r"cannot run shard 0|has been closed"):
             acc.apply_grad([1], [[1.0]], worker=0, sequence=0)
         wait_until(lambda: not named(ray_cluster, name), "the end of the coordinator")
