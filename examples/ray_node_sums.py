@@ -37,6 +37,8 @@ def lead(group, params, index, placement):
         # The leader waits for each step on Ray before `rounds` publishes it here, so workers read updated rows.
         for _, total in zip(leader, node_group.rounds(WORKERS_PER_NODE, timeout=300), strict=False):
             leader.apply({"emb": (total["emb"].indices, total["emb"].values)}, wait=True)
+            # The update may still be on its way to the shard. Only the lookups of Ray's own workers wait for it.
+            params.lookup({"emb": [0]})
         node_group.close(for_all=True)
         ray.get(calls)
 
