@@ -1,5 +1,6 @@
 """The Ray examples run to completion on the shared test cluster."""
 
+import asyncio
 import importlib.util
 import re
 import signal
@@ -9,8 +10,10 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
+from gradquorum.ray import Target
 from gradquorum.targets.ray.local_cluster import confined
 from tests.resuming import steps_after_kill
+from tests.support import look_into
 
 pytestmark = [
     pytest.mark.ray,
@@ -74,10 +77,30 @@ def test_ray_train_example_converges(ray_cluster, capsys):
     assert_trained(capsys.readouterr().out.splitlines())
 
 
+def delay_updates(shard):
+    """Make a shard apply each update late, so that a lookup that does not wait for the update overtakes it."""
+
+    def patch(self):
+        record = self.record  # An update calls this before it changes any row.
+
+        async def record_late(point):
+            await asyncio.sleep(0.1)
+            await record(point)
+
+        self.record = record_late
+
+    look_into(shard, patch)
+
+
 @pytest.mark.linux
-def test_node_sums_example_trains_the_same_table_as_one_accumulator(ray_cluster, capsys):
+@pytest.mark.parametrize("num_shards", [1, 2])
+def test_node_sums_example_trains_the_same_table_as_one_accumulator(ray_cluster, capsys, monkeypatch, num_shards):
     example = load_example("ray_node_sums")
-    table = example.main()
+    on_ray = gq.AccumulatorGroup(example.MEMBERS, target=Target(num_shards))
+    delay_updates(on_ray._target.client.shards[-1])
+    with monkeypatch.context() as patched:
+        patched.setattr(gq, "AccumulatorGroup", lambda members, target: on_ray)
+        table = example.main()
     assert_trained(capsys.readouterr().out.splitlines())
 
     # The gradients are integers and the rate is a power of two, so the order of the sums cannot matter.
