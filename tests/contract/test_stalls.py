@@ -66,7 +66,7 @@ def test_timeout_advises_local_step_if_every_gradient_was_stale(acc):
     acc.take_grad(1)
     acc.publish()
     acc.apply_grad(*ROW)
-    assert causes_of(acc, 1) == ["every gradient of this round was stale: pass each gradient's step as local_step"]
+    assert causes_of(acc, 1) == ["1 gradient(s) of this round were stale: pass each gradient's step as local_step"]
 
 
 def test_timeout_names_the_workers_whose_errors_a_thread_pool_hides(acc):

@@ -87,7 +87,7 @@ def _causes(view: View) -> Iterator[str]:
         effect = f"{view.num_waiting} worker(s) wait for it" if view.num_waiting else "workers may use an earlier step"
         yield f"step {view.step} is not published: {effect}; call publish() after each update, or loop over rounds()"
     if view.num_stale and not view.num_gradients and not view.workers:  # A worker's handle passes the step itself.
-        yield "every gradient of this round was stale: pass each gradient's step as local_step"
+        yield f"{view.num_stale} gradient(s) of this round were stale: pass each gradient's step as local_step"
     if missing and not (is_unpublished and view.num_waiting >= len(missing)):
         yield f"live workers that have not contributed: {name_some(missing)}; check them, or lower num_required"
     if view.contributors and view.num_waiting and not missing and not is_unpublished:
