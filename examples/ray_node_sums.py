@@ -17,18 +17,19 @@ MEMBERS = {"emb": gq.SparseSpec("float32", (NUM_ROWS, DIM), "SUM")}  # A mean of
 def gradient_of(params, index, step):
     """Return one worker's gradient of a loss that pulls the rows of its batch toward 1."""
     ids = np.random.default_rng([index, step]).integers(0, NUM_ROWS, BATCH_SIZE)
-    rows = params.lookup({"emb": ids})
-    # Only the lookups of Ray's own workers wait for an update, so this one may have overtaken it.
-    while rows.step < step:
-        rows = params.lookup({"emb": ids})
-    return {"emb": (ids, np.sign(rows["emb"] - 1))}
+    return {"emb": (ids, np.sign(params.lookup({"emb": ids})["emb"] - 1))}
 
 
 @ray.remote(num_cpus=0, max_retries=0)
-def work(node_group, params, index):
-    with node_group.worker(index) as worker:
-        for step in worker:
-            worker.apply(gradient_of(params, index, step), wait=True)
+def work(group, node_group, params, index):
+    try:
+        with node_group.worker(index) as worker:
+            for _ in worker:
+                # Take the step from Ray, not from the node. Only then does a lookup wait for that step's update.
+                step = group.published_step
+                worker.apply(gradient_of(params, index, step), wait=True)
+    except gq.ClosedError:  # The chief has closed `group`, and the leader may still be waiting for this worker.
+        node_group.close(for_all=True)
 
 
 @ray.remote(num_cpus=0, max_retries=0)
@@ -36,10 +37,10 @@ def lead(group, params, index, placement):
     """Start this node's workers, and apply the sum of their gradients to `group` as one gradient."""
     with gq.Server() as server, group.worker(index) as leader:
         node_group = gq.AccumulatorGroup(MEMBERS, "node", target=server)
-        node_group.set_global_step(params.step)  # Both levels count the same steps, also after a checkpoint is loaded.
         indices = range(index * WORKERS_PER_NODE, (index + 1) * WORKERS_PER_NODE)
-        calls = [work.options(scheduling_strategy=placement).remote(node_group, params, one) for one in indices]
-        # The leader waits for each step on Ray before `rounds` publishes it here.
+        on_this_node = work.options(scheduling_strategy=placement)
+        calls = [on_this_node.remote(group, node_group, params, one) for one in indices]
+        # The leader waits for each step on Ray before `rounds` lets this node's workers go on.
         for _, total in zip(leader, node_group.rounds(WORKERS_PER_NODE, timeout=300), strict=False):
             leader.apply({"emb": (total["emb"].indices, total["emb"].values)}, wait=True)
         node_group.close(for_all=True)

@@ -13,7 +13,7 @@ import gradquorum as gq
 from gradquorum.ray import Target
 from gradquorum.targets.ray.local_cluster import confined
 from tests.resuming import steps_after_kill
-from tests.support import look_into
+from tests.support import look_into, wait_until
 
 pytestmark = [
     pytest.mark.ray,
@@ -98,7 +98,16 @@ def test_node_sums_example_trains_the_same_table_as_one_accumulator(ray_cluster,
     example = load_example("ray_node_sums")
     on_ray = gq.AccumulatorGroup(example.MEMBERS, target=Target(num_shards))
     delay_updates(on_ray._target.client.shards[-1])
+    update = gq.Parameters.update
+
+    def update_after_one_discard(params, num_required, timeout):
+        if params.step == 5:  # From here on, the nodes have had one round more than Ray.
+            wait_until(lambda: on_ray.num_accumulated() == num_required, "the nodes' gradients")
+            on_ray.discard()
+        return update(params, num_required, timeout=timeout)
+
     with monkeypatch.context() as patched:
+        patched.setattr(gq.Parameters, "update", update_after_one_discard)
         patched.setattr(gq, "AccumulatorGroup", lambda members, target: on_ray)
         table = example.main()
     assert_trained(capsys.readouterr().out.splitlines())
@@ -112,3 +121,15 @@ def test_node_sums_example_trains_the_same_table_as_one_accumulator(ray_cluster,
                 group.apply(example.gradient_of(flat, index, step), local_step=step)
             flat.update(num_workers, timeout=0)
         np.testing.assert_array_equal(table, flat.export("emb"))
+
+
+def test_node_sums_worker_ends_its_leaders_rounds_if_the_chief_has_closed():
+    class ClosedByTheChief:
+        @property
+        def published_step(self):
+            raise gq.ClosedError("the accumulator is closed")
+
+    example = load_example("ray_node_sums")
+    node_group = gq.AccumulatorGroup(example.MEMBERS)
+    example.work._function(ClosedByTheChief(), node_group, params=None, index=0)
+    assert list(node_group.rounds(example.WORKERS_PER_NODE, timeout=0)) == []
