@@ -28,12 +28,25 @@ class ImportedFunction:
     Attributes:
         wrapper: the replacement for the function. It calls `around`, or the original if `around` is None.
         around: called with the original function and the arguments of each call.
+        bindings: the patches that have put the wrapper into modules.
     """
 
     def __init__(self, original: Function) -> None:
         self.original = original
         self.wrapper = _wrapped(original, self._call)
         self.around: Function | None = None
+        self.bindings = Patches()
+        self._users: set[Patches] = set()
+
+    def retain(self, user: Patches) -> None:
+        """Keep `bindings` until `user` closes. Several sets of patches share the wrapper, and close in any order."""
+        self._users.add(user)
+        user.callback(self._release, user)
+
+    def _release(self, user: Patches) -> None:
+        self._users.discard(user)
+        if not self._users:
+            self.bindings.close()
 
     def _call(self, original: Function, /, *args: object, **kwargs: object) -> object:
         if self.around is None:
@@ -71,15 +84,17 @@ class Patches(ExitStack):
 
     def rebind(self, *functions: ImportedFunction) -> None:
         """Replace each function with its wrapper in every module that has imported the original."""
-        wrappers = {id(one.original): one.wrapper for one in functions}
+        for function in functions:
+            function.retain(self)
+        by_original = {id(one.original): one for one in functions}
         for module in list(sys.modules.values()):
             if not issubclass(type(module), ModuleType) or module is torch._C:  # noqa: SLF001
                 continue
             names = _GLOBALS.__get__(module)  # `vars` would load a lazy module.
-            if not wrappers.keys().isdisjoint(map(id, names.values())):
+            if not by_original.keys().isdisjoint(map(id, names.values())):
                 for name, value in names.copy().items():
-                    if id(value) in wrappers:
-                        self.replace(module, name, wrappers[id(value)])
+                    if found := by_original.get(id(value)):
+                        found.bindings.replace(module, name, found.wrapper)
 
     def intercept(self, function: ImportedFunction, around: Function) -> None:
         """Patch a function as `wrap` does, in every module that has already imported the function."""

@@ -11,6 +11,8 @@ import pytest
 import gradquorum as gq
 
 torch = pytest.importorskip("torch")
+bypasses = pytest.importorskip("gradquorum.torch.weights.bypasses")
+sparsified = pytest.importorskip("gradquorum.torch.weights.sparsified")
 nn, gqt = torch.nn, gq.torch
 
 ROWS = 1 << 16
@@ -98,6 +100,8 @@ def test_disable_restores_pytorch_and_the_model_after_repeated_calls():
 
     model = make()
     optimizer = torch.optim.Adam(model.parameters())
+    gc.collect()
+    sparsified.unpatch_if_unused()  # `disable` also removes the patches that earlier tests no longer need.
     before = look()
     gqt.enable(quiet=True)
     with gqt.enable(quiet=True):
@@ -112,6 +116,35 @@ def test_disable_restores_pytorch_and_the_model_after_repeated_calls():
     assert torch.equal(view.detach(), model[0].weight[:2])
     with pytest.raises(gq.InvalidArgumentError, match="defer: expected"):
         gqt.enable(defer=None)
+
+
+def test_table_sparsified_under_enable_is_exported_up_to_date_after_disable():
+    def program(prepare, optim):
+        model = make()
+        prepare(model)
+        optimizer = optim.Adam(model.parameters(), 0.1)  # Freeing it would bring the rows up to date.
+        train(model, optimizer)
+        return torch.from_dlpack(torch.utils.dlpack.to_dlpack(model[0].weight)).clone()
+
+    def sparsify_under_enable(model):
+        with gqt.enable(quiet=True):
+            gqt.sparsify(model)
+
+    bypasses.unpatch_bypasses()  # Begin as a process that has not sparsified a table yet.
+    torch.testing.assert_close(program(sparsify_under_enable, gqt.optim), program(lambda _: None, torch.optim))
+
+
+def test_kept_tensor_can_be_swapped_under_enable_after_the_patches_of_sparsify_are_gone():
+    bypasses.unpatch_bypasses()
+    bypasses.patch_bypasses()
+    gqt.enable(quiet=True)
+    bypasses.unpatch_bypasses()
+    kept = make().state_dict()["0.weight"]
+    try:
+        torch.utils.swap_tensors(kept, torch.ones(2))
+    finally:
+        bypasses.patch_bypasses()  # Other tests' tables may still be alive.
+    assert kept.tolist() == [1, 1]
 
 
 def test_layers_with_dead_units_and_small_tables_give_bitwise_identical_results():
