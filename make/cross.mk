@@ -19,6 +19,7 @@ endef
 
 NEED_ARM = $(call need,aarch64-linux-gnu-g++,g++-aarch64-linux-gnu) && $(call need,qemu-aarch64,qemu-user)
 
+# On a busy machine, QEMU 7.2 itself can abort in `threads`, whose forked child starts threads.
 test-arm: $(MAIN)/.package
 	@$(NEED_ARM)
 	$(call cross_cpp_tests,arm,build/arm)
