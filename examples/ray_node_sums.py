@@ -3,6 +3,8 @@
 Each node has a leader, which runs a `gq.Server` for that node's workers. On Ray, only the leaders count as workers.
 """
 
+import pickle
+
 import numpy as np
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
@@ -21,8 +23,9 @@ def gradient_of(params, index, step):
 
 
 @ray.remote(num_cpus=0, max_retries=0)
-def work(group, node_group, params, index):
+def work(pickled_group, node_group, params, index):
     try:
+        group = pickle.loads(pickled_group)  # This too raises if the chief has closed the group.
         with node_group.worker(index) as worker:
             for _ in worker:
                 # Take the step from Ray, not from the node. Only then does a lookup wait for that step's update.
@@ -39,7 +42,7 @@ def lead(group, params, index, placement):
         node_group = gq.AccumulatorGroup(MEMBERS, "node", target=server)
         indices = range(index * WORKERS_PER_NODE, (index + 1) * WORKERS_PER_NODE)
         on_this_node = work.options(scheduling_strategy=placement)
-        calls = [on_this_node.remote(group, node_group, params, one) for one in indices]
+        calls = [on_this_node.remote(pickle.dumps(group), node_group, params, one) for one in indices]
         # The leader waits for each step on Ray before `rounds` lets this node's workers go on.
         for _, total in zip(leader, node_group.rounds(WORKERS_PER_NODE, timeout=300), strict=False):
             leader.apply({"emb": (total["emb"].indices, total["emb"].values)}, wait=True)

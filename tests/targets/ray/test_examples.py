@@ -2,6 +2,7 @@
 
 import asyncio
 import importlib.util
+import pickle
 import re
 import signal
 from pathlib import Path
@@ -13,7 +14,7 @@ import gradquorum as gq
 from gradquorum.ray import Target
 from gradquorum.targets.ray.local_cluster import confined
 from tests.resuming import steps_after_kill
-from tests.support import look_into, wait_until
+from tests.support import TIMEOUT, look_into, wait_until
 
 pytestmark = [
     pytest.mark.ray,
@@ -123,13 +124,12 @@ def test_node_sums_example_trains_the_same_table_as_one_accumulator(ray_cluster,
         np.testing.assert_array_equal(table, flat.export("emb"))
 
 
-def test_node_sums_worker_ends_its_leaders_rounds_if_the_chief_has_closed():
-    class ClosedByTheChief:
-        @property
-        def published_step(self):
-            raise gq.ClosedError("the accumulator is closed")
-
+@pytest.mark.linux
+def test_node_sums_worker_ends_its_leaders_rounds_if_the_chief_has_closed(ray_cluster, server):
     example = load_example("ray_node_sums")
-    node_group = gq.AccumulatorGroup(example.MEMBERS)
-    example.work._function(ClosedByTheChief(), node_group, params=None, index=0)
+    group = gq.AccumulatorGroup(example.MEMBERS, target="ray")
+    node_group = gq.AccumulatorGroup(example.MEMBERS, target=server)
+    pickled_group = pickle.dumps(group)
+    group.close(for_all=True)
+    ray_cluster.get(example.work.remote(pickled_group, node_group, params=None, index=0), timeout=TIMEOUT)
     assert list(node_group.rounds(example.WORKERS_PER_NODE, timeout=0)) == []
