@@ -16,6 +16,8 @@ from typing import Any
 
 import torch.utils.dlpack
 
+from gradquorum.torch import _compat
+
 Function = Callable[..., Any]
 
 _GLOBALS = vars(ModuleType)["__dict__"]
@@ -127,4 +129,9 @@ def _wrapped(original: Function, around: Function) -> Function:
 
 
 TO_DLPACK = ImportedFunction(torch.utils.dlpack.to_dlpack)
+# Pickle finds a function by this name. The original's name is in `torch._C`, which we do not patch.
+TO_DLPACK.wrapper.__module__, TO_DLPACK.wrapper.__qualname__ = "torch.utils.dlpack", "to_dlpack"
+
 SWAP_TENSORS = ImportedFunction(torch.utils.swap_tensors)
+# Compiling the wrapper would create weak references to the tensors, which `swap_tensors` rejects.
+SWAP_TENSORS.wrapper = _compat.disable_compiler_lazily(SWAP_TENSORS.wrapper)

@@ -3,6 +3,7 @@
 import copy
 import gc
 import inspect
+import pickle
 import weakref
 from concurrent.futures import ThreadPoolExecutor
 
@@ -145,6 +146,21 @@ def test_kept_tensor_can_be_swapped_under_enable_after_the_patches_of_sparsify_a
     finally:
         bypasses.patch_bypasses()  # Other tests' tables may still be alive.
     assert kept.tolist() == [1, 1]
+
+
+def test_patched_to_dlpack_can_be_pickled():
+    gqt.enable(quiet=True)
+    assert pickle.loads(pickle.dumps(torch.utils.dlpack.to_dlpack)) is torch.utils.dlpack.to_dlpack
+
+
+def test_compiled_function_can_call_the_patched_swap_tensors():
+    def swapped(x):
+        first, second = x + 1, x + 2
+        torch.utils.swap_tensors(first, second)
+        return first * 2
+
+    gqt.enable(quiet=True)
+    assert torch.compile(swapped, backend="eager")(torch.ones(1)).item() == 6
 
 
 def test_layers_with_dead_units_and_small_tables_give_bitwise_identical_results():
