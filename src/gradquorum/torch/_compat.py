@@ -188,10 +188,6 @@ def disable_compiler(function: Hook, reason: str) -> Any:
     return torch.compiler.disable(function)
 
 
-disable_compiler_lazily: Callable[[Hook], Hook] = _first("_disable_dynamo") or (lambda function: function)
-"""Like `disable_compiler`, but the compiler is only imported when the function is first called."""
-
-
 # Autograd
 
 version_of: Callable[[Tensor], int] = _attribute("_version", "keyed tables, replicas and pools")

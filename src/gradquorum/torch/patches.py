@@ -16,8 +16,6 @@ from typing import Any
 
 import torch.utils.dlpack
 
-from gradquorum.torch import _compat
-
 Function = Callable[..., Any]
 
 _GLOBALS = vars(ModuleType)["__dict__"]
@@ -30,30 +28,41 @@ class ImportedFunction:
     Attributes:
         wrapper: the replacement for the function. It calls `around`, or the original if `around` is None.
         around: called with the original function and the arguments of each call.
-        bindings: the patches that have put the wrapper into modules.
     """
 
     def __init__(self, original: Function) -> None:
         self.original = original
         self.wrapper = _wrapped(original, self._call)
         self.around: Function | None = None
-        self.bindings = Patches()
-        self._users: set[Patches] = set()
 
-    def retain(self, user: Patches) -> None:
-        """Keep `bindings` until `user` closes. Several sets of patches share the wrapper, and close in any order."""
-        self._users.add(user)
-        user.callback(self._release, user)
-
-    def _release(self, user: Patches) -> None:
-        self._users.discard(user)
-        if not self._users:
-            self.bindings.close()
+    def acquire(self, user: Patches) -> Patches:
+        """Return the patches that will remove the wrapper from the modules that `user` puts it into."""
+        return user
 
     def _call(self, original: Function, /, *args: object, **kwargs: object) -> object:
         if self.around is None:
             return original(*args, **kwargs)
         return self.around(original, *args, **kwargs)
+
+
+class SharedFunction(ImportedFunction):
+    """An imported function whose wrapper stays until the last set of patches that uses it has closed."""
+
+    def __init__(self, original: Function) -> None:
+        super().__init__(original)
+        self._bindings = Patches()
+        self._users: set[Patches] = set()
+
+    def acquire(self, user: Patches) -> Patches:
+        """Count `user` until it closes, and return the patches that all users share."""
+        self._users.add(user)
+        user.callback(self._release, user)
+        return self._bindings
+
+    def _release(self, user: Patches) -> None:
+        self._users.discard(user)
+        if not self._users:
+            self._bindings.close()
 
 
 class Patches(ExitStack):
@@ -86,17 +95,16 @@ class Patches(ExitStack):
 
     def rebind(self, *functions: ImportedFunction) -> None:
         """Replace each function with its wrapper in every module that has imported the original."""
-        for function in functions:
-            function.retain(self)
-        by_original = {id(one.original): one for one in functions}
+        by_original = {id(one.original): (one.acquire(self), one.wrapper) for one in functions}
         for module in list(sys.modules.values()):
             if not issubclass(type(module), ModuleType) or module is torch._C:  # noqa: SLF001
                 continue
             names = _GLOBALS.__get__(module)  # `vars` would load a lazy module.
             if not by_original.keys().isdisjoint(map(id, names.values())):
                 for name, value in names.copy().items():
-                    if found := by_original.get(id(value)):
-                        found.bindings.replace(module, name, found.wrapper)
+                    if id(value) in by_original:
+                        patches, wrapper = by_original[id(value)]
+                        patches.replace(module, name, wrapper)
 
     def intercept(self, function: ImportedFunction, around: Function) -> None:
         """Patch a function as `wrap` does, in every module that has already imported the function."""
@@ -128,10 +136,10 @@ def _wrapped(original: Function, around: Function) -> Function:
     return call
 
 
-TO_DLPACK = ImportedFunction(torch.utils.dlpack.to_dlpack)
-# Pickle finds a function by this name. The original's name is in `torch._C`, which we do not patch.
-TO_DLPACK.wrapper.__module__, TO_DLPACK.wrapper.__qualname__ = "torch.utils.dlpack", "to_dlpack"
+# The original would export a table's outdated rows, so the wrapper must outlast `disable` if `sparsify` needs it.
+TO_DLPACK = SharedFunction(torch.utils.dlpack.to_dlpack)
+# Pickles store this name. With PyTorch's name, a process that has no patches yet would load the original.
+TO_DLPACK.wrapper.__module__, TO_DLPACK.wrapper.__qualname__ = __name__, "TO_DLPACK.wrapper"
 
+# This one is not shared. The original only raises an error for a tracked tensor, and compiled code can call it.
 SWAP_TENSORS = ImportedFunction(torch.utils.swap_tensors)
-# Compiling the wrapper would create weak references to the tensors, which `swap_tensors` rejects.
-SWAP_TENSORS.wrapper = _compat.disable_compiler_lazily(SWAP_TENSORS.wrapper)

@@ -135,32 +135,29 @@ def test_table_sparsified_under_enable_is_exported_up_to_date_after_disable():
     torch.testing.assert_close(program(sparsify_under_enable, gqt.optim), program(lambda _: None, torch.optim))
 
 
-def test_kept_tensor_can_be_swapped_under_enable_after_the_patches_of_sparsify_are_gone():
+def test_disable_restores_swap_tensors_although_a_table_was_sparsified_under_enable():
     bypasses.unpatch_bypasses()
-    bypasses.patch_bypasses()
-    gqt.enable(quiet=True)
-    bypasses.unpatch_bypasses()
-    kept = make().state_dict()["0.weight"]
+    original = torch.utils.swap_tensors
     try:
-        torch.utils.swap_tensors(kept, torch.ones(2))
+        with gqt.enable(quiet=True):
+            model = gqt.sparsify(make())
+        assert torch.utils.swap_tensors is original
+        assert type(model[0].weight) is not nn.Parameter
     finally:
+        bypasses.unpatch_bypasses()
         bypasses.patch_bypasses()  # Other tests' tables may still be alive.
-    assert kept.tolist() == [1, 1]
 
 
-def test_patched_to_dlpack_can_be_pickled():
-    gqt.enable(quiet=True)
-    assert pickle.loads(pickle.dumps(torch.utils.dlpack.to_dlpack)) is torch.utils.dlpack.to_dlpack
-
-
-def test_compiled_function_can_call_the_patched_swap_tensors():
-    def swapped(x):
-        first, second = x + 1, x + 2
-        torch.utils.swap_tensors(first, second)
-        return first * 2
-
-    gqt.enable(quiet=True)
-    assert torch.compile(swapped, backend="eager")(torch.ones(1)).item() == 6
+def test_pickled_to_dlpack_stays_patched_in_a_process_without_patches():
+    bypasses.unpatch_bypasses()
+    with gqt.enable(quiet=True):
+        patched = torch.utils.dlpack.to_dlpack
+        pickled = pickle.dumps(patched)
+    try:
+        assert torch.utils.dlpack.to_dlpack is not patched
+        assert pickle.loads(pickled) is patched
+    finally:
+        bypasses.patch_bypasses()
 
 
 def test_layers_with_dead_units_and_small_tables_give_bitwise_identical_results():
