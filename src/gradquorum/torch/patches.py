@@ -139,7 +139,8 @@ def _wrapped(original: Function, around: Function) -> Function:
 # The original would export a table's outdated rows, so the wrapper must outlast `disable` if `sparsify` needs it.
 TO_DLPACK = SharedFunction(torch.utils.dlpack.to_dlpack)
 # Pickles store this name. With PyTorch's name, a process that has no patches yet would load the original.
-TO_DLPACK.wrapper.__module__, TO_DLPACK.wrapper.__qualname__ = __name__, "TO_DLPACK.wrapper"
+to_dlpack = TO_DLPACK.wrapper
+to_dlpack.__module__, to_dlpack.__qualname__ = __name__, "to_dlpack"
 
 # This one is not shared. The original only raises an error for a tracked tensor, and compiled code can call it.
 SWAP_TENSORS = ImportedFunction(torch.utils.swap_tensors)

@@ -119,13 +119,17 @@ def test_disable_restores_pytorch_and_the_model_after_repeated_calls():
         gqt.enable(defer=None)
 
 
-def test_table_sparsified_under_enable_is_exported_up_to_date_after_disable():
+@pytest.mark.parametrize("is_compiled", [False, True])
+def test_table_sparsified_under_enable_is_exported_up_to_date_after_disable(is_compiled):
+    def export(model):
+        return torch.from_dlpack(torch.utils.dlpack.to_dlpack(model[0].weight)).clone()
+
     def program(prepare, optim):
         model = make()
         prepare(model)
         optimizer = optim.Adam(model.parameters(), 0.1)  # Freeing it would bring the rows up to date.
         train(model, optimizer)
-        return torch.from_dlpack(torch.utils.dlpack.to_dlpack(model[0].weight)).clone()
+        return torch.compile(export, backend="eager", disable=not is_compiled)(model)
 
     def sparsify_under_enable(model):
         with gqt.enable(quiet=True):
@@ -148,11 +152,12 @@ def test_disable_restores_swap_tensors_although_a_table_was_sparsified_under_ena
         bypasses.patch_bypasses()  # Other tests' tables may still be alive.
 
 
-def test_pickled_to_dlpack_stays_patched_in_a_process_without_patches():
+@pytest.mark.parametrize("protocol", [2, pickle.HIGHEST_PROTOCOL])  # `torch.save` uses protocol 2.
+def test_pickled_to_dlpack_stays_patched_in_a_process_without_patches(protocol):
     bypasses.unpatch_bypasses()
     with gqt.enable(quiet=True):
         patched = torch.utils.dlpack.to_dlpack
-        pickled = pickle.dumps(patched)
+        pickled = pickle.dumps(patched, protocol)
     try:
         assert torch.utils.dlpack.to_dlpack is not patched
         assert pickle.loads(pickled) is patched

@@ -41,7 +41,7 @@ def patch_bypasses() -> None:
             patches.wrap(owner, name, _export)
         for owner, name in _compat.compilers():
             patches.precede(owner, name, unwatch_kept_tensors)
-        patches.intercept(TO_DLPACK, _export)
+        patches.intercept(TO_DLPACK, _compat.disable_compiler(_export, "to_dlpack reads the memory of a tensor"))
         patches.rebind(SWAP_TENSORS)  # See `swap_untracked`.
         patches.wrap(Parameter, "__new__", _make_parameter)
         patches.callback(_compat.watch_data_assignments(_before_assignment))
