@@ -47,6 +47,7 @@ def train(rank: int, args: argparse.Namespace, store: Path) -> None:
         with torch.no_grad():
             share = (margins(model.module, held_out, num_nouns) > 0).float().mean()
         print(f"trained in {time.perf_counter() - started:.1f} s; {share:.2%} of the held-out pairs beat a random noun")
+    del model  # Gloo can hang if the wrapper outlives its process group.
     dist.destroy_process_group()
 
 
