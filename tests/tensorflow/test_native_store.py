@@ -1,7 +1,6 @@
 """The native store of a session's sparse accumulator: it runs no Python, agrees with the one in Python, and is safe."""
 
 import contextlib
-import gc
 import pkgutil
 import re
 
@@ -268,21 +267,34 @@ def test_exhausted_memory_changes_nothing_and_keeps_the_round(tf, fed, native):
     assert taken.values.tolist() == [[1], [2]]
 
 
+LEAVES_GRADIENTS = """
+import tensorflow as tf, gradquorum.tensorflow as gqtf
+from gradquorum._native import memory_stats
+from tests.support import wait_until
+from tests.tensorflow.test_native_store import Fed
+
+shared_name, is_served = {shared_name!r}, {is_served}
+fed = Fed(tf, gqtf, shared_name=shared_name)
+server = tf.distribute.Server.create_local_server() if is_served else None
+with fed.session(server.target if server else "") as session:
+    fed.apply(session, [1], [[1.0]])
+    session.run("take/reduce", {{fed.number: 1}})
+    fed.apply(session, [1], [[1.0]])
+    assert memory_stats()["live_buffers"] > 0
+del session
+if server and shared_name:
+    tf.compat.v1.Session.reset(server.target)  # Until then, a server keeps what has a name.
+wait_until(lambda: memory_stats()["live_buffers"] == 0, "the gradients to be freed")
+print("freed")
+"""
+
+
 @pytest.mark.parametrize("is_served", [False, True], ids=["local", "in-process server"])
 @pytest.mark.parametrize("shared_name", [None, "shared"])
-def test_nothing_stays_after_a_session(tf, gqtf, native, shared_name, is_served):
-    gc.collect()
-    fed, before = Fed(tf, gqtf, shared_name=shared_name), native.memory_stats()["live_buffers"]
-    server = tf.distribute.Server.create_local_server() if is_served else None
-    with fed.session(server.target if server else "") as session:
-        fed.apply(session, [1], [[1.0]])
-        session.run("take/reduce", {fed.number: 1})
-        fed.apply(session, [1], [[1.0]])
-        assert native.memory_stats()["live_buffers"] > before
-    del session
-    if server and shared_name:
-        tf.compat.v1.Session.reset(server.target)  # Until then, a server keeps what has a name.
-    wait_until(lambda: native.memory_stats()["live_buffers"] <= before, "the gradients to be freed")
+def test_nothing_stays_after_a_session(gqtf, shared_name, is_served):
+    # The count covers the whole process, and the buffers of earlier tests may be freed at any time.
+    program = LEAVES_GRADIENTS.format(shared_name=shared_name, is_served=is_served)
+    assert run_python("-c", program, preload=TENSORFLOW).stdout == "freed\n"
 
 
 def test_waiting_takes_hold_no_thread(tf, fed, run_thread):
