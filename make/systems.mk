@@ -36,7 +36,7 @@ $(ARM)/.installed: $(NATIVE_INPUTS) $(PYTHON_SOURCES) $(ARM)/.packages
 NOT_EMULATED := contract/test_fork.py targets/process/test_forks.py \
                 tables/test_shared_table.py::test_handle_can_be_sent_through_queues_and_back
 # QEMU ignores the madvise call that frees shared pages, drops the errors of posix_spawn, and changes a child's signals.
-NOT_EMULATED += targets/process/test_memory.py::test_reclaim_removes_a_block_and_frees_its_pages \
+NOT_EMULATED += targets/process/test_memory.py::test_reclaim_removes_a_buffer_and_frees_its_pages \
                 launcher/test_command.py::test_bad_input_gets_one_line_and_a_failing_status[./train.sh \
                 launcher/test_same_process.py::test_script_under_a_wrapper_command_differs_only_in_its_parent
 # These tests need a Python that is a binary, not a wrapper script.
