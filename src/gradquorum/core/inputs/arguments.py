@@ -25,9 +25,11 @@ def check_choice(what: str, value: Any, allowed: tuple[Any, ...]) -> Any:
     raise InvalidArgumentError(f"{what}: expected one of {allowed}, got {value!r}")
 
 
-def check_count(what: str, number: Any, least: int = 1, *, or_none: bool = False) -> int:
-    """Validate an integer >= `least`. `or_none` only changes the error message, for callers that accept None."""
+def check_count(what: str, number: Any, least: int = 1, *, most: int | None = None, or_none: bool = False) -> int:
+    """Validate an integer from `least` to `most`. `or_none` only changes the message, for callers that accept None."""
     count = as_integer(what, number)
+    if most is not None and count > most:
+        raise InvalidArgumentError(f"{what}: expected at most {most}, got {count}")
     if count < least:
         raise InvalidArgumentError(f"{what}: expected {least} or more{', or None;' if or_none else ','} got {count}")
     return count
