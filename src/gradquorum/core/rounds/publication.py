@@ -49,8 +49,10 @@ class Publication:
 
     def publish(self, step: int) -> None:
         """Publish a step and wake all waiters. The caller holds the lock."""
-        self.step, self.is_outdated = step, False
+        # The waiters need the lock to read the step, so they may wake first. In the other order, Ctrl-C could leave
+        # some asleep after a step that nobody publishes again.
         wake_all(self._line)
+        self.step, self.is_outdated = step, False
 
     def notify_waiters(self) -> None:
         """Make the waiters check their conditions again."""
