@@ -132,7 +132,7 @@ def test_names_and_reasons_stay_text(acc):
     round_of(acc).leave(workers[-1].name, "raised ValueError: two\nlines" + "!" * 10_000)
     missing, left = causes_of(acc, 1)
     assert r"'\x1b[2J\n%s'" in missing
-    assert r"'gone' ('raised ValueError: two\nlines!!!" in left
+    assert r"'gone' (raised ValueError: two\nlines!!!" in left
     assert (missing + left).isprintable()
     assert len(missing + left) < 600
 

@@ -12,7 +12,7 @@ from typing import Any, ParamSpec, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
+from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError, show
 
 _NUMPY_VERSION = tuple(int(part) for part in np.__version__.split(".")[:2])
 if _NUMPY_VERSION < (1, 26):
@@ -103,7 +103,7 @@ def as_dtype(dtype: Any, what: str = "dtype") -> np.dtype[Any]:
     found = _resolve(dtype)
     if found is None or found.name not in _ACCUMULATE:
         name = dtype if found is None else found.name
-        raise InvalidDTypeError(f"{what}: expected one of {', '.join(_ACCUMULATE)}, got {name!r}")
+        raise InvalidDTypeError(f"{what}: expected one of {', '.join(_ACCUMULATE)}, got {show(name)}")
     return found if found.isnative else found.newbyteorder("=")
 
 
@@ -121,7 +121,7 @@ def _resolve(dtype: Any) -> np.dtype[Any] | None:
     try:
         found: np.dtype[Any] = np.dtype(dtype)
         return found
-    except (TypeError, ValueError):
+    except (TypeError, ValueError, RecursionError):  # NumPy's own message shows a deeply nested list.
         return None
 
 
@@ -138,7 +138,7 @@ def accumulate_dtype_of(dtype: np.dtype[Any], asked: Any) -> np.dtype[Any]:
     if found is None or found.name not in allowed:
         got = asked if found is None else found.name
         raise InvalidArgumentError(
-            f"accumulate_dtype: expected {' or '.join(allowed)} for gradients of {dtype.name}, got {got!r}"
+            f"accumulate_dtype: expected {' or '.join(allowed)} for gradients of {dtype.name}, got {show(got)}"
         )
     return np.dtype(found.name)
 

@@ -5,6 +5,7 @@ exceptions can be sent between processes.
 """
 
 import concurrent.futures
+import reprlib
 import sys
 from typing import ClassVar
 
@@ -22,12 +23,52 @@ __all__ = [
     "UnsupportedSystemError",
 ]
 
+_MAX_SHOWN = 400
+"""The most characters of a value that a message shows."""
+
+
+def escaped(text: str) -> str:
+    """Return the text as one printable line, with control characters written as in a string literal."""
+    if text.isprintable():
+        return text
+    return "".join(character if character.isprintable() else ascii(character)[1:-1] for character in text)
+
+
+def one_line(text: str, max_characters: int) -> str:
+    """Return the start of the text as one printable line."""
+    line = escaped(text[: max_characters + 1])
+    return line if len(line) <= max_characters else line[: max_characters - 3] + "..."
+
+
+class _BoundedRepr(reprlib.Repr):
+    def __init__(self) -> None:
+        super().__init__()
+        self.maxlevel = 2
+        self.maxlist = self.maxtuple = self.maxdict = 32
+        self.maxstring = self.maxother = _MAX_SHOWN
+
+    def repr_array(self, x: object, level: int) -> str:
+        return self.repr_instance(x, level)  # The base class takes any class of this name for `array.array`.
+
+    def repr_int(self, x: int, level: int) -> str:
+        # Python does not convert a very large integer to decimal.
+        return repr(x) if x.bit_length() <= 1024 else f"an integer of {x.bit_length()} bits"
+
+
+def show(value: object) -> str:
+    """Return a short, printable `repr` of a user's value for a message, however large or deeply nested the value is."""
+    return one_line(_BoundedRepr().repr(value), _MAX_SHOWN)
+
 
 class GradQuorumError(Exception):
     """The base class of all gradquorum errors."""
 
     _numbers: ClassVar[tuple[str, ...]] = ()
     """The names of the attributes that unpickling passes to the constructor as keyword arguments."""
+
+    def __str__(self) -> str:
+        # A message may quote a name or another error, whose control characters must not reach a terminal.
+        return "\n".join(map(escaped, super().__str__().split("\n")))
 
     def __reduce__(self) -> tuple[object, ...]:
         # Exception.__reduce__ would drop the keyword arguments.

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from gradquorum.api.base import AbstractAccumulator
 from gradquorum.api.internal import spec_of, target_of
-from gradquorum.core.errors import DeadlineExceededError, InvalidArgumentError, UnavailableError
+from gradquorum.core.errors import DeadlineExceededError, InvalidArgumentError, UnavailableError, show
 from gradquorum.core.host.control import MostGradients
 from gradquorum.core.inputs.arrays import as_integer
 
@@ -101,7 +101,7 @@ def check_requirement(num_required: Any, num_workers: int, max_per_worker: int) 
         rule = re.fullmatch(r"all(?:-(\d{1,18}))?", num_required)
         if rule is None:
             raise InvalidArgumentError(
-                f"num_required: expected a number, 'all' or 'all-b' with a number b, got {num_required[:80]!r}"
+                f"num_required: expected a number, 'all' or 'all-b' with a number b, got {show(num_required)}"
             )
         if max_per_worker != 1:
             raise InvalidArgumentError(

@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
+from gradquorum.core.inputs.limits import MAX_NAME_LENGTH
 from gradquorum.targets.process.client.apply import Sender
 from gradquorum.targets.process.protocol import messages
 from gradquorum.targets.process.protocol.layout import arrays_of
@@ -125,7 +126,7 @@ def test_gradients_reusing_one_buffer_do_not_overwrite_each_other(engine, num_ro
 
 
 @pytest.mark.parametrize("num_rows", [1, LARGE])
-@pytest.mark.parametrize("num_bytes", [messages.MAX_TEXT_BYTES, messages.MAX_MESSAGE_BYTES])
+@pytest.mark.parametrize("num_bytes", [MAX_NAME_LENGTH + 1, messages.MAX_TEXT_BYTES, messages.MAX_MESSAGE_BYTES])
 def test_too_long_worker_name_is_rejected_without_side_effects(server, num_rows, num_bytes):
     ids, rows = np.arange(num_rows), np.ones((num_rows, DIM), np.float32)
     with gq.SparseConditionalAccumulator("float32", (None, DIM), target=server.address) as acc:
@@ -135,9 +136,9 @@ def test_too_long_worker_name_is_rejected_without_side_effects(server, num_rows,
             lambda worker: acc.last_sequence(worker),
             lambda worker: acc.worker(worker),
         ):
-            with pytest.raises(gq.InvalidArgumentError, match=r"at most .* bytes per name or worker.*shorter"):
+            with pytest.raises(gq.InvalidArgumentError, match=r"at most 65535 characters.*shorter"):
                 call("w" * num_bytes)
-        longest = "w" * (messages.MAX_TEXT_BYTES - 1)  # One byte marks the name as a string.
+        longest = "\U0001f600" * MAX_NAME_LENGTH  # Each character takes four bytes.
         assert acc.apply_grad(ids, rows, worker=longest)
         assert acc.take_grad(2).workers == (1, longest)
 

@@ -6,7 +6,7 @@ import importlib.util
 import warnings
 
 from gradquorum.core.engine.interface import AbstractEngine
-from gradquorum.core.errors import InvalidArgumentError, level_of_caller
+from gradquorum.core.errors import InvalidArgumentError, level_of_caller, show
 from gradquorum.core.system.support import how_to_compile
 
 # Use `find_spec` instead of catching ImportError, so that a broken native module is not mistaken for a missing one.
@@ -58,7 +58,9 @@ def get_engine(name: str | None = None) -> AbstractEngine:
         _warn_if_slow()
         return _engines[engine_name]
     if not isinstance(name, str) or name not in _NAMES:
-        raise InvalidArgumentError(f"engine: expected one of {available_engines()} in this installation, got {name!r}")
+        raise InvalidArgumentError(
+            f"engine: expected one of {available_engines()} in this installation, got {show(name)}"
+        )
     return _engines.get(name) or _engines.setdefault(name, _make_engine(name))
 
 

@@ -24,8 +24,9 @@ from gradquorum.core.errors import (
 )
 from gradquorum.core.host.compaction import Compactor, trim_large
 from gradquorum.core.host.reducers import fast_paths, make_reducers
+from gradquorum.core.inputs.limits import MAX_DIMENSIONS
 from gradquorum.core.inputs.plain import PlainGradient
-from gradquorum.core.inputs.specs import DenseSpec, RoundSpec, SparseSpec
+from gradquorum.core.inputs.specs import DenseSpec, RoundSpec, SparseSpec, where_of
 from gradquorum.core.inputs.validation import CheckedGradient, CheckedSparse, check_row_shape
 from gradquorum.core.rounds.membership import sort_workers, worker_key
 from gradquorum.core.rounds.records import (
@@ -149,14 +150,14 @@ class AccumulatorHost:
         if not self._fast_paths:
             return None
         zero_copy, check_finite = options.zero_copy, self._check_finite
-        blocks: tuple[Block, ...] = ()
-        row_shapes: RowShapes = ()
+        blocks: list[Block] = []
+        row_shapes: list[tuple[int, ...]] = []
         num_bytes = 0
         for indices, values in gradient:
             member = len(blocks)  # `enumerate` or `zip` would slow down small gradients.
             reducer, row_shape, num_table_rows = self._fast_paths[member]
             if row_shape is None:
-                if type(values) is not ndarray:
+                if type(values) is not ndarray or values.ndim > MAX_DIMENSIONS:
                     return None
                 row_shape = values.shape[1:]
             weight = 1.0 if options.weight == 1.0 else self._rounded(options.weight, member)
@@ -166,10 +167,10 @@ class AccumulatorHost:
                 raise no_memory(error) from error
             if block is None:
                 return None
-            blocks += (block,)
-            row_shapes += (row_shape,)
+            blocks.append(block)
+            row_shapes.append(row_shape)
             num_bytes += block.num_bytes
-        receipt = self._offer_blocks(handle, blocks, row_shapes, num_bytes, options)
+        receipt = self._offer_blocks(handle, tuple(blocks), tuple(row_shapes), num_bytes, options)
         del blocks, block  # Compaction frees a block only if nothing else refers to it.
         if self.state.is_log_large():  # Testing first avoids the cost of a call.
             self._compactor.compact_if_large(self.state)
@@ -296,7 +297,7 @@ class AccumulatorHost:
 
     def _where(self, member: int) -> str:
         """Return the member's name as a prefix for error messages."""
-        return f"{self._names[member]}: " if self._names[member] else ""
+        return where_of(self._names[member])
 
     # Checkpoints
 
@@ -363,13 +364,13 @@ class AccumulatorHost:
             trim_large()
         try:
             members: list[Any] = []
-            left_out: tuple[int, ...] = ()
+            left_out: list[int] = []
             for i, shape in enumerate(batch.row_shapes):
                 reducer = self._reducers[i]
                 blocks = [contribution.blocks[i] for contribution in contributions]
                 if shape is None:
                     shape = _empty_shape(self._specs[i])
-                    left_out += (i,)
+                    left_out.append(i)
                 if is_low_memory and isinstance(reducer, AbstractSparseReducer):
                     batch.kept = batch.kept or {}
                     # `consume` merges the blocks and frees them. It also stores the result in `kept`, for a retry.
@@ -387,7 +388,7 @@ class AccumulatorHost:
         if self._defers:
             self._compactor.compact_if_large(self.state)
         workers = sort_workers(batch.workers) if batch.workers else ()
-        return Merged(members, batch.num_gradients, batch.step, workers, left_out)
+        return Merged(members, batch.num_gradients, batch.step, workers, tuple(left_out))
 
 
 def _worker_order(contribution: Contribution) -> tuple[tuple[bool, int, str], bool, int]:

@@ -1,4 +1,4 @@
-"""Validation of scalar arguments: counts, flags, worker names, timeouts, and the weights of a weighted mean."""
+"""Validation of scalar arguments: counts, flags, names, timeouts, and the weights of a weighted mean."""
 
 from __future__ import annotations
 
@@ -10,8 +10,9 @@ from typing import Any
 import numpy as np
 
 from gradquorum.core.dtypes import round_weight
-from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
+from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError, show
 from gradquorum.core.inputs.arrays import as_integer, as_real
+from gradquorum.core.inputs.limits import MAX_NAME_LENGTH
 
 _REJECTED_REALS = (bool, np.bool_, np.timedelta64)
 """Numeric types that are not valid timeouts. A `timedelta64` in nanoseconds would be misread as seconds."""
@@ -22,7 +23,7 @@ def check_choice(what: str, value: Any, allowed: tuple[Any, ...]) -> Any:
     for one in allowed:
         if value is one or (isinstance(value, str) and value == one):
             return one
-    raise InvalidArgumentError(f"{what}: expected one of {allowed}, got {value!r}")
+    raise InvalidArgumentError(f"{what}: expected one of {allowed}, got {show(value)}")
 
 
 def check_count(what: str, number: Any, least: int = 1, *, most: int | None = None, or_none: bool = False) -> int:
@@ -38,20 +39,35 @@ def check_count(what: str, number: Any, least: int = 1, *, most: int | None = No
 def check_flag(what: str, flag: Any) -> bool:
     """Validate a flag and return it as a bool."""
     if flag is not True and flag is not False and not isinstance(flag, np.bool_):
-        raise InvalidArgumentError(f"{what}: expected True or False, got {flag!r}")
+        raise InvalidArgumentError(f"{what}: expected True or False, got {show(flag)}")
     return bool(flag)
+
+
+def check_name(what: str, name: object) -> str:
+    """Validate the name of an accumulator, a member or a worker."""
+    if not isinstance(name, str):
+        raise InvalidArgumentError(f"{what}: expected a string, got {show(name)}")
+    if len(name) > MAX_NAME_LENGTH:
+        raise InvalidArgumentError(
+            f"{what}: expected a name of at most {MAX_NAME_LENGTH} characters, got {len(name)}; use a shorter name"
+        )
+    return name
 
 
 def check_worker(worker: Any) -> int | str:
     """Validate a worker's name and return it as an int or a str."""
-    if type(worker) is str or type(worker) is int:
+    if type(worker) is int:
+        if worker.bit_length() > MAX_NAME_LENGTH:
+            raise InvalidArgumentError(f"worker: expected at most {MAX_NAME_LENGTH} bits, got {show(worker)}")
+        return worker
+    if type(worker) is str and len(worker) <= MAX_NAME_LENGTH:
         return worker
     if isinstance(worker, str):
-        return str.__str__(worker)  # For an enum member, this returns the value and not the name.
+        return check_name("worker", str.__str__(worker))  # For an enum member, this returns the value and not the name.
     try:
         return as_integer("worker", worker)
     except InvalidArgumentError:
-        raise InvalidDTypeError(f"worker: expected an int or a str, got {worker!r}") from None
+        raise InvalidDTypeError(f"worker: expected an int or a str, got {show(worker)}") from None
 
 
 def check_sequence(worker: int | str | None, sequence: Any) -> int:
@@ -74,7 +90,7 @@ def check_weight(weight: Any, dtypes: Sequence[Any]) -> float:
     if not dtypes:
         if weight == 1:
             return 1.0
-        raise InvalidArgumentError(f"weight: got {weight}, but weights require reduction_type='MEAN_BY_WEIGHT'")
+        raise InvalidArgumentError(f"weight: got {show(weight)}, but weights require reduction_type='MEAN_BY_WEIGHT'")
     if weight == 0:
         return 0.0
     try:
@@ -84,7 +100,9 @@ def check_weight(weight: Any, dtypes: Sequence[Any]) -> float:
     for dtype in dtypes:
         rounded = round_weight(number, dtype)
         if not (math.isfinite(rounded) and rounded > 0):
-            raise InvalidArgumentError(f"weight: expected 0, or a finite number above 0 in {dtype.name}, got {weight}")
+            raise InvalidArgumentError(
+                f"weight: expected 0, or a finite number above 0 in {dtype.name}, got {show(weight)}"
+            )
     return number
 
 
@@ -95,11 +113,11 @@ def check_timeout(timeout: Any) -> float | None:
     if type(timeout) is float and 0.0 <= timeout < math.inf:  # This fast path avoids the slow `numbers.Real` check.
         return timeout
     if isinstance(timeout, _REJECTED_REALS) or not isinstance(timeout, numbers.Real):
-        raise InvalidArgumentError(f"timeout: expected seconds or None, got {timeout!r}")
+        raise InvalidArgumentError(f"timeout: expected seconds or None, got {show(timeout)}")
     try:
         seconds = float(timeout)
     except OverflowError:
         seconds = math.inf if timeout > 0 else -math.inf  # type: ignore[operator]
     if not seconds >= 0:
-        raise InvalidArgumentError(f"timeout: expected 0 or more seconds, or None; got {timeout!r}")
+        raise InvalidArgumentError(f"timeout: expected 0 or more seconds, or None; got {show(timeout)}")
     return None if seconds == math.inf else seconds

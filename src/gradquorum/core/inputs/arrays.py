@@ -11,8 +11,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradquorum.core.dtypes import convert, is_bfloat16
-from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError, no_memory
+from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError, no_memory, show
 from gradquorum.core.inputs.frameworks import check_concrete, from_torch, is_tensorflow, is_torch, view_of
+from gradquorum.core.inputs.limits import MAX_DIMENSIONS
 
 MAX_INT64 = 2**63 - 1
 _HASHES = (
@@ -39,6 +40,7 @@ def as_values(
         InvalidArgumentError: `values` is not array-like, or an element is out of range for the dtype.
     """
     array, is_array, borrowed = _as_array(what, values)
+    check_dimensions(what, array.ndim)
     if array.dtype is dtype or array.dtype == dtype:
         return array, borrowed
     if array.dtype.newbyteorder("=") == dtype:
@@ -152,6 +154,8 @@ def _as_array(what: str, values: Any) -> tuple[NDArray[Any], bool, bool]:
             array = np.asarray(values)
         except (ValueError, TypeError, OverflowError, RuntimeError) as error:
             got = "a ragged list" if "inhomogeneous" in str(error) else "a sequence that cannot be converted"
+            if "maximum number of dimension" in str(error):
+                got = f"a list that is nested more than {MAX_DIMENSIONS} deep"
             raise InvalidArgumentError(f"{what}: expected an array, got {got}: {error}") from error
         # This check recurses. It comes after `np.asarray`, which rejects a list that contains itself.
         _check_no_mask(what, values)
@@ -250,7 +254,9 @@ def _keys(sequence: Any, fallback: NDArray[Any]) -> NDArray[Any]:
     except TypeError:
         return fallback
     if wide := [number for number in numbers if not -(2**63) <= number < 2**64]:
-        raise InvalidArgumentError(f"indices: expected ids of at most 64 bits, got {wide[0]}; keep its lowest 64 bits")
+        raise InvalidArgumentError(
+            f"indices: expected ids of at most 64 bits, got {show(wide[0])}; keep its lowest 64 bits"
+        )
     return np.array([number % 2**64 for number in numbers], np.uint64).reshape(fallback.shape)
 
 
@@ -261,11 +267,14 @@ def _integers(sequence: Any, fallback: NDArray[Any]) -> NDArray[Any]:
     except TypeError:
         return fallback
     if max(numbers) > MAX_INT64:
-        raise InvalidArgumentError(f"indices: expected ids up to {MAX_INT64}, got {max(numbers)}. {_HASHES_IN_LIST}")
+        raise InvalidArgumentError(
+            f"indices: expected ids up to {MAX_INT64}, got {show(max(numbers))}. {_HASHES_IN_LIST}"
+        )
     least = min(numbers)
     if least < -MAX_INT64 - 1:
         raise InvalidArgumentError(
-            f"index of slice {numbers.index(least)} is negative: expected 0 or more, got {least}. {_HASHES_IN_LIST}"
+            f"index of slice {numbers.index(least)} is negative: expected 0 or more, got {show(least)}. "
+            f"{_HASHES_IN_LIST}"
         )
     return np.array(numbers, np.int64)
 
@@ -279,7 +288,7 @@ def as_integer(what: str, number: Any, remedy: str = "pass a single integer") ->
     """
     if type(number) is not int:
         if getattr(number, "ndim", 0) or isinstance(number, (list, tuple)):
-            raise InvalidArgumentError(f"{what} must be scalar, got {number!r}; {remedy}")
+            raise InvalidArgumentError(f"{what} must be scalar, got {show(number)}; {remedy}")
         dtype = "" if isinstance(number, np.integer) else getattr(number, "dtype", "")  # Formatting NumPy's is slow.
         is_bool = isinstance(number, (bool, np.bool_)) or str(dtype).endswith("bool")
         try:
@@ -288,9 +297,9 @@ def as_integer(what: str, number: Any, remedy: str = "pass a single integer") ->
             is_variable = hasattr(number, "numpy") and not hasattr(number, "__index__")  # Keras's lack `__index__`.
             number = operator.index(number.numpy() if is_variable else number)
         except (TypeError, ValueError, NotImplementedError, AttributeError):  # A float `tf.Tensor` raises the last.
-            raise InvalidDTypeError(f"{what}: expected an integer, got {number!r}") from None
+            raise InvalidDTypeError(f"{what}: expected an integer, got {show(number)}") from None
     if not -MAX_INT64 - 1 <= number <= MAX_INT64:
-        raise InvalidArgumentError(f"{what}: expected an int64, got {number}")
+        raise InvalidArgumentError(f"{what}: expected an int64, got {show(number)}")
     return int(number)
 
 
@@ -311,7 +320,13 @@ def as_real(what: str, number: Any) -> int | float:
             )
         if array.dtype.kind != "b" and _kind_rank(array.dtype) in (1, 2):
             return int(array) if _kind_rank(array.dtype) == 1 else float(array)
-    raise InvalidDTypeError(f"{what}: expected a number, got {number!r}")
+    raise InvalidDTypeError(f"{what}: expected a number, got {show(number)}")
+
+
+def check_dimensions(what: str, num_dims: int) -> None:
+    """Raise if an array or a shape has more than `MAX_DIMENSIONS` dimensions."""
+    if num_dims > MAX_DIMENSIONS:
+        raise InvalidArgumentError(f"{what}: expected at most {MAX_DIMENSIONS} dims, got {num_dims}; merge some dims")
 
 
 def as_dims(what: str, dims: Any, *, unknown: tuple[Any, ...]) -> tuple[int | None, ...]:
@@ -324,7 +339,8 @@ def as_dims(what: str, dims: Any, *, unknown: tuple[Any, ...]) -> tuple[int | No
         dims = () if dims.rank is None else dims.as_list()
     is_vector = getattr(dims, "ndim", 1) == 1 and hasattr(dims, "__getitem__") and hasattr(dims, "__len__")
     if not is_vector or isinstance(dims, (str, bytes, Mapping)):
-        raise InvalidArgumentError(f"{what}: expected a vector of sizes, got {dims!r}")
+        raise InvalidArgumentError(f"{what}: expected a vector of sizes, got {show(dims)}")
+    check_dimensions(what, len(dims))
     # Iterating over a tensor runs one operation for each entry, but PyTorch cannot resize one that NumPy has viewed.
     array = None if is_torch(dims) else view_of(dims)
     entries = array.tolist() if array is not None and array.dtype.kind == "i" else list(dims)
@@ -333,7 +349,7 @@ def as_dims(what: str, dims: Any, *, unknown: tuple[Any, ...]) -> tuple[int | No
         size = None if entry is None else as_integer(f"{what}[{i}]", getattr(entry, "value", entry))
         if size is None or size in unknown:
             if None not in unknown:
-                raise InvalidArgumentError(f"{what}[{i}]: expected a size, got {entry!r}")
+                raise InvalidArgumentError(f"{what}[{i}]: expected a size, got {show(entry)}")
             sizes.append(None)
         elif size < 0:
             others = f", or one of {', '.join(map(str, unknown))}" if unknown else ""

@@ -7,6 +7,6 @@ MAX_MEMBERS = 2**20
 MAX_NAME_LENGTH = 2**16 - 1
 """The most characters in the name of an accumulator, a member or a worker. Such a name fits in a server's request."""
 MAX_WORKERS = 2**20
-"""The largest `expected_workers` or `num_workers`."""
+"""The largest `num_workers`."""
 MAX_SHARDS = 2**12
 """The largest `num_shards`."""

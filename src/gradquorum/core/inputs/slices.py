@@ -11,12 +11,13 @@ from typing import Any, cast
 
 import numpy as np
 
-from gradquorum.core.errors import InvalidArgumentError, no_memory
+from gradquorum.core.errors import InvalidArgumentError, no_memory, show
 from gradquorum.core.inputs.arrays import as_dims
 from gradquorum.core.inputs.frameworks import is_torch, split_sparse
+from gradquorum.core.inputs.limits import MAX_DIMENSIONS
 from gradquorum.core.inputs.names import renamed
 from gradquorum.core.inputs.plain import PlainGradient, plain_arrays
-from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
+from gradquorum.core.inputs.specs import DenseSpec, SparseSpec, where_of
 from gradquorum.core.inputs.validation import (
     CheckedDense,
     CheckedSparse,
@@ -61,11 +62,11 @@ def check_group(members: Mapping[str, SparseSpec | DenseSpec], gradients: Any) -
         gradients = renamed(gradients, members)  # Ignore what wrappers add to names, such as DDP's "module.".
         unknown = [member for member in gradients if member not in members]
     if unknown:
-        raise InvalidArgumentError(f"gradients: expected members {list(members)}, got {unknown[0]!r}")
+        raise InvalidArgumentError(f"gradients: expected members {show(list(members))}, got {show(unknown[0])}")
     left_out = gradients.untouched if isinstance(gradients, GroupGradient) else ()
     checked: list[CheckedSparse | CheckedDense] = []
     for member, spec in members.items():
-        where = f"{member}: "
+        where = where_of(member)
         if member not in gradients or member in left_out:
             checked.append(CheckedDense(None) if isinstance(spec, DenseSpec) else empty_sparse(spec))
         elif gradients[member] is None:
@@ -90,12 +91,14 @@ def check_slices(spec: SparseSpec, where: str, gradient: Any, local_step: Any) -
     Raises:
         InvalidArgumentError: the gradient has an unsupported type, or a check fails (docs/guarantees.md, "Checks").
     """
+    for _ in range(MAX_DIMENSIONS):  # A list that is nested deeper, or contains itself, is rejected below.
+        if not isinstance(gradient, list) or len(gradient) != 1:
+            break
+        gradient = gradient[0]
     if not isinstance(gradient, list):
         return check_sparse(spec, where, *split_slices(where, gradient), local_step)
     if not gradient:
         raise InvalidArgumentError(f"{where}expected at least one part, got an empty list")
-    if len(gradient) == 1:
-        return check_slices(spec, where, gradient[0], local_step)
     parts, step = [], None
     known: Dims = ()
     for i, one in enumerate(gradient):

@@ -11,18 +11,18 @@ import numpy as np
 from gradquorum.core.dtypes import accumulate_dtype_of, as_dtype, real_dtype
 from gradquorum.core.engine import get_engine
 from gradquorum.core.engine.records import ReducerSpec
-from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
-from gradquorum.core.inputs.arguments import check_choice, check_count, check_flag
+from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError, escaped, show
+from gradquorum.core.inputs.arguments import check_choice, check_count, check_flag, check_name
 from gradquorum.core.inputs.array_types import DTypeLike, ShapeLike
 from gradquorum.core.inputs.arrays import as_dims
+from gradquorum.core.inputs.limits import MAX_DIMENSIONS, MAX_MEMBERS
 from gradquorum.core.inputs.staleness import STRICT, AbstractStaleness, Staleness, as_policy
 
 EngineName = Literal["native", "reference"]
 Reduction = Literal["MEAN", "SUM", "MEAN_BY_COUNT", "MEAN_BY_WEIGHT"]
 REDUCTIONS = get_args(Reduction)
 MAX_BYTES = 2**63 - 1
-MAX_DIMS = 32
-"""The most dimensions that an array can have in every supported NumPy version."""
+MAX_DIMS = MAX_DIMENSIONS
 
 
 class AbstractSpec:
@@ -53,8 +53,6 @@ class AbstractSpec:
         object.__setattr__(self, "reduction_type", reduction_type)
 
     def _check_size(self, sizes: tuple[int | None, ...], dtype: np.dtype[Any]) -> None:
-        if len(sizes) > MAX_DIMS:
-            raise InvalidArgumentError(f"shape: expected at most {MAX_DIMS} dims, got {len(sizes)}")
         # Skip unknown sizes. Skip sizes of 0 too, because NumPy rejects an empty array whose other sizes are too large.
         known = [size for size in sizes[self._first_dim_of_rows :] if size]
         if math.prod(known) * dtype.itemsize > MAX_BYTES:
@@ -158,6 +156,26 @@ class DenseSpec(AbstractSpec):
     __slots__ = ()
 
 
+def check_members(members: object) -> dict[str, SparseSpec | DenseSpec]:
+    """Validate the `members` of a group, and return a copy."""
+    if not isinstance(members, Mapping) or not members:
+        raise InvalidArgumentError(f"members: expected a mapping of one or more specs, got {show(members)}")
+    if len(members) > MAX_MEMBERS:
+        raise InvalidArgumentError(f"members: expected at most {MAX_MEMBERS}, got {len(members)}; use several groups")
+    for name, spec in members.items():
+        if not isinstance(name, str) or not name:
+            raise InvalidArgumentError(f"members: expected non-empty strings as names, got {show(name)}")
+        check_name("members", name)
+        if not isinstance(spec, SparseSpec | DenseSpec):
+            raise InvalidArgumentError(f"members[{show(name)}]: expected SparseSpec or DenseSpec, got {show(spec)}")
+    return dict(members)
+
+
+def where_of(member: str) -> str:
+    """Return a member's name as the prefix of a message. The only member of an accumulator has an empty name."""
+    return f"{escaped(member)}: " if member else ""
+
+
 class _Options(NamedTuple):
     order: str = "arrival"
     compact: bool = True
@@ -254,9 +272,8 @@ class RoundSpec(_RoundSpec):
         self.reducer_specs()
         for name, member in members.items():
             if self.policy.weighs and member.dtype.kind == "i":
-                where = f"{name}: " if name else ""
                 raise InvalidArgumentError(
-                    f"{where}staleness: expected 'strict', Window(k) or Defer() for {member.dtype.name}, got "
+                    f"{where_of(name)}staleness: expected 'strict', Window(k) or Defer() for {member.dtype.name}, got "
                     f"{self.policy!r}: integers cannot be weighted"
                 )
         return self
@@ -302,10 +319,10 @@ class RoundSpec(_RoundSpec):
         made, got = self.describe(), other.describe()
         if made == got:
             return
-        before = self._parts(self.options.describe(changed_only=False))
+        before = set(self._parts(self.options.describe(changed_only=False)))
         different = [part for part in other._parts(other.options.describe(changed_only=False)) if part not in before]
         raise InvalidArgumentError(
-            f"shared_name {shared_name!r}: expected the spec it was made with, {made}, got {got}; different: "
+            f"shared_name {show(shared_name)}: expected the spec it was made with, {made}, got {got}; different: "
             f"{', '.join(different) or 'missing or reordered members'}. To start over, close the accumulator first: "
             "attach(shared_name, target).close(for_all=True)"
         )
@@ -316,7 +333,7 @@ class RoundSpec(_RoundSpec):
         return f"{kind}({', '.join(parts)})"
 
     def _parts(self, options: list[str]) -> list[str]:
-        members = [f"{name}: {spec.describe()}" if name else spec.describe() for name, spec in self.members.items()]
+        members = [where_of(name) + spec.describe() for name, spec in self.members.items()]
         return [self.kind, *members, *options]
 
 

@@ -9,7 +9,7 @@ import numbers
 from collections.abc import Callable, Sequence
 from typing import Any, Literal, NoReturn
 
-from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.errors import InvalidArgumentError, show
 from gradquorum.core.inputs.arguments import check_count
 from gradquorum.core.inputs.arrays import as_real
 
@@ -167,10 +167,10 @@ class Weighted(AbstractStaleness):
             decay = 0.5
         elif setting != "exponential":
             raise InvalidArgumentError(
-                f"decay: expected None unless weight='exponential', got {decay!r} with {weight!r}"
+                f"decay: expected None unless weight='exponential', got {show(decay)} with {show(weight)}"
             )
         if isinstance(decay, bool) or not isinstance(decay, numbers.Real) or not 0 < decay < 1:
-            raise InvalidArgumentError(f"decay: expected a number above 0 and below 1, got {decay!r}")
+            raise InvalidArgumentError(f"decay: expected a number above 0 and below 1, got {show(decay)}")
         base = float(decay)
         if setting == "inverse":
             function: Callable[[int], float] = _inverse
@@ -179,7 +179,7 @@ class Weighted(AbstractStaleness):
         elif callable(weight):
             function = weight
         else:
-            raise InvalidArgumentError(f"weight: expected 'inverse', 'exponential' or a function, got {weight!r}")
+            raise InvalidArgumentError(f"weight: expected 'inverse', 'exponential' or a function, got {show(weight)}")
         number = None if max_lag is None else check_count("max_lag", max_lag, 0)
         self._set((setting or weight, base, number), max_lag=math.inf if number is None else number, _function=function)
 
@@ -196,11 +196,11 @@ class Weighted(AbstractStaleness):
             weight = as_real("staleness", weight)
         if isinstance(weight, bool) or not isinstance(weight, numbers.Real) or not 0 <= weight <= 1:
             raise InvalidArgumentError(
-                f"staleness: expected a weight above 0 and at most 1 for lag {lag}, got {weight!r}"
+                f"staleness: expected a weight above 0 and at most 1 for lag {lag}, got {show(weight)}"
             )
         # A weight of 0 is an error only from a custom function. The built-in functions may underflow to 0.
         if weight == 0 and self._function is self._settings[0]:
-            raise InvalidArgumentError(f"staleness: expected a weight above 0 for lag {lag}, got {weight!r}")
+            raise InvalidArgumentError(f"staleness: expected a weight above 0 for lag {lag}, got {show(weight)}")
         return float(weight)
 
     def __eq__(self, other: object) -> bool:
@@ -278,7 +278,9 @@ def as_policy(staleness: Any) -> AbstractStaleness:
         return STRICT if isinstance(staleness, Window) and staleness.max_lag == 0 else staleness
     if isinstance(staleness, str) and staleness == "strict":
         return STRICT
-    raise InvalidArgumentError(f"staleness: expected 'strict', Window(k), Weighted(...) or Defer(), got {staleness!r}")
+    raise InvalidArgumentError(
+        f"staleness: expected 'strict', Window(k), Weighted(...) or Defer(), got {show(staleness)}"
+    )
 
 
 def serialize_policy(staleness: Staleness) -> tuple[str | float | None, ...]:
@@ -323,7 +325,7 @@ def deserialize_policy(settings: Sequence[Any]) -> Staleness:
         policy: Staleness = kinds[settings[0]](*settings[1:])  # type: ignore[operator]
         return policy
     except (KeyError, IndexError, TypeError) as error:
-        raise InvalidArgumentError(f"staleness: expected a serialized policy, got {settings!r}") from error
+        raise InvalidArgumentError(f"staleness: expected a serialized policy, got {show(settings)}") from error
 
 
 def _strict() -> Literal["strict"]:

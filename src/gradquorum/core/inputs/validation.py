@@ -24,6 +24,7 @@ from gradquorum.core.inputs.arrays import (
     check_order,
 )
 from gradquorum.core.inputs.frameworks import is_torch
+from gradquorum.core.inputs.limits import MAX_DIMENSIONS
 from gradquorum.core.inputs.plain import in_range, plain_arrays
 from gradquorum.core.inputs.specs import MAX_BYTES, DenseSpec, SparseSpec
 from gradquorum.core.values.gradients import SparseGradient
@@ -206,7 +207,9 @@ def plain_sparse(spec: SparseSpec, indices: object, values: object, shape: objec
     except MemoryError:
         return None
     declared, row_shape, flags = spec.shape, rows.shape[1:], rows.flags
-    if rows.dtype != spec.dtype or not rows.ndim or len(rows) != len(ids) or (declared and declared[1:] != row_shape):
+    if rows.dtype != spec.dtype or not 0 < rows.ndim <= MAX_DIMENSIONS:
+        return None
+    if len(rows) != len(ids) or (declared and declared[1:] != row_shape):
         return None
     if not 0 < rows.size <= _SURELY_FITS or not flags.c_contiguous or not flags.aligned:
         return None

@@ -17,7 +17,7 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.errors import InvalidArgumentError, show
 from gradquorum.core.system.clock import monotonic
 
 MOST_ARRIVALS = 1024
@@ -126,7 +126,7 @@ class ArrivalReport(NamedTuple):
             Chen et al., "Revisiting Distributed Synchronous SGD", 2016, likewise weigh a round's gain against its wait.
         """
         if isinstance(gain, bool) or not isinstance(gain, numbers.Real) or not 0 < gain <= 1:
-            raise InvalidArgumentError(f"gain: expected a number above 0 and at most 1, got {gain!r}")
+            raise InvalidArgumentError(f"gain: expected a number above 0 and at most 1, got {show(gain)}")
         power = float(gain)
         known = [figures for figures in self.quorums if 2 * figures.num_rounds >= self.num_rounds]
         if not known:

@@ -5,13 +5,40 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import itertools
+from collections import OrderedDict
+from collections.abc import Collection, Iterable, Mapping
+from typing import NamedTuple
 
-from gradquorum.core.errors import UnavailableError
+from gradquorum.core.errors import UnavailableError, one_line
 from gradquorum.core.rounds.log import Log
 from gradquorum.core.values.text import in_digits
 
 Worker = int | str
+
+NUM_NAMED = 5
+"""The most workers that a message names."""
+_MAX_NAME_CHARACTERS = 80
+_MAX_REASON_CHARACTERS = 200
+
+
+class Sample(NamedTuple):
+    """A few workers of a set, for a message."""
+
+    workers: Mapping[Worker, str | None]
+    """Up to `NUM_NAMED` workers, each with its reason for leaving if that is known."""
+    total: int
+    """The size of the set."""
+
+    def describe(self) -> str:
+        """Return the names and reasons as one printable line, and count the other workers."""
+        words = []
+        for worker in sort_workers(self.workers):
+            label = one_line(repr(worker) if isinstance(worker, str) else in_digits(worker), _MAX_NAME_CHARACTERS)
+            reason = self.workers[worker]
+            words.append(label if reason is None else f"{label} {reason}")
+        num_others = self.total - len(words)
+        return ", ".join(words) + (f" and {num_others} more" if num_others > 0 else "")
 
 
 class Membership:
@@ -25,13 +52,16 @@ class Membership:
     def __init__(self, expected_workers: int | None, max_per_worker: int | None) -> None:
         self._live: dict[Worker, bool] = {}
         """Every worker that ever joined, and whether it is live."""
+        # Unlike a dict, an `OrderedDict` finds its first keys at once, however many keys were deleted.
+        self._present: OrderedDict[Worker, None] = OrderedDict()
+        self._departed: OrderedDict[Worker, None] = OrderedDict()
         self.num_live = 0
         self.num_left = 0
         """The number of workers that have left. While it is 0, every quorum up to `max_quorum` can be reached."""
         self._version = 0
         """A counter that increases with every change."""
-        self.reasons: dict[Worker, str] = {}
-        """The reason why each worker left, if a reason was given."""
+        self.reasons: OrderedDict[Worker, str] = OrderedDict()
+        """The reason why each worker left, if a reason was given, as one short line."""
         self._expected = expected_workers
         self._max_per_worker = max_per_worker
         self.max_quorum = (
@@ -49,7 +79,7 @@ class Membership:
         if worker in self._live:
             self._set(worker, False, log, deferred)
             if why is not None:
-                self.reasons[worker] = why
+                self.reasons[worker] = one_line(why, _MAX_REASON_CHARACTERS)
 
     def _set(self, worker: Worker, is_live: bool, log: Log, deferred: Log) -> None:
         # Commit.
@@ -59,6 +89,11 @@ class Membership:
             self.num_left -= change
         self._live[worker] = is_live
         self.num_live += change
+        source = self._departed if is_live else self._present
+        destination = self._present if is_live else self._departed
+        if worker in source:
+            del source[worker]
+        destination[worker] = None
         if log.num_from_departed is not None and worker in log.by_worker:
             log.num_from_departed -= change * log.by_worker[worker]
         if deferred.num_from_departed is not None and worker in deferred.by_worker:
@@ -68,9 +103,13 @@ class Membership:
         """Replace all workers. `workers` maps each new worker to whether it is live."""
         live, num_live = dict(workers), sum(workers.values())
         num_left = len(live) - num_live
+        present = OrderedDict.fromkeys(filter(live.__getitem__, live))
+        departed = OrderedDict.fromkeys(itertools.filterfalse(live.__getitem__, live))
+        reasons = OrderedDict((worker, why) for worker, why in self.reasons.copy().items() if worker in departed)
         # Commit.
         self._version += 1
         self._live, self.num_live, self.num_left = live, num_live, num_left
+        self._present, self._departed, self.reasons = present, departed, reasons
         log.num_from_departed = deferred.num_from_departed = None
 
     @property
@@ -78,17 +117,33 @@ class Membership:
         """A new dict of every worker that ever joined, and whether it is live."""
         return dict(self._live)
 
+    def is_live(self, worker: Worker) -> bool:
+        """Return whether a worker has joined and has not left."""
+        return worker in self._present
+
+    def missing(self, log: Log) -> Sample:
+        """Return the live workers that have no gradient in `log`. The cost does not grow with the number of names."""
+        num_contributors = len(log.by_worker)
+        if self._departed:
+            num_contributors -= len(self._departed.keys() & log.by_worker.keys())
+        total = max(self.num_live - num_contributors, 0)
+        workers = _first(min(total, NUM_NAMED), self._present, without=log.by_worker)
+        return Sample(dict.fromkeys(workers), total)
+
+    def left(self) -> Sample:
+        """Return the workers that have left. Those with a reason come first, because they may explain the others."""
+        workers = _first(NUM_NAMED, self.reasons, without=())
+        workers += _first(NUM_NAMED - len(workers), self._departed, without=workers)
+        return Sample({worker: self.reasons.get(worker) for worker in workers}, self.num_left)
+
     def unreachable_error(self, num_required: int, num_possible: int, num_arrived: int) -> UnavailableError:
         """Return the error of a take whose quorum the live workers cannot reach."""
-        left = sort_workers([worker for worker, live in self.all.items() if not live])
-        names = {worker: repr(worker) if isinstance(worker, str) else in_digits(worker) for worker in left}
-        words = [f"{name} {self.reasons[worker]}" if worker in self.reasons else name for worker, name in names.items()]
         return UnavailableError(
             f"take: {self.num_live} workers live, {num_required} gradients needed, but at most {num_possible} are "
-            f"possible ({num_arrived} have arrived); left: {', '.join(words)}",
+            f"possible ({num_arrived} have arrived); left: {self.left().describe()}",
             live=self.num_live,
             needed=num_required,
-            left=left,
+            left=sort_workers(self._departed),
         )
 
     def max_gradients(self, log: Log) -> int | None:
@@ -108,6 +163,13 @@ class Membership:
             if version == self._version:  # A signal handler or finalizer may have changed the workers meanwhile.
                 log.num_from_departed = count
         return self._max_per_worker * self.num_live + log.num_from_departed
+
+
+def _first(number: int, workers: Iterable[Worker], *, without: Collection[Worker]) -> list[Worker]:
+    """Return the first workers that are not in `without`."""
+    # `chain` begins to iterate only within `list`, where no signal handler can change `workers`.
+    others = itertools.filterfalse(without.__contains__, itertools.chain(workers))
+    return list(itertools.islice(others, number))
 
 
 def sort_workers(workers: Collection[Worker]) -> tuple[Worker, ...]:

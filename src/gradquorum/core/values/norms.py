@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradquorum.core.dtypes import convert, ignores_float_errors, is_bfloat16, real_dtype
-from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
+from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError, show
 
 _PIECE = 1 << 16
 """The number of elements processed at a time, chosen so that the float64 copies stay in the CPU cache."""
@@ -122,7 +122,7 @@ def is_finite(values: NDArray[Any]) -> bool:
 def check_max_norm(max_norm: Any, *dtypes: np.dtype[Any]) -> float:
     """Validate `max_norm` and return it as a float. Raise if any of the gradient `dtypes` is an integer type."""
     if isinstance(max_norm, (bool, np.bool_)) or not isinstance(max_norm, (int, float, np.integer, np.floating)):
-        raise InvalidDTypeError(f"max_norm: expected a number, got {max_norm!r}")
+        raise InvalidDTypeError(f"max_norm: expected a number, got {show(max_norm)}")
     if not max_norm >= 0:
         raise InvalidArgumentError(f"max_norm: expected 0 or more, got {max_norm}")
     for dtype in dtypes:
