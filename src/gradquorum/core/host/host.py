@@ -45,6 +45,8 @@ from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.clock import Deadline
 from gradquorum.core.values.receipts import ApplyReceipt
 
+_FEW_MEMBERS = 16
+
 
 class AccumulatorHost:
     """An accumulator's state machine, `AccumulatorState`, with its reducers.
@@ -83,6 +85,7 @@ class AccumulatorHost:
         self._check_finite = options.on_nonfinite != "keep"
         self._raises_nonfinite = options.on_nonfinite == "raise"
         self._fast_paths = fast_paths(spec, self._reducers)
+        self._has_many_members = len(self._specs) > _FEW_MEMBERS
         self.coroutines: set[Any] = set()
         """The `take_grad` calls that coroutines are awaiting, kept for cleanup in case their event loop is closed."""
         self.state = AccumulatorState(
@@ -150,16 +153,20 @@ class AccumulatorHost:
         if not self._fast_paths:
             return None
         zero_copy, check_finite = options.zero_copy, self._check_finite
-        blocks: list[Block] = []
-        row_shapes: list[tuple[int, ...]] = []
+        blocks: tuple[Block, ...] | list[Block] = ()
+        row_shapes: RowShapes | list[tuple[int, ...] | None] = ()
+        if self._has_many_members:  # A tuple is faster for a few members, but each addition copies it.
+            blocks, row_shapes = [], []
         num_bytes = 0
         for indices, values in gradient:
             member = len(blocks)  # `enumerate` or `zip` would slow down small gradients.
             reducer, row_shape, num_table_rows = self._fast_paths[member]
             if row_shape is None:
-                if type(values) is not ndarray or values.ndim > MAX_DIMENSIONS:
+                if type(values) is not ndarray:
                     return None
                 row_shape = values.shape[1:]
+                if len(row_shape) >= MAX_DIMENSIONS:
+                    return None
             weight = 1.0 if options.weight == 1.0 else self._rounded(options.weight, member)
             try:
                 block = reducer.plain_block(indices, values, row_shape, num_table_rows, weight, zero_copy, check_finite)
@@ -167,10 +174,12 @@ class AccumulatorHost:
                 raise no_memory(error) from error
             if block is None:
                 return None
-            blocks.append(block)
-            row_shapes.append(row_shape)
+            blocks += (block,)
+            row_shapes += (row_shape,)
             num_bytes += block.num_bytes
-        receipt = self._offer_blocks(handle, tuple(blocks), tuple(row_shapes), num_bytes, options)
+        if self._has_many_members:
+            blocks, row_shapes = tuple(blocks), tuple(row_shapes)
+        receipt = self._offer_blocks(handle, blocks, row_shapes, num_bytes, options)  # type: ignore[arg-type]
         del blocks, block  # Compaction frees a block only if nothing else refers to it.
         if self.state.is_log_large():  # Testing first avoids the cost of a call.
             self._compactor.compact_if_large(self.state)
