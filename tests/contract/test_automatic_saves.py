@@ -69,10 +69,46 @@ def test_garbage_collected_parameters_do_not_recreate_a_removed_folder(make, tmp
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.parametrize(("num_steps", "warns"), [(4, False), (5, True)])
-def test_closing_between_two_periodic_saves_warns(start, tmp_path, caplog, num_steps, warns):
-    train(start(checkpoint_every=2), num_steps).close()
-    assert ("step 5 were not saved" in caplog.text, saved_step(tmp_path)) == (warns, 4)
+@pytest.mark.parametrize("num_steps", [4, 5])
+def test_closing_saves_the_steps_since_the_last_periodic_save(start, tmp_path, caplog, num_steps):
+    params = train(start(checkpoint_every=2), num_steps)
+    assert saved_step(tmp_path) == 4
+    params.close()
+    assert (saved_step(tmp_path), caplog.text) == (num_steps, "")
+
+
+def test_garbage_collection_saves_the_steps_since_the_last_periodic_save(make, tmp_path):
+    train(gq.Parameters(make.group(MEMBERS), SGD(1.0), checkpoint=tmp_path, checkpoint_every=2), 3)
+    gc.collect()
+    assert saved_step(tmp_path) == 3
+
+
+@pytest.mark.parametrize(("every", "expected"), [(None, [0, 2, 2, 4]), (3, [0, 0, 3, 3])])
+def test_parameters_are_saved_every_ten_minutes_unless_a_period_is_given(start, tmp_path, monkeypatch, every, expected):
+    now, saved = 0, []
+
+    class Deadline:
+        def __init__(self, seconds):
+            self.at = now + seconds
+
+        @property
+        def passed(self):
+            return now >= self.at
+
+    monkeypatch.setattr(autosave, "Deadline", Deadline, raising=False)
+    params = start(checkpoint_every=every)
+    for seconds in 599, 1, 599, 1:
+        now += seconds
+        train(params, 1)
+        saved.append(saved_step(tmp_path))
+    assert saved == expected
+
+
+def test_periodic_save_also_follows_a_dropped_round(start, tmp_path):
+    params = train(start(checkpoint_every=2, max_norm=10), 1)
+    with pytest.raises(gq.InvalidArgumentError, match="expected a finite gradient"):
+        train(params, 1, np.inf)
+    assert saved_step(tmp_path) == 2
 
 
 def test_unchanged_parameters_are_not_saved(start, tmp_path):

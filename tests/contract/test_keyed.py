@@ -15,6 +15,7 @@ import gradquorum as gq
 from gradquorum.core.system import growing
 from gradquorum.optim import SGD, Adagrad, RowWiseAdagrad, SparseAdam
 from gradquorum.tables import key_index
+from tests.sending import received
 from tests.support import TIMEOUT, is_on_ray, look_into
 
 KEYED = {"emb": gq.SparseSpec("float64", (None, 2), "SUM", keyed=True)}
@@ -145,7 +146,7 @@ def test_keyed_table_without_admission_or_eviction_is_bitwise_identical_to_fixed
 @pytest.mark.linux
 def test_lookup_of_a_missing_id_returns_initial_values_or_zeros_and_adds_no_row(make, target):
     with gq.Parameters(make.group(KEYED), SGD(1.0), init=INIT) as params:
-        readers = [params] if target == "local" else [params, pickle.loads(pickle.dumps(params))]
+        readers = [params] if target == "local" else [params, received(params)]
         step(params, [-5])
         first = INIT.draw(0, "emb", np.array([-5, 6]), 2)
         for reader in readers:
@@ -198,7 +199,7 @@ def test_checkpoint_restores_its_seed_and_initializer(make, tmp_path, target):
         other.save(tmp_path / "first")
         expected = other.lookup({"emb": IDS})["emb"].tolist()
     with gq.Parameters(make.group(KEYED), SGD(), init=INIT) as params:
-        reader = params if target == "local" else pickle.loads(pickle.dumps(params))
+        reader = params if target == "local" else received(params)
         params.load(tmp_path / "first")
         params.save(tmp_path / "second")
         assert reader.lookup({"emb": IDS})["emb"].tolist() == expected

@@ -11,6 +11,7 @@ import pytest
 import gradquorum as gq
 from gradquorum.optim import SGD, Adagrad, RowWiseAdagrad, SparseAdam
 from gradquorum.tables.table import Table
+from tests.sending import received
 from tests.support import TARGETS, TIMEOUT, is_on_ray, look_into
 
 MEMBERS = {"emb": gq.SparseSpec("float64", (5, 2), "MEAN_BY_COUNT"), "bias": gq.DenseSpec("float64", (2,))}
@@ -330,12 +331,12 @@ def test_unpickled_handle_is_read_only_and_sees_updates(group, params, target, t
         with pytest.raises(TypeError, match="target="):
             pickle.dumps(params)
         return
-    handle = pickle.loads(pickle.dumps(pickle.loads(pickle.dumps(params))))
+    handle = received(received(params))
     group.apply(ONE)
     for call in (lambda: handle.update(1), lambda: handle.assign("bias", None, [1, 1]), lambda: handle.save(tmp_path)):
         with pytest.raises(gq.InvalidArgumentError, match="handle is read-only"):
             call()
-    pickle.loads(pickle.dumps(params)).close()
+    received(params).close()
     params.update(1)
     assert (handle.step, handle.export("bias").tolist()) == (1, [-0.5, -0.5])
     params.close()

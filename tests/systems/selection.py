@@ -23,6 +23,7 @@ LINUX_ONLY = [
     "cli/test_top.py",
     "cli/test_top_ray.py",
     "tables/test_consistent_table.py",
+    "tables/test_pickles.py",
     "tables/test_shared_table.py",
     # These test the project's own tools, and its build.
     "benchmarks",

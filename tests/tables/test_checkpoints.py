@@ -179,8 +179,10 @@ def test_save_that_fails_at_any_file_leaves_the_old_checkpoint(tmp_path, monkeyp
 
 
 def test_checkpoint_every_saves_periodically_and_a_new_run_resumes(tmp_path):
-    trained(7, checkpoint=tmp_path / "run", checkpoint_every=3).close()
-    assert future_of(trained(0, checkpoint=tmp_path / "run", checkpoint_every=30)) == future_of(trained(6))
+    with trained(7, checkpoint=tmp_path / "run", checkpoint_every=3):
+        shutil.copytree(tmp_path / "run", tmp_path / "killed")
+    assert future_of(trained(0, checkpoint=tmp_path / "killed", checkpoint_every=30)) == future_of(trained(6))
+    assert future_of(trained(0, checkpoint=tmp_path / "run", checkpoint_every=30)) == future_of(trained(7))
 
 
 def test_close_saves_the_checkpoint_without_checkpoint_every(tmp_path):

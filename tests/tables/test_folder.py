@@ -13,6 +13,7 @@ import pytest
 import gradquorum as gq
 from gradquorum.optim import SGD
 from gradquorum.tables import checkpoint
+from gradquorum.tables import folder as folders
 from gradquorum.tables.table import Table
 from tests.support import STRICT_PYTHON, TIMEOUT
 from tests.tables.test_checkpoints import GOLDEN, files_in, future_of, train, trained
@@ -78,13 +79,25 @@ def test_one_of_two_overlapping_saves_completes_without_file_locks(tmp_path, mon
     assert step_in(tmp_path) == 3
 
 
-def test_row_files_without_a_manifest_are_kept_with_a_warning(tmp_path, caplog):
+def test_row_files_without_a_manifest_stop_a_new_run_and_survive_a_save(tmp_path):
     folder = shutil.copytree(GOLDEN, tmp_path / "run")
     (folder / checkpoint.MANIFEST).unlink()
     rows = files_in(folder)
-    trained(2, checkpoint=folder, checkpoint_every=1).close()
-    assert "has 9 row files but no manifest.safetensors" in caplog.text
+    with pytest.raises(gq.InvalidArgumentError, match=r"got 9 row files without manifest\.safetensors"):
+        trained(2, checkpoint=folder, checkpoint_every=1)
+    assert files_in(folder) == rows
+    trained(2).save(folder)
     assert files_in(folder).items() > {(f"{name}.orphaned", content) for name, content in rows.items()}
+
+
+def test_first_save_that_completes_while_a_run_starts_is_resumed(tmp_path, monkeypatch):
+    def row_files_in(folder):
+        monkeypatch.undo()
+        trained(2).save(tmp_path)
+        return folders._row_files_in(folder)
+
+    monkeypatch.setattr(folders, "_row_files_in", row_files_in)
+    assert trained(0, checkpoint=tmp_path).step == 2
 
 
 def test_row_files_of_a_killed_first_save_are_removed_silently(tmp_path, monkeypatch, caplog):

@@ -1,4 +1,4 @@
-"""`shared_table`: an array in shared memory, which is pickled as a handle."""
+"""`shared_table`: an array in shared memory, which is sent as a handle."""
 
 import fcntl
 import gc
@@ -16,6 +16,7 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
+from tests.sending import sent
 from tests.support import TIMEOUT, again
 from tests.targets.process import children
 from tests.targets.process.leftovers import descriptors, shared_files
@@ -265,7 +266,7 @@ def test_child_keeps_the_table_after_the_parent_drops_it():
 @both_kinds
 def test_handle_of_a_dropped_table_raises_unavailable(consistent):
     table = gq.shared_table(3, "float32", consistent=consistent)
-    handle = pickle.dumps(table)
+    handle = sent(table)
     del table
     gc.collect()
     with pytest.raises(gq.UnavailableError, match=f"process {os.getpid()}, which pickled the table"):
@@ -273,7 +274,10 @@ def test_handle_of_a_dropped_table_raises_unavailable(consistent):
 
 
 def test_handle_from_an_exited_process_raises_unavailable():
-    program = "import pickle, sys, gradquorum as gq; sys.stdout.buffer.write(pickle.dumps(gq.shared_table(3, 'f4')))"
+    program = (
+        "import sys, gradquorum as gq; table = gq.shared_table(3, 'f4'); from multiprocessing import reduction;"
+        "reduction.dump(table, sys.stdout.buffer)"
+    )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True, timeout=60)
     with pytest.raises(gq.UnavailableError, match="which pickled the table"):
         pickle.loads(done.stdout)
@@ -281,7 +285,7 @@ def test_handle_from_an_exited_process_raises_unavailable():
 
 def test_handle_with_a_reused_descriptor_number_raises_unavailable(tmp_path):
     table = gq.shared_table(3, "float32")
-    handle, number = pickle.dumps(table), table._memory.handle().descriptor
+    handle, number = sent(table), table._memory.handle().descriptor
     del table
     gc.collect()
     os.mkfifo(tmp_path / "fifo")  # Opening a FIFO read-only would block forever.

@@ -12,6 +12,7 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.optim import SGD, Adagrad, RowWiseAdagrad, SparseAdam
+from tests.sending import sent
 from tests.support import TIMEOUT
 from tests.tables import training
 
@@ -59,7 +60,7 @@ def test_killed_and_resumed_run_is_bitwise_identical_to_an_uninterrupted_run(tmp
 def be_chief(pipe):
     server = gq.Server()
     params = gq.Parameters(server.group(training.members("float32")), SGD())
-    pipe.send_bytes(pickle.dumps(params))
+    pipe.send_bytes(sent(params))
     signal.pause()
 
 

@@ -12,7 +12,11 @@ import threading
 import weakref
 
 from gradquorum.core.errors import CheckpointError, ParametersClosedError
+from gradquorum.core.system.clock import Deadline
 from gradquorum.targets.store import AbstractStore
+
+_SAVE_SECONDS = 600.0
+"""The default time between two saves, as in TensorFlow's `MonitoredTrainingSession`."""
 
 _logger = logging.getLogger("gradquorum")
 
@@ -32,7 +36,7 @@ class Autosave:
     """A schedule for saving the tables in `store`, which belong to the `Parameters` object `owner`.
 
     If `every` is a number, the tables are saved at each step that is a multiple of it. If `every` is None, they are
-    saved once: when `owner` is closed or garbage-collected, or when the program exits.
+    saved every ten minutes. They are also saved when `owner` is closed or garbage-collected, or the program exits.
 
     `is_saved` says that the tables were just loaded or initialized, so they have no unsaved changes yet.
     """
@@ -41,6 +45,7 @@ class Autosave:
         self.folder = folder
         self._store, self._every, self._process = store, every, os.getpid()
         self._num_edits, self._is_checked = 0, False
+        self._next_save = Deadline(_SAVE_SECONDS)
         self._saved = self._content() if is_saved else None
         """The value of `_content` when the tables last had no unsaved changes, or None."""
         self._finalizer = weakref.finalize(owner, self._finish_in_thread)
@@ -63,7 +68,10 @@ class Autosave:
     def save(self, *, is_automatic: bool) -> None:
         """Save to the folder. An automatic save never overwrites another training run's checkpoint."""
         content = self._content()  # Read this first: another thread may update the tables right after the save.
-        self._store.save(self.folder, is_automatic=is_automatic)
+        try:
+            self._store.save(self.folder, is_automatic=is_automatic)
+        finally:  # After a failure too, so that a program that catches the error does not retry at every step.
+            self._next_save = Deadline(_SAVE_SECONDS)
         self._saved, self._is_checked = content, True
 
     def before_update(self) -> None:
@@ -74,22 +82,16 @@ class Autosave:
 
     def after_update(self, step: int) -> None:
         """Save if a checkpoint is due at this step."""
-        if self._every is not None and step % self._every == 0:
+        is_due = self._next_save.passed if self._every is None else step % self._every == 0
+        if is_due:
             self.save(is_automatic=True)
 
     def finish(self) -> None:
-        """Save any unsaved changes if `every` is None. Otherwise, warn that those changes are lost.
+        """Save any unsaved changes.
 
         After a `CheckpointError`, the changes count as saved, so that a second `Parameters.close` can succeed.
         """
         if self._saved == (content := self._content()):
-            return
-        if self._every is not None:
-            _logger.warning(
-                "the latest changes are lost: the parameters of step %d were not saved, because %s is written only at "
-                "multiples of checkpoint_every=%d. To keep the changes, call save before the parameters are closed",
-                *(content[0], self.folder, self._every),
-            )
             return
         try:
             self.save(is_automatic=True)

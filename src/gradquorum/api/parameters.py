@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, Literal, Self, TypeVar
+from typing import Any, Literal, NoReturn, Self, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -31,6 +31,7 @@ from gradquorum.core.errors import (
 from gradquorum.core.host.control import TableAddresses
 from gradquorum.core.inputs.arguments import check_choice, check_count, check_timeout
 from gradquorum.core.inputs.arrays import as_integer
+from gradquorum.core.inputs.paths import check_folder
 from gradquorum.core.system.locks import new_lock, try_acquire
 from gradquorum.core.system.support import require_keyed_tables
 from gradquorum.core.values.norms import check_max_norm
@@ -39,9 +40,10 @@ from gradquorum.tables.checkpoint import check_names, has_checkpoint
 from gradquorum.tables.initializers import Initializer
 from gradquorum.tables.keyed import KeyedRows
 from gradquorum.tables.optimizers import RowOptimizer
+from gradquorum.tables.sending import IfStored, prepare_senders
 from gradquorum.tables.view import AbstractReader, Rows, TableView
 from gradquorum.targets.factory import open_shared
-from gradquorum.targets.store import AbstractStore, Update
+from gradquorum.targets.store import AbstractStore, SkippedUpdate, Update
 
 P = TypeVar("P", bound="Parameters")
 R = TypeVar("R")
@@ -55,8 +57,9 @@ class Parameters:
 
     If the group is in a server process (`gradquorum.Server`), the tables are in shared memory. If the group is on Ray,
     the tables are split across shards. In both cases, several `Parameters` objects, or *handles*, can refer to the same
-    tables. `attach` gives a read-only handle, and so does pickling this object. On a server, the constructor always
-    creates new tables, so it warns if another process has open `Parameters` for the group.
+    tables. `attach` gives a read-only handle, and so does passing this object to a process of `multiprocessing`, joblib
+    or Ray. `pickle.dump` raises a `TypeError`; use `save`. On a server, the constructor always creates new tables, so
+    it raises if another process has open `Parameters` for the group.
 
     `load` can roll the group back to an earlier step. A gradient computed before the load then appears to come from a
     future step. So a group with `Parameters` also drops gradients for future steps as stale.
@@ -77,13 +80,15 @@ class Parameters:
         init: the initial values, for all members or as a mapping by member: an array (which is copied),
             `gradquorum.init.Uniform` or `gradquorum.init.Normal`. None, or an omitted member, means zeros.
         seed: any integer. A random initial value depends only on the seed, the member, the id and the column.
-        max_norm: if set, clip the combined gradient of each round to this norm, computed over all members.
+        max_norm: if set, clip the combined gradient of each round to this norm, computed over all members. If
+            that gradient has a NaN or an infinity, `update` drops it and raises.
         checkpoint: a folder that only this training run uses. If it contains a checkpoint, that is loaded and `init` is
             ignored. On Ray, all nodes must be able to access the folder, and the first `update` writes a checkpoint if
             there is none.
-        checkpoint_every: save to `checkpoint` whenever the step is a multiple of this number. If None, changes are
-            saved on `close`, on garbage collection or at exit. An automatic save raises `CheckpointError` if it would
-            overwrite another run's checkpoint, or would replace finite values with NaN or infinity.
+        checkpoint_every: save to `checkpoint` whenever the step is a multiple of this number. If None, an update saves
+            once ten minutes have passed since the last save. Unsaved changes are also saved on `close`, on garbage
+            collection and at exit. An automatic save raises `CheckpointError` if it would overwrite another run's
+            checkpoint, or would replace finite values with NaN or infinity.
         admit_after: the number of updates in which an id must appear before a keyed member allocates its row. Earlier
             gradients for the id are dropped. Pass one number for all keyed members, or a mapping by member.
         evict_after: a keyed member evicts an id that has been absent from this many consecutive updates. The id loses
@@ -91,7 +96,8 @@ class Parameters:
             mapping by member.
 
     Raises:
-        InvalidArgumentError: an argument is invalid, or the checkpoint is corrupt or does not match the tables.
+        InvalidArgumentError: an argument is invalid, the checkpoint is corrupt or does not match the tables, or another
+            process on the server has `Parameters` for the group.
         ResourceExhaustedError: the tables and the optimizer state do not fit in memory.
         OSError: the folder cannot be created or read.
 
@@ -139,7 +145,7 @@ class Parameters:
             require_keyed_tables()
         if max_norm is not None:
             max_norm = check_max_norm(max_norm)
-        folder = None if checkpoint is None else settings.check_folder("checkpoint", checkpoint)
+        folder = None if checkpoint is None else check_folder("checkpoint", checkpoint)
         if checkpoint_every is not None:
             checkpoint_every = check_count("checkpoint_every", checkpoint_every, or_none=True)
             if folder is None:
@@ -163,7 +169,7 @@ class Parameters:
     def attach(cls, group: AccumulatorGroup, *, timeout: float | None = None) -> Self:
         """Return a read-only handle to the `Parameters` that a chief has created for a group. No table is copied.
 
-        If several chiefs on a server have `Parameters` for the group, this warns, and the handle reads the newest.
+        If a chief on a server has several `Parameters` for the group, this warns, and the handle reads the newest.
         If the chief has died, and a new one replaces the group during the wait, `group` moves to the replacement. So
         create its workers after this call.
 
@@ -225,6 +231,8 @@ class Parameters:
         self._store = self._autosave = None
         self._owner_pid, self._last_step, self._num_assigns = 0, 0, 0
         self._has_outdated_gradients = False
+        if not isinstance(reader, TableView) or reader.is_shared:
+            prepare_senders()
         if isinstance(reader, TableView) and reader.is_shared:
             defer_errors_in_multiprocessing(type(self), _reduce_for_multiprocessing)
 
@@ -342,7 +350,9 @@ class Parameters:
             A record with the round's `step`, `num_gradients` and `workers`.
 
         Raises:
-            InvalidArgumentError: an argument is invalid, or this handle is read-only. Nothing has changed.
+            InvalidArgumentError: an argument is invalid, or this handle is read-only. Nothing has changed. Or
+                `max_norm` is set, and the round's gradient is not finite. The tables are then unchanged, but the round
+                is dropped and the next step is published, so you can call `update` again.
             OSError: an automatic save failed, possibly with the subclass `CheckpointError`. The old checkpoint is
                 unchanged, but the update was applied and published. The first update also checks in advance that the
                 folder is writable. If that check fails, nothing is applied.
@@ -368,6 +378,12 @@ class Parameters:
             self._updating.release()
         if autosave is not None:
             autosave.after_update(record.step + 1)
+        if isinstance(record, SkippedUpdate):
+            raise InvalidArgumentError(
+                f"update: expected a finite gradient to clip to max_norm, got NaN or infinity at step {record.step}. "
+                "The round was dropped, and the tables are unchanged, so training can continue. To drop only the "
+                "workers' non-finite gradients, create the group with on_nonfinite='skip'"
+            )
         return record
 
     def assign(self, name: str, ids: TensorLike | None, rows: TensorLike) -> None:
@@ -435,7 +451,7 @@ class Parameters:
             OSError: the checkpoint could not be written. The old checkpoint is unchanged.
             InvalidArgumentError: `folder` is not a path, or this handle is read-only.
         """
-        store, path = self._open_store("save"), settings.check_folder("folder", folder)
+        store, path = self._open_store("save"), check_folder("folder", folder)
         check_names(self._tables)
         if self._autosave is not None and self._autosave.folder == path:
             self._autosave.save(is_automatic=False)
@@ -455,7 +471,7 @@ class Parameters:
             OSError: the checkpoint could not be read. Nothing has changed.
             ClosedError: the group is closed. Nothing has changed.
         """
-        store, path = self._open_store("load"), settings.check_folder("folder", folder)
+        store, path = self._open_store("load"), check_folder("folder", folder)
         wait_for_dropped()
         with memory_for("a file of the checkpoint"):
             store.restore(path)
@@ -470,8 +486,8 @@ class Parameters:
         The group stays open. Closing again is a no-op.
 
         Raises:
-            OSError: the final save failed (with `checkpoint` but no `checkpoint_every`). Nothing is closed, so you can
-                `save` the tables elsewhere. After a `CheckpointError`, a second `close` discards the unsaved changes.
+            OSError: the final save to `checkpoint` failed. Nothing is closed, so you can `save` the tables elsewhere.
+                After a `CheckpointError`, a second `close` discards the unsaved changes.
             UnavailableError: the final save found that a Ray shard had died. The handle is closed anyway.
         """
         if self._is_owner and self._autosave is not None:
@@ -498,7 +514,7 @@ class Parameters:
         self.close()
 
     def __reduce__(self) -> tuple[object, ...]:
-        return read_only, (type(self), self._tables, self._open_reader())
+        return _received, (type(self), self._tables, self._open_reader(), IfStored(_refuse_to_store))
 
     def __repr__(self) -> str:
         shapes = {name: table.shape for name, table in self._tables.items()}
@@ -531,8 +547,22 @@ def read_only(kind: type[P], tables: dict[str, settings.TableSpec], reader: Abst
     return handle
 
 
+def _received(kind: type[P], tables: dict[str, settings.TableSpec], reader: AbstractReader, stored: object) -> P:
+    return read_only(kind, tables, reader)
+
+
+def _refuse_to_store() -> NoReturn:
+    raise TypeError(
+        "a pickle of Parameters would not contain the tables; to store them, call save(folder). To share them, pass "
+        "this object to a process of multiprocessing, joblib or Ray, or call Parameters.attach(group) there"
+    )
+
+
 def _reduce_for_multiprocessing(parameters: Parameters) -> tuple[Any, ...]:
-    return _read_only_or_failed, (type(parameters), parameters._tables, *parameters._open_reader().__reduce__())
+    reader = parameters._open_reader()
+    if not isinstance(reader, TableView):  # The reducer is registered for the class, so it also gets tables on Ray.
+        return parameters.__reduce__()
+    return _read_only_or_failed, (type(parameters), parameters._tables, *reader.__reduce__())
 
 
 def _read_only_or_failed(

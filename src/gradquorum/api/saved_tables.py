@@ -8,11 +8,12 @@ import numpy as np
 
 from gradquorum.api.autosave import wait_for_dropped
 from gradquorum.api.parameters import Parameters, memory_for, read_only
+from gradquorum.core.inputs.paths import check_folder
 from gradquorum.core.inputs.specs import Options
 from gradquorum.core.system.memory import available_bytes
 from gradquorum.tables import checkpoint
 from gradquorum.tables import folder as folders
-from gradquorum.tables.settings import TableSpec, check_folder
+from gradquorum.tables.settings import TableSpec
 from gradquorum.tables.table import TableLayout
 from gradquorum.tables.view import TableView
 from gradquorum.targets.store import check_fit

@@ -17,14 +17,16 @@ import sys
 import types
 import warnings
 import weakref
+from collections import ChainMap
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 import cloudpickle
 import numpy as np
 
 from gradquorum.core.errors import GradQuorumError, InvalidArgumentError, level_of_caller
 from gradquorum.pool import script
+from gradquorum.tables.sending import IfStored, reduce_for_sending
 
 Reducer = Callable[[Any], Any]
 """A function that returns an object's pickle reduction, as `__reduce__` does, or `NotImplemented`."""
@@ -80,6 +82,8 @@ class ChiefOnly:
 
 class Packer(cloudpickle.Pickler):  # type: ignore[misc]
     """Pickles several objects into one message. Anything that they share is pickled only once."""
+
+    dispatch_table: ClassVar = ChainMap({IfStored: reduce_for_sending}, cloudpickle.Pickler.dispatch_table)
 
     def __init__(self, known: Known = NOTHING_KNOWN, *, stays_here: bool = False, is_job: bool = False) -> None:
         """Start an empty message.

@@ -210,16 +210,22 @@ def _rename_orphans(folder: str) -> None:
 
 
 def can_resume(folder: str) -> bool:
-    """Return whether the folder has a checkpoint. Warn if it has row files but no manifest."""
+    """Return whether the folder has a checkpoint. An interrupted first save counts as none.
+
+    Raises:
+        InvalidArgumentError: the folder has the row files of a completed save, but not its manifest.
+    """
     if has_checkpoint(folder):
         return True
-    if (rows := _row_files_in(folder)) and not half_written_in(folder):
-        _logger.warning(
-            "%s has %d row files but no %s, so training starts from scratch. If you have that file, stop and put "
-            "it back; otherwise the first save renames the row files to *%s",
-            *(folder, len(rows), MANIFEST, _ORPHAN_SUFFIX),
-        )
-    return False
+    rows = _row_files_in(folder)
+    if not rows or half_written_in(folder):
+        return False
+    if has_checkpoint(folder):  # Another program has just completed the first save.
+        return True
+    raise InvalidArgumentError(
+        f"{folder}: expected a checkpoint or no row files, got {len(rows)} row files without {MANIFEST}. Put that file "
+        "back. To start from scratch, use another folder, or delete the files rows-* and rest-*"
+    )
 
 
 # Loading

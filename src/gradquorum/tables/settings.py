@@ -5,7 +5,6 @@ In the functions here, `what` is the argument or method name that an error messa
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Iterator, Mapping, Set, ValuesView
 from typing import Annotated, Any, Literal, NamedTuple
 
@@ -232,11 +231,3 @@ def check_rows(
     if array.shape != shape and not (array.shape == (0,) and shape[0] == 0):
         raise InvalidArgumentError(f"{what}: expected values of shape {list(shape)}, got {list(array.shape)}")
     return array.reshape(shape)
-
-
-def check_folder(what: str, folder: Any) -> str:
-    """Validate the path of a folder, which need not exist, and return it as an absolute path."""
-    path = os.fsdecode(folder) if isinstance(folder, (str, bytes, os.PathLike)) else ""
-    if not path or "\0" in path:
-        raise InvalidArgumentError(f"{what}: expected the path of a folder, got {folder!r}")
-    return os.path.abspath(path)

@@ -1,14 +1,16 @@
 """Arrays in shared memory, for model parameters that several processes use.
 
-Such an array pickles as a *handle*, a reference to its memory rather than a copy of its data.
+Such an array is sent to another process as a *handle*, a reference to its memory. A pickle that may be stored has both
+the handle and the values.
 """
 
 from __future__ import annotations
 
 import copy
+import functools
 import math
 import operator
-import sys
+import os
 from collections.abc import Callable
 from functools import partialmethod
 from typing import Any, Literal, NamedTuple, NoReturn, Self, SupportsIndex, TypeAlias, overload
@@ -18,21 +20,29 @@ from numpy.typing import NDArray
 
 from gradquorum.core.dtypes import as_dtype
 from gradquorum.core.engine.partition import ALIGNMENT, aligned
-from gradquorum.core.errors import InvalidArgumentError, ResourceExhaustedError, UnavailableError
+from gradquorum.core.errors import (
+    InvalidArgumentError,
+    ResourceExhaustedError,
+    UnavailableError,
+    UnsupportedSystemError,
+)
 from gradquorum.core.inputs.arguments import check_flag
 from gradquorum.core.inputs.array_types import DTypeLike, ShapeLike, TensorLike
 from gradquorum.core.inputs.arrays import as_dims, as_integer
 from gradquorum.core.inputs.specs import MAX_BYTES, MAX_DIMS
 from gradquorum.core.system.locks import new_lock
 from gradquorum.core.system.memfd import MemoryFile, MemoryHandle
+from gradquorum.tables.dask_guard import check_not_in_dask, guard_dask
+from gradquorum.tables.sending import IfStored, prepare_senders
+from gradquorum.tables.share import slices
 
 _Shape: TypeAlias = ShapeLike | SupportsIndex
 
 _LOCK_FREE_READS = 3
 """The number of lock-free attempts to read a consistent table before the reader takes the writers' lock."""
 
-_spilled: dict[str, MemoryFile] = {}
-"""The memory of the tables that Dask has spilled, by name. Dask drops such a table, and keeps only its handle."""
+_COMPARED_ELEMENTS = 1 << 16
+"""The number of elements that are copied at a time to compare a table with its pickle."""
 
 
 @overload
@@ -42,12 +52,15 @@ def shared_table(shape: _Shape, dtype: DTypeLike, *, consistent: Literal[True]) 
 @overload
 def shared_table(shape: _Shape, dtype: DTypeLike, *, consistent: bool) -> SharedTable | ConsistentTable: ...
 def shared_table(shape: _Shape, dtype: DTypeLike, *, consistent: bool = False) -> SharedTable | ConsistentTable:
-    """Allocate a zero-filled array in shared memory. Other processes attach to it by unpickling it.
+    """Allocate a zero-filled array in shared memory, which other processes can use without a copy.
 
-    You can pass the table as an argument to a child process, send it through a queue or a pipe, or pickle it for an
-    unrelated process of the same user. A forked child inherits it. All these processes see the same memory. This
-    function requires Linux. To send a table through Dask, import `distributed` first, or Dask sends a copy. If a
-    Dask worker spills the table, its memory stays allocated until that worker exits.
+    You can pass the table to a child process, through a queue or a pipe of `multiprocessing`, or to a worker of a pool,
+    joblib or Ray on the same machine. A forked child inherits it. All these processes see the same memory. This
+    function requires Linux, and Dask's distributed scheduler is not supported.
+
+    `pickle`, `joblib.dump` and `torch.save` also store the values. While the table exists, another process of the same
+    user attaches to it by loading such a pickle. Afterward, or on another machine, the pickle loads as a new table with
+    the stored values. It also does so in the process that wrote it, if the table has changed since.
 
     By default the table is a `numpy.ndarray`, which is read and written in place without a lock. A read that overlaps a
     write can be *torn*: it mixes old and new elements. (Individual elements are never torn, except in complex128.)
@@ -78,14 +91,14 @@ def shared_table(shape: _Shape, dtype: DTypeLike, *, consistent: bool = False) -
 
     Returns:
         A `numpy.ndarray` of zeros or, with `consistent`, a table that has indexing, `shape`, `dtype` and `version`.
-        Views of the array pickle as handles to the same memory, and copies pickle as ordinary arrays. The memory is
+        Views of the array are shared like the array itself, and copies are ordinary arrays. The memory is
         freed when the last process that uses it releases it or exits.
 
     Raises:
         InvalidArgumentError: the shape is invalid.
         InvalidDTypeError: the dtype is not supported, such as a structured dtype.
         ResourceExhaustedError: the table is larger than the machine's memory or this process's cgroup limit.
-        UnavailableError: on unpickling, the process that pickled the table has exited or has released the table.
+        UnavailableError: in a receiving process, the sender has exited or has released the table.
         UnsupportedSystemError: the operating system is not Linux.
 
     Threads:
@@ -139,11 +152,11 @@ class _Layout(NamedTuple):
 class SharedTable(np.ndarray[Any, np.dtype[Any]]):
     """A `numpy.ndarray` in shared memory, created by `shared_table`.
 
-    The array and its views pickle as handles to the same memory, and keep that memory alive. NumPy operations on it
-    return a plain `numpy.ndarray`, and copies pickle as ordinary arrays.
+    The array and its views are sent to other processes as handles to the same memory, and keep that memory alive. NumPy
+    operations on it return a plain `numpy.ndarray`, and copies pickle as ordinary arrays.
 
     Raises:
-        UnavailableError: on unpickling, the process that pickled the table has exited or has released the table.
+        UnavailableError: in a receiving process, the sender has exited or has released the table.
         ResourceExhaustedError: on unpickling, the process has run out of address space.
 
     Threads:
@@ -156,7 +169,7 @@ class SharedTable(np.ndarray[Any, np.dtype[Any]]):
         """Create an array that is backed by `memory`."""
         self = super().__new__(cls, layout.shape, layout.dtype, memory.map, layout.offset, layout.strides)
         self._memory = memory
-        _keep_shared_in_dask()
+        _prepare_libraries()
         return self
 
     def __getitem__(self, index: object) -> Any:
@@ -180,7 +193,10 @@ class SharedTable(np.ndarray[Any, np.dtype[Any]]):
         start = np.frombuffer(memory.map, np.uint8, 1).ctypes.data
         offset = self.ctypes.data - start if self.size else 0  # An empty view may point beyond the memory.
         layout = _Layout(self.shape, self.dtype, offset, self.strides)
-        return _attach_table, (_handle_of(memory), tuple(layout), len(memory.map))
+        attach = functools.partial(_attach_table, tuple(layout), len(memory.map))
+        # A view loads as a plain array, because each table takes file descriptors, and a list may have many rows.
+        restore = np.asarray if self._memory is None else _new_table
+        return _unpickle, (tuple(memory.handle()), attach, restore, _stored_values(self))
 
     def __reduce__(self) -> Any:
         return self.__reduce_ex__(2)
@@ -195,36 +211,47 @@ class SharedTable(np.ndarray[Any, np.dtype[Any]]):
         return None
 
 
-def _handle_of(memory: MemoryFile) -> tuple[Any, ...]:
-    """Return the handle to pickle. Dask may drop a spilled table again before the receiver has attached to it."""
-    return tuple(_spilled.get(memory.handle().name, memory).handle())
-
-
-def _attach_memory(handle: tuple[Any, ...], num_bytes: int) -> MemoryFile:
+def _unpickle(
+    handle: tuple[int, int, str],
+    attach: Callable[[MemoryHandle], SharedTable | ConsistentTable],
+    restore: Callable[[NDArray[np.generic]], object],
+    values: NDArray[np.generic] | None,
+) -> object:
+    """Attach to a pickled table, or restore its `values`, which are None if the table was sent to this process."""
+    source = MemoryHandle(*handle)
+    if values is None:
+        return attach(source)
     try:
-        return MemoryFile.attach(MemoryHandle(*handle), num_bytes)
+        table = attach(source)
+    except UnsupportedSystemError:
+        return values
+    except UnavailableError:
+        return restore(values)
+    # A process that loads its own, older pickle wants those values back. If nothing has changed, keep sharing: with a
+    # broadcast, the sender unpickles the table too.
+    if source.process == os.getpid() and not _have_same_bits(np.asarray(table), values):
+        return restore(values)
+    return table
+
+
+def _have_same_bits(one: NDArray[np.generic], other: NDArray[np.generic]) -> bool:
+    return all(one.flat[at].tobytes() == other.flat[at].tobytes() for at in slices(one.size, _COMPARED_ELEMENTS))
+
+
+def _new_table(values: NDArray[np.generic]) -> SharedTable:
+    table = SharedTable(MemoryFile.create(values.nbytes), _Layout(values.shape, values.dtype))
+    table[...] = values
+    return table
+
+
+def _attach_memory(handle: MemoryHandle, num_bytes: int) -> MemoryFile:
+    try:
+        return MemoryFile.attach(handle, num_bytes)
     except UnavailableError:  # A pool's task may return a view of its parent's table, and then release the table.
-        return MemoryFile.attach(MemoryHandle(*handle).in_this_process(), num_bytes)
+        return MemoryFile.attach(handle.in_this_process(), num_bytes)
 
 
-def _keep_shared_in_dask() -> None:
-    """Make Dask pickle shared tables, if it is imported. It would otherwise copy them like any other array."""
-
-    def decline(table: SharedTable | ConsistentTable, context: object = None) -> NoReturn:
-        memory = table._find_memory() if isinstance(table, SharedTable) else table._memory
-        if context is None and memory is not None:  # Dask passes a context when it sends, but not when it spills.
-            handle = memory.handle()
-            # Map only one byte, so that Dask no longer counts the table toward the worker's memory limit.
-            _spilled.setdefault(handle.name, MemoryFile.attach(handle, 1))
-        raise NotImplementedError  # Dask then tries its next serializer, which is pickle.
-
-    protocol = sys.modules.get("distributed.protocol")
-    if hasattr(protocol, "dask_serialize"):
-        for kind in SharedTable, ConsistentTable:
-            protocol.dask_serialize.register(kind)(decline)  # type: ignore[union-attr]
-
-
-def _attach_table(handle: tuple[Any, ...], layout: tuple[Any, ...], num_bytes: int) -> SharedTable:
+def _attach_table(layout: tuple[Any, ...], num_bytes: int, handle: MemoryHandle) -> SharedTable:
     return SharedTable(_attach_memory(handle, num_bytes), _Layout(*layout))
 
 
@@ -233,10 +260,10 @@ class ConsistentTable:
 
     `table[index]` returns a copy from a single version, and `numpy.asarray(table)` is the same as `table[...]`.
     `table[index] = values` creates the next version and *publishes* it, which makes it visible to readers. A write that
-    raises publishes nothing. `table += values` is one atomic read and write. The table pickles as a handle.
+    raises publishes nothing. `table += values` is one atomic read and write.
 
     Raises:
-        UnavailableError: on unpickling, the process that pickled the table has exited or has released the table.
+        UnavailableError: in a receiving process, the sender has exited or has released the table.
         ResourceExhaustedError: on unpickling, the process has run out of address space.
 
     Threads:
@@ -265,7 +292,7 @@ class ConsistentTable:
         ]
         self._last: tuple[int, Any] = (0, ...)
         """The last version that this object wrote, and the index that the write assigned to. `...` means all rows."""
-        _keep_shared_in_dask()
+        _prepare_libraries()
 
     @staticmethod
     def num_bytes(layout: _Layout) -> int:
@@ -380,15 +407,33 @@ class ConsistentTable:
         return np.array(self[...])
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _attach_consistent, (_handle_of(self._memory), tuple(self._layout))
+        attach = functools.partial(_attach_consistent, tuple(self._layout))
+        return _unpickle, (tuple(self._memory.handle()), attach, _new_consistent, _stored_values(self))
 
     def __repr__(self) -> str:
         return f"<ConsistentTable {self.dtype.name} {self.shape}: version {self.version}>"
 
 
-def _attach_consistent(handle: tuple[Any, ...], layout: tuple[Any, ...]) -> ConsistentTable:
+def _attach_consistent(layout: tuple[Any, ...], handle: MemoryHandle) -> ConsistentTable:
     found = _Layout(*layout)
     return ConsistentTable(_attach_memory(handle, ConsistentTable.num_bytes(found)), found)
+
+
+def _new_consistent(values: NDArray[np.generic]) -> ConsistentTable:
+    table = shared_table(values.shape, values.dtype, consistent=True)
+    table[...] = values
+    return table
+
+
+def _prepare_libraries() -> None:
+    prepare_senders()
+    guard_dask(SharedTable)
+
+
+def _stored_values(table: SharedTable | ConsistentTable) -> IfStored:
+    """Return the part of a table's pickle that has its values."""
+    check_not_in_dask()
+    return IfStored(lambda: np.asarray(table))
 
 
 def _fence() -> None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import math
 import os
 import warnings
 import weakref
@@ -30,7 +31,7 @@ from gradquorum.tables.settings import Init, InitialRows, Settings, TableSpec
 from gradquorum.tables.table import TableLayout
 from gradquorum.tables.table_set import norm_of, split
 from gradquorum.tables.view import TableView
-from gradquorum.targets.store import AbstractStore, R, Update, check_fit, check_round_fits
+from gradquorum.targets.store import AbstractStore, R, SkippedUpdate, Update, check_fit, check_round_fits
 
 
 def find_view(addresses: Sequence[str], tables: Mapping[str, TableSpec], options: Options) -> TableView | None:
@@ -39,7 +40,7 @@ def find_view(addresses: Sequence[str], tables: Mapping[str, TableSpec], options
     if len(views) > 1:
         warnings.warn(
             f"this group has {len(views)} open Parameters, which are separate tables; attaching to the newest, in "
-            f"process {views[0].maker}. Create Parameters only in the chief",
+            f"process {views[0].maker}. Close the Parameters that you no longer use",
             stacklevel=level_of_caller(),
         )
     return views[0] if views else None
@@ -79,19 +80,23 @@ class LocalStore(AbstractStore):
             self._announce()
 
     def _announce(self) -> None:
-        """Tell the server where the tables are. Warn if another process has tables for this group, too."""
+        """Tell the server where the tables are. Raise if another process has tables for this group."""
         try:
-            earlier = self._ask(control.AddTableAddress(self._view.address()))
-        except InvalidArgumentError:  # The server is from release 0.10 or earlier.
-            return
-        views = _open_views(earlier, self._settings.tables, self._settings.options)
-        other = next((view.maker for view in views if view.maker != os.getpid()), None)
-        if other is not None:
-            warnings.warn(
-                f"process {other} already has Parameters for this group. These new ones are separate tables, which "
-                "its updates will not change. In a worker, call gradquorum.Parameters.attach(group) instead",
-                stacklevel=level_of_caller(),
-            )
+            # The server remembers only the latest addresses, so rejected workers must not displace the chief's.
+            self._check_no_other_chief(self._ask(control.TableAddresses()))
+            self._check_no_other_chief(self._ask(control.AddTableAddress(self._view.address())))
+        except BaseException:
+            self.close()
+            raise
+
+    def _check_no_other_chief(self, addresses: Sequence[str]) -> None:
+        for view in _open_views(addresses, self._settings.tables, self._settings.options):
+            if view.maker != os.getpid():
+                raise InvalidArgumentError(
+                    f"group: expected a group without Parameters, but process {view.maker} has them open, and its "
+                    "updates would not reach new tables. In a worker, call gradquorum.Parameters.attach(group) "
+                    "instead. To replace the chief, first end that process or close its Parameters"
+                )
 
     def start(self, inits: Mapping[str, Init], seed: int, rows: InitialRows) -> bool:
         folder = self._settings.folder
@@ -106,7 +111,7 @@ class LocalStore(AbstractStore):
                 self._ask(control.BindParameters())
                 self._ask(control.Publish(self._view.step))
         except BaseException:
-            self.close()  # The traceback keeps the tables alive, and the next chief would be warned of them.
+            self.close()  # The traceback keeps the tables alive, and the next chief would be rejected.
             raise
         self._view.mark_ready()
         return True
@@ -159,6 +164,8 @@ class LocalStore(AbstractStore):
         rates = {name: settings.optimizers[name].learning_rate(merged.step) for name, _ in gradients}
         factor = None if settings.max_norm is None else norm_of(gradients).factor(settings.max_norm)
         signals.hold()  # Defer Ctrl-C and other signals until the update is complete.
+        if factor is not None and math.isnan(factor):
+            return SkippedUpdate(merged.step, merged.num_gradients, merged.workers), []
         with self._lock:  # Lock the tables, because `prepare` may grow a keyed table.
             writes = list(self._tables.prepare(gradients, rates, factor))
         return Update(merged.step, merged.num_gradients, merged.workers), writes

@@ -36,6 +36,12 @@ class Update(NamedTuple):
     workers: tuple[int | str, ...]
 
 
+class SkippedUpdate(Update):
+    """The record of a round that ended without a write, because its gradient had no finite norm to clip."""
+
+    __slots__ = ()
+
+
 class AbstractStore(ABC):
     """The interface through which a process modifies the tables that it created. All methods are thread-safe."""
 
@@ -70,6 +76,8 @@ class AbstractStore(ABC):
     @abstractmethod
     def update(self, num_required: int, timeout: float | None) -> Update:
         """Wait for `num_required` gradients, update the tables with them, and publish the next step.
+
+        If the gradient must be clipped but is not finite, only publish the step, and return a `SkippedUpdate`.
 
         Calls must not overlap.
         """

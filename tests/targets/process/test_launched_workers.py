@@ -8,17 +8,16 @@ import pickle
 import subprocess
 import sys
 import threading
-import types
-from functools import partial
 from multiprocessing.reduction import ForkingPickler
 from types import SimpleNamespace
 
 import pytest
 
 import gradquorum as gq
-from gradquorum.core.rounds.state import AccumulatorState
+from gradquorum.core.host import control
+from gradquorum.core.rounds.state import _MAX_TABLE_ADDRESSES, AccumulatorState
+from gradquorum.pool.pickling import Packer
 from gradquorum.tables.settings import check_tables
-from gradquorum.tables.shared import ConsistentTable, SharedTable
 from gradquorum.tables.view import TableView
 from gradquorum.targets.local_store import LocalStore
 from gradquorum.targets.process.client.session import Client
@@ -150,29 +149,42 @@ def test_tables_are_not_found_before_they_are_initialized(group, monkeypatch):
         assert launched.look_up(gq.Parameters.attach(group)) == 3.0
 
 
-def test_constructor_warns_while_another_process_has_parameters(group, other_chief):
-    with pytest.warns(UserWarning, match=r"already has Parameters .* gradquorum\.Parameters\.attach") as caught:
-        params = gq.Parameters(group, SGD, init=[[5.0]] * 4)
-    assert caught[0].filename == __file__
-    with pytest.warns(UserWarning, match="this group has 2 open Parameters"):
-        assert launched.look_up(gq.Parameters.attach(group)) == 5.0
-    params.close()
+def test_constructor_raises_while_another_process_has_parameters(group, other_chief):
+    kept = []  # The tracebacks keep the rejected objects alive.
+    for _ in range(_MAX_TABLE_ADDRESSES + 1):
+        with pytest.raises(gq.InvalidArgumentError, match=rf"process {other_chief[0].pid} .*\.attach\(") as caught:
+            gq.Parameters(group, SGD, init=[[5.0]] * 4)
+        kept.append(caught)
     assert launched.look_up(gq.Parameters.attach(group)) == 3.0
 
 
-@pytest.mark.filterwarnings("error")
-def test_warning_comes_before_any_change(group, other_chief, tmp_path):
+def test_later_of_two_simultaneous_constructors_raises(group, other_chief, monkeypatch):
+    monkeypatch.setattr(control.TableAddresses, "run", lambda *arguments: [])  # The chief comes after the first check.
+    with pytest.raises(gq.InvalidArgumentError, match=r"Parameters\.attach") as _kept:
+        gq.Parameters(group, SGD, init=[[5.0]] * 4)
+    monkeypatch.undo()
+    assert TableView.at_address(round_of(group).table_addresses[-1], check_tables(MEMBERS), group._spec.options) is None
+
+
+def test_chief_may_replace_its_own_open_parameters(group):
+    with gq.Parameters(group, SGD, init=[[3.0]] * 4), gq.Parameters(group, SGD, init=[[5.0]] * 4):
+        with pytest.warns(UserWarning, match="this group has 2 open Parameters"):
+            reader = gq.Parameters.attach(group)
+        assert launched.look_up(reader) == 5.0
+
+
+def test_rejected_constructor_changes_nothing(group, other_chief, tmp_path):
     with gq.Parameters(gq.AccumulatorGroup(MEMBERS), SGD) as saved:
         saved.save(tmp_path)
     group.apply({"emb": ([0], [[1.0]])})
-    with pytest.raises(UserWarning, match="already has Parameters"):
+    with pytest.raises(gq.InvalidArgumentError, match="has them open"):
         gq.Parameters(group, SGD, checkpoint=tmp_path)
     assert (group.num_accumulated(), launched.look_up(gq.Parameters.attach(group))) == (1, 3.0)
 
 
 @pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize("end", ["close", "death"])
-def test_restarted_chief_gets_no_warning(group, other_chief, end):
+def test_restarted_chief_creates_new_parameters(group, other_chief, end):
     process, connection = other_chief
     if end == "death":
         kill(process)
@@ -195,7 +207,7 @@ def test_failed_constructor_leaves_no_tables_open(group, tmp_path):
 
 
 def test_unpickling_names_both_causes_of_missing_tables(group, other_chief):
-    pickled = pickle.dumps(gq.Parameters.attach(group))
+    pickled = Packer().add(gq.Parameters.attach(group), "params").finish()
     kill(other_chief[0])
     with pytest.raises(gq.UnavailableError, match=r"closed them or died.* another PID namespace"):
         pickle.loads(pickled)
@@ -266,36 +278,6 @@ def test_task_returns_a_row_of_its_parents_table(pool):
     table[:] = [[0, 1], [2, 3], [4, 5], [6, 7]]
     rows = pool.starmap_async(launched.row_of, [(table, index) for index in range(4)], chunksize=1).get(TIMEOUT)
     assert [row.tolist() for row in rows] == table.tolist()
-
-
-def test_dask_is_told_to_pickle_shared_tables(monkeypatch):
-    serializers = {}
-    registry = types.SimpleNamespace(register=lambda kind: lambda function: serializers.update({kind: function}))
-    monkeypatch.setitem(sys.modules, "distributed.protocol", types.SimpleNamespace(dask_serialize=registry))
-    table = gq.shared_table(3, "float32")
-    with pytest.raises(NotImplementedError):  # Dask then falls back to pickle.
-        serializers[SharedTable](table)
-
-
-@pytest.mark.parametrize("kind", [SharedTable, ConsistentTable])
-def test_only_a_table_that_dask_spills_outlives_its_last_reference(monkeypatch, kind):
-    serializers = {}
-    registry = types.SimpleNamespace(register=lambda kind: lambda function: serializers.update({kind: function}))
-    monkeypatch.setitem(sys.modules, "distributed.protocol", types.SimpleNamespace(dask_serialize=registry))
-    monkeypatch.setattr("gradquorum.tables.shared._spilled", {}, raising=False)
-
-    def serialize(table, **options):
-        table[0] += 1
-        with pytest.raises(NotImplementedError):
-            serializers[kind](table, **options)
-        return pickle.dumps(table)
-
-    new_table = partial(gq.shared_table, 3, "float32", consistent=kind is ConsistentTable)
-    spilled = serialize(pickle.loads(serialize(new_table())))
-    assert pickle.loads(spilled)[0] == 2
-    sent = serialize(new_table(), context={"recipient": "a worker"})
-    with pytest.raises(gq.UnavailableError, match="no longer has it"):
-        pickle.loads(sent)
 
 
 # The end of a `with` block

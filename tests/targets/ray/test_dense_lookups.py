@@ -12,6 +12,7 @@ from gradquorum.ray import Target
 from gradquorum.tables.table_set import TableSet
 from gradquorum.targets.ray.client import calls, reader
 from gradquorum.targets.ray.tables import ShardTables
+from tests.sending import received
 from tests.support import TIMEOUT, look_into, wait_until
 
 pytestmark = pytest.mark.ray
@@ -82,7 +83,7 @@ def shard_of(params):
 
 
 def test_all_lookups_of_a_step_share_one_object(params, record):
-    worker, traffic = pickle.loads(pickle.dumps(params)), record()
+    worker, traffic = received(params), record()
     for number in range(3):
         for source in params, worker, worker:
             assert_initial(source.lookup(DENSE), minus=number)
@@ -166,7 +167,7 @@ def test_lookup_retries_if_the_shard_dies_before_its_object_is_read(
     with gq.Parameters(group, SGD(1.0), init=INIT, checkpoint=tmp_path) as params:
         params.save(tmp_path)
         step(params)
-        worker = pickle.loads(pickle.dumps(params))
+        worker = received(params)
         monkeypatch.setattr(reader.ShardReader, "_open_stored", open_after_death)
         if who == "chief":
             rows = params.lookup(DENSE, timeout=TIMEOUT)
@@ -236,7 +237,7 @@ def test_actors_of_earlier_releases_get_only_requests_that_they_know(group, reco
     monkeypatch.setattr(group._target.client, "version", version)
     monkeypatch.setattr(reader, "_PIECE_BYTES", 300_000)
     with gq.Parameters(group, SGD(), init=INIT) as params:
-        worker, traffic = pickle.loads(pickle.dumps(params)), record()
+        worker, traffic = received(params), record()
         for source in params, worker:
             assert_initial(source.lookup(dict.fromkeys(MEMBERS)))
     assert {(type(request), request[0]) for request in traffic.requests} == {(tuple, TableSet.lookup)}

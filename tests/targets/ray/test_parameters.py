@@ -3,7 +3,6 @@
 import collections
 import gc
 import itertools
-import pickle
 import shutil
 import signal
 from pathlib import Path
@@ -18,6 +17,7 @@ from gradquorum.targets.ray.client import calls, reader
 from gradquorum.targets.ray.cluster import find_actor
 from gradquorum.targets.ray.coordinator.binding import Binding
 from gradquorum.targets.ray.protocol.parameters import TableStatus, Version
+from tests.sending import received
 from tests.support import TIMEOUT, look_into, wait_for_waiters, wait_until
 from tests.tables import test_checkpoints, test_keyed_checkpoints, training
 
@@ -165,7 +165,7 @@ def test_second_parameters_attach_and_the_tables_last_until_both_have_closed(gro
     step(first)
     with pytest.raises(gq.InvalidArgumentError, match="emb: expected SGD, as in this group's existing Parameters"):
         gq.Parameters(group, Adagrad())
-    second, handle = gq.Parameters(group, SGD(2.0), init=gq.init.Uniform(5, 6)), pickle.loads(pickle.dumps(first))
+    second, handle = gq.Parameters(group, SGD(2.0), init=gq.init.Uniform(5, 6)), received(first)
     first.close()
     step(second)
     assert (handle.step, handle.export("emb").tolist()) == (2, [[-3]] * 6)
@@ -174,6 +174,23 @@ def test_second_parameters_attach_and_the_tables_last_until_both_have_closed(gro
         handle.lookup({"emb": [0]})
     with gq.Parameters(group, Adagrad()) as third:
         assert (third.step, third.export("emb").tolist()) == (2, [[0]] * 6)
+
+
+def test_every_process_may_construct_parameters_and_reads_the_same_tables(ray_cluster, name):
+    def construct_and_read(group):
+        with gq.Parameters(group, SGD(1.0)) as params:
+            return params.export("bias").tolist()
+
+    with gq.AccumulatorGroup(MEMBERS, name, target="ray") as group, gq.Parameters(group, SGD(1.0)) as params:
+        for expected in -1, -2:
+            step(params)
+            assert ray_cluster.get(ray_cluster.remote(construct_and_read).remote(group), timeout=TIMEOUT) == [expected]
+
+
+def test_multiprocessing_sends_parameters_on_ray_beside_those_on_a_server(group):
+    with gq.Server() as server, gq.Parameters(server.group(MEMBERS), SGD()), gq.Parameters(group, SGD(1.0)) as params:
+        step(params)
+        assert received(params).export("bias").tolist() == [-1]
 
 
 def test_tables_survive_when_their_creator_is_garbage_collected(group):
@@ -338,7 +355,7 @@ def have_ended(names):
 def test_shards_outlive_their_group_until_the_parameters_are_closed(ray_cluster, name, tmp_path):
     group = gq.AccumulatorGroup(MEMBERS, name, target="ray")
     params = gq.Parameters(group, SGD(1.0))
-    handle, shards = pickle.loads(pickle.dumps(params)), params._store._placement.shard_names
+    handle, shards = received(params), params._store._placement.shard_names
     step(params)
     group.close(for_all=True)
     with gq.AccumulatorGroup({"emb": gq.SparseSpec("float32", (2**40, 64))}, name, target="ray") as again:
@@ -361,7 +378,7 @@ def test_dead_shard_causes_a_rollback_or_every_call_raises_without_a_checkpoint(
     group = gq.AccumulatorGroup(MEMBERS, name, target=Target(2))
     coordinator, shards = actors(group)
     with gq.Parameters(group, SGD(1.0), checkpoint=tmp_path, checkpoint_every=2) as params:
-        handle = pickle.loads(pickle.dumps(params))
+        handle = received(params)
         step(params, 3)
         ray_cluster.kill(coordinator, no_restart=False)
         wait_until(lambda: group._target._client.reason)
@@ -377,7 +394,7 @@ def test_dead_shard_causes_a_rollback_or_every_call_raises_without_a_checkpoint(
         assert handle.export("emb").tolist() == [[-3]] * 6
 
     with gq.Parameters(group, SGD(1.0)) as params:
-        handle = pickle.loads(pickle.dumps(params))
+        handle = received(params)
         ray_cluster.kill(shards[0], no_restart=False)
         for call in (
             lambda: params.update(1),
@@ -391,8 +408,8 @@ def test_dead_shard_causes_a_rollback_or_every_call_raises_without_a_checkpoint(
         ):
             with pytest.raises(gq.UnavailableError, match="the parameters are lost"):
                 call()
-        params.load(tmp_path)
-        assert (group.global_step, handle.export("emb").tolist()) == (2, [[-2]] * 6)
+        params.load(tmp_path)  # The first `Parameters` saved step 3 when they were closed.
+        assert (group.global_step, handle.export("emb").tolist()) == (3, [[-3]] * 6)
 
 
 def test_close_with_a_dead_shard_raises_and_stops_the_other_shards(ray_cluster, name, tmp_path):

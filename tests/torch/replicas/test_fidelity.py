@@ -3,12 +3,12 @@
 import copy
 import inspect
 import io
-import pickle
 import threading
 
 import pytest
 
 import gradquorum as gq
+from tests.sending import received
 from tests.support import TIMEOUT
 
 torch = pytest.importorskip("torch")
@@ -45,7 +45,7 @@ def start(request):
         group, params = gqt.make_parameters(model, gq.optim.SGD(0.25), target=target, **options)
         made.extend([params, group])
         replica = gqt.make_replica(model, params, whole=whole)
-        return group, params, replica if target == "local" else pickle.loads(pickle.dumps(replica))
+        return group, params, replica if target == "local" else received(replica)
 
     yield start
     for one in made:

@@ -11,6 +11,7 @@ import pytest
 import gradquorum as gq
 from gradquorum.targets.local_store import LocalStore
 from gradquorum.targets.ray.client.store import ShardStore
+from tests.sending import received, sent
 from tests.support import TARGETS, TIMEOUT
 
 torch = pytest.importorskip("torch")
@@ -105,7 +106,7 @@ def test_two_workers_train_as_pytorch_does_in_one_process(target, run_thread):
     group, params = gqt.make_parameters(model, gq.optim.Adagrad(0.1), target=target, num_workers=2)
     with params, gq.SyncReplicas(group, 2, num_workers=2, update=params) as sync:
         replica = gqt.make_replica(model, params)
-        other = copy.deepcopy(replica) if target == "local" else pickle.loads(pickle.dumps(replica))
+        other = copy.deepcopy(replica) if target == "local" else received(replica)
         workers = [run_thread(work, sync, one, index) for index, one in enumerate([replica, other])]
         assert sync.run(STEPS, timeout=60) == STEPS
         for worker in workers:
@@ -269,7 +270,7 @@ def test_replica_holds_no_table_and_needs_no_values(server):
     model, ids = nn.Sequential(nn.Embedding(100_000, 8), nn.Linear(8, 1)), tensor([99_999])
     group, params = gqt.make_parameters(model, SGD, target=server)
     with group, params:
-        data = pickle.dumps(gqt.make_replica(copy.deepcopy(model).to("meta"), params))
+        data = sent(gqt.make_replica(copy.deepcopy(model).to("meta"), params))
         assert len(data) < 10_000
         assert torch.equal(pickle.loads(data)(ids), model(ids))
 

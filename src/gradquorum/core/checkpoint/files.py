@@ -27,6 +27,7 @@ from gradquorum.core.checkpoint.container import (
 from gradquorum.core.checkpoint.header import version_of
 from gradquorum.core.checkpoint.journal import Link, State, journal_path, read_records, replay
 from gradquorum.core.errors import InvalidArgumentError, ResourceExhaustedError
+from gradquorum.core.inputs.paths import check_path
 from gradquorum.core.system.files import open_to_read, replace, sync_file, sync_folder
 
 HALF_WRITTEN = re.compile(r"\.[0-9a-f]{16}\.gradquorum\.tmp")
@@ -183,9 +184,6 @@ def _reading(path: str | os.PathLike[str]) -> Iterator[tuple[IO[bytes], int]]:
             raise ResourceExhaustedError(f"no memory to read the {status.st_size:,} bytes of {where}") from error
 
 
-def as_file_path(path: Any) -> str:
-    """Return a path as a string. Raise `InvalidArgumentError` if it is not a valid file path."""
-    where = os.fsdecode(path) if isinstance(path, str | bytes | os.PathLike) else ""
-    if not where or "\0" in where:
-        raise InvalidArgumentError(f"path: expected a file path, got {path!r}")
-    return where
+def as_file_path(path: object) -> str:
+    """Return the result of `check_path` for an argument named ``path``."""
+    return check_path("path", path)

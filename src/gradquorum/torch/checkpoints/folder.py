@@ -19,11 +19,11 @@ from torch.optim import Optimizer
 from gradquorum.api.internal import tables_of
 from gradquorum.api.parameters import store_of
 from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.inputs.paths import check_folder
 from gradquorum.core.system.signals import HeldSignals
 from gradquorum.tables import checkpoint
 from gradquorum.tables import folder as folders
 from gradquorum.tables.checkpoint import Manifest
-from gradquorum.tables.settings import check_folder
 from gradquorum.targets.ray.client.store import ShardStore
 from gradquorum.torch.checkpoints import shards
 from gradquorum.torch.checkpoints.backup import backed_up
@@ -119,8 +119,8 @@ def load_checkpoint(
             of the sharded tables is always loaded.
 
     Raises:
-        FileNotFoundError: the folder has no complete checkpoint.
-        InvalidArgumentError: the checkpoint is corrupt, or belongs to a different model or optimizer.
+        FileNotFoundError: no save to the folder has completed.
+        InvalidArgumentError: the checkpoint is corrupt or incomplete, or belongs to another model or optimizer.
         ResourceExhaustedError: the tables do not fit into memory.
     """
     check_model(model)

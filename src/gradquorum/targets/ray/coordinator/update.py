@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -34,7 +35,7 @@ from gradquorum.targets.ray.protocol.parameters import (
 )
 from gradquorum.targets.ray.protocol.pieces import to_pieces
 from gradquorum.targets.ray.tables import ShardTables
-from gradquorum.targets.store import Update, check_round_fits
+from gradquorum.targets.store import SkippedUpdate, Update, check_round_fits
 
 _logger = logging.getLogger("gradquorum")
 
@@ -177,12 +178,15 @@ class UpdateHandler:
         keyed = [plan for plan in plans if self._members[plan.member][1].keyed]  # Keyed tables may need to grow.
         if keyed and await self._reserve(keyed, merged) is None:
             return recovery.aborted_reply()
+        record = Update(detached.step, detached.num_gradients, detached.workers)
         if request.max_norm is not None:
             norms = await self._global_norms(plans, merged)
             if norms is None:
                 return recovery.aborted_reply()
             factor = Norm.of(norms).factor(request.max_norm)
             steps = {name: step._replace(factor=factor) for name, step in steps.items()}
+            if factor is not None and math.isnan(factor):  # The shards only advance their step.
+                record, plans, merged = SkippedUpdate(*record), (), None
         # Serialize before the commit, so that a full object store keeps the round.
         gradients = () if merged is None else _as_arguments({member: merged[name] for member, name in names.items()})
         batch = None if session.ended.is_set() else self._takes.commit(session, number, final=True)
@@ -191,7 +195,6 @@ class UpdateHandler:
             return None
         # The shards keep gradients while we reference them. Drop `batch` now, so that the update also frees them.
         del batch
-        record = Update(detached.step, detached.num_gradients, detached.workers)
         is_applied = await self._send_update(detached.step + 1, plans, steps, (key, record), sent, gradients)
         return record if is_applied else recovery.aborted_reply()
 
