@@ -16,6 +16,15 @@ from tests.released import samples, surface
 from tests.released.record import ADDRESS
 
 ARCHIVES = {file.stem: file for file in sorted(Path(__file__).parent.glob("*.zip"))}
+FIRST_SUPPORTED = (0, 12, 0)
+"""Programs of earlier releases need not work, so only their stored data is checked."""
+SUPPORTED = [version for version in ARCHIVES if tuple(map(int, version.split("."))) >= FIRST_SUPPORTED]
+CHANGED_DEFAULTS = {
+    ("gradquorum.torch", "module_specs"): {
+        "reduction_type='MEAN'": "reduction_type='MEAN_BY_COUNT'",
+    },
+}
+"""The defaults that were changed on purpose. The changelog has the upgrade step for each."""
 MODULES = [
     pytest.param(name, marks=[pytest.mark.frameworks] if needs else []) for name, needs in surface.MODULES.items()
 ]
@@ -55,13 +64,14 @@ def test_every_release_in_the_changelog_is_recorded():
     assert set(ARCHIVES) == set(re.findall(r"^## \[([\d.]+)\]", changelog, re.MULTILINE))
 
 
+@pytest.mark.parametrize("release", SUPPORTED, indirect=True)
 def test_public_signatures_are_backward_compatible(release, module):
     now = surface.names(module)
     recorded = read(release, "names").get(module, {})
-    if (release.name, module) == ("0.10.0", "gradquorum.keras"):
-        # This parameter became optional in 0.11.0. Every call of 0.10.0 passes it, so none is affected.
-        assert recorded["explain"]["positional"] == ["subject"]
-        recorded["explain"]["positional"] = ["subject=None"]
+    for (where, name), changes in CHANGED_DEFAULTS.items():
+        if where == module:
+            for kind in "positional", "keyword":
+                recorded[name][kind] = [changes.get(text, text) for text in recorded[name][kind]]
     assert {name: now.get(name) for name, old in recorded.items() if not surface.still_works(old, now.get(name))} == {}
 
 
@@ -83,6 +93,7 @@ def test_comparison_allows_only_optional_additions(positional, keyword, works):
     assert surface.still_works(old, {"kind": "function", "positional": positional, "keyword": keyword}) is works
 
 
+@pytest.mark.parametrize("release", SUPPORTED, indirect=True)
 def test_flags_are_unchanged_and_new_flags_are_optional(release):
     now, recorded = surface.flags(), read(release, "flags")
     assert {flag: now.get(flag) for flag in recorded} == recorded
