@@ -142,7 +142,7 @@ class Chief:
         return _block_of([steps])
 
     def _group(self, num_workers: int) -> gq.AccumulatorGroup:
-        specs = gq.torch.module_specs(self._model, "MEAN_BY_COUNT")
+        specs = gq.torch.module_specs(self._model)
         return self._server.group(specs, expected_workers=num_workers, max_per_worker=1)
 
     def _with_torch_optim(self, name: str, num_workers: int) -> Callable[[int], Block]:

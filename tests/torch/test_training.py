@@ -198,7 +198,7 @@ def test_group_from_module_specs_matches_plain_training():
             return self.dense(self.table(ids) + self.again(ids - 1) + self.bags(ids[:, None]) + self.frozen(ids - 1))
 
     net = Tied()
-    specs = gqt.module_specs(net, "MEAN_BY_COUNT")
+    specs = gqt.module_specs(net)
     kinds = {name: type(spec).__name__.removesuffix("Spec") for name, spec in specs.items()}
     assert kinds == {"table.weight": "Sparse", "bags.weight": "Sparse"} | {
         f"{layer}.{name}": "Dense" for layer in ("dense", "unused") for name in ("weight", "bias")
@@ -231,6 +231,20 @@ def test_group_from_module_specs_matches_plain_training():
 def test_module_without_parameters_of_known_shape_is_rejected(module, words):
     with pytest.raises(gq.InvalidArgumentError, match=words):
         gqt.module_specs(module)
+
+
+def test_default_specs_give_the_gradient_of_the_mean_loss():
+    net = torch.nn.Sequential(torch.nn.Embedding(8, 2, sparse=True), torch.nn.Linear(2, 1))
+    batches = torch.arange(8).reshape(4, 2)
+    with gq.AccumulatorGroup(gqt.module_specs(net)) as group:
+        for batch in batches:
+            net(batch).mean().backward()
+            gqt.apply_grad(group, net)
+            net.zero_grad()
+        means = gqt.take_grad(group, 4)
+    net(batches).mean().backward()
+    for name, parameter in net.named_parameters():
+        torch.testing.assert_close(means[name].to_dense(), parameter.grad.to_dense())
 
 
 def test_group_accepts_gradients_of_a_table_tied_to_a_linear_layer():

@@ -64,7 +64,9 @@ def check_model(model: object) -> None:
         raise InvalidArgumentError(f"model: expected a torch.nn.Module, got {type(model).__name__}")
 
 
-def module_specs(module: torch.nn.Module, reduction_type: Reduction = "MEAN") -> dict[str, SparseSpec | DenseSpec]:
+def module_specs(
+    module: torch.nn.Module, reduction_type: Reduction = "MEAN_BY_COUNT"
+) -> dict[str, SparseSpec | DenseSpec]:
     """Return the `AccumulatorGroup` member specs for a module's gradients, keyed by parameter name.
 
     Keyed tables get a `SparseSpec`. So do the weights of `Embedding` and `EmbeddingBag` with ``sparse=True``, unless
@@ -74,7 +76,8 @@ def module_specs(module: torch.nn.Module, reduction_type: Reduction = "MEAN") ->
 
     Args:
         module: a module whose parameters are initialized. It is not modified.
-        reduction_type: how each member's sum of gradients is divided, as for `SparseConditionalAccumulator`.
+        reduction_type: how each member's sum of gradients is divided, as for `SparseConditionalAccumulator`. The
+            default gives the gradient of the mean loss.
 
     Raises:
         InvalidArgumentError: `module` is not a module, has no trainable parameter, or has an uninitialized lazy module.
@@ -82,8 +85,10 @@ def module_specs(module: torch.nn.Module, reduction_type: Reduction = "MEAN") ->
     Example:
         >>> import torch, gradquorum as gq, gradquorum.torch as gqt
         >>> model = torch.nn.Sequential(torch.nn.Embedding(10, 2, sparse=True), torch.nn.Linear(2, 1, bias=False))
-        >>> gqt.module_specs(model)
-        {'0.weight': SparseSpec(float32, shape=(10, 2), MEAN), '1.weight': DenseSpec(float32, shape=(1, 2), MEAN)}
+        >>> for name, spec in gqt.module_specs(model).items():
+        ...     print(name, spec)
+        0.weight SparseSpec(float32, shape=(10, 2), MEAN_BY_COUNT)
+        1.weight DenseSpec(float32, shape=(1, 2), MEAN_BY_COUNT)
         >>> group = gq.AccumulatorGroup(gqt.module_specs(model))
         >>> model(torch.tensor([7, 1])).sum().backward()
         >>> gqt.apply_grad(group, dict(model.named_parameters()))

@@ -18,7 +18,7 @@ def table_of(*rows):
 
 def test_sparse_table_can_also_be_the_output_layer(make):
     table = table_of(1.0, 2.0)
-    group = make.group(gqt.module_specs(table, "MEAN_BY_COUNT"))
+    group = make.group(gqt.module_specs(table))
     for word in (0, 1):
         table.zero_grad()
         (table(torch.tensor(word)) @ table.weight.T).sum().backward()
