@@ -372,15 +372,16 @@ def test_compacted_group_with_an_empty_member_is_restored(make):
 
 
 @pytest.mark.parametrize("values", [column(1), [[1.0]]], ids=["array", "list"])
-@pytest.mark.parametrize(("number", "first"), [(10, gq.ApplyStatus.DUPLICATE), (70, gq.ApplyStatus.ACCEPTED)])
-def test_existing_worker_continues_after_the_loaded_sequence_number(make, number, first, values):
+@pytest.mark.parametrize("number", [10, 70])
+def test_existing_worker_continues_after_the_loaded_sequence_number(make, number, values):
     acc, restored = make.sparse(), make.sparse()
     for sequence in range(number):
         accept(acc, [0], column(1), worker="a", sequence=sequence)
     worker = restored.worker("a")
     restored.load_state_dict(acc.state_dict())
-    assert worker.apply_grad(np.array([0]), values).status is first
     assert worker.apply_grad(np.array([0]), values)
+    assert worker.apply_grad(np.array([0]), values)
+    assert restored.num_accumulated() == number + 2
     assert worker.sequence == restored.last_sequence("a") + 1
 
 

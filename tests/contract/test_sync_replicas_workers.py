@@ -340,7 +340,7 @@ def test_applying_without_waiting_for_the_next_step_is_logged_once(make, caplog)
     with gq.SyncReplicas(acc, 2, num_workers=2, update=ignore) as sync, sync.worker(0) as worker:
         statuses = [worker.apply(one(0)).status.name for _ in range(4)]
     assert statuses == ["ACCEPTED", "REFUSED", "REFUSED", "REFUSED"]
-    assert caplog.text.count("worker 0: a gradient was refused") == 1
+    assert caplog.text.count("worker 0: expected at most 1 gradient(s) for step 0, got one more") == 1
 
 
 def test_worker_only_instance_keeps_no_reference_to_worker_exceptions(make):

@@ -1,5 +1,6 @@
 """What a take returns, how long it waits, and how it fails (docs/guarantees.md, "Take")."""
 
+import asyncio
 import time
 
 import numpy as np
@@ -38,6 +39,16 @@ def test_num_required_is_checked_by_every_form_of_take(acc, number):
             take(number)
     with pytest.raises(gq.InvalidArgumentError, match="num_required"):
         next(iter(acc.rounds(number)))
+
+
+@pytest.mark.parametrize("seconds", [0.5, 3, np.float32(1)])
+def test_number_as_a_takes_name_raises_and_names_the_timeout(acc, seconds):
+    def take_async(*arguments):
+        return asyncio.run(acc.take_grad_async(*arguments))
+
+    for take in acc.take_grad, acc.take_indexed_slices_grad, acc.submit_take, take_async:
+        with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="pass timeout="):
+            take(2, seconds)
 
 
 def test_result_unpacks_as_a_triple_and_has_attributes(acc):

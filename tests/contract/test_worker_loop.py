@@ -2,7 +2,6 @@
 
 import itertools
 import math
-import re
 import threading
 
 import numpy as np
@@ -160,12 +159,51 @@ def test_loop_waits_if_its_body_applies_to_the_accumulator_in_its_name(make, run
 
 
 @plain_kinds
-def test_body_that_applies_without_a_name_is_warned_once_and_needs_no_publication(make, kind, caplog):
-    training = Training(make, kind)
-    for _ in itertools.islice(training.worker(0), 4):
-        training.apply(training.acc, local_step=None)
-        assert training.take(1) == 1
-    assert caplog.text.count("the loop of worker 0 does not wait") == 1
+@pytest.mark.parametrize("limit", [None, 1])
+def test_unnamed_apply_in_the_body_counts_as_the_workers(make, run_thread, kind, caplog, limit):
+    training = Training(make, kind, max_per_worker=limit)
+
+    def work(index):
+        with training.worker(index) as worker:
+            for step in worker:
+                assert training.apply(training.acc, 100.0**index, local_step=step)
+
+    calls = [run_thread(work, 0)]
+    wait_for_workers(training.acc)  # This worker is the fast one.
+    calls += [run_thread(work, index) for index in (1, 2)]
+    assert [training.step(3) for _ in range(20)] == [10101] * 20
+    wait_for_workers(training.acc, 3)
+    training.acc.close()
+    assert [call.error() for call in calls] == [None] * 3
+    assert not warnings_in(caplog)
+
+
+def test_unnamed_apply_through_another_handle_counts_as_the_workers(make):
+    name = make.shared_name()
+    acc, other = (make.sparse(shared_name=name) for _ in range(2))
+    for step in itertools.islice(acc.worker("a"), 1):
+        other.apply_grad(*ROW, local_step=step)
+    assert acc.take_grad(1).workers == ("a",)
+
+
+def test_apply_keeps_no_name_outside_the_body(make, run_thread):
+    acc, private = make.sparse(), make.sparse()
+    for _ in acc.worker("a"):
+        run_thread(acc.apply_grad, *ROW).result()
+        private.apply_grad(*ROW)
+        break
+    acc.apply_grad(*ROW)
+    assert (acc.take_grad(2).workers, private.take_grad(1).workers) == ((), ())
+
+
+def test_unnamed_apply_belongs_to_the_loop_that_the_thread_has_advanced_last(make):
+    acc = make.sparse(max_per_worker=1)
+    loops = [iter(acc.worker(name)) for name in "ab"]
+    for _ in range(2):
+        for steps in loops:
+            assert acc.apply_grad(*ROW, local_step=next(steps))
+        assert acc.take_grad(2).workers == ("a", "b")
+        acc.publish()
 
 
 def test_loop_waits_if_its_body_applies_through_another_handle(make, run_thread):
@@ -186,38 +224,64 @@ def test_worker_without_a_limit_goes_on_if_the_step_is_raised_and_published(make
     assert training.take(2) == 2
 
 
-def test_skipping_body_is_not_warned_of_another_threads_unnamed_apply(acc, run_thread, caplog):
-    for _ in itertools.islice(acc.worker(0), 3):
-        assert run_thread(acc.apply_grad, *ROW).result()
-    assert not warnings_in(caplog)
+def test_second_waiting_apply_of_a_body_raises_and_names_the_option(make, run_thread, kind):
+    training = Training(make, kind, 1)
+
+    def work():
+        worker = training.worker(0)
+        for _ in worker:
+            training.apply(worker, wait=True)
+            training.apply(worker, wait=True)
+
+    call = run_thread(work)
+    assert training.step(1) == 1
+    with pytest.raises(gq.InvalidArgumentError, match=r"at most 1 gradient.* for step 0.* max_per_worker"):
+        call.result()
+    assert training.acc.num_accumulated() == 0
 
 
-@pytest.mark.parametrize("staleness", ["strict", gq.Window(1), gq.Defer()], ids=str)
-def test_second_waiting_apply_of_a_body_is_warned_once(make, run_thread, kind, caplog, staleness):
-    training = Training(make, kind, 1, staleness=staleness)
+@pytest.mark.parametrize(
+    ("options", "num_required"),
+    [({"staleness": gq.Window(1)}, 1), ({"max_per_worker": 2}, 2)],
+    ids=["window", "max_per_worker"],
+)
+def test_two_waiting_applies_of_a_body_both_train_if_the_options_allow_it(
+    make, run_thread, kind, options, num_required
+):
+    training = Training(make, kind, 1, **options)
 
     def work():
         with training.worker(0) as worker:
             for _ in worker:
-                training.apply(worker, wait=True)
-                training.apply(worker, wait=True)
+                training.apply(worker, 1.0, wait=True)
+                training.apply(worker, 100.0, wait=True)
 
     call = run_thread(work)
-    for _ in range(5):
-        training.step(1)
+    assert sum(training.step(num_required) for _ in range(6 // num_required)) == 303
     training.acc.close()
     assert call.error() is None
-    (message,) = warnings_in(caplog)
-    assert re.match("worker 0: a gradient was late, .* max_per_worker", message)
 
 
-def test_apply_beyond_max_per_worker_in_a_body_is_warned_once(make, kind, caplog):
+def test_apply_beyond_max_per_worker_in_a_body_raises_and_the_loop_can_go_on(make, kind):
     training = Training(make, kind, 1, max_per_worker=1)
     worker = training.worker(0)
     for _ in itertools.islice(worker, 3):
-        assert [training.apply(worker).status for _ in range(2)] == [Status.ACCEPTED, Status.REFUSED]
-        training.step(1)
-    assert caplog.text.count("worker 0: a gradient was refused") == 1
+        assert training.apply(worker)
+        with pytest.raises(gq.InvalidArgumentError, match="max_per_worker"):
+            training.apply(worker)
+        assert training.step(1) == 1
+
+
+def test_body_within_its_limit_is_refused_quietly_if_a_late_gradient_took_its_place(make, kind):
+    training = Training(make, kind, 1, staleness=gq.Window(1), max_per_worker=2)
+    worker = training.worker(0)
+    steps = iter(worker)
+    next(steps)
+    assert training.apply(worker)
+    training.step(1)
+    assert training.apply(worker)
+    next(steps)
+    assert [training.apply(worker).status for _ in range(2)] == [Status.ACCEPTED, Status.REFUSED]
 
 
 @plain_kinds
@@ -304,20 +368,57 @@ def test_loop_counts_a_deferred_gradient_that_has_moved_into_the_round(make, run
 # Shared names
 
 
-def test_thread_that_joins_with_a_name_in_use_is_warned_once(make, run_thread, kind, caplog):
-    training = Training(make, kind)
-    workers = [training.worker(0)]
-    workers += [run_thread(training.worker, 0).result() for _ in range(2)]
-    assert caplog.text.count("worker 0 is already active in this process") == 1
+def test_second_loop_under_a_name_raises_and_the_first_goes_on(make, run_thread, kind):
+    training = Training(make, kind, 1)
+    first = run_thread(training.work, 0, False)
+    wait_for_workers(training.acc)
+    with pytest.raises(gq.InvalidArgumentError, match=r"a name of its own .* got 0, under which the thread"):
+        training.work(0, False)
+    assert training.acc.num_workers == 1
+    assert [training.step(1) for _ in range(3)] == [1] * 3
+    training.acc.close()
+    assert first.error() is None
 
 
-def test_loop_of_a_replaced_handle_is_warned(make, kind, caplog):
-    training = Training(make, kind)
-    older, newer = training.worker(0), training.worker(0)
-    next(iter(newer))
+def test_second_loop_under_a_name_raises_on_another_handle(make, run_thread):
+    name = make.shared_name()
+    acc, other = (make.sparse(shared_name=name) for _ in range(2))
+    steps = iter(acc.worker(0))
+    next(steps)
+    assert isinstance(run_thread(next, iter(other.worker(0))).error(), gq.InvalidArgumentError)
+
+
+def test_loops_of_different_accumulators_may_share_a_name(make, run_thread):
+    steps = iter(make.sparse().worker(0))
+    assert next(steps) == run_thread(next, iter(make.sparse().worker(0))).result()
+
+
+@pytest.mark.parametrize("how", ["kept", "break", "leave"])
+def test_handle_without_a_running_loop_is_no_conflict(make, run_thread, kind, caplog, how):
+    training = Training(make, kind, 1)
+    older = training.worker(0)
+    if how == "break":
+        for _ in older:
+            break
+    elif how == "leave":
+        steps = iter(older)
+        next(steps)
+        older.leave()
+    call = run_thread(training.work, 0, False)
+    assert [training.step(1) for _ in range(2)] == [1] * 2
+    training.acc.close()
+    assert call.error() is None
     assert not warnings_in(caplog)
-    next(iter(older))
-    assert "worker 0 is already active in this process" in caplog.text
+
+
+@plain_kinds
+def test_no_gradient_of_two_handles_with_one_name_is_a_duplicate(make, kind):
+    training = Training(make, kind)
+    workers = [training.worker(0), training.worker(0)]
+    for _ in range(3):
+        for worker, value in zip(workers, [1.0, 100.0], strict=True):
+            assert training.apply(worker, value)
+    assert training.take(6) == 303
 
 
 def test_name_of_a_thread_that_has_ended_or_left_is_reused_without_a_warning(acc, run_thread, caplog):
@@ -455,9 +556,8 @@ def test_workers_repeat_the_step_after_a_discard(make, run_thread, kind, wait):
 
 
 @pytest.mark.usefixtures("repeat_soon")
-@pytest.mark.parametrize("publishes", [True, False], ids=["published", "never published"])
 @either_way
-def test_each_worker_counts_once_in_a_round_after_the_step_is_lowered(make, run_thread, kind, wait, publishes):
+def test_each_worker_counts_once_in_a_round_after_the_step_is_lowered(make, run_thread, kind, wait):
     training = Training(make, kind)
     acc = training.acc
     acc.set_global_step(9)
@@ -465,14 +565,47 @@ def test_each_worker_counts_once_in_a_round_after_the_step_is_lowered(make, run_
     calls = [run_thread(training.work, index, wait) for index in range(2)]
     wait_for_workers(acc, 2)
     acc.set_global_step(2)
-    if publishes:
-        acc.publish()
+    acc.publish()
     for _ in range(3):
         wait_until(lambda: acc.num_accumulated() >= 2)
         wait_for_workers(acc, 2)
-        assert (training.step if publishes else training.take)(2) == 101
+        assert training.step(2) == 101
     acc.close()
     assert [call.error() for call in calls] == [None, None]
+
+
+@pytest.mark.parametrize("how", ["set_global_step", "load_state_dict"])
+@pytest.mark.parametrize("staleness", ["strict", gq.Window(9), gq.Defer()], ids=str)
+def test_gradient_from_before_a_rollback_is_stale(make, kind, how, staleness):
+    training = Training(make, kind, 1, staleness=staleness)
+    acc = training.acc
+    acc.set_global_step(2)
+    acc.publish()
+    older = acc.state_dict()
+    acc.set_global_step(5)
+    acc.publish()
+    worker = training.worker(0)
+    steps = iter(worker)
+    assert next(steps) == 5
+    acc.discard()
+    if how == "set_global_step":
+        acc.set_global_step(2)
+    else:
+        acc.load_state_dict(older)
+    assert training.apply(worker, math.nan).status is Status.STALE
+    acc.publish()
+    for expected in range(2, 7):
+        assert next(steps) == expected
+        assert training.apply(worker)
+        assert training.step(1) == 1
+
+
+def test_future_step_is_accepted_without_a_name_or_beyond_the_rollback(acc):
+    assert acc.apply_grad(*ROW, local_step=4, worker=0)
+    acc.set_global_step(5)
+    acc.set_global_step(2)
+    assert acc.apply_grad(*ROW, local_step=5)
+    assert acc.apply_grad(*ROW, local_step=6, worker=0)
 
 
 @pytest.mark.no_ray

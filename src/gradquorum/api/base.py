@@ -7,17 +7,17 @@ import itertools
 import logging
 import numbers
 import os
-import threading
 import time
 import warnings
 import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Generator, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Generic, Protocol, Self, SupportsFloat, TypeVar, cast
+from collections.abc import Callable, Generator, Hashable, Iterable, Mapping
+from typing import TYPE_CHECKING, Any, Generic, Self, SupportsFloat, TypeVar, cast
 
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
+from gradquorum.api import loops
 from gradquorum.api.argument_types import TargetLike
 from gradquorum.api.reattaching import reattach, reattach_after_fork, reattach_arguments
 from gradquorum.api.receiver import AbstractReceiver
@@ -65,11 +65,11 @@ _POLL_SECONDS = 0.01
 _logger = logging.getLogger("gradquorum")
 
 
-class _WorkerHandle(Protocol):
-    _live: bool
-    _thread: threading.Thread
-
-    def _note_apply(self) -> None: ...
+def _identity_of(target: AbstractTarget, shared_name: str | None) -> Hashable:
+    """Return a value that is equal for all of this process's handles to one accumulator."""
+    if target.address is None:
+        return object() if shared_name is None else (None, shared_name)
+    return target.address if isinstance(target.address, str) else "ray", target.shared_name
 
 
 class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
@@ -99,13 +99,9 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
         self._target: AbstractTarget = open_target(spec, shared_name, target)
         reattach_after_fork(self)
         self._warned_stale = False
-        self._newest_workers: weakref.WeakValueDictionary[int | str, _WorkerHandle] = weakref.WeakValueDictionary()
+        self._newest_workers: weakref.WeakValueDictionary[int | str, loops.LoopWorker] = weakref.WeakValueDictionary()
         """For each worker name, the object that the subclass's `worker(name)` method last returned."""
-        self._warnings: set[str] = set()
-        """The messages that `_warn_once` has logged."""
-        self._has_loops = False
-        self._unnamed_apply: list[int] = []
-        """The thread of the latest apply without a name, once a loop has begun. Each such apply makes a new list."""
+        self._identity = _identity_of(self._target, shared_name)
         self._barrier: Callable[[], None] | None = None
         """A function that waits for the applies that a framework has yet to run for the calling thread."""
         self._needs_worker = spec.options.needs_worker
@@ -562,12 +558,12 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
     ) -> ApplyOptions:
         if worker is not None:
             worker = check_worker(worker)
-        elif self._needs_worker:
+        if loops.running:
+            worker = self._tell_loop(worker)
+        if worker is None and self._needs_worker:
             raise InvalidArgumentError(
                 "worker: expected a name, got None; order='worker' and max_per_worker require one"
             )
-        if self._has_loops:
-            self._tell_loops(worker)
         if sequence is not None:
             sequence = check_sequence(worker, sequence)
         if type(weight) is not float or weight != 1.0:
@@ -578,12 +574,19 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
             copy = check_flag("copy", copy)
         return ApplyOptions(local_step, worker, sequence, weight, not copy, timeout, hold)
 
-    def _tell_loops(self, worker: int | str | None) -> None:
-        """Record an apply that may bypass the handle of a worker's loop."""
+    def _tell_loop(self, worker: int | str | None) -> int | str | None:
+        """Tell a worker's loop of an apply that may bypass its handle. Return the name under which it counts."""
         if worker is None:
-            self._unnamed_apply = [threading.get_ident()]
-        elif (handle := self._newest_workers.get(worker)) is not None:
-            handle._note_apply()
+            handle = self._current_worker()
+        else:
+            handle = loops.looping_worker(self._identity, worker)
+        if handle is None:
+            return worker
+        handle._note_apply()
+        return handle._name
+
+    def _current_worker(self) -> loops.LoopWorker | None:
+        return loops.worker_in_body(self._identity) if loops.running else None
 
     def _set_barrier(self, barrier: Callable[[], None]) -> None:
         self._barrier = barrier
@@ -592,12 +595,6 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
         """Wait for this thread's asynchronous applies, which read their worker's step only when they run."""
         if self._barrier is not None:
             self._barrier()
-
-    def _warn_once(self, message: str, *arguments: object) -> None:
-        """Log a mistake, unless this handle has logged one of its kind."""
-        if message not in self._warnings:
-            self._warnings.add(message)
-            _logger.warning(message, *arguments)
 
     def _warn_stale(
         self,
@@ -639,11 +636,11 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
         return number
 
     def _check_take_name(self, name: object) -> None:
-        """Warn if the ignored `name` of a take is a number, which was meant as its timeout."""
+        """Raise if the ignored `name` of a take is a number, which was meant as its timeout."""
         if isinstance(name, numbers.Real):
-            self._warn_once(
-                "the second argument of a take is its name, which is ignored; got %r. To limit the wait, pass timeout=",
-                name,
+            raise InvalidArgumentError(
+                f"name: expected a string or None as a take's second argument, got {name!r}; to limit the wait, pass "
+                f"timeout={name!r}"
             )
 
     def _take_with_step(self, num_required: int, timeout: float | None) -> tuple[R, int]:

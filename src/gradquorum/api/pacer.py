@@ -34,7 +34,6 @@ class Pacer:
         ready: the step that an apply with ``wait=True`` has found published, until the worker begins.
         failure: an error that ended the wait of such an apply. The worker's next call raises it.
         is_outdated: whether the round may have a gradient of this worker whose receipt was not recorded.
-        is_full: whether the worker has used up its quota since it began its step.
     """
 
     def __init__(self, target: AbstractTarget, spec: RoundSpec, worker: int | str) -> None:
@@ -43,7 +42,7 @@ class Pacer:
         self.awaited: int | None = None
         self.ready: int | None = None
         self.failure: GradQuorumError | None = None
-        self.is_outdated = self.is_full = False
+        self.is_outdated = False
 
     def new_hold(self, timeout: float | None) -> Hold:
         """Return the request to hold an apply's reply. The hold ends in time for the log line about a long wait."""
@@ -58,8 +57,6 @@ class Pacer:
         self.awaited, self.ready = awaited, None
         # The receipt of a late retry does not tell whether the original is in this round or in an earlier one.
         self.is_outdated = receipt.lag > 0 and receipt.status is ApplyStatus.DUPLICATE
-        if awaited > receipt.step:
-            self.is_full = True
         if hold is not None and hold.published is not None:
             self.ready, self.awaited = hold.published, None
         elif since is not None and (timeout is None or monotonic() < since + timeout):
@@ -88,7 +85,6 @@ class Pacer:
             step = self._wait(self.awaited, monotonic(), timeout)
         elif step is None:
             step = self._target.control(PublishedStep())
-        self.is_full = False
         return step
 
     def _catch_up(self) -> None:

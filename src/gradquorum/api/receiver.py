@@ -6,6 +6,7 @@ from abc import abstractmethod
 from collections.abc import Callable
 from typing import Any
 
+from gradquorum.api.loops import LoopWorker
 from gradquorum.core.inputs.specs import DenseSpec, RoundSpec, SparseSpec
 from gradquorum.core.values.receipts import ApplyReceipt
 
@@ -26,5 +27,14 @@ class AbstractReceiver:
         """Pass a gradient to the subclass's public method, such as `apply_grad`, which validates the gradient."""
 
     @abstractmethod
+    def _current_worker(self) -> LoopWorker | None:
+        """Return the worker's handle on whose behalf this thread would apply a gradient here, if there is one."""
+
+    @abstractmethod
     def _set_barrier(self, barrier: Callable[[], None]) -> None:
         """Make the accumulator's workers call `barrier` before they begin a step or leave."""
+
+
+def current_worker(receiver: object) -> LoopWorker | None:
+    """Return the worker on whose behalf this thread would apply a gradient to `receiver`, if there is one."""
+    return receiver._current_worker() if isinstance(receiver, AbstractReceiver) else None

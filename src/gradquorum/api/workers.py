@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import logging
 import os
-import threading
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NoReturn, Self, SupportsFloat
 
 from gradquorum.api.argument_types import ShapeLike, SparseGradientLike, TensorLike
 from gradquorum.api.base import AbstractAccumulator
+from gradquorum.api.loops import Loop, looping_worker
 from gradquorum.api.pacer import Pacer
 from gradquorum.api.receiver import AbstractReceiver
 from gradquorum.core.errors import CancelledError, ClosedError, GradientsLostError, InvalidArgumentError
@@ -27,7 +27,8 @@ from gradquorum.core.rounds.records import ApplyOptions, Hold
 from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
 
-_ACCEPTED = ApplyStatus.ACCEPTED  # Looking up a member on its enum class is slow.
+# Looking up a member on its enum class is slow.
+_ACCEPTED, _DUPLICATE = ApplyStatus.ACCEPTED, ApplyStatus.DUPLICATE
 
 _logger = logging.getLogger("gradquorum")
 
@@ -41,8 +42,7 @@ class AbstractWorker(AbstractReceiver):
     In a loop over the handle, that holds within one iteration: the next iteration's gradient is a new one.
     Exiting a ``with`` block calls `leave`.
 
-    Use a handle from one thread at a time, and use only one handle per name. Two handles with the same name use the
-    same sequence numbers, so their gradients may be dropped as duplicates.
+    Use a handle from one thread at a time. A name has one loop at a time: a second one raises `InvalidArgumentError`.
 
     A handle cannot be pickled, copied or used in a forked child. Call `worker(name)` in the worker's own process, so
     that the accumulator notices when that process exits.
@@ -56,10 +56,12 @@ class AbstractWorker(AbstractReceiver):
 
         `_check_live` uses it to detect a forked child, in which `accumulator._target` has been replaced.
         """
-        if self._target.join(name):
+        self._has_namesake = self._target.join(name)
+        """Whether another process had a worker of this name when this one joined. That process may be exiting."""
+        if self._has_namesake:
             _logger.warning(
                 "worker %r is already active on another connection, possibly from another process. Unless that process "
-                "is about to exit, give each worker a unique name, or their gradients may be dropped as duplicates",
+                "is about to exit, give each worker a unique name",
                 name,
             )
         self._live, self._process = True, os.getpid()
@@ -72,10 +74,12 @@ class AbstractWorker(AbstractReceiver):
         """Whether a loop or `SyncReplicas` tells this worker when to begin, and repeats the steps that are lost."""
         self._is_interrupted = False
         """Whether the latest apply has raised, so that the accumulator may have seen its sequence number."""
-        self._thread = threading.current_thread()
-        older = accumulator._newest_workers.get(name)
-        if older is not None and older._live and older._thread is not self._thread and older._thread.is_alive():
-            self._warn_of_shared_name()
+        self._has_collided = False
+        """Whether someone else has used one of this handle's sequence numbers."""
+        self._quota = self._spec.options.max_per_worker or 1
+        self._num_accepted = 0
+        """The number of gradients that were accepted since this worker began its step."""
+        self._has_warned = False
         accumulator._newest_workers[name] = self
 
     @property
@@ -102,7 +106,7 @@ class AbstractWorker(AbstractReceiver):
         """
         self._accumulator._await_applies()
         self._check_live()
-        self._pacer.ready, self._pacer.is_full = None, False
+        self._pacer.ready, self._num_accepted = None, 0
         self._step, self._has_begun = self._accumulator.published_step, True
         return self._step
 
@@ -111,8 +115,9 @@ class AbstractWorker(AbstractReceiver):
 
         A worker adds `max_per_worker` gradients to a round, or one if that option is not set. The loop then waits until
         the next step is published. After a gradient that was too late, it waits until the current step is published.
-        If the body applies no gradient in this worker's name, the loop repeats the step. It also repeats a step after
-        half a second if the round has lost the worker's gradient, as after `discard` or a rollback.
+        In the body, a gradient that is applied to the accumulator without a name counts as this worker's. If the body
+        applies no gradient, the loop repeats the step. It also repeats a step after half a second if the round has lost
+        the worker's gradient, as after `discard` or a rollback.
 
         If the accumulator is closed while the body runs, the apply raises `ClosedError`. Put the loop in the worker's
         ``with`` block, which then ends without an exception.
@@ -121,27 +126,29 @@ class AbstractWorker(AbstractReceiver):
 
     def _steps(self, begin: Callable[[], int]) -> Iterator[int]:
         accumulator, pacer = self._accumulator, self._pacer
-        if not self._is_paced and pacer.ready is None:  # An earlier handle may have added to the open round.
-            pacer.is_outdated = True
-        self._is_iterated = self._is_paced = accumulator._has_loops = True
-        newest = accumulator._newest_workers.get(self._name, self)
-        if newest is not self and newest._live and self._live:
-            self._warn_of_shared_name()
-        while True:
-            try:
-                step = begin()
-            except (CancelledError, ClosedError):
-                if self._is_usable():
-                    return
-                raise
-            sequence, unnamed = self._sequence, accumulator._unnamed_apply
-            yield step
-            if accumulator._barrier is not None:
-                accumulator._barrier()
-            if sequence == self._sequence:  # The body may have applied through another handle.
-                pacer.awaited = ANY_STEP
-                if accumulator._unnamed_apply is not unnamed and not pacer.is_outdated:
-                    self._warn_of_unnamed_apply()
+        if pacer.ready is None and (self._is_iterated or not self._is_paced):
+            pacer.is_outdated = True  # The open round may have gradients that bypassed this handle.
+        self._is_iterated = self._is_paced = True
+        loop = Loop(accumulator._identity, self)
+        try:
+            if self._is_usable():  # Otherwise `begin` raises.
+                loop.start()
+            while True:
+                try:
+                    step = begin()
+                except (CancelledError, ClosedError):
+                    if self._is_usable():
+                        return
+                    raise
+                sequence = self._sequence
+                loop.enter_body()
+                yield step
+                if accumulator._barrier is not None:
+                    accumulator._barrier()
+                if sequence == self._sequence:  # The body may have applied through another process's handle.
+                    pacer.awaited = ANY_STEP
+        finally:
+            loop.end()
 
     def _begin_next(self, timeout: float | None = None) -> int:
         """Wait until the worker may compute its next gradient, and begin that step."""
@@ -154,6 +161,7 @@ class AbstractWorker(AbstractReceiver):
                     self._skip_used_sequences()
                     self._is_interrupted = False
                 self._step, self._has_begun = self._pacer.next_step(timeout), True
+                self._num_accepted = 0
                 return self._step
             except GradientsLostError:  # The worker repeats the step, if the round needs it.
                 timeout = None if deadline is None else deadline.left()
@@ -165,12 +173,14 @@ class AbstractWorker(AbstractReceiver):
         `expected_workers` and `max_per_worker` (the most gradients that one worker may add to a round).
 
         Leaving again is a no-op. If you call `worker(name)` twice on one accumulator object, the newer handle takes
-        over. While the newer handle exists and has not left, the older handle cannot unregister the worker.
+        over. While the newer handle exists and has not left, the older handle cannot unregister the worker. Nor can a
+        handle unregister a worker whose loop is running on another handle.
         """
         if self._live:
             self._accumulator._await_applies()
             newest = self._accumulator._newest_workers.get(self._name, self)
-            if newest is self or not newest._live:
+            looping = looping_worker(self._accumulator._identity, self._name)
+            if (newest is self or not newest._live) and (looping is None or looping is self):
                 self._target.leave(self._name)
             self._live = False  # Set this last, so that `leave` can be retried if Ctrl-C interrupts it.
 
@@ -178,12 +188,19 @@ class AbstractWorker(AbstractReceiver):
         """Record that the accumulator is getting a gradient in this worker's name, whose receipt may not come here."""
         self._pacer.is_outdated = True
 
+    def _current_worker(self) -> Self:
+        return self
+
     def _set_barrier(self, barrier: Callable[[], None]) -> None:
         self._accumulator._set_barrier(barrier)
 
     def _is_usable(self) -> bool:
         """Return whether the worker has neither left nor been inherited by a forked child."""
         return self._live and self._target is self._accumulator._target and self._process == os.getpid()
+
+    def _is_open(self) -> bool:
+        """Return whether the worker can still apply gradients."""
+        return self._is_usable() and not self._accumulator.closed
 
     def _check_live(self) -> None:
         if not self._live:
@@ -211,7 +228,7 @@ class AbstractWorker(AbstractReceiver):
             since, timeout = monotonic(), None if timeout is None else check_timeout(timeout)
             if self._target.holds_replies:
                 hold = pacer.new_hold(timeout)
-        is_surplus, has_waited = pacer.is_full, pacer.ready is not None
+        is_retry, has_waited = self._is_interrupted, pacer.ready is not None
         self._is_interrupted, receipt = True, None
         while receipt is None:
             try:
@@ -222,13 +239,18 @@ class AbstractWorker(AbstractReceiver):
             except GradientsLostError:  # A paced worker submits this gradient again, and repeats the step if needed.
                 if not self._is_paced:
                     raise
+                is_retry = True
+                continue
+            if receipt.status is _DUPLICATE and not is_retry:  # This gradient is new, so it needs another number.
+                self._note_collision()
+                receipt, hold = None, None
         pacer.record(receipt, hold, since, timeout)  # This waits before the sequence advances, so a retry counts once.
         self._sequence += 1
         self._is_interrupted = False
-        if receipt.status is not _ACCEPTED:
-            self._note_rejected(receipt)
-        if is_surplus:
-            self._warn_of_surplus(receipt, has_waited)
+        if receipt.status is _ACCEPTED:
+            self._num_accepted += 1
+        else:
+            self._note_rejected(receipt, has_waited)
         return receipt
 
     def _apply_plain(
@@ -261,49 +283,46 @@ class AbstractWorker(AbstractReceiver):
         """Skip the sequence numbers that the accumulator has already seen, for example in a loaded checkpoint."""
         self._sequence = max(self._sequence, self._accumulator.last_sequence(self._name) + 1)
 
-    def _note_rejected(self, receipt: ApplyReceipt) -> None:
-        """Skip used sequence numbers, and warn if the gradient is stale because `begin` was never called."""
-        if receipt.status is ApplyStatus.DUPLICATE:
+    def _note_collision(self) -> None:
+        """Move on from a sequence number that someone else has used, such as a loaded checkpoint or a predecessor.
+
+        Raises:
+            InvalidArgumentError: a worker in another process keeps using this worker's numbers.
+        """
+        self._skip_used_sequences()
+        if self._has_collided and self._has_namesake:
+            self._is_interrupted = False
+            raise InvalidArgumentError(
+                f"worker: expected a name of its own for each worker, got {self._name!r}, under which another process "
+                "is applying gradients. This gradient was not applied. Rename one of them, or end that process"
+            )
+        self._has_collided = True
+
+    def _note_rejected(self, receipt: ApplyReceipt, has_waited: bool) -> None:
+        """Skip used sequence numbers, and report a gradient that was dropped because of a mistake in the program."""
+        is_stale = receipt.status is ApplyStatus.STALE
+        if receipt.status is _DUPLICATE:
             self._skip_used_sequences()
-        if not self._has_begun and receipt.status is ApplyStatus.STALE:
+        if self._num_accepted >= self._quota:
+            is_refused = receipt.status is ApplyStatus.REFUSED
+            if (is_stale and has_waited) or (is_refused and self._is_iterated):
+                raise InvalidArgumentError(self._describe_surplus())
+            if is_refused and self._is_paced and not self._has_warned:  # The caller may be acting on the receipt.
+                self._has_warned = True
+                _logger.warning("%s", self._describe_surplus())
+        if is_stale and not self._has_begun:
             self._accumulator._warn_stale(
                 receipt,
                 f"a gradient of worker {self._name!r}, which has never called begin(),",
                 "Call begin() each time before you read the parameters.",
             )
 
-    # Mistakes that are no errors
-
-    def _warn_of_surplus(self, receipt: ApplyReceipt, has_waited: bool) -> None:
-        """Warn if a gradient beyond the worker's quota has missed its round."""
-        limit, is_refused = self._spec.options.max_per_worker, receipt.status is ApplyStatus.REFUSED
-        is_late = receipt.lag > 0 and receipt.status is not ApplyStatus.DUPLICATE
-        if receipt.status is _ACCEPTED and not has_waited:
-            return  # The quota may include a late gradient of the previous iteration.
-        if (is_refused or is_late) and (has_waited or (self._is_paced and limit is not None)):
-            self._accumulator._warn_once(
-                "worker %r: a gradient was %s, because the worker had already applied its %d for this step. Sum the "
-                "gradients of one iteration of `for step in worker`, or raise max_per_worker",
-                self._name,
-                "refused" if is_refused else "late",
-                limit or 1,
-            )
-
-    def _warn_of_shared_name(self) -> None:
-        self._accumulator._warn_once(
-            "worker %r is already active in this process. Unless its older handle is no longer used, give each worker "
-            "a unique name, or their gradients may be dropped as duplicates",
-            self._name,
+    def _describe_surplus(self) -> str:
+        return (
+            f"worker {self._name!r}: expected at most {self._quota} gradient(s) for step {self._step}, got one more, "
+            "which cannot count. Sum them, raise max_per_worker, or begin the next step first, with "
+            "`for step in worker` or begin()"
         )
-
-    def _warn_of_unnamed_apply(self) -> None:
-        """Warn if the latest apply without a name is from the loop's body. The loop cannot count it."""
-        if self._accumulator._unnamed_apply == [threading.get_ident()]:
-            self._accumulator._warn_once(
-                "the loop of worker %r does not wait, because its body applies gradients without a name, so a fast "
-                "worker can fill a round alone. Call the worker's own apply method instead of the accumulator's",
-                self._name,
-            )
 
     def __enter__(self) -> Self:
         return self

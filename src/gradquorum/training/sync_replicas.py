@@ -70,8 +70,7 @@ class SyncReplicas:
     The same code works with threads and with processes. If the group is shared between processes or is on Ray, this
     object can be pickled. The unpickled copy supports `worker` but not `run`. Alternatively, a worker process can open
     the group by name with `gradquorum.attach`, and create its own `SyncReplicas` with ``update=None``. Call `worker` in
-    the worker's own process. If two processes use the same worker number at once, many gradients are dropped, and the
-    second process logs a warning.
+    the worker's own process.
 
     To change the quorum while the workers keep running, call `run` on a second `SyncReplicas` for the same group. Do
     not put the second `SyncReplicas` in a ``with`` block, because that would close the group.
@@ -79,10 +78,9 @@ class SyncReplicas:
     To merge k micro-batches into one gradient, let each worker create a private ``own = AccumulatorGroup(members)``.
     The worker calls ``own.apply(gradients, local_step=None)`` k times, and then ``worker.apply(own.take(k))``.
 
-    To roll back parameters that you keep yourself, restore them between two calls of `run`. Then call `discard` on the
-    group, followed by the group's `set_global_step` or `load_state_dict`. If `load_state_dict` raises because another
-    gradient has arrived, discard and load again. This procedure has one limitation: if a worker is still computing with
-    the parameters from before the rollback, its gradient may be wrongly accepted.
+    To roll back parameters that you keep yourself, restore them between two calls of `run`. Then lower the group's
+    step with `set_global_step`, and call `discard`. A gradient that a worker is still computing for a later step is
+    then stale, unless training reaches that step again first.
 
     Args:
         group: an `AccumulatorGroup` or an accumulator. Create it with ``expected_workers=num_workers`` and with the

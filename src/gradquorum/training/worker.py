@@ -17,6 +17,7 @@ from gradquorum.api.base import AbstractAccumulator
 from gradquorum.api.internal import begin_next, offer, paced_worker, set_barrier, spec_of, steps_of
 from gradquorum.api.receiver import AbstractReceiver
 from gradquorum.api.turns import turn
+from gradquorum.api.workers import AbstractWorker
 from gradquorum.core.errors import CancelledError, ClosedError, ParametersClosedError
 from gradquorum.core.inputs.arguments import check_timeout
 from gradquorum.core.values.receipts import ApplyReceipt
@@ -140,6 +141,9 @@ class ReplicaWorker(AbstractReceiver):
 
     def _receive(self, gradient: Any, /, **options: Any) -> ApplyReceipt:
         return self.apply(gradient, **options)
+
+    def _current_worker(self) -> AbstractWorker:
+        return self._worker
 
     def _set_barrier(self, barrier: Callable[[], None]) -> None:
         set_barrier(self._group, barrier)

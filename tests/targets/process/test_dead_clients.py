@@ -213,6 +213,26 @@ def test_joining_as_a_worker_active_in_another_process_is_logged(server, name, c
     kill(process)
 
 
+def test_worker_raises_if_another_process_keeps_applying_under_its_name(server, name):
+    acc = gq.SparseConditionalAccumulator("float32", (5, 1), name, "sum", "SUM", target=server.address)
+    process, connection = start_connected(children.be_worker, server.address, name, 0)
+    assert hear(connection) == "joined"
+    worker = acc.worker(0)
+
+    def apply_there():
+        connection.send("apply")
+        hear(connection)
+
+    apply_there()
+    assert worker.apply_grad([0], [[100.0]])  # That may have been the last gradient of a predecessor.
+    apply_there()
+    with pytest.raises(gq.InvalidArgumentError, match=r"another process is applying .* was not applied"):
+        worker.apply_grad([0], [[100.0]])
+    kill(process)
+    assert worker.apply_grad([0], [[100.0]])
+    assert acc.take_grad(4, timeout=0).values.item() == 202
+
+
 def test_new_chief_logs_how_to_stop_the_workers_of_a_killed_chief(server, name, caplog):
     spec = dict(target=server.address, expected_workers=1, max_per_worker=1)
     acc = gq.SparseConditionalAccumulator("float32", (5, 1), name, **spec)

@@ -85,10 +85,10 @@ class AccumulatorState:
     __slots__ = (
         "__weakref__", "_closed", "_compact_from_bytes", "_compaction", "_declared_row_shapes", "_deferred", "_handles",
         "_has_parameters", "_in_flight", "_is_bounded", "_lock", "_marks", "_membership",
-        "_num_orphaned", "_num_stale", "_num_stale_before", "_num_taken", "_open", "_queue", "_raises_nonfinite",
-        "_replaceable", "_serial", "_staleness", "_undelivered", "_unknown_shapes", "_version", "_weighs", "abandoned",
-        "activity", "budget", "compact_above_bytes", "holders", "max_per_worker", "publication", "step",
-        "table_addresses",
+        "_num_orphaned", "_num_stale", "_num_stale_before", "_num_taken", "_open", "_outdated", "_queue",
+        "_raises_nonfinite", "_replaceable", "_rewound_from", "_serial", "_staleness", "_undelivered",
+        "_unknown_shapes", "_version", "_weighs", "abandoned", "activity", "budget", "compact_above_bytes", "holders",
+        "max_per_worker", "publication", "step", "table_addresses",
     )  # fmt: skip
 
     def __init__(
@@ -112,6 +112,10 @@ class AccumulatorState:
         self._declared_row_shapes = declared_row_shapes or self._unknown_shapes
         self._has_parameters = False
         """Whether this accumulator feeds a `Parameters` object; see `bind_parameters`."""
+        self._rewound_from = -MAX_STEP - 1
+        """The latest step that a worker may have read before the global step was lowered."""
+        self._outdated: dict[Worker | None, None] = {}
+        """The workers whose next gradient is stale; see `outdate`."""
         self.max_per_worker = max_per_worker
         self._is_bounded = max_bytes is not None
         """Whether there is a memory budget."""
@@ -257,8 +261,11 @@ class AccumulatorState:
                         self._serve()  # The worker has joined, which may make a take fail; see `join`.
                         return receipt
                 status, lag = _ACCEPTED, 0
-                if local_step is not None and local_step < step:
-                    lag = step - local_step
+                if local_step is not None and local_step != step:
+                    if local_step < step:
+                        lag = step - local_step
+                    elif self._predates_rollback(local_step, worker):
+                        status = _STALE
                 if self._weighs and lag != contribution.lag:
                     raise LagConflict(lag)
                 # Check whether the gradient is too late. `vanishes` means that its weight has decayed to 0.
@@ -268,7 +275,7 @@ class AccumulatorState:
                         status, log = _DEFERRED, self._deferred
                 if self._has_parameters:
                     check_row_shapes(self._declared_row_shapes, contribution.row_shapes)
-                    if self._is_ahead(local_step):
+                    if worker in self._outdated:
                         status = _STALE
                 row_shapes = log.row_shapes
                 if status is not _STALE:
@@ -308,6 +315,8 @@ class AccumulatorState:
                     log.by_worker[worker] = accepted + 1
             elif status is _STALE:
                 self._num_stale += 1
+                if worker in self._outdated:
+                    del self._outdated[worker]
             count = self._open.num_gradients
             if self.holders is not None:
                 self.holders.add(self)
@@ -330,9 +339,14 @@ class AccumulatorState:
         """Return the current lag of a gradient with this `local_step`."""
         return 0 if local_step is None else max(self.step - local_step, 0)
 
-    def _is_ahead(self, local_step: int | None) -> bool:
-        """Return whether a gradient was computed on parameters that have since been rolled back to an earlier step."""
-        return self._has_parameters and local_step is not None and local_step > self.step
+    def _predates_rollback(self, local_step: int | None, worker: Worker | None) -> bool:
+        """Return whether a gradient was computed on parameters that have since been rolled back to an earlier step.
+
+        Without `Parameters`, an unnamed gradient for a future step is accepted, as in TensorFlow.
+        """
+        if local_step is None or local_step <= self.step:
+            return False
+        return self._has_parameters or (worker is not None and local_step <= self._rewound_from)
 
     def was_processed(self, worker: Worker | None, sequence: int | None) -> bool:
         """Return whether a gradient is a duplicate: its worker's sequence number has already been seen.
@@ -352,7 +366,7 @@ class AccumulatorState:
             InvalidArgumentError: the sequence number is too old to be checked for a duplicate.
         """
         is_late = self.lag_of(local_step) > self._staleness.max_lag and not self._staleness.defers
-        return is_late or self._is_ahead(local_step) or self.was_processed(worker, sequence)
+        return is_late or self._predates_rollback(local_step, worker) or self.was_processed(worker, sequence)
 
     def wait_for_room(
         self, handle: Handle, contribution: Contribution, local_step: int | None, deadline: Deadline
@@ -643,9 +657,10 @@ class AccumulatorState:
         with self._lock:
             self._recover()
             self.check_open(handle)
-            before = self.step
+            before, rewound_from = self.step, self._rewound_from_after(step)
             # Commit.
             self._version += 1
+            self._rewound_from = rewound_from
             self.step = step
             if step < before and step < self.publication.step:
                 self.publication.is_outdated = True
@@ -654,6 +669,10 @@ class AccumulatorState:
             self.budget.notify_waiters()  # A waiting apply may now be stale, and then it needs no memory.
             self.publication.notify_waiters()  # The round may need a waiting worker again.
             return before
+
+    def _rewound_from_after(self, step: int) -> int:
+        """Return what `_rewound_from` becomes if the global step is set to `step`."""
+        return max(self._rewound_from, self.step, self.publication.step) if step < self.step else self._rewound_from
 
     def publish(self, handle: Handle, step: int | None, *, only_increase: bool = False) -> int:
         """Publish a step, by default the global step, and return the published step.
@@ -683,6 +702,13 @@ class AccumulatorState:
             self.check_open(handle)
             self._version += 1
             self._has_parameters = True
+
+    def outdate(self, handle: Handle, worker: Worker) -> None:
+        """Make a worker's next gradient stale, because `Parameters` have changed since the worker read them."""
+        with self._lock:
+            self.check_open(handle)
+            self._version += 1
+            self._outdated[worker] = None
 
     def add_table_address(self, handle: Handle, address: str) -> list[str]:
         """Record where new `Parameters` have their tables, and return the earlier addresses."""
@@ -899,12 +925,13 @@ class AccumulatorState:
                 after = serial + len(undelivered) + 1
                 replaceable = (after, log.num_gradients + deferred.num_gradients) if overwrite else None
                 dropped = self._open, self._deferred, self._undelivered
+                rewound_from = self._rewound_from_after(snapshot.step)
                 if version != self._version:
                     continue
                 break
             # Commit.
             self._version += 1
-            self.step = snapshot.step
+            self.step, self._rewound_from = snapshot.step, rewound_from
             self._num_stale_before += self._num_stale - snapshot.num_stale  # Keep the overall total unchanged.
             self._num_stale = snapshot.num_stale
             self._open, self._deferred, self._undelivered = log, deferred, undelivered
