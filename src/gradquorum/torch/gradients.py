@@ -25,6 +25,7 @@ from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
 from gradquorum.core.rounds.records import Merged
 from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.torch.layouts import for_member
+from gradquorum.torch.replicas.following import check_follows_chief
 from gradquorum.torch.replicas.replica import submitted_gradients
 from gradquorum.torch.tensors import as_sparse, as_tensor
 from gradquorum.torch.weights.gradients import KeyedGradient
@@ -61,7 +62,8 @@ def apply_grad(
         A receipt that says whether the gradient was accepted.
 
     Raises:
-        InvalidArgumentError: there is no gradient, or the accumulator rejects it as invalid. Nothing has changed.
+        InvalidArgumentError: there is no gradient, the accumulator rejects it as invalid, or a worker's parameters are
+            not shared and have not changed in its first 20 steps. Nothing has changed.
 
     Threads:
         Thread-safe, like the accumulator's own method.
@@ -76,6 +78,8 @@ def apply_grad(
     """
     member = member_of(accumulator)
     has_grad = type(parameter_or_grad) is _Parameter and parameter_or_grad.requires_grad
+    if has_grad:
+        check_follows_chief(accumulator, (parameter_or_grad,))
     grad = parameter_or_grad.grad if has_grad else parameter_or_grad  # type: ignore[union-attr]
     if (
         type(grad) is _Tensor
@@ -109,6 +113,8 @@ def apply_grad(
             remedy += ". If a worker's batch is empty, pass {}"
         problem = "the parameter has no gradient" if is_one else "no parameter has a gradient"
         raise InvalidArgumentError(f"grad: {problem}; {remedy}")
+    if not is_one:
+        check_follows_chief(accumulator, given.values())
     return offer(accumulator, found["grad"] if is_one else found, options)
 
 

@@ -1,0 +1,112 @@
+"""Detects a worker whose model does not follow the chief's updates.
+
+Only gradients travel from a worker to the chief. A worker whose parameters are a private copy, as after a fork without
+``share_memory()``, would compute every gradient from the initial values.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Iterable
+from typing import TypeGuard
+
+import torch
+
+from gradquorum.api.loops import LoopWorker
+from gradquorum.api.receiver import current_worker
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.torch import _compat
+
+MAX_UNCHANGED_STEPS = 20
+"""The number of steps in which a worker's private parameters may all stay the same."""
+
+
+class _Sample:
+    """Enough of one parameter to notice a write."""
+
+    def __init__(self, parameter: torch.Tensor, grad: torch.Tensor) -> None:
+        self.parameter = weakref.ref(parameter)
+        self._marks = _marks_of(parameter)
+        # A write through `.data` or NumPy leaves no mark. An update most surely changes the steepest element's row.
+        self._row = _steepest_row(grad)
+        self._values = _rows_of(parameter)[self._row].clone()
+
+    def is_marked(self) -> bool:
+        """Return whether the parameter was freed, given new memory, or written in place."""
+        parameter = self.parameter()
+        return parameter is None or _marks_of(parameter) != self._marks
+
+    def is_frozen(self) -> bool:
+        """Return whether the parameter has kept its values, in memory that nobody else can write."""
+        parameter = self.parameter()
+        if parameter is None or parameter.is_shared() or not parameter.untyped_storage().resizable():
+            return False
+        return _compat.num_users(parameter) == 1 and torch.equal(_rows_of(parameter)[self._row], self._values)
+
+
+class _Probe:
+    """Watches one worker's parameters during its first steps."""
+
+    def __init__(self, parameters: list[torch.Tensor], step: int) -> None:
+        self._step, self._num_steps = step, 0
+        self._samples: list[_Sample] = []
+        if all(type(one) is torch.nn.Parameter and one.is_cpu and not one.is_shared() for one in parameters):
+            self._samples = [_Sample(one, one.grad) for one in parameters if _has_values(one.grad)]
+
+    def check(self, step: int) -> bool:
+        """Return whether the probe must go on, or raise if the parameters are frozen."""
+        if not self._samples or any(sample.is_marked() for sample in self._samples):
+            return False
+        self._num_steps += step != self._step
+        self._step = step
+        if self._num_steps < MAX_UNCHANGED_STEPS:
+            return True
+        if all(sample.is_frozen() for sample in self._samples):
+            raise InvalidArgumentError(
+                "grad: expected parameters that follow the chief's updates, but this worker's are not shared, and "
+                f"{MAX_UNCHANGED_STEPS} steps have changed none of them. Call model.share_memory() before you start "
+                "the workers, or use make_replica. If the model is meant to stay fixed, pass each parameter's .grad"
+            )
+        return False
+
+
+_probes: weakref.WeakKeyDictionary[LoopWorker, _Probe | None] = weakref.WeakKeyDictionary()
+"""By worker, its probe, or None once there is nothing more to check."""
+
+
+def check_follows_chief(receiver: object, given: Iterable[object]) -> None:
+    """Raise if a worker is submitting the gradients of parameters that are private and never change."""
+    worker = current_worker(receiver)
+    if worker is None:
+        return
+    try:
+        probe = _probes[worker]
+    except KeyError:
+        probe = _probes[worker] = _Probe([one for one in given if isinstance(one, torch.nn.Parameter)], worker.step)
+    if probe is not None and not probe.check(worker.step):
+        _probes[worker] = None
+
+
+def _marks_of(parameter: torch.Tensor) -> tuple[type, int, int]:
+    if type(parameter) is not torch.nn.Parameter:  # It has become one of our tables, whose address we must not read.
+        return type(parameter), 0, 0
+    return type(parameter), _compat.version_of(parameter), parameter.data_ptr()
+
+
+def _has_values(grad: torch.Tensor | None) -> TypeGuard[torch.Tensor]:
+    if type(grad) is not torch.Tensor or grad.layout not in (torch.strided, torch.sparse_coo):
+        return False
+    return bool((grad.coalesce().values() if grad.is_sparse else grad).any())
+
+
+def _rows_of(tensor: torch.Tensor) -> torch.Tensor:
+    return torch.atleast_1d(tensor.detach())
+
+
+def _steepest_row(grad: torch.Tensor) -> int:
+    """Return the row of a nonzero gradient's largest element."""
+    if grad.is_sparse:
+        grad = grad.coalesce()
+        return int(grad.indices()[0, _steepest_row(grad.values())])
+    rows = _rows_of(grad)
+    return int(rows.abs().argmax()) // (rows.numel() // len(rows))

@@ -1,0 +1,121 @@
+"""A worker whose parameters do not follow the chief's updates gets an error."""
+
+import copy
+import itertools
+
+import pytest
+
+import gradquorum as gq
+from tests.interpreters import TORCH, run_python
+
+torch = pytest.importorskip("torch")
+gqt = pytest.importorskip("gradquorum.torch")
+pytestmark = pytest.mark.frameworks
+
+NUM_STEPS = 30
+
+
+def train(chief, own, follow=None, *, lr=0.1, through="worker"):
+    """Run a chief and one worker in turns. The worker computes on `own`, and calls `follow` before each step."""
+    optimizer = torch.optim.SGD(chief.parameters(), lr)
+    with gq.AccumulatorGroup(gqt.module_specs(chief)) as group, group.worker(0) as worker:
+        for step in itertools.islice(worker, NUM_STEPS):
+            if follow is not None:
+                with torch.no_grad():
+                    follow(own.weight, chief.weight)
+            own.zero_grad()
+            (own(torch.tensor([3])) - 1).square().sum().backward()
+            if through == "worker":
+                gqt.apply_grad(worker, own)
+            elif through == "group":
+                gqt.apply_grad(group, own, local_step=step)
+            else:
+                gqt.apply_grad(worker, {"weight": own.weight.grad})
+            gqt.assign_grads(dict(chief.named_parameters()), group.take(1))
+            optimizer.step()
+            group.publish()
+        return group.global_step
+
+
+@pytest.fixture(params=[False, True], ids=["dense", "sparse"])
+def models(request):
+    chief = torch.nn.Embedding(5, 2, sparse=request.param)
+    return chief, copy.deepcopy(chief)
+
+
+@pytest.mark.parametrize("through", ["worker", "group"])
+def test_private_parameters_that_never_change_raise(models, through):
+    with pytest.raises(gq.InvalidArgumentError, match=r"20 steps have changed none.*share_memory"):
+        train(*models, through=through)
+
+
+def test_single_private_parameter_raises():
+    table = torch.nn.Embedding(5, 2, sparse=True)
+    table(torch.tensor([3])).sum().backward()
+    with gq.SparseConditionalAccumulator("float32", (5, 2)) as acc, pytest.raises(gq.InvalidArgumentError):
+        for _ in itertools.islice(worker := acc.worker(0), NUM_STEPS):
+            gqt.apply_grad(worker, table.weight)
+            acc.take_grad(1)
+            acc.publish()
+
+
+FOLLOWERS = {
+    "copy_": lambda own, chief: own.copy_(chief),
+    "new data": lambda own, chief: setattr(own, "data", chief.detach().clone()),
+    "same data": lambda own, chief: setattr(own, "data", chief.data),
+    "numpy": lambda own, chief: own.detach().numpy().__setitem__(..., chief.detach().numpy()),
+}
+
+
+@pytest.mark.parametrize("lr", [0.0, 0.1])
+@pytest.mark.parametrize("how", FOLLOWERS)
+def test_worker_may_copy_or_share_the_weights_even_at_a_rate_of_zero(models, how, lr):
+    assert train(*models, FOLLOWERS[how], lr=lr) == NUM_STEPS
+
+
+def test_worker_may_copy_the_weights_through_data(models):
+    assert train(*models, lambda own, chief: own.data.copy_(chief)) == NUM_STEPS
+
+
+def test_shared_parameters_may_stay_the_same(models):
+    chief, own = models
+    assert train(chief, own.share_memory(), lr=0.0) == NUM_STEPS
+
+
+def test_fixed_model_may_submit_its_gradients_as_tensors(models):
+    assert train(*models, through="grad") == NUM_STEPS
+
+
+FORKED = """
+import multiprocessing, torch
+import gradquorum as gq
+
+def work(sync, model, errors):
+    try:
+        with sync.worker(0) as worker:
+            for _ in worker:
+                model.zero_grad()
+                (model.weight - 1).square().sum().backward()
+                gq.torch.apply_grad(worker, model, wait=True)
+    except gq.InvalidArgumentError as error:
+        errors.put(str(error))
+
+torch.set_num_threads(1)
+model, fork = torch.nn.Linear(1, 1, bias=False), multiprocessing.get_context("fork")
+errors, optimizer = fork.SimpleQueue(), torch.optim.SGD(model.named_parameters(), 0.1)
+with gq.Server() as server:
+    group = server.group(gq.torch.module_specs(model), expected_workers=1, max_per_worker=1)
+    with gq.SyncReplicas(group, 1, num_workers=1, update=optimizer) as sync:
+        child = fork.Process(target=work, args=(sync, model, errors))
+        child.start()
+        try:
+            sync.run(100, timeout=60)
+        except gq.UnavailableError:
+            print(errors.get())
+    child.join()
+"""
+
+
+@pytest.mark.linux
+def test_forked_worker_without_shared_memory_raises():
+    assert "share_memory()" in run_python("-c", FORKED, preload=TORCH).stdout
