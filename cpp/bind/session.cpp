@@ -10,6 +10,7 @@
 #include <algorithm>
 #include <map>
 #include <mutex>
+#include <set>
 
 #include "common.hpp"
 #include "gradquorum/log.hpp"
@@ -48,6 +49,18 @@ class Sessions {
     return by_key[key];
   }
 
+  /// Records that the program has the handle of an accumulator's gate.
+  void expose(std::int64_t key) {
+    const std::lock_guard<std::mutex> lock(mutex_);
+    exposed_.insert(key);
+  }
+
+  /// Returns whether `expose` was called for an accumulator.
+  bool is_exposed(std::int64_t key) {
+    const std::lock_guard<std::mutex> lock(mutex_);
+    return exposed_.count(key) != 0;
+  }
+
   /// Returns an accumulator's `TicketStore::count`, summed over the sessions.
   std::pair<std::size_t, std::size_t> count(std::int64_t key) {
     const std::lock_guard<std::mutex> lock(mutex_);
@@ -63,6 +76,7 @@ class Sessions {
  private:
   std::mutex mutex_;                                        ///< Held only for one access.
   std::map<Time, std::map<std::int64_t, Store>> stores_;  // Guarded by: mutex_
+  std::set<std::int64_t> exposed_;                        // Guarded by: mutex_
 };
 Sessions& sessions = *new Sessions;  // Never destroyed, because a daemon thread may train during exit.
 
@@ -125,7 +139,7 @@ class Operation {
     outputs.copy<Time>(0, {}, &number);
   }
 
-  /// (session, ids, values, shape, step) -> (ticket, a row of zeros whose shape the gate checks)
+  /// (session, ids, values, shape, step) -> (ticket, a row of zeros whose shape the gate checks, step)
   void offer(tf::Inputs& inputs, tf::Outputs& outputs) const {
     const Store store = store_of(inputs);
     const Shape shape = inputs.shape(2);
@@ -146,14 +160,22 @@ class Operation {
     Buffer zeros(checked_mul(gradient.width, sizeof(F16)));
     std::fill_n(zeros.bytes(), zeros.size(), 0);
     outputs.move(1, tf::float16_code, with_rows(1, row), std::move(zeros));
-    const Time ticket = store->offer(std::move(block), is_flat ? std::nullopt : std::optional(std::move(row)));
+    const auto step = inputs.scalar<std::int64_t>(4, "local_step");
+    outputs.copy<std::int64_t>(2, {}, &step);  // The gate must see the same step, but the input may be a changing variable.
+    const Time ticket = store->offer(std::move(block), is_flat ? std::nullopt : std::optional(std::move(row)), step);
     outputs.owner(0, ticket, [store, ticket] { store->end_offer(ticket); });
   }
 
   /// (session, ticket, the gate's count before it got the ticket, and its count after that) -> ()
   void settle(tf::Inputs& inputs, tf::Outputs&) const {
     const bool has_risen = inputs.scalar<std::int32_t>(3, "the count") > inputs.scalar<std::int32_t>(2, "the count");
-    store_of(inputs)->settle(*inputs.array<Time>(1, {1}, "the ticket"), has_risen);
+    const bool is_exposed = !has_risen && sessions.is_exposed(key_);  // Only a dropped gradient pays for this lock.
+    store_of(inputs)->settle(*inputs.array<Time>(1, {1}, "the ticket"), has_risen, is_exposed);
+  }
+
+  /// (session, the gate's step) -> ()
+  void note_step(tf::Inputs& inputs, tf::Outputs&) const {
+    store_of(inputs)->note_step(inputs.scalar<std::int64_t>(1, "new_global_step"));
   }
 
   /// (session, num_required) -> (take, whether it skips the gate). Freeing `take` ends it, and keeps its round.
@@ -271,6 +293,7 @@ void define_kernel(const std::string& name, const nb::bytes& definition, nb::han
       {"open_shared", tf::define_kernel<Operation, &Operation::open_shared>},
       {"offer", tf::define_kernel<Operation, &Operation::offer>},
       {"settle", tf::define_kernel<Operation, &Operation::settle>},
+      {"note_step", tf::define_kernel<Operation, &Operation::note_step>},
       {"begin", tf::define_kernel<Operation, &Operation::begin>},
       {"merge", tf::define_kernel<Operation, &Operation::merge>},
       {"deliver", tf::define_kernel<Operation, &Operation::deliver>},
@@ -289,6 +312,9 @@ void bind_session(nb::module_& m) {
   m.def("define_session_kernel", &gq::session::define_kernel, nb::arg("name"), nb::arg("definition"), nb::arg("explain"),
         "Register a kernel in the loaded TensorFlow, for a serialized `KernelDef` without null bytes. `explain` words "
         "the error of an invalid gradient. Raise RuntimeError if TensorFlow lacks a function.");
+  m.def(
+      "expose_gate", [](std::int64_t key) { gq::session::sessions.expose(key); }, nb::arg("key"),
+      "Record that the program has the handle of an accumulator's gate, and so may set its step unseen.");
   m.def(
       "count_tickets", [](std::int64_t key) { return gq::session::sessions.count(key); }, nb::arg("key"),
       "Return how many gradients an accumulator holds in all sessions, and how many of its takes wait.");

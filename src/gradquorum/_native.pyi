@@ -262,6 +262,11 @@ def define_session_kernel(name: str, definition: bytes, explain: object) -> None
     Register a kernel in the loaded TensorFlow, for a serialized `KernelDef` without null bytes. `explain` words the error of an invalid gradient. Raise RuntimeError if TensorFlow lacks a function.
     """
 
+def expose_gate(key: int) -> None:
+    """
+    Record that the program has the handle of an accumulator's gate, and so may set its step unseen.
+    """
+
 def count_tickets(key: int) -> tuple[int, int]:
     """
     Return how many gradients an accumulator holds in all sessions, and how many of its takes wait.

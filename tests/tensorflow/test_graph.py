@@ -224,7 +224,74 @@ def test_empty_gradient_gets_the_row_shape_of_an_apply_in_the_same_run(tf, gqtf,
         assert session.run(take).values.tolist() == [[1.0, 2.0]]
 
 
-def test_stale_gradients_are_freed_after_two_takes_if_a_take_is_waiting(tf, built, run_thread):
+@pytest.mark.parametrize("quorum", [1, 2])
+@pytest.mark.parametrize("advance", ["set before", "set meanwhile", "taken"])
+def test_stale_gradients_are_freed_immediately_while_a_take_is_waiting(built, run_thread, advance, quorum):
+    with built.session() as session:
+        if advance == "set before":
+            session.run(built.set_step, {built.step: 5})
+        for step in range(5 if advance == "taken" else 0):
+            offer(session, built, [1], [1.0], step)
+            session.run(built.take, {built.number: 1})
+        taking = run_thread(session.run, built.take, {built.number: quorum})
+        wait_until(lambda: started_takes(built) == 1)
+        if advance == "set meanwhile":
+            session.run(built.set_step, {built.step: 5})
+        for step in range(5):
+            offer(session, built, [1], [100.0], step)
+            assert num_held(built) == 0
+        for _ in range(quorum):
+            offer(session, built, [1], [1.0], 5)
+        assert rows(taking.result()) == [(1, 1.0)]
+
+        taking = run_thread(session.run, built.take, {built.number: 1})
+        wait_until(lambda: started_takes(built) == 1)
+        offer(session, built, [1], [100.0], 5)
+        assert num_held(built) == 0
+        offer(session, built, [1], [2.0], 6)
+        assert rows(taking.result()) == [(1, 2.0)]
+
+
+@pytest.mark.parametrize("is_raw", [False, True])
+def test_gradient_reaches_a_waiting_take_after_the_step_was_lowered(tf, built, run_thread, is_raw):
+    lower = built.set_step
+    if is_raw:
+        built.acc._backend.expose()
+        with built.build():
+            lower = tf.raw_ops.AccumulatorSetGlobalStep(handle=built.acc.accumulator_ref, new_global_step=built.step)
+    with built.session() as session:
+        for _ in range(30):  # The take may claim the gradient before its apply has ended.
+            session.run(built.set_step, {built.step: 10})
+            taking = run_thread(session.run, built.take, {built.number: 1})
+            wait_until(lambda: started_takes(built) == 1)
+            session.run(lower, {built.step: 3})
+            offer(session, built, [1], [1.0], 3)
+            assert rows(taking.result()) == [(1, 1.0)]
+
+
+def test_no_gradient_is_lost_while_threads_set_the_step(built, run_thread):
+    stop = threading.Event()
+    with built.session() as session:
+
+        def work(seed):
+            rng = np.random.default_rng(seed)
+            while not stop.is_set():
+                session.run(built.set_step, {built.step: rng.integers(6)})
+                for step in rng.integers(6, size=3):
+                    offer(session, built, [1], [1.0], step)
+
+        calls = [run_thread(work, seed) for seed in range(3)]
+        try:
+            for _ in range(200):
+                assert rows(session.run(built.take, {built.number: 1})) == [(1, 1.0)]
+        finally:
+            stop.set()
+        for call in calls:
+            call.result()
+
+
+def test_stale_gradients_are_freed_after_two_takes_if_the_gate_is_exposed(tf, built, run_thread):
+    built.acc._backend.expose()
     with built.session() as session:
         session.run(built.set_step, {built.step: 10})
         for step in (10, 11):
@@ -346,6 +413,14 @@ def test_signal_during_a_take_reaches_the_caller_and_keeps_the_round(tf, built, 
             assert rows(session.run(built.take, {built.number: 1})) == [(1, 1.0)]
     finally:
         signal.signal(signal.SIGUSR1, before)
+
+
+def test_vector_global_step_raises_and_changes_nothing(tf, built):
+    with built.session() as session:
+        with pytest.raises(tf.errors.InvalidArgumentError, match="not compatible with expected shape"):
+            session.run(built.set_step, {built.step: [5, 6]})
+        offer(session, built, [1], [1.0])
+        assert session.run(built.count) == 1
 
 
 def test_vector_num_required_raises_and_keeps_the_gradients(tf, built):

@@ -87,6 +87,36 @@ def test_gradient_is_kept_if_a_concurrent_take_may_need_it(store, began):
     assert store.num_held == 0
 
 
+def is_freed_during_a_wait(store, step):
+    before, _waiting = store.num_held, Take(store)
+    store.drop(GATE, store.offer(GATE, np.array([1]), np.float32([[7.0]]), None, step).ticket)
+    return store.num_held == before
+
+
+def test_late_gradient_is_kept_if_the_step_is_set_on_its_way_to_the_gate(store, gqtf):
+    take = Take(store)
+    offered = store.offer(GATE, np.array([1]), np.float32([[7.0]]), None, -1)
+    store.note_step(GATE, gqtf.session.gates.UNKNOWN_STEP)
+    store.drop(GATE, offered.ticket)
+    assert take.fetch(offered.ticket) == [[7.0]]
+
+
+def test_take_that_may_have_been_served_before_the_step_was_set_does_not_advance_it(store):
+    early, late, ticket = Take(store), Take(store), offer(store, 1.0)
+    store.note_step(GATE, 5)
+    early.fetch(ticket)
+    assert not is_freed_during_a_wait(store, 5)
+    late.fetch(offer(store, 1.0))
+    assert is_freed_during_a_wait(store, 5)
+
+
+@pytest.mark.parametrize("step", [-(2**63), 2**63 - 1])
+def test_step_is_unknown_after_a_take_from_an_unknown_or_the_highest_step(store, step):
+    store.note_step(GATE, step)
+    Take(store).fetch(offer(store, 1.0))
+    assert not is_freed_during_a_wait(store, -(2**63))
+
+
 def test_stale_gradient_is_freed_by_the_first_take_that_starts_after_it(store):
     waiting = Take(store)
     offer(store, 100.0)

@@ -1,8 +1,8 @@
 /// The gradients of one sparse accumulator in one TensorFlow session.
 ///
 /// The *gate*, a stock accumulator, counts gradients and drops stale ones. It sees only their numbers, the *tickets*, and
-/// does not report what it drops. So the store infers when a gradient can be freed. `tensorflow/session/tickets.py` has
-/// the same rules in Python.
+/// does not report what it drops. So the store infers when a gradient can be freed, from the gate's count and from a lower
+/// bound of the gate's step. `tensorflow/session/tickets.py` has the same rules in Python.
 #pragma once
 
 #include <algorithm>
@@ -33,10 +33,14 @@ class TicketStore {
   /// Later than every reading of the clock.
   static constexpr Time never = std::numeric_limits<Time>::max();
 
+  /// No gradient is late for this step.
+  static constexpr std::int64_t unknown_step = std::numeric_limits<std::int64_t>::min();
+
   /// A stored gradient.
   struct Held {
     Block block;                     ///< The sorted ids and the rows.
     std::optional<Shape> row_shape;  ///< Missing for an empty gradient of shape [0].
+    bool is_late = false;            ///< Whether its step was below the gate's at the offer.
     bool seems_counted = false;      ///< Whether the gate's count rose while it got the ticket.
     Time arrived = never;            ///< When the ticket was known to have passed the gate, or to have been lost.
     Time gone_after = never;         ///< The gradient is freed once no take that began before this time waits.
@@ -52,23 +56,34 @@ class TicketStore {
   }
 
   /// Stores a gradient, and returns its ticket. Throws std::bad_alloc without side effects.
-  Time offer(Block block, std::optional<Shape> row_shape) {
+  Time offer(Block block, std::optional<Shape> row_shape, std::int64_t local_step) {
     const std::lock_guard<std::mutex> lock(mutex_);
-    return held_.emplace(now(), Held{std::move(block), std::move(row_shape)}).first->first;
+    const bool is_late = local_step < min_step_;
+    return held_.emplace(now(), Held{std::move(block), std::move(row_shape), is_late}).first->first;
   }
 
   /// Records whether the gate's count rose while it got a ticket, and frees the gradient if it is surely stale.
-  void settle(Time ticket, bool has_risen) noexcept {
+  /// `is_exposed` means that the program may set the gate's step without `note_step`.
+  void settle(Time ticket, bool has_risen, bool is_exposed = false) noexcept {
     const std::lock_guard<std::mutex> lock(mutex_);
     const auto found = held_.find(ticket);
     if (found == held_.end()) return;
     // A take resets the count too, so the count proves nothing if one has waited since the offer.
-    if (!has_risen && oldest_wait() == never && last_wait_ended_ < ticket) {
+    const bool is_quiet = oldest_wait() == never && last_wait_ended_ < ticket;
+    const bool is_late = found->second.is_late && step_noted_ < ticket && !is_exposed;
+    if (!has_risen && (is_quiet || is_late)) {
       held_.erase(found);
       return;
     }
     found->second.seems_counted = has_risen;
     found->second.arrived = std::min(found->second.arrived, now());
+  }
+
+  /// Records the gate's step. Call this with `unknown_step` before the step is set, and with the new step afterwards.
+  void note_step(std::int64_t step) noexcept {
+    const std::lock_guard<std::mutex> lock(mutex_);
+    min_step_ = step;
+    step_noted_ = now();
   }
 
   /// Records that a ticket can no longer reach the gate, because its run has finished with it or has failed.
@@ -108,6 +123,9 @@ class TicketStore {
     if (!take.is_waiting) return take.round.mapped();
     Round& round = *take.round.mapped();
     for (std::size_t i = 0; i < num_tickets; ++i) round.insert(held_.extract(tickets[i]));
+    // The take has advanced the gate's step. That counts only if it surely happened after the step was last set.
+    const Time served_after = round.empty() ? number : std::max(number, round.rbegin()->first);
+    if (step_noted_ < served_after) advance_step();
     // The gate is empty. So an earlier gradient that is still here was stale, or belongs to another waiting take.
     const Time served = take.round.key() = now();
     for (auto& [ticket, held] : held_)
@@ -157,6 +175,12 @@ class TicketStore {
     return never;
   }
 
+  /// Adds 1 to a known step. The gate's step overflows after the highest one.
+  void advance_step() {
+    const bool is_known = min_step_ != unknown_step && min_step_ != std::numeric_limits<std::int64_t>::max();
+    min_step_ = is_known ? min_step_ + 1 : unknown_step;
+  }
+
   /// Records that a take has stopped waiting, and frees the gradients that no take can return anymore.
   void end_wait(Take& take) {
     take.is_waiting = false;
@@ -171,6 +195,8 @@ class TicketStore {
   std::map<Time, Take> takes_;  ///< The takes by number.
   Rounds undelivered_;          ///< The rounds of interrupted takes.
   Time last_wait_ended_ = 0;    ///< When a take last stopped waiting.
+  std::int64_t min_step_ = 0;   ///< The gate's step is at least this high.
+  Time step_noted_ = 0;         ///< When `note_step` was last called.
 };
 
 }  // namespace gradquorum

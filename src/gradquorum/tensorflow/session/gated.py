@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from typing import NamedTuple
 
 import tensorflow as tf
@@ -9,6 +10,8 @@ import tensorflow as tf
 from gradquorum.api.argument_types import TensorLike
 from gradquorum.core.inputs.specs import SparseSpec
 from gradquorum.tensorflow.backend import AbstractBackend, as_step_tensor
+from gradquorum.tensorflow.session.gates import UNKNOWN_STEP
+from gradquorum.tensorflow.session.tracking import beside
 
 GATE_DTYPE = tf.float16
 
@@ -47,7 +50,28 @@ class AbstractGatedBackend(AbstractBackend):
 
     def set_global_step(self, step: TensorLike, name: str | None) -> tf.Operation:
         step = as_step_tensor("new_global_step", step)
-        return tf.raw_ops.AccumulatorSetGlobalStep(handle=self.reference, new_global_step=step, name=name)
+        with beside(self.reference), tf.compat.v1.name_scope(name or "AccumulatorSetGlobalStep") as scope:
+            # The gate and the store must get the same step. So a variable is copied, and concurrent runs take turns.
+            step = tf.raw_ops.Snapshot(input=step)
+            with tf.control_dependencies([step]):
+                lock = tf.raw_ops.MutexLock(mutex=tf.raw_ops.MutexV2(shared_name="gradquorum/setting"))
+            with tf.control_dependencies([lock]):
+                forgotten = self._note_step(tf.constant(UNKNOWN_STEP, tf.int64))
+            with tf.control_dependencies([forgotten]):
+                scalar = tf.ensure_shape(step, [])  # The gate would crash the process on a vector.
+                changed = tf.raw_ops.AccumulatorSetGlobalStep(handle=self.reference, new_global_step=scalar)
+            with tf.control_dependencies([changed]):
+                noted = self._note_step(step)
+            with tf.control_dependencies([noted]):
+                return tf.raw_ops.ConsumeMutexLock(mutex_lock=lock, name=scope)
+
+    @abstractmethod
+    def expose(self) -> None:
+        """Stop relying on the step that the store has noted, because other operations may set the gate's step."""
+
+    @abstractmethod
+    def _note_step(self, step: tf.Tensor) -> tf.Operation:
+        """Build an operation that tells the store the gate's step."""
 
     def _pass_gate(self, ticket: tf.Tensor, row: tf.Tensor, step: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:
         """Apply a ticket of shape `[1]` to the gate. Return the gate's count before and after that."""
@@ -56,7 +80,7 @@ class AbstractGatedBackend(AbstractBackend):
         with tf.control_dependencies([before]):
             passed = tf.raw_ops.SparseAccumulatorApplyGradient(
                 handle=self.reference,
-                local_step=step if step.shape.rank == 0 else tf.reshape(step, []),
+                local_step=step,
                 gradient_indices=ticket,
                 gradient_values=row,
                 gradient_shape=ticket,  # It is ignored.

@@ -16,6 +16,11 @@ from numpy.typing import NDArray
 from gradquorum.core.engine.interface import Block
 from gradquorum.tensorflow.callbacks.run_finalizers import RunToken
 
+UNKNOWN_STEP = -(2**63)
+"""No gradient is late for this step."""
+_HIGHEST_STEP = 2**63 - 1
+"""The gate's step overflows after this one."""
+
 _serials = itertools.count()
 
 
@@ -27,14 +32,18 @@ class HeldGradient:
         "block",
         "gone_after",
         "has_arrived",
+        "is_late",
         "is_marked",
         "is_quiet",
+        "num_notes",
         "row_shape",
         "seems_counted",
         "token",
     )
 
-    def __init__(self, block: Block, row_shape: tuple[int, ...] | None, gate: Gate, token: RunToken) -> None:
+    def __init__(
+        self, block: Block, row_shape: tuple[int, ...] | None, step: int | None, gate: Gate, token: RunToken
+    ) -> None:
         self.block = block
         """The gradient's sorted ids and rows."""
         self.row_shape = row_shape
@@ -47,6 +56,10 @@ class HeldGradient:
 
         We infer that the gate accepted a gradient if its count rose. A waiting take can reset that count at any moment.
         """
+        self.is_late = step is not None and step < gate.min_step
+        """Whether its step was below the gate's when it was submitted."""
+        self.num_notes = gate.num_notes
+        """The value of `Gate.num_notes` when the gradient was submitted."""
         self.has_arrived = self.seems_counted = False
         """Whether the ticket has reached the gate, and whether the gate seems to have accepted it (its count rose)."""
         self.gone_after: int | None = None
@@ -81,6 +94,26 @@ class Gate:
         """The round of each unfinished take, by the take's number. It is None while the take waits."""
         self.undelivered: list[Round] = []
         """The rounds of interrupted takes, oldest first. The next take returns the first of these rounds."""
+        self.min_step = 0
+        """The gate's step is at least this high."""
+        self.num_notes = 0
+        """How often `note_step` was called."""
+        self.begun_at_note = 0
+        """The value of `begun` when `note_step` was last called."""
+
+    def note_step(self, step: int) -> None:
+        """Record the gate's step."""
+        self.min_step = step
+        self.num_notes += 1
+        self.begun_at_note = self.begun
+
+    def advance_step(self, number: int, round_: list[HeldGradient]) -> None:
+        """Record that a take has advanced the gate's step, if that surely happened after the step was last set."""
+        if self.min_step == _HIGHEST_STEP:
+            self.min_step = UNKNOWN_STEP
+        is_later = number >= self.begun_at_note or any(held.num_notes == self.num_notes for held in round_)
+        if is_later and self.min_step != UNKNOWN_STEP:
+            self.min_step += 1
 
     def note_arrivals(self) -> None:
         """Record which tickets have reached the gate. Call this before `begun` changes.

@@ -38,7 +38,9 @@ from gradquorum.tensorflow.session.tracking import once_on_device, stored_number
 DTYPES = "float32", "float64"
 _REDUCTIONS: tuple[Reduction, ...] = "SUM", "MEAN", "MEAN_BY_COUNT", "MEAN_BY_WEIGHT"
 """The reductions in the order of the C++ enum."""
-_KERNELS = "open", "open_shared", "offer", "settle", "begin", "merge", "deliver"
+_KERNELS = "open", "open_shared", "offer", "settle", "note_step", "begin", "merge", "deliver"
+_OFFERED = tf.int64, GATE_DTYPE, tf.int64
+"""The dtypes of the outputs of the kernel ``offer``."""
 _SECRET = secrets.token_hex(8)
 """A part of each token, so that a graph from another process never reaches our kernels."""
 _STORES = ("gradquorum/native stores",)  # The key is not a string, so graph exports skip this collection.
@@ -87,6 +89,12 @@ class NativeStore:
 
         return count_tickets(self._key)[1]
 
+    def expose(self) -> None:
+        """Record that the program may set the gate's step unseen."""
+        from gradquorum._native import expose_gate
+
+        expose_gate(self._key)
+
     def call(
         self,
         kernel: str,
@@ -133,7 +141,7 @@ class NativeBackend(AbstractGatedBackend):
         with self._scope(name or "SparseAccumulatorApplyGradient") as scope:
             inputs = [self._session, tf.cast(indices, tf.int64), values, shape, step]
             options = {"has_shape": has_shape, "has_unsigned_ids": indices.dtype.is_unsigned}
-            ticket, row = self._store.call("offer", inputs, [tf.int64, GATE_DTYPE], **options).outputs
+            ticket, row, step = self._store.call("offer", inputs, _OFFERED, **options).outputs
             return self._store.call("settle", [self._session, ticket, *self._pass_gate(ticket, row, step)], [], scope)
 
     def take(self, num_required: TensorLike, name: str | None) -> Sequence[tf.Tensor]:
@@ -146,6 +154,12 @@ class NativeBackend(AbstractGatedBackend):
                 is_running = check_running()
             with tf.control_dependencies([is_running]):
                 return list(call("deliver", [session, take, *merged.outputs], dtypes, scope).outputs)
+
+    def expose(self) -> None:
+        self._store.expose()
+
+    def _note_step(self, step: tf.Tensor) -> tf.Operation:
+        return self._store.call("note_step", [self._session, step], [])
 
     @contextlib.contextmanager
     def _scope(self, name: str) -> Iterator[str]:
@@ -208,7 +222,7 @@ def _passes_self_check() -> bool:
         tickets = []
         for ids, rows in ([3, 1, 3], [[1.0], [2.0], [4.0]]), ([3], [[7.0]]):
             inputs = [session, tf.constant(ids, tf.int64), tf.constant(rows), step, step]
-            tickets.append(call("offer", inputs, [tf.int64, GATE_DTYPE]).outputs[0])
+            tickets.append(call("offer", inputs, _OFFERED).outputs[0])
         take = call("begin", [session, tf.constant(2)], [tf.int64, tf.bool]).outputs[0]
         dtypes = [tf.int64, tf.float32, tf.int64]
         merged = call("merge", [session, take, tf.concat(tickets, 0)], dtypes).outputs

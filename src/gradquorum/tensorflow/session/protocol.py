@@ -156,12 +156,17 @@ class _Accumulator:
         self._is_sparse = isinstance(gradient, tf.IndexedSlices)
         arguments = gradient.dtype.base_dtype, self._shape, None, "accumulator"
         if self._is_sparse:
-            self._backend: AbstractBackend = sparse_backend(*arguments, sparse_reduction)
+            backend = sparse_backend(*arguments, sparse_reduction)
+            backend.expose()  # `reset` bypasses the store.
+            self._backend: AbstractBackend = backend
         else:
             self._backend = SessionDenseBackend(*arguments, "MEAN")
 
     def reset(self) -> tf.Operation:
-        return self._backend.set_global_step(0, None)
+        if not self._is_sparse:
+            return self._backend.set_global_step(0, None)
+        # This is a stock operation, so that it also runs in another process, where the hook then explains the mistake.
+        return tf.raw_ops.AccumulatorSetGlobalStep(handle=self._backend.reference, new_global_step=0)
 
     def apply(self, gradient: Gradient, round_: tf.Tensor) -> tf.Operation:
         if self._is_sparse:

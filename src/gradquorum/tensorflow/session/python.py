@@ -39,7 +39,8 @@ class PythonBackend(AbstractGatedBackend):
         with tf.compat.v1.name_scope(name or "SparseAccumulatorApplyGradient") as scope:
             offer = functools.partial(self._offer, has_shape=tensors.has_shape)
             inputs = [self._gate, *tensors[:3], step]
-            ticket, row, token = tf.numpy_function(offer, inputs, [tf.int64, GATE_DTYPE, tf.int64])
+            # The gate must see the same step as the store, but the input may be a changing variable.
+            ticket, row, token, step = tf.numpy_function(offer, inputs, [tf.int64, GATE_DTYPE, tf.int64, tf.int64])
             before, after = self._pass_gate(tf.reshape(ticket, [1]), row, step)
             # Only a dropped gradient needs a second callback, which frees it. The callback must be stateless: in a
             # function, later stateful operations would otherwise depend on it, and be skipped with it.
@@ -59,6 +60,12 @@ class PythonBackend(AbstractGatedBackend):
             merged = tf.numpy_function(self._merge_take, [self._gate, number, tickets], dtypes)
             return deliver(token, merged, scope)
 
+    def expose(self) -> None:
+        self._store.is_exposed = True
+
+    def _note_step(self, step: tf.Tensor) -> tf.Operation:
+        return tf.numpy_function(self._store_step, [self._gate, step], [])
+
     # Called by operations
 
     def _offer(
@@ -71,14 +78,17 @@ class PythonBackend(AbstractGatedBackend):
         *,
         has_shape: bool,
     ) -> list[np.int64 | NDArray[Any]]:
-        """Store a gradient. Return its ticket, the dummy row to apply to the gate, and a token."""
+        """Store a gradient. Return its ticket, the dummy row to apply to the gate, a token and the step."""
         offered = self._store.offer(int(gate), indices, values, shape if has_shape else None, plain_step(step))
-        return [np.int64(offered.ticket), offered.row, offered.token]
+        return [np.int64(offered.ticket), offered.row, offered.token, step]
 
     def _drop(self, gate: np.int64, ticket: np.int64) -> np.int64:
         """Tell the store that the gate seems to have dropped a ticket. Return the ticket, or this call is pruned."""
         self._store.drop(int(gate), int(ticket))
         return ticket
+
+    def _store_step(self, gate: np.int64, step: np.int64) -> None:
+        self._store.note_step(int(gate), int(step))
 
     def _begin_take(self, gate: np.int64, num_required: np.int32) -> list[np.generic | NDArray[np.int64]]:
         begun = self._store.begin_take(int(gate), as_integer("num_required", num_required))

@@ -11,9 +11,8 @@ from gradquorum.api.argument_types import DTypeLike
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.specs import Reduction, SparseSpec
 from gradquorum.core.system.locks import new_lock
-from gradquorum.tensorflow.backend import AbstractBackend
 from gradquorum.tensorflow.session import native
-from gradquorum.tensorflow.session.gated import Location
+from gradquorum.tensorflow.session.gated import AbstractGatedBackend, Location
 from gradquorum.tensorflow.session.python import PythonBackend
 from gradquorum.tensorflow.session.tickets import TicketStore
 
@@ -23,12 +22,14 @@ _stores: weakref.WeakKeyDictionary[
     tf.Graph, weakref.WeakValueDictionary[tuple[str, str], TicketStore | native.NativeStore]
 ] = weakref.WeakKeyDictionary()
 """The store of each accumulator that has a `shared_name`, by graph and then by ``(container, shared_name)``."""
+_python_stores: weakref.WeakValueDictionary[tuple[str, str, SparseSpec], TicketStore] = weakref.WeakValueDictionary()
+"""The stores in Python that have a `shared_name`, by ``(container, shared_name, spec)``."""
 _stores_lock = new_lock()
 
 
 def sparse_backend(
     dtype: DTypeLike, shape: tf.TensorShape, shared_name: str | None, name: str, reduction_type: Reduction
-) -> AbstractBackend:
+) -> AbstractGatedBackend:
     """Return the backend of a new accumulator in the current graph.
 
     Raises:
@@ -37,7 +38,11 @@ def sparse_backend(
     spec, location = SparseSpec(dtype, shape, reduction_type), Location.current(shared_name)
     if spec.dtype.name in native.DTYPES and native.why_unavailable() is None:
         return native.NativeBackend(_shared(native.NativeStore(spec, location), location), location, name)
-    return PythonBackend(_shared(TicketStore(spec), location), shared_name, name)
+    store = TicketStore(spec)
+    if shared_name:  # The sessions of an in-process server share a named gate, even across graphs.
+        with _stores_lock:
+            store = _python_stores.setdefault((location.container, shared_name, spec), store)
+    return PythonBackend(_shared(store, location), shared_name, name)
 
 
 def _shared(new: Store, location: Location) -> Store:

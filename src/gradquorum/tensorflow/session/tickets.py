@@ -59,6 +59,8 @@ class TicketStore(AbstractSessionObserver):
     def __init__(self, spec: SparseSpec) -> None:
         round_spec = RoundSpec("SparseConditionalAccumulator", {"": spec}, Options())
         self.spec = spec
+        self.is_exposed = False
+        """Whether the program may set a gate's step without `note_step`."""
         self._reducer = get_engine().sparse_reducer(round_spec.reducer_specs()[0])
         self._lock = new_lock()
         self._gates: defaultdict[int, Gate] = defaultdict(Gate)
@@ -81,7 +83,12 @@ class TicketStore(AbstractSessionObserver):
     # Submitting gradients
 
     def offer(
-        self, gate: int, indices: ArrayLike, values: ArrayLike, shape: ArrayLike | None, local_step: object
+        self,
+        gate: int,
+        indices: ArrayLike,
+        values: ArrayLike,
+        shape: ArrayLike | None,
+        local_step: int | np.int64 | None,
     ) -> Offered:
         """Validate, coalesce and store a gradient. Return its ticket and the dummy row to submit to the gate.
 
@@ -98,9 +105,10 @@ class TicketStore(AbstractSessionObserver):
         block = self._reducer.block(gradient.indices, gradient.values, zero_copy=not gradient.borrowed)
         ticket = next(_tickets)
         token = run_token()
+        step = None if local_step is None else int(local_step)
         with self._lock:
             state = self._gates[gate]
-            state.held[ticket] = HeldGradient(block, gradient.row_shape, state, token)
+            state.held[ticket] = HeldGradient(block, gradient.row_shape, step, state, token)
         return Offered(ticket, np.zeros((1, *seen), np.float16), token.array)
 
     def drop(self, gate: int, ticket: int) -> None:
@@ -115,11 +123,17 @@ class TicketStore(AbstractSessionObserver):
                 return
             # Either the gate dropped the gradient or a take lowered the count. So free the gradient only if no take has
             # run since `offer`. `is_quiet` means that no take was waiting during `offer`, and `begun` changes whenever
-            # a take begins.
-            if held.is_quiet and held.begun == state.begun:
+            # a take begins. A late gradient is stale in any case, unless the step was set meanwhile.
+            is_late = held.is_late and held.num_notes == state.num_notes and not self.is_exposed
+            if is_late or (held.is_quiet and held.begun == state.begun):
                 del state.held[ticket]
                 return
             held.has_arrived, held.begun = True, state.begun
+
+    def note_step(self, gate: int, step: int) -> None:
+        """Record a gate's step. Call this with `UNKNOWN_STEP` before the step is set, and with the new one after."""
+        with self._lock:
+            self._gates[gate].note_step(step)
 
     # Takes
 
@@ -160,6 +174,7 @@ class TicketStore(AbstractSessionObserver):
                 held = [state.held.pop(int(ticket), None) for ticket in tickets]
                 state.end_wait(number, is_served=True)
                 present = list(each for each in held if each is not None)
+                state.advance_step(number, present)
                 if len(present) < len(held):
                     raise RuntimeError(
                         f"take_grad: {len(held) - len(present)} of {len(held)} gradients are missing from this "

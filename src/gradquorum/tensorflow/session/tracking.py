@@ -6,11 +6,12 @@ gets a number, which is stored in the session and passed to the store.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import itertools
 import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 import numpy as np
 import tensorflow as tf
@@ -56,26 +57,40 @@ def stored_number(gate: tf.Tensor, kind: str, build_open: BuildOpen, *, is_share
 
 
 def once_on_device(gate: tf.Tensor, what: str, build: Callable[[], tf.Tensor]) -> tf.Tensor:
-    """Return a tensor that is built outside of all scopes, once for each graph and each device of a gate.
+    """Return a tensor that is built once for all gates with the same graph, device, container and name scope.
 
     A gate keeps its state on its own device, so a session with gates on several devices has one number per device.
+    `Session.reset` may clear a single container, and a program may export a single name scope.
     """
     op = gate.op
     # The actual device is chosen at run time. It depends on `op.device` and on the operations colocated with the gate.
     others = [group for group in op.colocation_groups() if group != f"loc:@{op.name}".encode()]
     with tf.init_scope():  # get the session's graph, not that of a branch or loop inside it
         graph = tf.compat.v1.get_default_graph()
-        # The key is not a string, so graph exports skip this collection.
-        made: list[tf.Tensor] = graph.get_collection_ref(("gradquorum/session", what, op.device, *others))
-        if not made:
-            with (
-                graph.as_default(),
-                tf.control_dependencies(None),
-                tf.compat.v1.name_scope("gradquorum/"),
-                graph.colocate_with(op, ignore_existing=True),
-            ):
-                made.append(build())
-        return made[0]
+    outer_scope = op.name.rpartition("/")[0] if op.graph is graph else graph.get_name_scope()
+    scope = f"{outer_scope}/gradquorum/".lstrip("/")
+    # The key is not a string, so graph exports skip this collection.
+    key = "gradquorum/session", what, scope, op.get_attr("container"), op.device, *others
+    made: list[tf.Tensor] = graph.get_collection_ref(key)
+    if not made:
+        with (
+            tf.init_scope(),
+            graph.as_default(),
+            tf.control_dependencies(None),
+            tf.compat.v1.name_scope(scope),
+            beside(gate),
+        ):
+            made.append(build())
+    return made[0]
+
+
+@contextlib.contextmanager
+def beside(gate: tf.Tensor) -> Iterator[None]:
+    """Build operations on a gate's device, and their resources in its container."""
+    graph = tf.compat.v1.get_default_graph()
+    container = tf.compat.as_str(gate.op.get_attr("container"))
+    with graph.colocate_with(gate.op, ignore_existing=True), graph.container(container):
+        yield
 
 
 def _build_number(shared_name: str, build_open: BuildOpen) -> tf.Tensor:
