@@ -70,7 +70,7 @@ def test_signatures_match_tensorflows(tf, gqtf):
 @pytest.mark.parametrize("resource", [True, False])
 def test_update_is_the_mean_for_repeated_and_unsorted_ids(v1, model, resource):
     m = model(2, resource=resource)
-    with monitored(v1, m.sync.make_session_run_hook(True, num_tokens=0)) as session:
+    with monitored(v1, m.sync.make_session_run_hook(True)) as session:
         assert in_threads(lambda ids: session.run(m.train, {m.ids: ids}), [[2, 0, 2], [0, 1]]) == [1, 1]
         np.testing.assert_array_equal(session.run(m.table), [-1, -1, -2])
         assert session.run([m.bias, m.unused, m.step]) == [-2.5, 0, 1]
@@ -96,7 +96,7 @@ def test_tensorflows_optimizer_is_wrong_for_repeated_and_unsorted_ids(v1, model)
 
 def test_late_backup_gradient_is_dropped_and_later_ones_count(v1, model):
     first, second, backup = replicas = [model(2, 3) for _ in range(3)]
-    hooks = [m.sync.make_session_run_hook(m is first) for m in replicas]
+    hooks = [m.sync.make_session_run_hook(m is first, num_tokens=2) for m in replicas]
     with monitored(v1, *reversed(hooks)) as session:
         session.run(first.train, {first.ids: [0]})
         session.run(second.train, {second.ids: [1]})

@@ -53,6 +53,8 @@ class SyncReplicasOptimizer(_TensorFlowClass):  # type: ignore[misc, valid-type]
 
     Differences from TensorFlow's class:
 
+    * By default, the chief starts with only the tokens that the first round needs. TensorFlow starts with
+      `replicas_to_aggregate` tokens, with which one replica can train alone.
     * An update averages exactly `replicas_to_aggregate` gradients. TensorFlow may average more.
     * The gradients of a replica's step are used either for all variables or for none. TensorFlow may drop them for only
       some of the variables.
@@ -78,13 +80,13 @@ class SyncReplicasOptimizer(_TensorFlowClass):  # type: ignore[misc, valid-type]
     * When a new chief starts, it drops all earlier gradients and tokens. If the old chief is still running, the old
       chief raises a `ValueError`. If it has failed, the new one keeps a token for each worker that closed its session.
     * With a session per epoch, a worker that opens its next session before the chief loses that epoch. The chief waits
-      15 seconds for it, and then warns and goes on. With a process per epoch, it waits for that worker's restart.
+      15 seconds for it, and then raises a `ValueError`. With a process per epoch, it waits for that worker's restart.
     * If a worker closes its `MonitoredSession`, the others fill the rounds without it.
     * When the chief ends the training, a step that would wait raises `OutOfRangeError`. That ends the ``with`` block of
       a `MonitoredSession` quietly.
     * If the chief fails, the workers log its error and wait for a new chief. In TensorFlow, the workers stop.
-    * If a round does not fill for a minute, the chief enqueues extra tokens, so that the waiting workers compute the
-      missing gradients. To disable this, pass ``num_tokens=0`` to `make_session_run_hook`.
+    * With more than the default `num_tokens`, the chief also enqueues extra tokens if a round does not fill for a
+      minute. The waiting workers then compute the missing gradients.
 
     Args:
         opt: the `tf.compat.v1.train.Optimizer` that computes gradients and updates the variables.
@@ -209,6 +211,8 @@ class SyncReplicasOptimizer(_TensorFlowClass):  # type: ignore[misc, valid-type]
                     global_step=global_step,
                     num_required=self._replicas_to_aggregate,
                     num_tokens=self._tokens_per_step,
+                    min_first_tokens=max(self._replicas_to_aggregate - self._total_num_replicas, 0),
+                    caller_scope=f"{global_step.graph.get_name_scope()}/".lstrip("/"),
                     sparse_reduction=self._sparse_reduction,
                     chief_timeout=self._chief_timeout,
                     build_update=functools.partial(build_delayed, functools.partial(self._build_update, given)),
@@ -216,7 +220,8 @@ class SyncReplicasOptimizer(_TensorFlowClass):  # type: ignore[misc, valid-type]
                 self._replicas[key] = self._new_replica(spec)
             replica = self._replicas[key]
             step = replica.build_step(pairs)
-            self._expose(replica, step.device)
+            with tf.compat.v1.name_scope(""):  # These operations refer to the update, which is outside the scope.
+                self._expose(replica, step.device)
             watch(step, replica)
             return tf.identity(step, name=name or self.get_name())
 
@@ -225,7 +230,7 @@ class SyncReplicasOptimizer(_TensorFlowClass):  # type: ignore[misc, valid-type]
 
         Args:
             is_chief: whether the hook also runs the updates. Exactly one replica is the chief.
-            num_tokens: number of tokens that the chief enqueues at the start; -1 means `replicas_to_aggregate`.
+            num_tokens: number of tokens that the chief enqueues at the start, as for `get_init_tokens_op`.
         """
         if is_chief:
             for replica in self._replicas.values():
@@ -248,16 +253,18 @@ class SyncReplicasOptimizer(_TensorFlowClass):  # type: ignore[misc, valid-type]
         """Return the operation that enqueues the first tokens, for programs without the hook.
 
         Args:
-            num_tokens: number of steps that return without waiting for an update; -1 means `replicas_to_aggregate`.
+            num_tokens: number of steps that return without waiting for an update. -1 means the fewest that fill
+                a round: ``replicas_to_aggregate - total_num_replicas``, or 0. With more, a replica can fill a round
+                without the others.
 
         Raises:
             ValueError: `apply_gradients` has not been called, or the first round cannot fill with so few tokens.
         """
         replicas = self._built_replicas("get_init_tokens_op")
         number = as_integer("num_tokens", num_tokens)
-        if number == -1:
-            number = self._replicas_to_aggregate
         needed = self._replicas_to_aggregate - self._total_num_replicas
+        if number == -1:
+            number = needed
         if number < needed:
             raise InvalidArgumentError(
                 f"num_tokens: expected at least {needed} (replicas_to_aggregate - total_num_replicas), or the first "

@@ -91,6 +91,52 @@ def test_sparse_reduction_of_a_partitioned_table_with_a_backup_worker_matches_nu
         np.testing.assert_allclose(values, -gradient / np.sqrt(1 + gradient**2), atol=1e-12)
 
 
+@pytest.mark.parametrize(("required", "total", "expected"), [(2, 2, 0), (2, 3, 0), (5, 2, 3)])
+def test_chief_starts_with_the_fewest_tokens_by_default(gqtf, program, required, total, expected):
+    sync = gqtf.SyncReplicasOptimizer(program.sgd, required, total)
+    sync.minimize(program.loss, program.step)
+    num_tokens = sync._sync_token_queue.size()
+    with program.session(sync, num_tokens=-1) as session:
+        assert session.run(num_tokens) == expected
+
+
+def test_late_replica_contributes_to_every_round_by_default(v1, gqtf, program, quick_watchdog, caplog):
+    row = v1.placeholder("int32", [])
+    sync = gqtf.SyncReplicasOptimizer(program.sgd, 2, sparse_reduction_type="SUM")
+    train = sync.minimize(v1.gather(program.table, [row]), program.step)
+
+    def work(index):
+        return [session.run(train, {row: index}) for _ in range(20)]
+
+    with ThreadPoolExecutor(1) as threads, program.session(sync, num_tokens=-1) as session:
+        punctual = threads.submit(work, 0)
+        wait_until(lambda: punctual.done() or "has 1 of 2 gradients" in caplog.text)
+        assert session.run(program.step) == 0
+        assert work(1) == punctual.result(TIMEOUT) == list(range(1, 21))
+        assert session.run(program.table).tolist() == [-20, -20, 0]
+    assert "pass their number as total_num_replicas" in caplog.text
+
+
+def test_single_replica_fills_its_rounds_by_default(gqtf, program):
+    sync = gqtf.SyncReplicasOptimizer(program.sgd, 3, 1)
+    train = sync.minimize(program.loss, program.step)
+    with program.session(sync, num_tokens=-1) as session:
+        assert [session.run(train) for _ in range(6)] == [0, 0, 1, 1, 1, 2]
+
+
+def test_exported_scope_can_be_imported(v1, gqtf, program):
+    with v1.Graph().as_default(), v1.device(program.table.device), v1.variable_scope("model"):
+        table, step = v1.Variable([0.0]), v1.Variable(0, trainable=False)
+        v1.gather(table, 0, name="lookup")
+        sync = gqtf.SyncReplicasOptimizer(v1.train.AdamOptimizer(), 1)
+        sync.minimize(v1.gather(table, [0]), step)
+        exported = v1.train.export_meta_graph(export_scope="model")
+    assert sync._local_step.op.name == "model/sync_rep_local_step"
+    with v1.Graph().as_default() as graph:
+        v1.train.import_meta_graph(exported)
+    assert graph.get_operation_by_name("lookup")
+
+
 def test_local_step_starts_at_the_restored_global_step(v1, gqtf, program):
     class Restore(v1.train.SessionRunHook):
         def after_create_session(self, session, coord):

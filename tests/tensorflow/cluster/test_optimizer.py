@@ -108,7 +108,7 @@ def test_update_uses_the_mean_and_updates_the_moving_averages(v1, worker, monito
 
 def test_initial_tokens_and_a_backup_worker_behave_as_in_tensorflow(worker, monitored):
     workers = chief, second, backup = [worker(i, 2, 3) for i in range(3)]
-    with monitored(chief, -1), monitored(second), monitored(backup):
+    with monitored(chief, 2), monitored(second), monitored(backup):
         assert [chief.run([0]), second.run([1]), backup.run([2, 2])] == [0, 0, 1]
         assert [w.session.run(w.local_step) for w in workers] == [0, 0, 1]
         assert [chief.run([2]), backup.run([0]), chief.run([0])] == [1, 1, 2]  # The first of these gradients is stale.
@@ -233,7 +233,7 @@ def no_grace(gqtf, impatient, monkeypatch):
 @pytest.mark.usefixtures("no_grace")
 @pytest.mark.parametrize("has_chief_ended", [False, True])
 @pytest.mark.one_case
-def test_chief_finishes_the_epochs_that_a_worker_began_too_early(worker, monitored, threads, caplog, has_chief_ended):
+def test_chief_raises_in_an_epoch_that_a_worker_began_too_early(worker, monitored, threads, has_chief_ended):
     def run_two_epochs():
         for _ in range(2):
             with monitored(early := worker(1, 2)):
@@ -247,10 +247,8 @@ def test_chief_finishes_the_epochs_that_a_worker_began_too_early(worker, monitor
             run_two_epochs()
     if has_chief_ended:
         run_two_epochs()
-    for _ in range(2):
-        with monitored(chief):
-            assert [chief.run([0]) for _ in range(4)] == [0, 1, 1, 2]
-    assert caplog.text.count("goes on without 1 of the workers") == 2
+    with pytest.raises(ValueError, match=r"1 did not come.*Use one session for all epochs"), monitored(chief):
+        assert chief.run([0]) == 0
 
 
 @pytest.mark.usefixtures("no_grace")
@@ -299,13 +297,13 @@ def test_chief_waits_for_a_worker_whose_extra_session_was_no_epoch(new_process, 
     with monitored(chief):
         waiting = threads.submit(chief.run, [0])
         wait_until(lambda: caplog.text.count("has 1 gradients and needs 2") > 2)
-        assert "goes on without" not in caplog.text
+        assert "did not come" not in caplog.text
         with monitored(other):
             assert other.run([0]) == waiting.result(TIMEOUT) == 1
 
 
 @pytest.mark.usefixtures("no_grace")
-def test_early_worker_is_recognized_on_servers_that_ran_other_jobs(new_process, monitored, caplog):
+def test_early_worker_is_recognized_on_servers_that_ran_other_jobs(new_process, monitored):
     earlier, chief, other = new_process(0), new_process(0), new_process(1)
     for _ in range(2):
         monitored(earlier).close()
@@ -313,9 +311,8 @@ def test_early_worker_is_recognized_on_servers_that_ran_other_jobs(new_process, 
     for _ in range(2):
         with monitored(other):
             other.run([0])
-    with monitored(chief):
-        assert [chief.run([0]) for _ in range(2)] == [0, 1]
-    assert caplog.text.count("goes on without 1 of the workers") == 1
+    with pytest.raises(ValueError, match="1 did not come"), monitored(chief):
+        chief.run([0])
 
 
 def test_worker_that_missed_two_restarts_of_the_chief_rejoins_in_lockstep(worker, monitored, threads):
@@ -388,6 +385,26 @@ def test_lost_tokens_are_replaced_if_there_were_initial_tokens(worker, monitored
     with monitored(chief, 1):
         wait_until(lambda: chief.run([0]) == 1)
         assert chief.values() == [-1, 0, 0, -1]
+
+
+@pytest.mark.usefixtures("impatient")
+def test_default_tokens_are_not_replaced_while_a_worker_is_late(worker, monitored, threads, caplog):
+    chief = worker(0, 3, 2)
+    with monitored(chief, -1):
+        assert chief.run([0]) == 0
+        waiting = threads.submit(chief.run, [0])
+        wait_until(lambda: waiting.done() or caplog.text.count("has 2 gradients and needs 3") > 2)
+        assert not waiting.done()
+
+
+def test_update_error_is_raised_in_the_step_if_the_chief_has_no_coordinator(v1, worker, tf_cluster):
+    w = worker(0, 1, opt=v1.train.GradientDescentOptimizer(lambda: v1.placeholder("float32", [], "rate")))
+    with w.graph.as_default(), tf_cluster.session(0) as w.session:
+        w.session.run(v1.global_variables_initializer())
+        w.session.run(w.sync.chief_init_op)
+        w.sync.get_chief_queue_runner().create_threads(w.session, daemon=True, start=True)
+        with pytest.raises(v1.errors.InvalidArgumentError, match=r"(?s)The chief has failed.*rate"):
+            w.run([0])
 
 
 def test_update_error_is_raised_in_the_chief(v1, worker, monitored):
@@ -494,8 +511,8 @@ def test_cluster_example_in_the_manual_waits_for_both_workers(manuals_worker, th
         np.testing.assert_allclose(slow.session.run(slow.table), [-2 / 3, -2 / 3], rtol=1e-5)
 
 
-def test_cluster_example_with_the_default_tokens_lets_one_worker_fill_a_round(manuals_worker):
-    fast = manuals_worker(0, ", num_tokens=0", "")
+def test_cluster_example_with_spare_tokens_lets_one_worker_fill_a_round(manuals_worker):
+    fast = manuals_worker(0, "hook(is_chief)", "hook(is_chief, num_tokens=2)")
     with fast.session as session:
         for _ in range(2):
             session.run(fast.train)

@@ -53,9 +53,11 @@ class _Operations(NamedTuple):
     ping: list[tf.Tensor]
     replace_tokens: tf.Operation
     """Refills the token queue until it holds one token for each gradient that the round still needs."""
-    excuse_early_workers: tf.Tensor
+    num_early_workers: tf.Tensor
     release: tf.Operation
     """Refills the token queue, so that waiting training steps return."""
+    abort: tf.Operation
+    """Makes all waiting training steps raise the recorded failure."""
     interrupt: tf.Operation
     """Makes a waiting `update` raise `tf.errors.OutOfRangeError`."""
     end: tf.Operation
@@ -90,8 +92,9 @@ class ChiefRunner(tf.compat.v1.train.QueueRunner):  # type: ignore[misc]
             heartbeat=round_.heartbeat(),
             ping=ping,
             replace_tokens=round_.replace_tokens(),
-            excuse_early_workers=round_.excuse_early_workers(),
+            num_early_workers=round_.count_early_workers(),
             release=round_.top_up(round_.num_tokens),
+            abort=round_.abort(),
             interrupt=round_.interrupt(),
             end=round_.end(),
         )
@@ -111,7 +114,7 @@ class ChiefRunner(tf.compat.v1.train.QueueRunner):  # type: ignore[misc]
 
         Args:
             sess: the session.
-            coord: stops the threads, and gets their errors.
+            coord: stops the threads, and gets their errors. Without one, the steps of all workers raise such an error.
             daemon: whether they are daemons.
             start: whether to start them.
             ends_at_stop: whether the training ends when the coordinator stops. If False, the caller must call `end`.
@@ -124,7 +127,9 @@ class ChiefRunner(tf.compat.v1.train.QueueRunner):  # type: ignore[misc]
         is_stopping = threading.Event()
         main_thread = threading.get_ident()
         updater = Daemon(lambda: self._run_updates(sess, coordinator, is_stopping), "updates")
-        watcher = Daemon(lambda: self._supervise(sess, coordinator, ends_at_stop, main_thread), "watcher")
+        watcher = Daemon(
+            lambda: self._supervise(sess, coordinator, ends_at_stop, main_thread, coord is not None), "watcher"
+        )
         self._started[sess] = _Updater(updater, is_stopping)
         for thread in (updater, watcher):
             thread.daemon = daemon
@@ -161,9 +166,17 @@ class ChiefRunner(tf.compat.v1.train.QueueRunner):  # type: ignore[misc]
             updater.thread.join(WATCH_SECONDS)
 
     def _supervise(
-        self, session: tf.compat.v1.Session, coord: tf.train.Coordinator, ends_at_stop: bool, main_thread: int
+        self,
+        session: tf.compat.v1.Session,
+        coord: tf.train.Coordinator,
+        ends_at_stop: bool,
+        main_thread: int,
+        is_heard: bool,
     ) -> None:
-        """Run `_watch` until the coordinator stops. Then stop the updates, and report the end or error to workers."""
+        """Run `_watch` until the coordinator stops. Then stop the updates, and report the end or error to workers.
+
+        `is_heard` says whether the coordinator is the program's. Otherwise only the steps can raise an error.
+        """
         with _reporting_errors(coord):
             self._watch(session, coord)
         has_ended = self._started[session].is_stopping.is_set()
@@ -176,9 +189,9 @@ class ChiefRunner(tf.compat.v1.train.QueueRunner):  # type: ignore[misc]
                 self._started[session].is_stopping.set()
             else:
                 self._stop_updates(session)
-            if error is not None:
+            if error is not None and is_heard:
                 Daemon(lambda: self._release(session, coord), "release").start()
-            elif ends_at_stop:
+            if error is None and ends_at_stop:
                 session.run(self._operations.ping, options=_NO_TIMEOUT)  # If a server is lost, raise and skip `end`.
                 self.end(session)
                 return
@@ -188,6 +201,8 @@ class ChiefRunner(tf.compat.v1.train.QueueRunner):  # type: ignore[misc]
             if cause is not None and not has_ended and not isinstance(cause, _ReplacedError):
                 message = f"The chief has failed with {type(cause).__name__}: {cause}"
                 session.run(self._round.fail, {self._round.failure: message}, options=_NO_TIMEOUT)
+                if not is_heard:
+                    session.run(self._operations.abort, options=_NO_TIMEOUT)
 
     def _release(self, session: tf.compat.v1.Session, coord: tf.train.Coordinator) -> None:
         """Unblock the chief's own training step after an error, so that the step returns and sees the error.
@@ -221,15 +236,15 @@ class ChiefRunner(tf.compat.v1.train.QueueRunner):  # type: ignore[misc]
                 if self.replaces_tokens:
                     session.run(self._operations.replace_tokens, options=_NO_TIMEOUT)
             if status.num_gradients and now - since >= RETURN_SECONDS:
-                self._excuse_early_workers(session)
+                self._check_early_workers(session)
 
-    def _excuse_early_workers(self, session: tf.compat.v1.Session) -> None:
-        if number := session.run(self._operations.excuse_early_workers, options=_NO_TIMEOUT):
-            _logger.warning(
-                "SyncReplicasOptimizer: this session goes on without %d of the workers, so their batches are missing. "
-                "They opened their next session before the chief did, and it ended with the chief's earlier one. Use "
-                "one session for all epochs, or let the workers wait until the chief has opened its session",
-                number,
+    def _check_early_workers(self, session: tf.compat.v1.Session) -> None:
+        """Raise if the round waits for a worker that has lost its session for this job."""
+        if number := session.run(self._operations.num_early_workers, options=_NO_TIMEOUT):
+            raise InvalidArgumentError(
+                f"SyncReplicasOptimizer: expected every worker in this session, but {number} did not come. They opened "
+                "their next session before the chief did, and it ended with the chief's earlier one. Use one session "
+                "for all epochs, or let the workers wait until the chief has opened its session"
             )
 
     def _report(self, status: Status, seconds: float) -> None:

@@ -46,7 +46,7 @@ class ChiefMonitor:
             return Diagnosis(
                 f"The round of global step {status.global_step} has {status.num_gradients} of "
                 f"{status.num_required or self._round.num_required} gradients. Check that the other workers are "
-                "running, with the same variables."
+                "running, with the same variables. If there are fewer workers, pass their number as total_num_replicas."
             )
         elif status.heartbeat:
             problem = "The chief has stopped responding."

@@ -19,7 +19,7 @@ Failures are handled as follows:
 * A worker starts. It reads the current round number without dequeuing a token.
 * A worker exits normally. It enqueues a token, to replace the last one that it dequeued and did not use.
 * A worker opens its next session before the chief has begun the next job. That session ends with the current job, so
-  the worker will be missing from a later one. When a round stalls, the chief enqueues a token for each absent worker
+  the worker will be missing from a later one. When a round stalls, the chief raises if a worker is absent
   whose latest process has already trained in a session for each job. Only a chief that has itself ended the previous
   job does this. So a program that is run again waits for its workers, whatever its last run did.
 * A new chief starts. It skips to a new round, and empties the gate. It must release the steps of earlier rounds, but
@@ -48,7 +48,7 @@ import tensorflow as tf
 from gradquorum.tensorflow.cluster.kernels import NEVER_STALE, SparseKernel
 from gradquorum.tensorflow.cluster.staging import StagingArea
 from gradquorum.tensorflow.optimizer.ops import local_variable, only_if, read_step
-from gradquorum.tensorflow.optimizer.replica import GlobalStep, Means, Pairs, SparseReduction, signature
+from gradquorum.tensorflow.optimizer.replica import Means, Pairs, ReplicaSpec, SparseReduction, signature
 from gradquorum.tensorflow.placement import host_of, on_device
 
 _NO_TICKET = -1
@@ -63,6 +63,7 @@ _TRAINING = _PRESENT - 1
 """Replaces `_PRESENT` once the session has submitted a step."""
 _END_QUEUE = "the_chief_has_ended_the_training"
 """A queue name that doubles as a message. TensorFlow quotes the name in the error that ends the training."""
+_NO_CHIEF = "SyncReplicasOptimizer: no chief ran the updates within chief_timeout, or the chief has no Coordinator. "
 _SALT = secrets.randbits(63)
 """Tells apart processes that have the same process id, as in containers."""
 _COLLECTION = ("gradquorum/cluster rounds",)  # Graph exports skip a collection whose key is not a string.
@@ -109,11 +110,8 @@ class ClusterRound:
     """Builds the operations of one worker and of the chief. The shared state is on the server of the global step.
 
     Args:
-        pairs: this worker's gradients with their variables.
-        global_step: the variable that each update increments.
+        spec: this worker's gradients, variables and settings.
         worker: this worker's device.
-        num_required: number of gradients in an update.
-        num_tokens: number of tokens that the chief enqueues after an update.
 
     Attributes:
         local_step: the global step of this worker's last token.
@@ -123,9 +121,10 @@ class ClusterRound:
         fail: an operation that records the chief's failure. The record lasts until a new chief starts.
     """
 
-    def __init__(self, pairs: Pairs, global_step: GlobalStep, worker: str, num_required: int, num_tokens: int) -> None:
-        self.num_required = num_required
-        self.num_tokens = num_tokens
+    def __init__(self, spec: ReplicaSpec, worker: str) -> None:
+        pairs, global_step = spec.pairs, spec.global_step
+        self.num_required = spec.num_required
+        self.num_tokens = spec.num_tokens
         self._global_step = global_step
         self._worker = host_of(worker)
         self._worker_key = _rank(worker)
@@ -159,7 +158,7 @@ class ClusterRound:
             self.failure = tf.compat.v1.placeholder(tf.string, [], "failure")
             self.fail = self._record_failure(self.failure)
             current_round = tf.stack(self._read(_Field.ROUND))
-        with on_device(self._worker), tf.compat.v1.name_scope(""):
+        with on_device(self._worker), tf.compat.v1.name_scope(spec.caller_scope):
             self.local_step = local_variable("sync_rep_local_step", 0, global_step.dtype.base_dtype)
             # The tf_slim library runs this variable's initializer concurrently with the operation from `self.join`.
             # So the two must assign the same value.
@@ -280,8 +279,8 @@ class ClusterRound:
         with on_device(self._server):
             return self.top_up(self.num_required - self._gate.num_accumulated())
 
-    def excuse_early_workers(self) -> tf.Tensor:
-        """Build the exit of the absent workers that have used up their session for this job. Return their number."""
+    def count_early_workers(self) -> tf.Tensor:
+        """Build the number of absent workers that have used up their session for this job."""
         with on_device(self._server):
             fields = self._read(_Field.JOB_ROUND, _Field.NUM_EARLIER_JOBS, _Field.ENDED_BY)
             job_round, num_earlier_jobs, ended_by = fields
@@ -290,10 +289,7 @@ class ClusterRound:
             )
             counts = _find(self._num_closed_sessions, keys)
             is_early = (counts > num_earlier_jobs) & (_find(self._left_in_round, keys) < job_round)
-            early = tf.gather_nd(keys, tf.where(is_early & tf.equal(ended_by, _process_key())))
-            recorded = _insert(self._left_in_round, early, tf.fill(tf.shape(early), job_round))
-            with tf.control_dependencies([recorded, self._depart(tf.size(early))]):
-                return tf.size(early)
+            return tf.math.count_nonzero(is_early & tf.equal(ended_by, _process_key()))
 
     def interrupt(self) -> tf.Operation:
         """Build an operation that makes `chosen` raise `tf.errors.OutOfRangeError`, by submitting dummy tickets.
@@ -384,7 +380,7 @@ class ClusterRound:
         must_stop = tf.equal(token[0], _END) & (has_ended + has_failed > 0)
 
         def stop() -> tf.Tensor:
-            message = "SyncReplicasOptimizer: no chief ran the updates within chief_timeout. " + self._read_failure()
+            message = _NO_CHIEF + self._read_failure()
             with tf.control_dependencies([tf.raw_ops.Assert(condition=has_ended > 0, data=[message])]):
                 return self._end.dequeue()
 

@@ -22,7 +22,7 @@ class ClusterReplica(AbstractReplica):
         self._spec = spec
         worker = current_device()
         with spec.own_scope():
-            self._round = ClusterRound(spec.pairs, spec.global_step, worker, spec.num_required, spec.num_tokens)
+            self._round = ClusterRound(spec, worker)
             self.tokens = self._round.tokens
             self.local_step = self._round.local_step
             self.initializer = self._round.join()
@@ -31,14 +31,15 @@ class ClusterReplica(AbstractReplica):
             self._leave = self._round.leave()
             self._monitor = ChiefMonitor(self._round, spec.chief_timeout)
             means = self._round.take(spec.sparse_reduction)
-        with tf.device(spec.global_step.device):
-            # `chosen` identifies the gradients that the update uses. Evaluating it waits until enough have arrived.
-            update = spec.build_update(means, self._round.chosen)
-        with spec.own_scope():
-            with tf.control_dependencies([update]):
-                published = self._round.publish()
-            trained = [spec.global_step, *(variable for _, variable in spec.pairs)]
-            self.runner = ChiefRunner(self._round, published, _ping_servers(trained, worker))
+        with tf.compat.v1.name_scope(""):  # As in TensorFlow, an export of the caller's scope leaves out the update.
+            with tf.device(spec.global_step.device):
+                # `chosen` identifies the gradients that the update uses. Evaluating it waits until enough have arrived.
+                update = spec.build_update(means, self._round.chosen)
+            with spec.own_scope():
+                with tf.control_dependencies([update]):
+                    published = self._round.publish()
+                trained = [spec.global_step, *(variable for _, variable in spec.pairs)]
+                self.runner = ChiefRunner(self._round, published, _ping_servers(trained, worker))
 
     def build_step(self, pairs: Pairs) -> tf.Tensor:
         with tf.compat.v1.name_scope(self._spec.name):
@@ -48,10 +49,9 @@ class ClusterReplica(AbstractReplica):
         """Do nothing. No other worker sees this graph, so there is no need to record that this replica is the chief."""
 
     def first_tokens(self, number: int) -> tf.Operation:
-        # Tokens that are enqueued before the first update let one worker contribute several gradients to a round.
-        # `replaces_tokens`, which lets the chief add tokens when a round stalls, has the same effect. So enable it only
-        # if the program has asked for such initial tokens.
-        self.runner.replaces_tokens = number > 0
+        # Spare tokens let one worker fill a round alone. `replaces_tokens`, which lets the chief add tokens when a
+        # round stalls, has the same effect. So enable it only if the program has asked for spare tokens.
+        self.runner.replaces_tokens = number > self._spec.min_first_tokens
         with self._spec.own_scope():
             return self._round.add_tokens(number)
 

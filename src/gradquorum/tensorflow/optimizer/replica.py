@@ -37,6 +37,10 @@ class ReplicaSpec(NamedTuple):
     num_required: int
     num_tokens: int
     """The number of tokens that the chief enqueues after each update."""
+    min_first_tokens: int
+    """The fewest tokens with which the replicas can fill the first round."""
+    caller_scope: str
+    """Re-enters the name scope in which the program called `apply_gradients`. It is empty, or ends in a slash."""
     sparse_reduction: SparseReduction
     chief_timeout: float | None
     """In a cluster, the seconds that a step waits for a failed or missing chief. None waits forever."""

@@ -45,7 +45,7 @@ class SessionReplica(AbstractReplica):
             self.tokens = self._round.tokens
             self._local_round = local_variable("local_round", 0, tf.int64)
             """The number of the round for which this replica computes gradients."""
-            with tf.compat.v1.name_scope(""):
+            with tf.compat.v1.name_scope(spec.caller_scope):
                 self.local_step = local_variable("sync_rep_local_step", 0, spec.global_step.dtype.base_dtype)
             # The `Session.run` call that initializes `local_step` may also be initializing the global step. Reading an
             # uninitialized variable raises, so copy the global step only if it already has a value.
@@ -57,11 +57,12 @@ class SessionReplica(AbstractReplica):
             is_full = self._round.wait_for_quorum()
             with tf.control_dependencies([is_full]):
                 means = self._round.take()
-        update = spec.build_update(means, is_full)
-        with spec.own_scope():
-            with tf.control_dependencies([update]):
-                published = self._round.publish(spec.num_tokens, spec.global_step)  # Enqueues the new tokens.
-            self.runner = self._round.queue_runner(published)
+        with tf.compat.v1.name_scope(""):  # As in TensorFlow, an export of the caller's scope leaves out the update.
+            update = spec.build_update(means, is_full)
+            with spec.own_scope():
+                with tf.control_dependencies([update]):
+                    published = self._round.publish(spec.num_tokens, spec.global_step)  # Enqueues the new tokens.
+                self.runner = self._round.queue_runner(published)
 
     def build_step(self, pairs: Pairs) -> tf.Tensor:
         with tf.device(None), tf.compat.v1.name_scope(self._spec.name):
@@ -98,7 +99,7 @@ class SessionReplica(AbstractReplica):
         count = session.run(self._round.count, options=QUERY_OPTIONS)
         return Diagnosis(
             f"The round has {count} of {self._round.num_required} gradients. The other replicas must run as threads of "
-            "this session."
+            "this session. If there are fewer replicas, pass their number as total_num_replicas."
         )
 
     def _follow_chief(self) -> None:
