@@ -9,7 +9,7 @@ import pytest
 import gradquorum as gq
 from gradquorum.core.errors import show
 from gradquorum.core.inputs import limits
-from tests.support import round_of, unchanged
+from tests.support import TIMEOUT, round_of, unchanged
 
 ROW = [1], [[1.0]]
 ESCAPE = "\x1b[2J\n"
@@ -142,8 +142,25 @@ def test_unavailable_error_names_a_few_workers_and_the_start_of_a_reason(make):
     assert re.search(r"left: 0, 1, 2, 3, 777 raised ValueError: \\x1b\[2J\\n!+\.\.\. and 19995 more$", text)
 
 
+@pytest.mark.ray
+@pytest.mark.slow
+def test_error_of_a_watched_task_is_one_short_line(ray_cluster):
+    from gradquorum.ray import watch
+
+    text = f"{ESCAPE}{'!' * 5000}"
+
+    @ray_cluster.remote
+    def work():
+        raise ValueError(text)
+
+    with gq.SparseConditionalAccumulator("float32", expected_workers=1, max_per_worker=1, target="ray") as acc:
+        watch(acc, {0: work.remote()})
+        message = message_of(acc.take_grad, 1, timeout=TIMEOUT, error=gq.UnavailableError)
+    assert r"left: 0 raised ValueError: \x1b[2J\n!!!" in message
+
+
 def test_manual_states_the_limits_that_the_code_enforces():
-    from gradquorum.targets.process.protocol import messages
+    from gradquorum.targets.process.protocol import messages, paths
 
     manual = (Path(__file__).parents[2] / "docs" / "guarantees.md").read_text(encoding="utf-8")
     rows = re.findall(r"^\| (.+) \| ([\d,]+) \|", manual.partition("## Limits")[2], re.MULTILINE)
@@ -155,4 +172,5 @@ def test_manual_states_the_limits_that_the_code_enforces():
         "`num_workers`": limits.MAX_WORKERS,
         "`num_shards` on Ray": limits.MAX_SHARDS,
         "bytes of one request to a server": messages.MAX_MESSAGE_BYTES,
+        "bytes in a server's address": paths._MAX_PATH_BYTES - len(paths.KEY_SUFFIX),
     }

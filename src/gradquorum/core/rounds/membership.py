@@ -19,7 +19,7 @@ Worker = int | str
 NUM_NAMED = 5
 """The most workers that a message names."""
 _MAX_NAME_CHARACTERS = 80
-_MAX_REASON_CHARACTERS = 200
+_MAX_REASON_CHARACTERS = 160
 
 
 class Sample(NamedTuple):
