@@ -102,6 +102,7 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
         self._newest_workers: weakref.WeakValueDictionary[int | str, loops.LoopWorker] = weakref.WeakValueDictionary()
         """For each worker name, the object that the subclass's `worker(name)` method last returned."""
         self._identity = _identity_of(self._target, shared_name)
+        self._may_have_orphans = self._target.num_workers_found > 0
         self._barrier: Callable[[], None] | None = None
         """A function that waits for the applies that a framework has yet to run for the calling thread."""
         self._needs_worker = spec.options.needs_worker
@@ -576,10 +577,7 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
 
     def _tell_loop(self, worker: int | str | None) -> int | str | None:
         """Tell a worker's loop of an apply that may bypass its handle. Return the name under which it counts."""
-        if worker is None:
-            handle = self._current_worker()
-        else:
-            handle = loops.looping_worker(self._identity, worker)
+        handle = self._current_worker() if worker is None else loops.looping_worker(self._identity, worker)
         if handle is None:
             return worker
         handle._note_apply()
@@ -619,7 +617,16 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
     def _build(self, merged: Merged) -> R:
         """Convert a round's averaged or summed gradients to the result of a take."""
 
+    def _check_orphans(self) -> None:
+        """Before this handle's first take, raise if workers still read an earlier chief's table."""
+        from gradquorum.api.orphans import check_no_orphans
+
+        self._may_have_orphans = False
+        check_no_orphans(self._target, self._spec)
+
     def _check_take(self, num_required: int, exact: bool) -> int:
+        if self._may_have_orphans:
+            self._check_orphans()
         if type(num_required) is int and 1 <= num_required <= MAX_INT64 and exact is False:  # fast path
             return num_required
         number = as_integer("num_required", num_required)

@@ -19,7 +19,8 @@ class LoopWorker(Protocol):
     _live: bool
 
     @property
-    def step(self) -> int: ...
+    def step(self) -> int:
+        """The step of the parameters that the worker is using."""
 
     def _is_usable(self) -> bool: ...
 

@@ -32,6 +32,7 @@ from gradquorum.core.inputs.arrays import as_dims, as_integer
 from gradquorum.core.inputs.specs import MAX_BYTES, MAX_DIMS
 from gradquorum.core.system.locks import new_lock
 from gradquorum.core.system.memfd import MemoryFile, MemoryHandle
+from gradquorum.tables.ages import note_table
 from gradquorum.tables.dask_guard import check_not_in_dask, guard_dask
 from gradquorum.tables.sending import IfStored, prepare_senders
 from gradquorum.tables.share import slices
@@ -169,6 +170,7 @@ class SharedTable(np.ndarray[Any, np.dtype[Any]]):
         """Create an array that is backed by `memory`."""
         self = super().__new__(cls, layout.shape, layout.dtype, memory.map, layout.offset, layout.strides)
         self._memory = memory
+        note_table(memory, self.shape, self.dtype)
         _prepare_libraries()
         return self
 
@@ -292,6 +294,7 @@ class ConsistentTable:
         ]
         self._last: tuple[int, Any] = (0, ...)
         """The last version that this object wrote, and the index that the write assigned to. `...` means all rows."""
+        note_table(memory, layout.shape, layout.dtype)
         _prepare_libraries()
 
     @staticmethod

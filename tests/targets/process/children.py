@@ -187,6 +187,15 @@ def be_worker(connection, address, name, worker):
         connection.send(acc.last_sequence(worker))
 
 
+def descend(address, name, table):
+    """Apply the gradient of half the squared distance to 1 in each step, until the accumulator is closed."""
+    import gradquorum as gq
+
+    with gq.attach(name, address).worker(0) as worker:
+        for _ in worker:
+            worker.apply_grad([0], table[[0]] - 1, wait=True)
+
+
 def apply_numbered(address, name, worker, number):
     """Apply `number` gradients, resuming after the last sequence number, and then kill this process."""
     import gradquorum as gq

@@ -120,11 +120,13 @@ def _map(descriptor: int, num_bytes: int, flags: int) -> mmap.mmap:
 class MemoryFile:
     """A sealed and mapped memfd. Its descriptor is closed once nothing references the mapping."""
 
-    __slots__ = ("_descriptor", "_name", "map")
+    __slots__ = ("_descriptor", "_name", "is_new", "map")
 
     def __init__(self, descriptor: int, name: str, num_bytes: int, private: bool = False) -> None:
         self._descriptor = descriptor
         self._name = name
+        self.is_new = False
+        """Whether this object created the memory, rather than attached to it."""
         try:
             self.map = (map_private if private else map_shared)(descriptor, num_bytes)
         except BaseException:
@@ -151,7 +153,9 @@ class MemoryFile:
             )
         name = f"gradquorum-{os.urandom(16).hex()}"  # `attach` verifies this unique name.
         num_bytes = max(num_bytes, 1)
-        return cls(make_sealed(name, num_bytes, reserve=False), name, mapped_bytes or num_bytes)
+        memory = cls(make_sealed(name, num_bytes, reserve=False), name, mapped_bytes or num_bytes)
+        memory.is_new = True
+        return memory
 
     @classmethod
     def attach(cls, handle: MemoryHandle, num_bytes: int, *, private: bool = False) -> MemoryFile:
