@@ -9,7 +9,7 @@ import io
 import sys
 from collections.abc import Sequence
 
-from gradquorum.cli.output import drop_output
+from gradquorum.cli.output import drop_output, print_error
 from gradquorum.core.errors import UnsupportedSystemError
 from gradquorum.core.system.files import is_broken_pipe
 from gradquorum.launcher.command import run
@@ -41,7 +41,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         with brief_memory_errors():
             return _run(words)
     except KeyboardInterrupt:
-        print("gradquorum: interrupted", file=sys.stderr)
+        print_error("interrupted")
         return _INTERRUPTED
     except Exception as error:
         if is_broken_pipe(error):
@@ -51,7 +51,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if line is None:
             raise
     # Printing needs memory. Leaving the `except` block has freed the traceback and the arrays that it held.
-    print(f"gradquorum: {line}", file=sys.stderr)
+    print_error(line)
     return 1
 
 
@@ -64,7 +64,7 @@ def _run(words: list[str]) -> int:
         package = (error.name or "").partition(".")[0]
         if package not in {"click", "rich"}:
             raise
-        print(f"gradquorum: {package} is missing: pip install click rich (the 'cli' extra)", file=sys.stderr)
+        print_error(f"{package} is missing: pip install click rich (the 'cli' extra)")
         return 1
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="replace")  # `demo --text` may print words that the terminal cannot encode.
@@ -74,9 +74,9 @@ def _run(words: list[str]) -> int:
     except click.exceptions.Exit as done:  # --help and --version
         return done.exit_code
     except click.ClickException as error:
-        print(f"gradquorum: {error.format_message()}", file=sys.stderr)
+        print_error(error.format_message())
         return error.exit_code
     except UnsupportedSystemError as error:
-        print(f"gradquorum: {error}", file=sys.stderr)
+        print_error(str(error))
         return 1
     return 0

@@ -17,6 +17,7 @@ import numpy as np
 from click.exceptions import Exit
 
 import gradquorum as gq
+from gradquorum.cli.output import escaped_lines
 from gradquorum.core.engine import available_engines
 from gradquorum.core.errors import UnsupportedSystemError
 from gradquorum.core.system.cores import num_cores
@@ -68,7 +69,7 @@ def doctor() -> None:
             mark, words, has_failed = "FAILED", f"{type(error).__name__}: {error}", True
             if "_tf_api_names" in words:  # TensorFlow 2.22 sets this on a function that NumPy 2.6 has moved to C.
                 words = "this TensorFlow needs an older NumPy: pip install 'numpy<2.6'"
-        click.echo(f"{name:12}{mark:8}{words}")
+        click.echo(f"{name:12}{mark:8}{escaped_lines(words)}")
     click.echo(f"not installed: {', '.join(extra for extra in _EXTRAS if extra not in checks) or 'nothing'}")
     if has_failed:
         raise Exit(1)

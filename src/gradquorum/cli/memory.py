@@ -10,6 +10,8 @@ import threading
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from gradquorum.cli.output import print_error
+
 REMEDY = "free some memory, raise the limits (ulimit -v, ulimit -u), or use fewer workers or smaller sizes"
 _SYMPTOMS = (
     "can't start new thread",  # There is no memory for the thread's stack.
@@ -66,7 +68,7 @@ def brief_memory_errors() -> Iterator[None]:
     make_record, previous_hook = logging.getLogRecordFactory(), sys.unraisablehook
 
     def say(error: BaseException | None) -> None:
-        print(f"gradquorum: {explain_out_of_memory(error)}", file=sys.stderr)
+        print_error(str(explain_out_of_memory(error)))
 
     def make_brief_record(*arguments: Any, **options: Any) -> logging.LogRecord:
         record = make_record(*arguments, **options)

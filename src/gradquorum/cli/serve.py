@@ -9,7 +9,7 @@ from pathlib import Path
 
 import click
 
-from gradquorum.cli.output import drop_output
+from gradquorum.cli.output import drop_output, escaped, escaped_lines
 from gradquorum.core.errors import GradQuorumError
 from gradquorum.core.system.limits import allow_most_open_files
 from gradquorum.core.system.support import require_processes
@@ -18,6 +18,16 @@ _MAX_KEY_BYTES = 4096
 _DEFAULT_SAVE_SECONDS = 30.0
 _MAX_PORT = 65535
 _STDERR = 2
+
+
+class _EscapingFormatter(logging.Formatter):
+    """Escapes control characters, because log messages contain paths and the clients' names."""
+
+    def formatMessage(self, record: logging.LogRecord) -> str:
+        return escaped(super().formatMessage(record))
+
+    def format(self, record: logging.LogRecord) -> str:
+        return escaped_lines(super().format(record))  # A traceback keeps its line breaks.
 
 
 def _host_and_port(_context: click.Context, _option: click.Parameter, text: str | None) -> tuple[str, int] | None:
@@ -85,7 +95,9 @@ def serve(
     from gradquorum.core.system.threads import SignalSafeEvent
 
     _fill_standard_streams()
-    logging.basicConfig(format="%(asctime)s %(levelname)s: %(message)s")
+    handler = logging.StreamHandler()
+    handler.setFormatter(_EscapingFormatter("%(asctime)s %(levelname)s: %(message)s"))
+    logging.basicConfig(handlers=[handler])
     stopped = SignalSafeEvent()
     ending = signal.SIGTERM, signal.SIGINT, signal.SIGHUP
     for number in ending:
@@ -144,7 +156,7 @@ def _serve_metrics(address: str, authkey: bytes | None, host: str, port: int) ->
 def _say(text: str) -> None:
     """Print a line. The server keeps running if its output is a broken pipe or is on a full disk."""
     try:
-        click.echo(text)
+        click.echo(escaped(text))
     except OSError:
         drop_output()
 

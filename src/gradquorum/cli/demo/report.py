@@ -11,6 +11,7 @@ from rich.progress import Progress as Bar
 from rich.table import Table
 
 from gradquorum.cli.demo.training import Progress, Training
+from gradquorum.cli.output import escaped
 
 NUM_LINES = 10  # The number of progress lines if there is no terminal.
 
@@ -21,11 +22,11 @@ class Report:
     """Prints to standard output."""
 
     def __init__(self) -> None:
-        self.console = Console(highlight=False, soft_wrap=True)
+        self.console = Console(emoji=False, highlight=False, soft_wrap=True)
 
     def line(self, text: str = "") -> None:
-        """Print one line without interpreting markup."""
-        self.console.print(text, markup=False)
+        """Print one line as it is, with control characters escaped."""
+        self.console.print(escaped(text), markup=False)
 
     @contextmanager
     def training(self, training: Training, num_pairs: int) -> Iterator[ReportStep]:
