@@ -37,7 +37,7 @@ def test_messages_and_descriptors_arrive_in_order(pair):
     one.send(b"")
     one.send(b"x" * 40_000)
     assert two.receive() == b"first"
-    received = two.receive_descriptor()
+    received = two.receive_descriptor(os.dup)
     assert os.path.sameopenfile(received, descriptor)
     assert two.receive() == b""
     assert two.receive() == b"x" * 40_000
@@ -89,7 +89,7 @@ def test_descriptor_arrives_after_a_read_ahead(pair):
     assert two.receive(ahead=True) == b"first"
     one.send(b"second", descriptor)
     assert [two.receive(), two.receive()] == [b"late", b"second"]
-    received = two.receive_descriptor()
+    received = two.receive_descriptor(os.dup)
     assert os.path.sameopenfile(received, descriptor)
     os.close(received)
     os.close(descriptor)
@@ -157,7 +157,7 @@ def test_receive_times_out_if_the_peer_is_silent():
 WAITS = {
     "message": "channel.receive()",
     "rest of a message": "there.send(bytes(2)); channel.receive()",
-    "descriptor": "channel.receive_descriptor()",
+    "descriptor": "channel.receive_descriptor(int)",
     "key": "channel.authenticate(b'key')",
     "room": "channel.send(bytes(1 << 22))",
 }

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -53,11 +52,8 @@ class Connection:
 
     def add_buffer(self, reply: m.Allocated) -> int:
         """Map the new buffer that the server's message `reply` announces, and return the buffer's number."""
-        descriptor = self.channel.receive_descriptor()
-        try:
-            self.free[reply.buffer] = as_bytes(map_shared(descriptor, reply.num_bytes))
-        finally:
-            os.close(descriptor)
+        memory = self.channel.receive_descriptor(lambda descriptor: map_shared(descriptor, reply.num_bytes))
+        self.free[reply.buffer] = as_bytes(memory)
         self.give_back(reply.freed, reply.reclaimed)
         return reply.buffer
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping
 from typing import Any
 
@@ -38,11 +37,8 @@ def receive_state(client: Client, handle: int) -> dict[str, NDArray[Any]]:
         reply = client.exchange(connection, m.GetState(handle))
         if type(reply) is m.Failure:
             return reply
-        descriptor = connection.channel.receive_descriptor()
-        try:
-            return map_private(descriptor, reply.num_bytes), reply.table_bytes
-        finally:
-            os.close(descriptor)
+        memory = connection.channel.receive_descriptor(lambda descriptor: map_private(descriptor, reply.num_bytes))
+        return memory, reply.table_bytes
 
     memory, table_bytes = client.with_connection(receive)
     return unpack(as_bytes(memory), table_bytes)

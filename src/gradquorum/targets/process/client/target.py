@@ -6,7 +6,6 @@ import concurrent.futures
 import contextlib
 import functools
 import logging
-import os
 import threading
 import weakref
 from collections.abc import Callable, Mapping
@@ -181,13 +180,9 @@ class ProcessTarget(AbstractTarget):
         memory: Any = taken.inline
         if memory is None:
             try:
-                descriptor = connection.channel.receive_descriptor()
+                memory = connection.channel.receive_descriptor(lambda file: map_private(file, taken.num_bytes))
             except BrokenChannel as error:
                 self._client.fail(error)
-            try:
-                memory = map_private(descriptor, taken.num_bytes)
-            finally:
-                os.close(descriptor)
         arrays = iter(arrays_of(as_bytes(memory), self._members, taken.parts, counts=True))
         members = [
             (next(arrays), next(arrays), next(arrays)) if isinstance(member, SparseSpec) else next(arrays)

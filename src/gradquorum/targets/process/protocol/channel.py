@@ -23,14 +23,17 @@ import struct
 import time
 from collections.abc import Callable
 from multiprocessing import AuthenticationError, connection
-from typing import Any
+from typing import Any, TypeVar
 
 from gradquorum.core.errors import no_descriptor
 from gradquorum.core.system.clock import monotonic
 from gradquorum.core.system.locks import new_lock, try_acquire
+from gradquorum.core.system.signals import HeldSignals
 from gradquorum.core.system.sockets import AT_ONCE, has_unread
 from gradquorum.targets.process.protocol.messages import MAX_MESSAGE_BYTES
 from gradquorum.targets.process.protocol.sockets import is_from_signal_handler, sockets
+
+T = TypeVar("T")
 
 ANSWER_SECONDS = 30.0
 """The peer is considered dead after this many seconds of silence."""
@@ -235,8 +238,8 @@ class Channel:
             if not self.is_patient:
                 raise BrokenChannel(f"no answer for {timeout:.0f} s")
 
-    def receive_descriptor(self) -> int:
-        """Return the descriptor that follows a message.
+    def receive_descriptor(self, use: Callable[[int], T]) -> T:
+        """Receive the descriptor that follows a message, return `use(descriptor)`, and close the descriptor.
 
         Raises:
             BrokenChannel: the connection broke before the descriptor arrived.
@@ -244,6 +247,18 @@ class Channel:
         """
         try:
             self._wait_for_data()
+        except OSError as error:
+            raise _broken(error) from error
+        with HeldSignals() as signals:
+            signals.hold()  # No object owns the descriptor, so Ctrl-C would leak it, along with its memory.
+            descriptor = self._read_descriptor()
+            try:
+                return use(descriptor)
+            finally:
+                os.close(descriptor)
+
+    def _read_descriptor(self) -> int:
+        try:
             size = socket.CMSG_LEN(array.array("i").itemsize)
             byte, rights, _, _ = self._socket.recvmsg(1, size, socket.MSG_CMSG_CLOEXEC)
         except OSError as error:

@@ -12,6 +12,7 @@ import secrets
 import stat
 
 from gradquorum.core.errors import AuthenticationError, InvalidArgumentError, UnavailableError, no_descriptor
+from gradquorum.core.system.signals import HeldSignals
 from gradquorum.targets.process.protocol.paths import KEY_SUFFIX, no_server_advice
 from gradquorum.targets.process.protocol.routes import followed_route
 from gradquorum.targets.process.protocol.sockets import is_from_signal_handler
@@ -75,9 +76,11 @@ def _read_key(path: str) -> bytes:
         ResourceExhaustedError: this process can open no more files.
     """
     try:
-        with open(path + KEY_SUFFIX, "rb", opener=open_nonblocking) as file:
-            owner = os.fstat(file.fileno()).st_uid
-            key = file.read(_MAX_KEY_BYTES)
+        with HeldSignals() as signals:
+            signals.hold()  # Ctrl-C in the opener would leak the descriptor, which `open` does not own yet.
+            with open(path + KEY_SUFFIX, "rb", opener=open_nonblocking) as file:
+                owner = os.fstat(file.fileno()).st_uid
+                key = file.read(_MAX_KEY_BYTES)
     except OSError as error:
         if is_from_signal_handler(error):
             raise
