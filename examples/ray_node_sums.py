@@ -3,6 +3,7 @@
 Each node has a leader, which runs a `gq.Server` for that node's workers. On Ray, only the leaders count as workers.
 """
 
+import os
 import pickle
 
 import numpy as np
@@ -51,7 +52,6 @@ def lead(group, params, index, placement):
 
 
 def main():
-    ray.init(include_dashboard=False, ignore_reinit_error=True)
     nodes = [node["NodeID"] for node in ray.nodes() if node["Alive"]]
     if len(nodes) == 1:
         nodes *= 2  # One machine stands in for two.
@@ -73,5 +73,6 @@ def main():
 
 
 if __name__ == "__main__":
-    main()
-    ray.shutdown()
+    address = os.environ.get("RAY_ADDRESS")  # Set it to train on a running cluster.
+    with ray.init(address) if address else gq.ray.local_cluster():
+        main()

@@ -5,6 +5,7 @@
 Training resumes from the checkpoint in FOLDER, if given. All nodes need access to that folder.
 """
 
+import os
 import sys
 import tempfile
 
@@ -41,7 +42,6 @@ def train(sync, params):
 
 
 def main(folder=None):
-    ray.init(num_cpus=NUM_WORKERS, include_dashboard=False, ignore_reinit_error=True)
     group = gq.AccumulatorGroup(
         {"emb": gq.SparseSpec("float32", (NUM_ROWS, DIM), "MEAN_BY_COUNT")},
         target=Target(num_shards=2),
@@ -65,5 +65,6 @@ def main(folder=None):
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
-    ray.shutdown()
+    address = os.environ.get("RAY_ADDRESS")  # Set it to train on a running cluster.
+    with ray.init(address) if address else gq.ray.local_cluster(num_cpus=NUM_WORKERS):
+        main(*sys.argv[1:])

@@ -1,5 +1,6 @@
 """Train a table on two shards, with workers started by Ray Train. Needs: pip install 'ray[train]'."""
 
+import os
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
 
@@ -35,7 +36,6 @@ def be_chief(sync):
 
 
 def main():
-    ray.init(num_cpus=NUM_WORKERS, include_dashboard=False, ignore_reinit_error=True)
     group = gq.AccumulatorGroup(
         {"emb": gq.SparseSpec("float32", (NUM_ROWS, DIM), "MEAN_BY_COUNT")},
         target=Target(num_shards=2),
@@ -59,5 +59,6 @@ def main():
 
 
 if __name__ == "__main__":
-    main()
-    ray.shutdown()
+    address = os.environ.get("RAY_ADDRESS")  # Set it to train on a running cluster.
+    with ray.init(address) if address else gq.ray.local_cluster(num_cpus=NUM_WORKERS):
+        main()

@@ -18,8 +18,7 @@ def update(self, *arguments, real=gq.Parameters.update, **options):
 
 gq.Parameters.update = update
 if os.environ["CLUSTER"]:
-    import ray
-    ray.init(address=os.environ["CLUSTER"])
+    os.environ["RAY_ADDRESS"] = os.environ["CLUSTER"]
 del sys.argv[0]
 runpy.run_path(sys.argv[0], run_name="__main__")
 """

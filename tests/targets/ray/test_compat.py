@@ -44,6 +44,7 @@ def test_missing_optional_private_name_is_logged_once(ray, monkeypatch, caplog, 
 @pytest.mark.frameworks
 def test_local_cluster_does_not_start_if_it_cannot_stay_on_loopback(ray, monkeypatch):
     monkeypatch.delattr("ray._private.ray_constants.ENABLE_RAY_CLUSTER")
+    monkeypatch.setattr(ray, "is_initialized", lambda: False)
     before = dict(os.environ)
     with pytest.raises(ImportError, match=r"local_cluster: .*ENABLE_RAY_CLUSTER"), local_cluster():
         pass

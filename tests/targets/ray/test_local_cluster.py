@@ -6,6 +6,7 @@ import os
 import re
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -76,10 +77,68 @@ def test_cluster_stays_on_loopback_sends_no_telemetry_and_leaves_home_empty(tmp_
     assert list(home.iterdir()) == []
 
 
+IN_TURN = """
+import os, ray, gradquorum as gq
+
+options = {"num_cpus": 1, "object_store_memory": 100 << 20}
+for _ in range(2):
+    mode = os.environ.get("RAY_AUTH_MODE")
+    with gq.ray.local_cluster(**options):
+        assert ray.get(ray.remote(lambda: 1).remote(), timeout=60) == 1
+    assert os.environ.get("RAY_AUTH_MODE") == mode
+    with ray.init(include_dashboard=False, **options):
+        assert ray.get(ray.remote(lambda: 2).remote(), timeout=60) == 2
+"""
+
+BESIDE = """
+import glob, os, re, subprocess, sys, gradquorum as gq
+
+def top(**variables):
+    command = [sys.executable, "-m", "gradquorum", "top", "--address", "ray"]
+    return subprocess.run(command, env=environment | variables, capture_output=True, text=True)
+
+environment = dict(os.environ)
+with gq.ray.local_cluster(num_cpus=1, object_store_memory=100 << 20) as ray:
+    acc = gq.SparseConditionalAccumulator("float32", (5, 1), "watched", target="ray")
+    environment["RAY_ADDRESS"] = ray.get_runtime_context().gcs_address
+    done = top(RAY_AUTH_MODE="token")  # Without this setting, Ray retries for 20 s before it fails.
+    if done.returncode:  # Older releases of Ray have no tokens.
+        [pattern] = re.findall(r"RAY_AUTH_TOKEN_PATH .* local_cluster, that is (\\S+)\\. ", done.stderr)
+        [file] = glob.glob(pattern)
+        done = top(RAY_AUTH_MODE="token", RAY_AUTH_TOKEN_PATH=file)
+    assert "watched" in done.stdout, done.stderr
+"""
+
+
+def run_without_network(program, folder):
+    """Run a program in a namespace with only loopback, because a plain `ray.init` would use the network."""
+    isolate = ROOT / "tests" / "only-loopback"
+    if subprocess.run([isolate, "true"], capture_output=True).returncode:
+        pytest.skip("needs the permission to run unshare")
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("RAY_")}
+    with tempfile.TemporaryDirectory() as short:  # Ray's sockets need a short path.
+        environment |= {"HOME": str(folder), "TMPDIR": short}
+        command = [isolate, sys.executable, "-c", program]
+        done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=280)
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.ray
+@pytest.mark.slow
+def test_plain_cluster_and_local_cluster_can_follow_each_other(tmp_path):
+    run_without_network(IN_TURN, tmp_path)
+
+
+@pytest.mark.ray
+@pytest.mark.slow
+def test_top_beside_a_local_cluster_names_the_token_that_lets_it_in(tmp_path):
+    run_without_network(BESIDE, tmp_path)
+
+
 def test_nothing_else_starts_a_cluster():
     files = [file for folder in ("src", "tests", "benchmarks") for file in (ROOT / folder).rglob("*.py")]
     starts = re.compile(r"^\s*(\w+ = )?ray\.init\(|cluster_utils", re.MULTILINE)
     found = {file.name for file in files if starts.search(file.read_text()) and file != Path(__file__)}
     starts_confined = {"local_cluster.py", "chaos.py", "pool_on_raylets.py"}
-    only_joins = {"status.py", "resuming.py", "test_connections.py"}
-    assert found == {*starts_confined, *only_joins, "cluster.py"}  # cluster.py serves programs that have not connected.
+    only_joins = {"cluster.py", "status.py", "test_connections.py"}
+    assert found == {*starts_confined, *only_joins}

@@ -131,7 +131,7 @@ def test_constructor_raises_unavailable_if_ray_cannot_connect(ray, monkeypatch, 
         raise error("nobody answers")
 
     monkeypatch.setattr(ray, "init", init)
-    with pytest.raises(gq.UnavailableError, match="there is no Ray cluster: nobody answers"):
+    with pytest.raises(gq.UnavailableError, match=r"cannot join the Ray cluster .* Ray says: nobody answers"):
         gq.SparseConditionalAccumulator("float32", target="ray")
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import os
 import pkgutil
 import sys
 import threading
@@ -17,6 +18,7 @@ from typing import Any
 
 _logger = logging.getLogger("gradquorum")
 _warned: set[str] = set()
+_AUTH_MODE = "RAY_AUTH_MODE"
 _UNSAFE_SHUTDOWN = "ray.shutdown may end the process while calls are pending"
 
 
@@ -150,6 +152,35 @@ def loopback_only() -> Iterator[None]:
         yield
     finally:
         constants.ENABLE_RAY_CLUSTER = was_enabled
+
+
+@contextlib.contextmanager
+def own_token() -> Iterator[None]:
+    """Keep the authentication of a cluster inside the ``with`` block apart from that of earlier and later clusters.
+
+    Ray caches the first token that it reads. Starting a cluster also turns authentication on for the whole process.
+    """
+    mode = os.environ.get(_AUTH_MODE)
+    _reload_authentication()
+    try:
+        yield
+    finally:
+        if mode is None:
+            os.environ.pop(_AUTH_MODE, None)
+        _reload_authentication()
+
+
+def _reload_authentication() -> None:
+    """Make Ray read its authentication mode and token again."""
+    with contextlib.suppress(ImportError, AttributeError):  # Older releases of Ray have no tokens.
+        pkgutil.resolve_name("ray._raylet:AuthenticationTokenLoader").instance().reset_cache()
+        pkgutil.resolve_name("ray._raylet:Config").initialize("")
+
+
+def started_address() -> str | None:
+    """Return the address of the last cluster that ``ray start`` started or joined on this machine, if any."""
+    find = _optional("ray._private.services:find_bootstrap_address", "only RAY_ADDRESS can name a cluster to join")
+    return None if find is None else find(None)
 
 
 def is_in_io_thread() -> bool:

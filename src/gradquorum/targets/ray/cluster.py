@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import os
 import warnings
 from collections.abc import Mapping
 from typing import Any
 
 from gradquorum.core.errors import GradQuorumError, UnavailableError
 from gradquorum.core.system.support import require_ray
-from gradquorum.targets.ray._compat import implicit_resources, without_init
+from gradquorum.targets.ray._compat import implicit_resources, started_address, without_init
 from gradquorum.targets.ray.shutdown import guard_shutdown, while_connected
 
 PREFIX = "gradquorum:"
 """The prefix of our actors' names and namespaces."""
+_HOW_TO_CONNECT = (
+    "Call ray.init() first, or set RAY_ADDRESS to a running cluster. For a cluster on this machine that stays off the "
+    "network, put your code inside `with gradquorum.ray.local_cluster():`"
+)
 _MAX_CONCURRENCY = 100_000
 """The limit on an actor's pending calls.
 
@@ -42,14 +47,13 @@ def placed(strategy: object, resources: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def connected_ray() -> Any:
-    """Return the `ray` module. Call `ray.init` first if this process is not connected yet.
+    """Return the `ray` module. If this process is not connected yet, join a running cluster. Never start one.
 
-    `ray.init` may start a cluster, so call this only at the start of a constructor, and never in a retry or a
-    background thread.
+    Call this only at the start of a constructor. In a retry or a background thread, it would undo `ray.shutdown`.
 
     Raises:
         GradQuorumError: Ray is not installed.
-        UnavailableError: `ray.init` could not connect to a cluster or start one.
+        UnavailableError: there is no cluster to join, or it cannot be reached.
     """
     require_ray()
     try:
@@ -57,10 +61,17 @@ def connected_ray() -> Any:
     except ImportError as error:
         raise GradQuorumError("target='ray': needs Ray: pip install ray") from error
     if not ray.is_initialized():
+        # Without a cluster to join, `ray.init` would start one that listens on the network. The address "auto" is no
+        # substitute for this check, because it also joins the private cluster of any other program on this machine.
+        address = os.environ.get("RAY_ADDRESS") or started_address()
+        if not address or address == "local":
+            raise UnavailableError(f"target='ray': there is no Ray cluster to join. {_HOW_TO_CONNECT}")
         try:
             ray.init()
-        except (ConnectionError, RuntimeError) as error:
-            raise UnavailableError(f"target='ray': there is no Ray cluster: {error}") from error
+        except (ConnectionError, RuntimeError, ray.exceptions.RayError) as error:
+            raise UnavailableError(
+                f"target='ray': cannot join the Ray cluster at {address!r}. {_HOW_TO_CONNECT}. Ray says: {error}"
+            ) from error
     guard_shutdown()
     return ray
 

@@ -19,7 +19,9 @@ from typing import Any
 
 from gradquorum.core.system.cores import unbound
 from gradquorum.core.system.support import require_ray
-from gradquorum.targets.ray._compat import loopback_only
+from gradquorum.targets.ray._compat import loopback_only, own_token
+
+_HOME_PREFIX = "gradquorum-ray-"
 
 
 @contextlib.contextmanager
@@ -31,16 +33,34 @@ def local_cluster(**options: object) -> Iterator[Any]:
 
     Args:
         **options: arguments for `ray.init`, such as `num_cpus`.
+
+    Raises:
+        RuntimeError: this process is already connected to a cluster. It stays connected.
     """
     require_ray()
     import ray
 
-    try:
-        with confined(), unbound():  # OpenMP may have pinned this thread to a core. Ray must not inherit that.
-            ray.init(address="local", include_dashboard=False, log_to_driver=False, **options)
-        yield ray
-    finally:
-        ray.shutdown()
+    if ray.is_initialized():
+        raise RuntimeError(
+            "local_cluster: this process is already connected to a Ray cluster; use that one, or call ray.shutdown() "
+            "first"
+        )
+    with own_token():
+        try:
+            with confined(), unbound():  # OpenMP may have pinned this thread to a core. Ray must not inherit that.
+                ray.init(address="local", include_dashboard=False, log_to_driver=False, **options)
+            yield ray
+        finally:
+            ray.shutdown()
+
+
+def token_advice() -> str:
+    """Return the advice for a process that cannot join a cluster. Ray's own error does not always name the token."""
+    file = Path(tempfile.gettempdir(), f"{_HOME_PREFIX}*", ".ray", "auth_token")
+    return (
+        "If it needs a token, set RAY_AUTH_MODE=token, and RAY_AUTH_TOKEN_PATH to the token's file. For a "
+        f"local_cluster, that is {file}"
+    )
 
 
 @contextlib.contextmanager
@@ -67,9 +87,9 @@ def confined() -> Iterator[None]:
 def _home() -> str:
     """Return a temporary home folder with a config file that stops Ray from probing for a cloud provider.
 
-    All clusters of this process use the same folder, because Ray writes its authentication token there only once.
+    All clusters of this process use the same folder, and so the same authentication token.
     """
-    home = tempfile.mkdtemp(prefix="gradquorum-ray-")
+    home = tempfile.mkdtemp(prefix=_HOME_PREFIX)
     atexit.register(shutil.rmtree, home, ignore_errors=True)
     Path(home, "ray_bootstrap_config.yaml").write_text("max_workers: 0\n")
     return home

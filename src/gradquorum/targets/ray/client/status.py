@@ -17,6 +17,7 @@ from gradquorum.core.errors import GradQuorumError, UnavailableError
 from gradquorum.core.system.clock import Deadline
 from gradquorum.targets.ray._compat import without_init
 from gradquorum.targets.ray.cluster import PREFIX
+from gradquorum.targets.ray.local_cluster import token_advice
 from gradquorum.targets.status import Status
 
 _ANSWER_SECONDS = 3.0
@@ -45,7 +46,9 @@ def joined_cluster() -> Iterator[None]:
         ray.init(address=address, log_to_driver=False, logging_level=logging.ERROR)
     except (OSError, RuntimeError, ValueError, ray.exceptions.RayError) as error:
         reason = " ".join(str(error).split())
-        raise UnavailableError(f"cannot join a Ray cluster; set RAY_ADDRESS to its address: {reason}") from error
+        raise UnavailableError(
+            f"cannot join a Ray cluster; set RAY_ADDRESS to its address. {token_advice()}. Ray says: {reason}"
+        ) from error
     try:
         yield
     finally:
