@@ -95,7 +95,7 @@ def test_attach_by_name_finds_the_spec_and_another_spec_is_rejected(make, name):
 def test_attach_to_an_unreachable_accumulator_raises_unavailable(make, name, monkeypatch):
     make()
 
-    def fail(self, spec, deadline):
+    def fail(self, spec, deadline, options):
         raise session._GoneError("no answer")
 
     with monkeypatch.context() as patch:

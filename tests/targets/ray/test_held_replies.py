@@ -201,7 +201,7 @@ def test_client_opens_a_coordinator_that_knows_no_version(make, monkeypatch):
     submit = Caller.submit
 
     def submit_to_earlier_release(self, method, *arguments):
-        if method._method_name == "open" and len(arguments) == 5:
+        if method._method_name == "open" and len(arguments) >= 5:
             arguments = (*arguments[:4], "not a version")  # The coordinator raises a TypeError, as release 0.10 does.
         return submit(self, method, *arguments)
 

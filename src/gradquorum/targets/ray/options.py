@@ -6,11 +6,25 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.errors import InvalidArgumentError, show
 from gradquorum.core.inputs.arguments import check_choice, check_count, check_timeout
 from gradquorum.core.inputs.arrays import as_integer
+from gradquorum.core.inputs.limits import MAX_SHARDS
+from gradquorum.core.inputs.paths import check_folder
 
+Option = tuple[str, object]
+"""The name and value of one of a `Target`'s options."""
+
+_SHARED_OPTIONS = ("bounds", "durability", "folder", "lifetime", "num_shards", "resources")
+"""The options that belong to the accumulator, and not to one handle."""
 _START_SECONDS = 60.0
+
+
+class _Default(int):
+    """A default value that can be told from the same number passed by the user."""
+
+
+_ONE_SHARD = _Default(1)
 
 
 class Target:
@@ -21,7 +35,8 @@ class Target:
     faster. It does not if you pass `resources` or `max_bytes`, or if dense members may exceed 1 MiB in all.
 
     Accumulator objects in one Ray namespace share their actors if they were given the same `shared_name` argument. The
-    first object creates the actors. Later objects attach to them, and ignore every `Target` option but `start_timeout`.
+    first object creates the actors. Later objects attach to them. They may omit options, but raise
+    `InvalidArgumentError` if they pass one that differs. Only `start_timeout` is separate for each object.
 
     Args:
         num_shards: the number of shards, across which the row ids are partitioned.
@@ -74,11 +89,20 @@ class Target:
           receiving process for two seconds.
     """
 
-    __slots__ = ("bounds", "durability", "folder", "lifetime", "num_shards", "resources", "start_timeout")
+    __slots__ = (
+        "_has_num_shards",
+        "bounds",
+        "durability",
+        "folder",
+        "lifetime",
+        "num_shards",
+        "resources",
+        "start_timeout",
+    )
 
     def __init__(
         self,
-        num_shards: int = 1,
+        num_shards: int = _ONE_SHARD,
         resources: Mapping[str, Any] | None = None,
         lifetime: str | None = None,
         durability: str | None = None,
@@ -91,17 +115,20 @@ class Target:
             self.start_timeout = check_timeout(start_timeout)
         except InvalidArgumentError:
             raise InvalidArgumentError(
-                f"start_timeout: expected 0 or more seconds, or None; got {start_timeout!r}"
+                f"start_timeout: expected 0 or more seconds, or None; got {show(start_timeout)}"
             ) from None
-        self.num_shards = check_count("num_shards", num_shards)
+        self.num_shards = int(check_count("num_shards", num_shards, most=MAX_SHARDS))
+        self._has_num_shards = num_shards is not _ONE_SHARD
         check_choice("lifetime", lifetime, (None, "detached"))
         check_choice("durability", durability, (None, "checkpoint"))
         if (folder is None) is not (durability is None):
-            raise InvalidArgumentError(f"folder: expected a path if durability='checkpoint', else None; got {folder!r}")
+            raise InvalidArgumentError(
+                f"folder: expected a path if durability='checkpoint', else None; got {show(folder)}"
+            )
         self.durability = durability
-        self.folder = None if folder is None else os.path.abspath(os.fspath(folder))
+        self.folder = None if folder is None else check_folder("folder", folder)
         if resources is not None and not isinstance(resources, Mapping):
-            raise InvalidArgumentError(f"resources: expected a mapping or None, got {resources!r}")
+            raise InvalidArgumentError(f"resources: expected a mapping or None, got {show(resources)}")
         self.resources = dict(resources or {})
         self.lifetime = lifetime
         self.bounds = None if bounds is None else tuple([as_integer("bounds", bound) for bound in bounds])
@@ -109,7 +136,7 @@ class Target:
             list(self.bounds) != sorted(set(self.bounds)) or len(self.bounds) != self.num_shards - 1
         ):
             raise InvalidArgumentError(
-                f"bounds: expected {self.num_shards - 1} ascending ids for {self.num_shards} shards, got {bounds!r}"
+                f"bounds: expected {self.num_shards - 1} ascending ids for {self.num_shards} shards, got {show(bounds)}"
             )
 
     # Old pickle protocols need this method for a class with `__slots__`.
@@ -117,9 +144,41 @@ class Target:
         return None, {name: getattr(self, name) for name in self.__slots__}
 
     def __setstate__(self, state: tuple[None, dict[str, Any]]) -> None:
-        for name, value in {"start_timeout": _START_SECONDS, **state[1]}.items():  # Older pickles lack `start_timeout`.
+        missing_in_older_pickles = {"start_timeout": _START_SECONDS, "_has_num_shards": False}
+        for name, value in {**missing_in_older_pickles, **state[1]}.items():
             setattr(self, name, value)
 
     def __repr__(self) -> str:
-        shown = [name for name in self.__slots__ if name != "start_timeout" or self.start_timeout != _START_SECONDS]
+        shown = list(_SHARED_OPTIONS)
+        if self.start_timeout != _START_SECONDS:
+            shown.append("start_timeout")
         return f"Target({', '.join(f'{name}={getattr(self, name)!r}' for name in shown)})"
+
+
+def given_options(target: Target) -> list[Option]:
+    """Return the options that the user has passed, and that an existing accumulator must therefore have."""
+    names = [name for name in _SHARED_OPTIONS if getattr(target, name)]
+    if not target._has_num_shards:
+        names.remove("num_shards")
+    return [(name, getattr(target, name)) for name in names]
+
+
+def check_same_options(shared_name: str, existing: Target, given: Sequence[Option]) -> None:
+    """Check a new handle's options against those with which the accumulator was created.
+
+    Raises:
+        InvalidArgumentError: an option differs.
+    """
+    different = {name: value for name, value in given if value != getattr(existing, name)}
+    # Two paths may lead to the same folder.
+    folder = different.get("folder")
+    if existing.folder and isinstance(folder, str) and os.path.realpath(folder) == os.path.realpath(existing.folder):
+        del different["folder"]
+    if different:
+        expected = ", ".join(f"{name}={getattr(existing, name)!r}" for name in different)
+        got = ", ".join(f"{name}={value!r}" for name, value in different.items())
+        raise InvalidArgumentError(
+            f"target: expected {expected}, with which the accumulator {shared_name!r} was created; got {got}. Pass "
+            "the same Target everywhere, or use another shared_name. To replace the accumulator, attach to it with "
+            "target='ray', and call close(for_all=True)"
+        )

@@ -9,7 +9,7 @@ import os
 import secrets
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from queue import SimpleQueue
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, TypeVarTuple, cast
@@ -25,6 +25,7 @@ from gradquorum.targets.ray._compat import actor_id
 from gradquorum.targets.ray.client.calls import Caller, future_of, raise_unless_lost
 from gradquorum.targets.ray.client.in_flight import InFlight
 from gradquorum.targets.ray.cluster import ACTOR_OPTIONS, actor_name, find_actor, placed, runtime_context
+from gradquorum.targets.ray.options import Option, given_options
 from gradquorum.targets.ray.protocol.messages import (
     VERSION,
     Abandoned,
@@ -72,7 +73,7 @@ def client_for(shared_name: str, spec: RoundSpec | None, target: Any, create: bo
     `target` holds the user's options for Ray.
 
     Raises:
-        InvalidArgumentError: the accumulator has a different spec.
+        InvalidArgumentError: the accumulator has a different spec, or differs in an option of `target`.
         NoSuchAccumulatorError: the accumulator does not exist and cannot be created.
         UnavailableError: its actors cannot be started, or do not answer within the target's `start_timeout`.
     """
@@ -93,7 +94,7 @@ def client_for(shared_name: str, spec: RoundSpec | None, target: Any, create: bo
                 client = _clients[shared_name] = Client(shared_name, actor)
         _start_releasing()
         with contextlib.suppress(_GoneError):
-            return client, *client.open(spec, deadline)
+            return client, *client.open(spec, deadline, given_options(target))
         if deadline.passed:
             raise UnavailableError(
                 f"the accumulator {shared_name!r} is shutting down, so its name is still in use; try again"
@@ -314,19 +315,19 @@ class Client(Caller):
                 on_retry(seen, answer)
             seen = self.incarnation
 
-    def open(self, spec: RoundSpec | None, deadline: Deadline) -> tuple[int, Opened]:
+    def open(self, spec: RoundSpec | None, deadline: Deadline, options: Sequence[Option] = ()) -> tuple[int, Opened]:
         """Open a handle, and return its number and the coordinator's reply. A failed attempt is fully undone.
 
         Raises:
             _GoneError: this coordinator's accumulator is closed.
             UnavailableError: the actors cannot be started, or the deadline has passed.
-            GradQuorumError: the coordinator rejects the spec, the checkpoint folder or the requested Ray resources.
+            GradQuorumError: the coordinator rejects the spec, the `options`, the checkpoint folder or the resources.
         """
         from ray.exceptions import GetTimeoutError, RayError
 
         number = self.new_number()
         try:
-            opened = self._ask_to_open(number, spec, deadline)
+            opened = self._ask_to_open(number, spec, deadline, options)
             with self._lock:
                 self._open.add(number)
                 self.shards, self.bounds = opened.shards, opened.bounds
@@ -347,7 +348,9 @@ class Client(Caller):
             raise
         return number, opened
 
-    def _ask_to_open(self, number: int, spec: RoundSpec | None, deadline: Deadline) -> Opened:
+    def _ask_to_open(
+        self, number: int, spec: RoundSpec | None, deadline: Deadline, options: Sequence[Option]
+    ) -> Opened:
         """Request a handle, and retry while the coordinator is restarting."""
         from ray.exceptions import GetTimeoutError, RayActorError, RayError, RayTaskError
 
@@ -362,7 +365,7 @@ class Client(Caller):
                     self._keepalive = self.submit(self.coordinator.keepalive, self.token)
                 arguments = self.token, [self._keepalive], number, spec
                 if has_version:
-                    call = self.submit(self.coordinator.open, *arguments, self.version)
+                    call = self.submit(self.coordinator.open, *arguments, self.version, *options)
                 else:
                     call = self.submit(self.coordinator.open, *arguments)
                 return cast(Opened, self.get(call, _seconds_left(deadline)))

@@ -61,8 +61,8 @@ def open_on_ray(target: Any, shared_name: str, spec: RoundSpec | None, create: b
 
     Raises:
         ClosedError: the accumulator does not exist, and `create` is False.
-        InvalidArgumentError: the accumulator has a different spec; or it does not exist and `spec` is None; or the
-            `staleness` option is a user-defined function.
+        InvalidArgumentError: the accumulator has a different spec, or differs in an option that `target` gives; or it
+            does not exist and `spec` is None; or the `staleness` option is a user-defined function.
         UnavailableError: there is no cluster, or the actors are not ready within `start_timeout`.
         GradQuorumError: Ray is not installed.
     """

@@ -28,6 +28,7 @@ from gradquorum.targets.ray.coordinator.recovery import Recovery
 from gradquorum.targets.ray.coordinator.sessions import Session
 from gradquorum.targets.ray.coordinator.take import TakeQueue
 from gradquorum.targets.ray.coordinator.update import UpdateHandler
+from gradquorum.targets.ray.options import Option, check_same_options
 from gradquorum.targets.ray.protocol.codec import PackedAnswers
 from gradquorum.targets.ray.protocol.messages import (
     VERSION,
@@ -50,7 +51,7 @@ Ts = TypeVarTuple("Ts")
 _GRACE_SECONDS = 60.0
 """How long an accumulator stays open without any client."""
 _RESTART_SECONDS = 60.0
-"""How long calls wait for a restarting shard, and how long a closing coordinator waits for `take_grad` calls."""
+"""How long calls wait for a restarting shard, and how long closing waits for `take_grad` calls or an update."""
 _END_SECONDS = 0.2
 """How long a closing coordinator stays alive to send its last replies."""
 _STATUS_SECONDS = 0.5
@@ -116,7 +117,7 @@ class Coordinator:
         holds_rows = getattr(target, "holds_rows", False)  # Creators before release 0.12 do not set it.
         self._shared_name = shared_name
         self._spec = spec
-        self._resources = target.resources
+        self._target = target
         self._is_detached = target.lifetime == "detached"  # A detached accumulator outlives its clients.
         self._threads = ThreadPoolExecutor(_MAX_WAITS, thread_name_prefix="gradquorum")
         self._sessions: dict[bytes, Session] = {}
@@ -166,9 +167,15 @@ class Coordinator:
         return None if self._is_over and not self.recovery.is_lost else self.recovery.status()
 
     async def open(
-        self, token: bytes, keepalive: list[Any], number: int, spec: RoundSpec | None, version: int = 1
+        self,
+        token: bytes,
+        keepalive: list[Any],
+        number: int,
+        spec: RoundSpec | None,
+        version: int = 1,
+        *options: Option,
     ) -> Opened | Failure:
-        """Open a handle for a client that uses this `version` of the protocol."""
+        """Open a handle for a client that uses this `version` of the protocol, and requires these `options`."""
         if version > VERSION:
             return Failure(
                 GradQuorumError(
@@ -189,7 +196,7 @@ class Coordinator:
                 # Recovery has failed permanently. Report a closed accumulator, so that the client creates a new one.
                 self._end()
                 return Failure(ClosedError("the accumulator has been closed"))
-            return await self._open(session, number, spec, version)
+            return await self._open(session, number, spec, version, options)
         finally:
             session.opening.discard(number)
 
@@ -201,14 +208,17 @@ class Coordinator:
         if number in session.handles:
             self._undoing = asyncio.ensure_future(self._close(token, number, False))
         self._end_if_never_opened()
-        return Abandoned(self._is_over, tuple(sorted(self.recovery.unanswered)), self._resources)
+        return Abandoned(self._is_over, tuple(sorted(self.recovery.unanswered)), self._target.resources)
 
     @_rpc
-    async def _open(self, session: Session, number: int, spec: RoundSpec | None, version: int) -> Opened:
+    async def _open(
+        self, session: Session, number: int, spec: RoundSpec | None, version: int, options: Sequence[Option]
+    ) -> Opened:
         if self._is_over or number in session.cancelled or session.ended.is_set():
             raise ClosedError("the accumulator has been closed")
         if spec is not None:
             self._spec.check_same(self._shared_name, spec)
+        check_same_options(self._shared_name, self._target, options)
         handle = self.recovery.host.state.open()
         assert handle is not None
         session.handles[number] = handle
@@ -265,13 +275,17 @@ class Coordinator:
     async def close(self, token: bytes, number: int, for_all: bool) -> int:
         """Close a handle, and return the number of discarded gradients.
 
-        `for_all` closes the accumulator for all clients, even if a shard has died.
+        `for_all` closes the accumulator for all clients, even if a shard has died. Closing the accumulator waits for
+        an update that the shards have yet to apply, so that the caller can then read its result.
         """
         count = await self._close(token, number, for_all)
         if for_all:
             if self.recovery.checkpoint is not None:
                 self.recovery.checkpoint.remove()
             self._end()
+        if self._is_over:
+            with contextlib.suppress(TimeoutError):  # A hung shard must not block the caller. `_kill` keeps waiting.
+                await asyncio.wait_for(self.recovery.updated.wait(), _RESTART_SECONDS)
         return count
 
     @_rpc
@@ -380,10 +394,12 @@ class Coordinator:
 
         self.recovery.stop()
         until = monotonic() + _RESTART_SECONDS
-        has_undelivered = True
-        while has_undelivered and monotonic() < until:
+        is_needed = True
+        while is_needed:
             # Check first and then sleep, so that the reply to the last `take_grad` call has time to go out.
-            has_undelivered = self.recovery.has_undelivered
+            is_delivering = self.recovery.has_undelivered and monotonic() < until
+            # An update has no time limit: its round is already consumed, and its gradients would die with this actor.
+            is_needed = is_delivering or not self.recovery.updated.is_set()
             await asyncio.sleep(_END_SECONDS)
         # Shards that also store the model's parameters outlive the accumulator and terminate themselves later.
         if not self.recovery.binding.status.is_bound:

@@ -97,8 +97,9 @@ class Recovery:
         """For each shard, the gradients to free in its next `free` call. A `Key` identifies one gradient."""
         self._freeing: set[int] = set()
         """The shards with a `free` call in flight."""
-        self._is_updating = False
-        """Whether the shards are applying an update to their tables. See `updating`."""
+        self.updated = asyncio.Event()
+        """Set unless the shards are receiving or applying an update to their tables. See `updating`."""
+        self.updated.set()
         self.reason = "the coordinator was restarted"
         """Why the previous incarnation ended."""
         self._must_begin_again = False
@@ -413,7 +414,9 @@ class Recovery:
 
     def flush(self) -> None:
         """Tell the shards to free the rows of the gradients that the coordinator no longer references."""
-        if self.is_beginning or self.is_lost or self._is_updating:
+        if self.is_beginning or self.is_lost:
+            return
+        if self.local_shard is None and not self.updated.is_set():
             return
         self._collect(self._unneeded)
         for shard in set(self._unneeded) - self._freeing:
@@ -425,13 +428,14 @@ class Recovery:
         """Yield the keys of the gradients that each shard should free after it has updated its embedding tables.
 
         The caller sends the keys with the update, which saves a call. `flush` is a no-op inside the context, because a
-        separate `free` call could overtake the update, and free rows that the update needs.
+        separate `free` call could overtake the update, and free rows that the update needs. Neither applies to rows
+        in this process, which are merged before the update.
         """
-        self._is_updating = self.local_shard is None  # Our own rows are merged before the update.
+        self.updated.clear()
         try:
-            yield self._collect({}) if self._is_updating else {}
+            yield self._collect({}) if self.local_shard is None else {}
         finally:
-            self._is_updating = False
+            self.updated.set()
 
     def _collect(self, by_shard: dict[int, list[Key]]) -> dict[int, list[Key]]:
         """Move the keys that are no longer referenced into `by_shard`, and return it."""
