@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeVar
 
 from gradquorum.api.base import AbstractAccumulator
 from gradquorum.api.internal import check_take, target_of, with_target
-from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.errors import InvalidArgumentError, show
 from gradquorum.core.inputs.arguments import check_timeout, check_worker
 from gradquorum.core.inputs.arrays import as_integer
 from gradquorum.core.rounds.membership import Worker
@@ -149,7 +149,7 @@ def watch(accumulator: AbstractAccumulator[Any], calls: Mapping[W, Any]) -> None
     checked = [(check_worker(worker), call) for worker, call in calls.items()]
     for worker, call in checked:
         if not isinstance(call, ObjectRef):
-            raise InvalidArgumentError(f"calls[{worker!r}]: expected a ray.ObjectRef, got {call!r}")
+            raise InvalidArgumentError(f"calls[{worker!r}]: expected a ray.ObjectRef, got {show(call)}")
     for worker, call in checked:
         target.watch(worker, call)
 
@@ -161,5 +161,5 @@ def _on_ray(accumulator: AbstractAccumulator[Any]) -> RayTarget:
 
     target = target_of(accumulator)
     if not isinstance(target, (RayTarget, PendingTarget)):
-        raise InvalidArgumentError(f"accumulator: expected an accumulator on Ray, got {accumulator!r}")
+        raise InvalidArgumentError(f"accumulator: expected an accumulator on Ray, got {show(accumulator)}")
     return target

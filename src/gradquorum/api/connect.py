@@ -17,6 +17,7 @@ from gradquorum.core.errors import (
     InvalidArgumentError,
     NoSuchNameError,
     UnavailableError,
+    show,
 )
 from gradquorum.targets.factory import attach_target, set_default
 
@@ -97,7 +98,7 @@ def attach(shared_name: str, target: TargetLike | None = None, *, timeout: float
         dtype('float32')
     """
     if not isinstance(shared_name, str):
-        raise InvalidArgumentError(f"shared_name: expected a string, got {shared_name!r}")
+        raise InvalidArgumentError(f"shared_name: expected a string, got {show(shared_name)}")
     opened, spec = wait_until_found("attach", lambda: attach_target(shared_name, target), timeout, _describe_missing)
     kind = _KINDS.get(spec.kind)
     if kind is None:

@@ -10,8 +10,9 @@ from typing import Literal, NoReturn, Self, TypedDict, Unpack, overload
 from gradquorum.api.accumulators import ConditionalAccumulator, SparseConditionalAccumulator
 from gradquorum.api.argument_types import DTypeLike, ShapeLike
 from gradquorum.api.groups import AccumulatorGroup
-from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.errors import InvalidArgumentError, show
 from gradquorum.core.inputs.arguments import check_count
+from gradquorum.core.inputs.paths import check_folder
 from gradquorum.core.inputs.specs import AbstractSpec, EngineName, Reduction, RoundSpec
 from gradquorum.core.inputs.staleness import Staleness
 from gradquorum.core.system.support import require_processes
@@ -159,10 +160,10 @@ class Server(AbstractServer):
         require_processes("Server", "use threads and the local target")
         if max_bytes is not None:
             max_bytes = check_count("max_bytes", max_bytes, or_none=True)
-        if checkpoint is not None and not (isinstance(checkpoint, (str, os.PathLike)) and os.fspath(checkpoint)):
-            raise InvalidArgumentError(f"checkpoint: expected the path of a folder, or None; got {checkpoint!r}")
+        if checkpoint is not None:
+            checkpoint = check_folder("checkpoint", checkpoint)
         if type(checkpoint_every) not in (int, float) or not 0 <= checkpoint_every <= threading.TIMEOUT_MAX:
-            raise InvalidArgumentError(f"checkpoint_every: expected seconds, 0 or more; got {checkpoint_every!r}")
+            raise InvalidArgumentError(f"checkpoint_every: expected seconds, 0 or more; got {show(checkpoint_every)}")
         self._service = Service(address, authkey, max_bytes, checkpoint, checkpoint_every)
 
     @property

@@ -253,9 +253,7 @@ def test_invalid_checkpoint_arguments_are_rejected(tmp_path):
     (tmp_path / "file").write_text("")
     with pytest.raises(gq.InvalidArgumentError, match="checkpoint: cannot create or write to"):
         gq.Server(tmp_path / "server", checkpoint=tmp_path / "file")
-    with pytest.raises(gq.InvalidArgumentError, match="checkpoint: cannot create or write to"):
-        gq.Server(tmp_path / "server", checkpoint="\0")
-    for what in (3, "", b"kept"):
+    for what in (3, "", "\0"):
         with pytest.raises(gq.InvalidArgumentError, match="checkpoint: expected the path"):
             gq.Server(tmp_path / "server", checkpoint=what)
     for every in (-1, float("nan"), float("inf"), None, "1", True):

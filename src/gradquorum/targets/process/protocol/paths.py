@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import shlex
 
-from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.errors import InvalidArgumentError, show
 
 KEY_SUFFIX = ".key"
 DIRECTORY_PREFIX = "gradquorum-"
@@ -21,7 +21,7 @@ def as_path(address: str | os.PathLike[str]) -> str:
         InvalidArgumentError: `address` is not a valid path for a Unix socket.
     """
     if not isinstance(address, (str, os.PathLike)) or isinstance(os.fspath(address), bytes):
-        raise InvalidArgumentError(f"address: expected a path, got {address!r}")
+        raise InvalidArgumentError(f"address: expected a path, got {show(address)}")
     if "://" in os.fspath(address):
         raise InvalidArgumentError(
             f"address: expected the path of a Unix socket, got the URL {os.fspath(address)!r}: a server accepts only "

@@ -71,7 +71,7 @@ class Checkpoints:
             # Lock a file and not the directory, because any user who can read the directory could lock it.
             self._lock_path = os.path.join(self._directory, _LOCK_NAME)
             self._lock = os.open(self._lock_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
-        except (OSError, ValueError) as error:  # A NUL in the path raises ValueError.
+        except OSError as error:
             raise InvalidArgumentError(f"checkpoint: cannot create or write to the directory: {error}") from error
         try:
             if not try_lock(self._lock):

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.rounds.pacing import StepWait
 from gradquorum.core.system.clock import Deadline
 from gradquorum.targets.codec import from_text, to_text
@@ -27,6 +28,12 @@ from gradquorum.targets.process.server.waits import wait_for_step, wait_while_co
 def _open(server: ServerContext, peer: Peer, message: m.Open) -> m.Opened:
     spec = None if message.spec is None else from_spec(message.spec)
     hosted, handle = server.registry.open(from_text(message.shared_name), spec, create=message.create)
+    if len(hosted.members) > m.MAX_MEMBERS:  # Only the server's own process can create such a group.
+        server.registry.close(hosted, handle)
+        raise InvalidArgumentError(
+            f"members: expected at most {m.MAX_MEMBERS} in a group that other processes use, but "
+            f"{hosted.shared_name!r} has {len(hosted.members)}; use several groups"
+        )
     number = peer.opened = peer.session.add(hosted, handle)
     found = to_spec(hosted.spec) if spec is None else None
     return m.Opened(number, to_text(hosted.host.engine_name), found, hosted.state.num_workers, paces_workers=True)
