@@ -1,9 +1,7 @@
 """Under JAX's mappings, our functions give the right result, or say that they cannot."""
 
 import contextlib
-import logging
 import threading
-from unittest import mock
 
 import numpy as np
 import pytest
@@ -76,13 +74,16 @@ def check_each_device_applies_its_gradient(mapping):
     assert acc.take_grad(2, timeout=0) == 2
 
 
-def check_taking_warns_on_several_devices(mapping):
+def check_taking_is_rejected_on_several_devices(mapping):
     acc = gq.ConditionalAccumulator("float32", (1,))
-    for num_devices in 1, 2:
-        take = mapping(lambda one: one + gqj.take_grad(acc, 1, size=1), num_devices)
-        with mock.patch.object(logging.getLogger("gradquorum"), "warning") as warning:
-            jax.eval_shape(take, np.ones((num_devices, 1), np.float32))
-        assert warning.call_count == num_devices - 1
+    acc.apply_grad([2.0])
+
+    def take(one):
+        return one + gqj.take_grad(acc, 1, size=1, timeout=0)
+
+    with pytest.raises(gq.InvalidArgumentError, match=r"got 2 under pmap or shard_map.* outside the mapped function"):
+        mapping(take, 2)(np.ones((2, 1), np.float32))
+    assert mapping(take, 1)(np.ones((1, 1), np.float32)) == 3
 
 
 def check_jit_accumulates_sharded_inputs():
@@ -112,5 +113,5 @@ if __name__ == "__main__":
         check_accumulating_is_rejected_on_several_devices(mapping)
         check_single_steps_keep_the_devices_apart(mapping)
         check_each_device_applies_its_gradient(mapping)
-        check_taking_warns_on_several_devices(mapping)
+        check_taking_is_rejected_on_several_devices(mapping)
     check_jit_accumulates_sharded_inputs()

@@ -1,5 +1,7 @@
 """A traced apply runs after its function has returned, and must still carry the step that it was computed for."""
 
+import contextlib
+
 import jax
 import jax.numpy as jnp
 import pytest
@@ -90,3 +92,46 @@ def test_close_before_the_traced_apply_ends_the_loop(acc, run_thread):
     steps = []
     run_thread(work).result()
     assert steps == [0]
+
+
+def compiled_apply(receiver):
+    """Return a function that applies a gradient asynchronously. It has been compiled, and has run once."""
+    options = {"local_step": None, "worker": 0} if isinstance(receiver, gq.SparseConditionalAccumulator) else {}
+    submit = jax.jit(lambda rows: gqj.apply_grad(receiver, (jnp.array([1]), rows), **options))
+    assert submit(slow_rows(0.0))
+    return lambda: submit(slow_rows(0.0))
+
+
+@pytest.mark.parametrize("kind", ["plain", "replicas"])
+@pytest.mark.parametrize("receiver", ["worker", "accumulator"])
+def test_later_applies_work_after_a_close_in_a_loop(acc, run_thread, kind, receiver):
+    def work():
+        with gq.SparseConditionalAccumulator("float32", (5, 1)) as other:
+            later = compiled_apply(other)
+            with worker_of(acc, kind) as worker:
+                for _ in worker:
+                    submit = compiled_apply(worker if receiver == "worker" else acc)
+                    acc.close()
+                    if receiver == "worker":
+                        assert not submit()
+                    else:
+                        with contextlib.suppress(jax.errors.JaxRuntimeError):  # JAX may run the call synchronously.
+                            submit()
+            assert later()
+
+    run_thread(work).result()
+
+
+@pytest.mark.parametrize("call", ["apply", "take"])
+def test_new_accumulator_works_after_a_traced_call_has_raised_for_a_close(run_thread, call):
+    def work():
+        with gq.SparseConditionalAccumulator("float32", (5, 1)) as closed:
+            submit = compiled_apply(closed)
+            take = jax.jit(lambda rows: rows + gqj.take_grad(closed, 1, size=1)[1])
+            take(slow_rows(0.0)).block_until_ready()
+        with pytest.raises(jax.errors.JaxRuntimeError, match="closed"):
+            jax.block_until_ready(submit() if call == "apply" else take(slow_rows(0.0)))
+        with gq.SparseConditionalAccumulator("float32", (5, 1)) as other:
+            assert compiled_apply(other)()
+
+    run_thread(work).result()

@@ -106,6 +106,12 @@ def steps_of(worker: AbstractWorker, begin: Callable[[], int]) -> Iterator[int]:
     return worker._steps(begin)
 
 
+def is_in_loop(receiver: AbstractReceiver) -> bool:
+    """Return whether `receiver` is a worker whose loop will end by itself once the accumulator is closed."""
+    worker = getattr(receiver, "_worker", receiver)  # A worker of `SyncReplicas` wraps one of ours.
+    return isinstance(worker, AbstractWorker) and worker._is_iterated and worker._is_usable()
+
+
 def set_barrier(receiver: AbstractReceiver, barrier: Callable[[], None]) -> None:
     """Make the workers of `receiver`'s accumulator call `barrier` before they begin a step or leave."""
     receiver._set_barrier(barrier)

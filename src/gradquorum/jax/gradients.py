@@ -2,25 +2,23 @@
 
 from __future__ import annotations
 
-import contextlib
-import logging
 from collections.abc import Mapping
 from typing import Any, SupportsFloat, SupportsIndex
 
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.experimental import io_callback
 from jax.experimental.sparse import BCOO
 
 from gradquorum.api.argument_types import GradientLike, TensorLike
 from gradquorum.api.base import AbstractAccumulator
-from gradquorum.api.internal import build_result, check_take, offer, set_barrier, spec_of, take_as
+from gradquorum.api.internal import build_result, check_take, is_in_loop, offer, set_barrier, spec_of, take_as
 from gradquorum.api.receiver import AbstractReceiver
 from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
 from gradquorum.core.inputs.arguments import check_count, check_flag, check_timeout
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
 from gradquorum.core.values.gradients import SparseGradient
+from gradquorum.jax.callbacks import CLOSE_ERRORS, await_callbacks, call_in_order
 from gradquorum.jax.tracing import is_tracing, num_mapped_devices
 
 
@@ -65,11 +63,11 @@ def apply_grad(accumulator: AbstractReceiver, grad: GradientLike, **options: obj
             matrix, an id equal to the table's number of rows marks padding. A dense accumulator takes an array, and a
             group takes a mapping from member names to gradients.
         **options: the options of the accumulator's own method: `local_step`, `worker`, `sequence`, `weight`, `copy` and
-            `timeout`. Numeric options may be traced values. A worker also takes `wait`. Inside a traced function, JAX
-            wraps the `ClosedError` at the end of training, so the worker's ``with`` block does not suppress it.
+            `timeout`. Numeric options may be traced values. A worker also takes `wait`.
 
     Returns:
         An `ApplyReceipt` or, under tracing, a scalar bool array that indicates whether the gradient was accepted.
+        In a loop over a worker, that array is False if training has been closed, and the loop then ends.
 
     Raises:
         InvalidArgumentError: the gradient is invalid. Nothing has changed. In a traced function, JAX raises
@@ -104,17 +102,16 @@ def apply_grad(accumulator: AbstractReceiver, grad: GradientLike, **options: obj
 
     def call(grad: Any, numbers: Mapping[str, Any]) -> np.bool_:
         known = {name: np.asarray(number).item() for name, number in numbers.items()}
-        return np.bool_(offer(accumulator, grad, {**options, **known}))
+        try:
+            return np.bool_(offer(accumulator, grad, {**options, **known}))
+        except CLOSE_ERRORS:
+            if is_in_loop(accumulator):  # JAX would wrap the error, so the worker's `with` block would not end quietly.
+                return np.False_
+            raise
 
     if isinstance(accumulator, AbstractReceiver):
-        set_barrier(accumulator, _await_callbacks)
-    return io_callback(call, jax.ShapeDtypeStruct((), np.bool_), grad, traced, ordered=True)
-
-
-def _await_callbacks() -> None:
-    """Wait for the callbacks that this thread has dispatched. JAX logs their errors, and their results raise them."""
-    with contextlib.suppress(jax.errors.JaxRuntimeError):
-        jax.effects_barrier()
+        set_barrier(accumulator, await_callbacks)
+    return call_in_order(call, jax.ShapeDtypeStruct((), np.bool_), grad, traced)
 
 
 def take_grad(
@@ -144,8 +141,8 @@ def take_grad(
         A dense accumulator returns an array, and a group returns a dict with one result per member.
 
     Raises:
-        InvalidArgumentError: an argument is invalid, the round has more rows than `size`, or an id is too large for
-            JAX's integer dtype. The gradients are kept for the next call.
+        InvalidArgumentError: an argument is invalid, the round has more rows than `size`, an id is too large for
+            JAX's integer dtype, or `pmap` or `shard_map` maps the call over several devices. The gradients are kept.
         InvalidDTypeError: the accumulator's dtype requires `jax_enable_x64`. Nothing has changed.
         DeadlineExceededError: the wait timed out. Other errors from the accumulator's own `take_grad` also propagate.
             When a traced function runs, JAX turns any error into a `jax.errors.JaxRuntimeError` with the same message.
@@ -186,20 +183,17 @@ def take_grad(
     def take() -> Any:
         return take_as(accumulator, number, seconds, exact, build)
 
+    if (num_devices := num_mapped_devices()) > 1:
+        raise InvalidArgumentError(
+            f"take_grad: expected one device, got {num_devices} under pmap or shard_map, each of which would take a "
+            "round of its own; call take_grad outside the mapped function, and pass its result in"
+        )
     if size is None:
         if is_tracing():
             raise InvalidArgumentError("size is required in a traced function; pass the number of rows to pad to")
         taken = take()
     else:
-        if (num_devices := num_mapped_devices()) > 1:
-            logging.getLogger("gradquorum").warning(
-                "take_grad: under pmap or shard_map, each of the %d devices takes a round of its own, so replicas "
-                "diverge or wait forever. To give all devices the same gradient, take it outside the mapped function",
-                num_devices,
-            )
-        taken = io_callback(
-            take, {name: _result_of(name, specs[name], sizes.get(name)) for name in specs}, ordered=True
-        )
+        taken = call_in_order(take, {name: _result_of(name, specs[name], sizes.get(name)) for name in specs})
     return taken[""] if "" in specs else taken
 
 
