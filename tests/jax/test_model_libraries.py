@@ -135,16 +135,16 @@ def test_restored_state_continues_like_the_original_and_independently(saver, tmp
 
 
 @modes
-def test_state_restored_mid_accumulation_logs_its_lost_gradients(jit, caplog):
+def test_state_restored_mid_accumulation_is_rejected_and_the_advice_works(jit):
     params = {"table": jnp.zeros((4, 1))}
     tx = gqj.MultiSteps(optax.sgd(1.0), 2, size=2)
     update = jax.jit(tx.update) if jit else tx.update
     _, state = update({"table": rows(1)}, tx.init(params))
-    _, state = update({"table": rows(2)}, pickle.loads(pickle.dumps(state)))
+    state = pickle.loads(pickle.dumps(state))
+    with pytest.raises((gq.InvalidArgumentError, jax.errors.JaxRuntimeError), match="restored state, got 1"):
+        update({"table": rows(2)}, state)
+    _, state = update({"table": rows(2)}, state._replace(mini_step=state.mini_step * 0))
     assert int(state.mini_step) == 1
-    assert (
-        caplog.text.count("the state expects 1 accumulated gradients, but the next step will use the 0 that exist") == 1
-    )
 
 
 @modes

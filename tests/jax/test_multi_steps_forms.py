@@ -42,7 +42,7 @@ def test_update_compiled_for_another_layout_raises_at_run_time():
     state = tx.init(PARAMS)
     sparse = jax.jit(tx.update).lower(rows([1]), state, PARAMS).compile()
     dense = {"table": jnp.ones((10, 1))}
-    tx.update(dense, state, PARAMS)
+    _, state = tx.update(dense, state, PARAMS)
     with pytest.raises(jax.errors.JaxRuntimeError, match="same layout as earlier gradients"):
         jax.block_until_ready(sparse(rows([1]), state, PARAMS))
     updates, _ = tx.update(dense, state, PARAMS)

@@ -12,13 +12,13 @@ from typing import Any, Literal, NamedTuple, Protocol, TypeVar
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.experimental import io_callback
 
 from gradquorum.api.groups import AccumulatorGroup
 from gradquorum.api.internal import build_result, take_as
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.arguments import check_choice, check_count
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
+from gradquorum.jax.callbacks import call_in_order
 from gradquorum.jax.gradients import narrow_and_pad
 from gradquorum.jax.row_steps import Leaf, RowStepper
 from gradquorum.jax.tracing import is_tracing, num_mapped_devices, shape_only_counter
@@ -38,15 +38,15 @@ class MultiStepsState(NamedTuple):
     """The state of `MultiSteps`.
 
     You can save the state with pickle, `flax.serialization`, Orbax or `eqx.tree_serialise_leaves`, but the accumulated
-    gradients are not saved. If you restore a state that was saved while `mini_step` was not 0, the next update logs a
-    warning.
+    gradients are not saved. If you restore a state that was saved while `mini_step` was not 0, the next update
+    raises.
 
     Attributes:
         mini_step: an int32 scalar, the number of gradients currently accumulated.
         gradient_step: an int32 scalar, the number of optimizer steps so far.
         num_skipped: an int32 scalar, the number of gradients dropped because they contained NaN or infinity.
         inner_state: the state of the inner transformation.
-        window: the mutable buffer of accumulated gradients. Later states share it, so never reuse an old state.
+        window: the mutable buffer of accumulated gradients. Later states share it, so use each state once.
 
     Example:
         >>> import jax.numpy as jnp, optax, gradquorum.jax as gqj
@@ -167,8 +167,10 @@ class MultiSteps:
 
         Raises:
             InvalidArgumentError: the gradients differ from earlier ones in structure, shape or dtype, sparse gradients
-                are traced without `size`, or several devices would share the buffer. The state is then unchanged.
-            jax.errors.JaxRuntimeError: in a traced function, an id is out of range or there are more rows than `size`.
+                are traced without `size`, several devices would share the buffer, or the buffer does not hold the
+                gradients of `state`, which was used before or restored. The state is then unchanged.
+            jax.errors.JaxRuntimeError: in a traced function, the buffer does not hold the gradients of `state`, an id
+                is out of range, or there are more rows than `size`.
         """
         leaves, structure = jax.tree_util.tree_flatten_with_path(updates, is_leaf=is_sparse)
         layout = [leaf_of(path, leaf) for path, leaf in leaves]
@@ -178,13 +180,13 @@ class MultiSteps:
             accepted, held, due, merged = self._accumulate_traced(state, form, gradients)
             state = state._replace(mini_step=held, num_skipped=state.num_skipped + jnp.where(accepted, 0, 1))
             return self._advance(due, merged, form, state, params, extra)
-        state.window.check_state(state.mini_step)  # This also waits for a jitted update that is still running.
+        state.window.check_state(state.mini_step, state.gradient_step)  # This waits for a running jitted update.
         accepted, due = self._accumulate(state.window, form, gradients)
         state = state._replace(num_skipped=state.num_skipped + (0 if accepted else 1))
         if due:
             return self._step(state, params, extra)
-        state = state._replace(mini_step=jnp.asarray(state.window.report()))
-        return self._advance(False, [zero_gradient(leaf, 0) for leaf in layout], form, state, params, extra)
+        zeros, state = self._advance(False, [zero_gradient(leaf, 0) for leaf in layout], form, state, params, extra)
+        return zeros, _as_newest(state)
 
     def flush(self, state: MultiStepsState, params: Any = None, **extra: object) -> tuple[Any, MultiStepsState]:
         """Run the inner transformation now on the gradients that have been accumulated so far.
@@ -196,12 +198,12 @@ class MultiSteps:
             The updates and the new state, as for `update`.
 
         Raises:
-            InvalidArgumentError: no gradients have been accumulated.
+            InvalidArgumentError: no gradients have been accumulated, or the buffer does not hold those of `state`.
         """
         window = state.window
         if is_tracing():
             raise InvalidArgumentError("flush cannot be called in a traced function")
-        jax.block_until_ready(state.mini_step)  # A jitted update may not have added its gradient yet.
+        window.check_state(state.mini_step, state.gradient_step)  # This waits for a running jitted update.
         if window.form is None or not (window.num_held or window.form.group.num_undelivered):
             raise InvalidArgumentError("flush: no gradients have been accumulated since the last optimizer step")
         return self._step(state, params, extra)
@@ -246,16 +248,15 @@ class MultiSteps:
             )
         none = [zero_gradient(leaf, size or 0) for leaf in form.layout]
 
-        def on_host(mini_step: Any, gradients: list[Any]) -> tuple[Any, Any, Any, list[Any]]:
-            window.check_state(mini_step)
+        def on_host(mini_step: jax.Array, step: jax.Array, gradients: list[Any]) -> tuple[Any, Any, Any, list[Any]]:
             with window.lock:
+                window.check_state(mini_step, step)
                 accepted, due = self._accumulate(window, form, gradients)
                 merged = self._take(window, lambda merged: merged, size) if due else none
-                return np.bool_(accepted), window.report(), np.bool_(due), merged
+                return np.bool_(accepted), window.report(int(step) + due), np.bool_(due), merged
 
         results = (np.bool_(0), np.int32(0), np.bool_(0), none)
-        accepted, held, due, merged = io_callback(on_host, results, state.mini_step, gradients, ordered=True)
-        return accepted, held, due, merged
+        return call_in_order(on_host, results, state.mini_step, state.gradient_step, gradients)
 
     def _take(self, window: Window, use: Callable[[list[Any]], T], size: int | None = None) -> T:
         """Take the merged gradients and return `use(merged)`. If `use` raises, the gradients are kept.
@@ -280,7 +281,7 @@ class MultiSteps:
             return self._advance(True, jax.tree.map(jax.device_put, merged), form, state, params, extra)
 
         updates, state = self._take(state.window, use)
-        return updates, state._replace(mini_step=jnp.asarray(state.window.report()))
+        return updates, _as_newest(state)
 
     def _advance(
         self, due: Any, merged: list[Any], form: Form, state: MultiStepsState, params: Any, extra: Any
@@ -304,3 +305,8 @@ class MultiSteps:
         ]
         state = state._replace(gradient_step=state.gradient_step + jnp.where(due, 1, 0), inner_state=inner_state)
         return form.stepper.structure.unflatten(updates), state
+
+
+def _as_newest(state: MultiStepsState) -> MultiStepsState:
+    """Return the state with the number of gradients in its window, and make the window expect it next."""
+    return state._replace(mini_step=jnp.asarray(state.window.report(state.gradient_step)))

@@ -9,8 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import logging
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, SupportsInt
 
 import jax
 import jax.numpy as jnp
@@ -22,8 +21,6 @@ from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.system.locks import new_lock
 from gradquorum.jax.gradients import pad_rows, padding_id
 from gradquorum.jax.row_steps import Leaf, RowStepper
-
-_logger = logging.getLogger("gradquorum")
 
 
 class Form(NamedTuple):
@@ -47,6 +44,8 @@ class Window:
     """None until the first valid gradient arrives. All later gradients must have the same layout as that gradient."""
     reported = 0
     """The `mini_step` of the newest state."""
+    reported_step = 0
+    """The `gradient_step` of the newest state."""
 
     def __init__(self, params: Any) -> None:
         self.params = jax.tree.map(_shape_of, params)
@@ -58,20 +57,31 @@ class Window:
     def __reduce__(self) -> tuple[Any, ...]:
         return Window, (self.params,)
 
-    def check_state(self, mini_step: Any) -> None:
-        """Log a warning if `mini_step` differs from the newest state's, for example because a state was restored."""
-        if int(mini_step) != self.reported:
-            _logger.warning(
-                "MultiSteps: the state expects %d accumulated gradients, but the next step will use the %d that "
-                "exist. Use each state once, save it right after a step or flush(), and restore it into a new "
-                "tx.init(params)",
-                int(mini_step),
-                self.num_held,
-            )
+    def check_state(self, mini_step: SupportsInt, gradient_step: SupportsInt) -> None:
+        """Raise unless the window holds the gradients that a state with these counters has accumulated.
 
-    def report(self) -> np.int32:
-        """Return the `mini_step` for a new state."""
-        self.reported = self.num_held
+        Dropping the gradients of a newer state would be wrong if that state is used again, because its counters may
+        equal those of this state's successor.
+        """
+        count, step = int(mini_step), int(gradient_step)
+        if count == self.reported and (not count or step == self.reported_step):
+            return
+        if self.form is None:
+            raise InvalidArgumentError(
+                f"state: expected mini_step=0 in a copied or restored state, got {count}. Accumulated gradients are "
+                "not saved, so save right after a step or flush(). To go on without those gradients, pass "
+                "state._replace(mini_step=state.mini_step * 0)"
+            )
+        raise InvalidArgumentError(
+            f"state: expected the newest state, with mini_step={self.reported} and gradient_step={self.reported_step}, "
+            f"got {count} and {step}. All states from one init share their accumulated gradients, so use each state "
+            "once. To start again or to restore, call init(params) anew. To compile without a warm-up call, use "
+            "jax.jit(f).lower(...).compile()"
+        )
+
+    def report(self, gradient_step: SupportsInt) -> np.int32:
+        """Return the `mini_step` for a new state with this `gradient_step`."""
+        self.reported, self.reported_step = self.num_held, int(gradient_step)
         return np.int32(self.reported)
 
     @property
