@@ -127,8 +127,8 @@ def mark(token: tf.Tensor) -> tf.Operation:
 
     Args:
         token: the direct output of a `tf.numpy_function`. The mark is written on that function's device, because
-            another device would get a copy of the token.
+            another device would get a copy of the token. So would XLA, which must not compile the mark.
     """
-    with tf.compat.v1.get_default_graph().colocate_with(token.op):
+    with tf.compat.v1.get_default_graph().colocate_with(token.op), tf.xla.experimental.jit_scope(compile_ops=False):
         token = tf.reshape(token, [1])
         return tf.raw_ops.InplaceUpdate(x=token, i=[0], v=tf.constant([_MARKED], tf.int64)).op
