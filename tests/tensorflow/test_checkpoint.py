@@ -55,7 +55,6 @@ def test_restore_replaces_the_gradients_and_the_step(kind, save, restore, dtype,
     [warning] = logged(caplog)
     assert "acc: the restore brought in 2 pending gradients, and dropped 1." in warning
     assert "trackable=False" in warning
-    assert "another table's gradient" in warning
     assert "Strategy" not in warning
 
 

@@ -13,9 +13,10 @@ from __future__ import annotations
 
 import inspect
 import logging
+import os
 import pkgutil
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from types import CodeType, SimpleNamespace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -87,6 +88,7 @@ def _find(path: str) -> Any:
 CHECKPOINTS = Feature("checkpoints neither store nor restore accumulators")
 KERAS_CONTAINERS = Feature("checkpoints leave out the accumulators in a Keras 3 layer's lists and dicts")
 WRAPPERS = Feature("a save fails if accumulators are in a dict with non-string keys, or were moved within a list")
+RESTORES = Feature("pending gradients that are restored into a changed model are not rejected")
 MULTI_WORKER_WARNING = Feature("a restore cannot warn that MultiWorkerMirroredStrategy's workers share one file")
 
 _TRACKABLE = ":__internal__.tracking.Trackable"
@@ -121,8 +123,34 @@ KERAS_CONTAINERS.needs(f"{_TRACKABLE}._deferred_dependencies")
 restore_deferred = KERAS_CONTAINERS.needs(f"{_TRACKABLE}._handle_deferred_dependencies")
 """Takes an object, a name and a child, and restores the child if an earlier restore has left state for that name."""
 
+_CHECKPOINT = "python.checkpoint.checkpoint"
+TrackableSaver = RESTORES.needs(f"{_CHECKPOINT}:TrackableSaver")
+RESTORES.needs(f"{_CHECKPOINT}:TrackableSaver.restore")
+_LoadStatus = RESTORES.needs(f"{_CHECKPOINT}:CheckpointLoadStatus")
+RESTORES.needs_attributes(f"{_CHECKPOINT}:CheckpointLoadStatus.__init__", "_checkpoint", "_object_graph_view")
+RESTORES.needs_attributes(f"{_CHECKPOINT}:_CheckpointRestoreCoordinator.__init__", "save_path_string", "dtype_map")
+
 _context = MULTI_WORKER_WARNING.needs("python.eager.context:context")
 MULTI_WORKER_WARNING.needs_attributes("python.eager.context:Context.__init__", "_collective_leader")
+
+
+class RestoredFile(NamedTuple):
+    """A checkpoint's prefix and keys, and the object into which it was restored."""
+
+    path: str
+    keys: Iterable[str]
+    root: Trackable
+    list_children: Callable[[], list[Trackable]]
+    """Returns the root's children, including those that the checkpoint has only attached to it."""
+
+
+def restored_file(status: object) -> RestoredFile | None:
+    """Describe the restore that has returned `status`. Return None if it has read no object-based checkpoint."""
+    if not isinstance(status, _LoadStatus):
+        return None
+    file, view = status._checkpoint, status._object_graph_view
+    path = os.fsdecode(file.save_path_string)
+    return RestoredFile(path, file.dtype_map, view.root, lambda: [one.ref for one in view.list_children(view.root)])
 
 
 def children_of(owner: Trackable) -> dict[str, Trackable]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import tensorflow as tf
@@ -16,15 +16,19 @@ from gradquorum.core.values.text import printable
 from gradquorum.targets.factory import is_local
 from gradquorum.tensorflow import _compat
 from gradquorum.tensorflow.backend import CURRENT_STEP, AbstractBackend, tensorflow_errors
+from gradquorum.tensorflow.callbacks.debugger import reject_debugger
 from gradquorum.tensorflow.callbacks.operations import OperationsBackend
 from gradquorum.tensorflow.cluster.backends import ClusterDenseBackend, ClusterSparseBackend
 from gradquorum.tensorflow.eager.backend import EagerBackend
+from gradquorum.tensorflow.eager.changed_models import record_restores
 from gradquorum.tensorflow.eager.checkpoint import STATE_NAME, Registered, trackable_ids
 from gradquorum.tensorflow.eager.keras_layers import restore_late_arrivals, track_in_keras_layers
 from gradquorum.tensorflow.eager.saved_models import hide_from_saved_models
 from gradquorum.tensorflow.eager.wrappers import skip_untrackable_containers, warn_of_omissions
 from gradquorum.tensorflow.placement import GRAPH_TARGET, current_device, is_in_cluster, is_served_here
 from gradquorum.tensorflow.session.dense import SessionDenseBackend
+from gradquorum.tensorflow.session.gated import AbstractGatedBackend
+from gradquorum.tensorflow.session.python import PythonBackend
 from gradquorum.tensorflow.session.server_wait import ServerWait
 from gradquorum.tensorflow.session.sparse import sparse_backend
 
@@ -117,8 +121,10 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase):
     ``/job:ps``, keeps its state on that parameter server, and uses only built-in TensorFlow operations.
 
     `tf.train.Checkpoint` stores the gradients and the global step of an accumulator that was created in eager mode,
-    unless it is on a server. SavedModels, ``.keras`` files and ``.h5`` files do not store them. A function that uses an
-    accumulator cannot have ``jit_compile=True``.
+    unless it is on a server. SavedModels, ``.keras`` files and ``.h5`` files do not store them. If pending gradients
+    are restored into a model that has gained an accumulator, or lost one from a list, its applies and takes raise.
+
+    A function that uses an accumulator cannot have ``jit_compile=True``.
 
     A model may keep an accumulator in a tuple, a list, or a dict with string keys. In a dict with other keys, or a list
     whose elements were moved, it is not stored, with a warning. **There is no warning** for a set, an untracked object,
@@ -207,7 +213,11 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase):
                 accumulator is unchanged.
             TypeError: a dtype is wrong, and this is detected while a graph or function is built.
         """
-        return _backend_of(self).apply((grad_indices, grad_values, grad_shape), _as_local_step(local_step), name)
+        backend, gradient = _backend_of(self), (grad_indices, grad_values, grad_shape)
+        if type(backend) is not PythonBackend:  # Only that backend's applies depend on a run token.
+            return backend.apply(gradient, _as_local_step(local_step), name)
+        with tf.control_dependencies([reject_debugger()]):
+            return backend.apply(gradient, _as_local_step(local_step), name)
 
     def apply_indexed_slices_grad(
         self, grad: tf.IndexedSlices, local_step: TensorLike | None = 0, name: str | None = None
@@ -233,7 +243,7 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase):
             empties the accumulator and increments its global step.
 
         Raises:
-            tf.errors.InvalidArgumentError: `num_required` is below 1.
+            tf.errors.InvalidArgumentError: `num_required` is below 1, or the session's run is under `tfdbg`.
             TypeError: `num_required` is not an integer, and this is detected while a graph or function is built.
             tf.errors.CancelledError: the session was closed during the call.
             tf.errors.DeadlineExceededError: the `timeout_in_ms` of the session's `RunOptions` was exceeded.
@@ -241,7 +251,7 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase):
         Threads:
             Blocks. Calls are served in the order in which they started to wait.
         """
-        return SparseAccumulatorTakeGradient(*_backend_of(self).take(num_required, name))
+        return SparseAccumulatorTakeGradient(*_take(self, num_required, name))
 
     def take_indexed_slices_grad(self, num_required: TensorLike, name: str | None = None) -> tf.IndexedSlices:
         """Return the result of `take_grad` as `tf.IndexedSlices`."""
@@ -297,7 +307,7 @@ class ConditionalAccumulator(ConditionalAccumulatorBase):
 
         This method raises the same errors as the sparse `take_grad`.
         """
-        (mean,) = _backend_of(self).take(num_required, name)
+        (mean,) = _take(self, num_required, name)
         if self._shape.rank:
             mean.set_shape(self._shape)
         return mean
@@ -326,6 +336,7 @@ def _open(
     if trackable and backend.checkpoint_state is not None and _compat.CHECKPOINTS.check():
         _compat.KERAS_CONTAINERS.check()
         _compat.WRAPPERS.check()
+        _compat.RESTORES.check()
         _compat.track(acc, backend.checkpoint_state, STATE_NAME)
         backend.may_await_restore = True
     elif type(acc) in (SparseConditionalAccumulator, ConditionalAccumulator):  # A subclass may store its own state.
@@ -344,6 +355,14 @@ def _backend_of(acc: ConditionalAccumulatorBase) -> AbstractBackend:
     if backend.may_await_restore:
         restore_late_arrivals()
     return backend
+
+
+def _take(acc: ConditionalAccumulatorBase, num_required: TensorLike, name: str | None) -> Sequence[tf.Tensor]:
+    backend = _backend_of(acc)
+    if not isinstance(backend, AbstractGatedBackend | OperationsBackend):  # Only these use a session's run tokens.
+        return backend.take(num_required, name)
+    with tf.control_dependencies([reject_debugger()]):
+        return backend.take(num_required, name)
 
 
 def _as_local_step(local_step: TensorLike | None) -> TensorLike | None:
@@ -408,6 +427,8 @@ def _open_backend(forms: _Forms, arguments: tuple[Any, ...], target: TargetLike 
 
 if _compat.CHECKPOINTS.is_available:
     hide_from_saved_models(ConditionalAccumulatorBase)
+    if _compat.RESTORES.is_available:
+        record_restores()
 if _compat.KERAS_CONTAINERS.is_available:
     track_in_keras_layers()
 if _compat.WRAPPERS.is_available:

@@ -10,5 +10,6 @@ also *mark* the token, by overwriting its value in place. The mark shows that th
 * `replicas`: lets a take inside `strategy.run` get the gradients of later replicas.
 * `steps`: warns if the program's step has fallen behind the accumulator's.
 * `tracing`: reports a function that is compiled with XLA or exported.
+* `debugger`: stops a call under TensorFlow's debugger, which copies the run token.
 * `operations`: builds the operations that call a gradquorum accumulator from a graph.
 """

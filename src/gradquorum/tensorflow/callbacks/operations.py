@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from abc import abstractmethod
-from collections.abc import Sequence, Sized
+from collections.abc import Callable, Sequence, Sized
 from typing import Any, cast
 
 import numpy as np
@@ -56,11 +56,18 @@ class OperationsBackend(AbstractBackend):
 
         If TensorFlow cancels a graph's execution during `take_grad`, the cleanup puts the gradients back.
         """
+        self.before_take = self._takes.before_take
+        self._check: Callable[[bool], None] | None = None
         self._wait = wait
         self._sparse = sparse
         self._kind = "Sparse" if sparse else "Resource"
         """The prefix of TensorFlow's names for these operations."""
         self._dtype = dtype
+
+    def set_check(self, check: Callable[[bool], None]) -> None:
+        """Call `check(is_take)` before each apply and take runs. It may raise to reject the call."""
+        self._check = check
+        self._takes.check = functools.partial(check, True)
 
     def apply(self, gradient: Sequence[object], local_step: TensorLike | None, name: str | None) -> tf.Operation:
         note_callback(self.reference.name)
@@ -98,6 +105,8 @@ class OperationsBackend(AbstractBackend):
 
     def apply_now(self, gradient: Sequence[object], local_step: object) -> None:
         self.after_cleanup()
+        if self._check is not None:
+            self._check(False)
         if self._sparse and _may_be_empty(gradient[2]):
             # Our own class takes an empty shape for None. TensorFlow's rejects it if a shape was declared.
             spec = cast("SparseSpec", member_of(self.reference))

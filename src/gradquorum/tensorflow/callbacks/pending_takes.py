@@ -149,6 +149,8 @@ class PendingTakes:
         self._listener = listener
         self._before_take = before_take
         self._takes: dict[int, _Take] = {}
+        self.check: Callable[[], None] | None = None
+        """Raises to reject a take before it begins."""
 
     def after_cleanup(self) -> Any:
         """Wait until the takes of runs that ended early are withdrawn or rolled back. Then return the accumulator."""
@@ -156,10 +158,16 @@ class PendingTakes:
             _wait([take for take in tuple(self._takes.values()) if take.is_abandoned])
         return self._acc
 
+    def before_take(self, num_required: object) -> None:
+        """Run the checks of a take that is about to begin."""
+        if self.check is not None:
+            self.check()
+        self._before_take(num_required)
+
     def begin(self, number: int, num_required: Any) -> NDArray[np.int64]:
         """Queue a take under a new number, and return its run token."""
         accumulator = self.after_cleanup()
-        self._before_take(num_required)
+        self.before_take(num_required)
         token, is_marked = run_token(functools.partial(self._finalize, number))
         take = _Take(functools.partial(self._listener.ended, number), token, is_marked)
         take.future = submit_take_if(accumulator, num_required, take.offer)
@@ -176,6 +184,7 @@ class PendingTakes:
         the token is freed.
         """
         accumulator = self.after_cleanup()
+        self.before_take(num_required)
         target = cast(LocalTarget, target_of(accumulator))
         immediate = target.immediate_take(check_take(accumulator, num_required, False))
         try:

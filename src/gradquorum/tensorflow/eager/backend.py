@@ -6,6 +6,7 @@ not run ahead of that cleanup, so they go through `OperationsBackend.after_clean
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Sequence
 from typing import Any
 
@@ -18,6 +19,7 @@ from gradquorum.core.rounds.records import Merged
 from gradquorum.targets.local import LocalTarget
 from gradquorum.tensorflow.backend import AbstractBackend, as_tensor, plain, set_static_shapes, tensorflow_errors
 from gradquorum.tensorflow.callbacks.operations import OperationsBackend, as_list
+from gradquorum.tensorflow.eager import changed_models
 from gradquorum.tensorflow.eager.checkpoint import CheckpointState
 from gradquorum.tensorflow.eager.function_wait import FunctionWait
 
@@ -29,6 +31,8 @@ class EagerBackend(AbstractBackend):
     them in program order.
     """
 
+    checkpoint_state: CheckpointState | None = None
+
     def __init__(self, accumulator: Any, *, sparse: bool, dtype: tf.DType) -> None:
         self.reference = accumulator
         self._acc = accumulator
@@ -38,9 +42,11 @@ class EagerBackend(AbstractBackend):
         # A server saves its own state. Otherwise a worker that restores its model would rewind all the other workers.
         if target_of(accumulator).address is None:
             self.checkpoint_state = CheckpointState(accumulator, self._operations.steps.restored)
+            self._operations.set_check(functools.partial(changed_models.check_restores, self.checkpoint_state))
 
     def apply(self, gradient: Sequence[object], local_step: TensorLike | None, name: str | None) -> tf.Operation | None:
         self.may_await_restore = False
+        self._notice()
         if not tf.executing_eagerly():
             return self._traced().apply(gradient, local_step, name)
         with tensorflow_errors():
@@ -48,10 +54,11 @@ class EagerBackend(AbstractBackend):
         return None
 
     def take(self, num_required: TensorLike, name: str | None) -> Sequence[tf.Tensor]:
+        self._notice()
         if tf.executing_eagerly():
             with tensorflow_errors():
                 accumulator, number = self._operations.after_cleanup(), plain(num_required)
-                self._operations.steps.before_take(number)
+                self._operations.before_take(number)
                 return take_as(accumulator, number, None, False, self._as_tensors)
         result = self._traced().take(num_required, name)
         if self._sparse:
@@ -74,6 +81,11 @@ class EagerBackend(AbstractBackend):
         with tensorflow_errors():
             self._operations.set_global_step_now(plain(step))
         return None
+
+    def _notice(self) -> None:
+        """Search a restored model for this accumulator now, because that is not safe in a function's callback."""
+        if self.checkpoint_state is not None:
+            changed_models.notice(self.checkpoint_state)
 
     def _traced(self) -> OperationsBackend:
         """Return the backend that builds operations. Raise unless a `tf.function` is being traced."""

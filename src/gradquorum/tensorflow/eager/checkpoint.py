@@ -10,6 +10,7 @@ from __future__ import annotations
 import functools
 import io
 import logging
+import os
 import weakref
 from collections import defaultdict
 from collections.abc import Callable, Mapping, MutableMapping
@@ -17,7 +18,7 @@ from typing import Any, Self, cast
 
 import numpy as np
 import tensorflow as tf
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 
 from gradquorum.api.internal import spec_of, target_of
 from gradquorum.core.checkpoint.container import DamageError, make_header, read_content, write_content
@@ -25,6 +26,7 @@ from gradquorum.core.checkpoint.header import HEADER, header_of, to_json
 from gradquorum.core.checkpoint.spec import to_saved
 from gradquorum.core.errors import ClosedError, InvalidArgumentError
 from gradquorum.core.rounds.records import Snapshot
+from gradquorum.core.values.text import printable
 from gradquorum.targets.local import LocalTarget
 from gradquorum.tensorflow import _compat
 from gradquorum.tensorflow.backend import tensorflow_errors
@@ -36,6 +38,9 @@ STATE_NAME = "accumulator_state"
 
 trackable_ids: set[int] = set()
 """The ids of the live accumulators of which a checkpoint may store something."""
+
+unchecked_states: weakref.WeakSet[CheckpointState] = weakref.WeakSet()
+"""The states that have got pending gradients from a checkpoint, until `changed_models` has accepted those."""
 
 _State = Mapping[str, NDArray[np.generic]]
 _logger = logging.getLogger("gradquorum")
@@ -60,6 +65,11 @@ class CheckpointState(_compat.Trackable):  # type: ignore[misc]
         on_restore: called after each restore, with the global step from before it.
     """
 
+    restored_path = ""
+    """The prefix of the checkpoint that was last restored."""
+    restored_key = ""
+    """The accumulator's key in that checkpoint."""
+
     def __init__(self, accumulator: Any, on_restore: Callable[[int], None]) -> None:
         self._acc = accumulator
         self._on_restore = on_restore
@@ -67,6 +77,13 @@ class CheckpointState(_compat.Trackable):  # type: ignore[misc]
     @property
     def _target(self) -> LocalTarget:
         return cast(LocalTarget, target_of(self._acc))
+
+    @property
+    def is_closed(self) -> bool:
+        return bool(self._acc.closed)
+
+    def describe(self) -> str:
+        return f"{printable(self._acc.name)} of shape {self._acc.shape}"
 
     def serialize(self) -> NDArray[np.uint8]:
         """Return the bytes that the accumulator's `save` would write, or no bytes if it is closed."""
@@ -81,6 +98,8 @@ class CheckpointState(_compat.Trackable):  # type: ignore[misc]
 
     def num_pending(self) -> int:
         """Return the number of gradients that a restore would drop."""
+        if self.is_closed:
+            return 0
         if self._acc.num_undelivered:
             return _num_gradients(self._acc.state_dict())
         return int(self._acc.num_accumulated())
@@ -91,7 +110,7 @@ class CheckpointState(_compat.Trackable):  # type: ignore[misc]
         Raises:
             InvalidArgumentError: the content is damaged, or gradients meet another shape, dtype or reduction.
         """
-        if not content.size or self._acc.closed:
+        if not content.size or self.is_closed:
             return None
         try:
             state = read_content(io.BytesIO(content.data), content.size).arrays
@@ -102,8 +121,8 @@ class CheckpointState(_compat.Trackable):  # type: ignore[misc]
             return self._target.decode_state(state), _num_gradients(state)
         except (DamageError, InvalidArgumentError) as error:
             raise InvalidArgumentError(
-                f"{key} cannot be restored; the accumulator is unchanged: {error}. To restore the rest without this "
-                "accumulator, create it with trackable=False"
+                f"{key} cannot be restored; the accumulator is unchanged: {error}. To restore the rest without pending "
+                "gradients, create the accumulators with trackable=False"
             ) from error
 
     def restore(self, snapshot: Snapshot) -> None:
@@ -140,7 +159,7 @@ def _num_gradients(state: _State) -> int:
     return sum(entry.num_gradients for log in logs for entry in log)
 
 
-def _restore_all(targets: Mapping[str, CheckpointState], *contents: NDArray[np.uint8]) -> None:
+def _restore_all(targets: Mapping[str, CheckpointState], prefix: ArrayLike, *contents: NDArray[np.uint8]) -> None:
     """Restore all accumulators or none, because a model whose accumulators disagree on the round can hang."""
     wait_for_deliveries()
     accepted = []
@@ -148,10 +167,15 @@ def _restore_all(targets: Mapping[str, CheckpointState], *contents: NDArray[np.u
     for (key, target), content in zip(targets.items(), contents, strict=True):
         if parsed := target.parse(key, content):
             snapshot, num_restored = parsed
-            accepted.append((target, snapshot))
+            accepted.append((target, snapshot, num_restored))
             paths_by_counts[num_restored, target.num_pending()].append(key.removesuffix(f"/{STATE_NAME}"))
-    for target, snapshot in accepted:
+    for key, target in targets.items():
+        target.restored_path, target.restored_key = os.fsdecode(np.asarray(prefix).item()), key
+        unchecked_states.discard(target)
+    for target, snapshot, num_restored in accepted:
         target.restore(snapshot)
+        if num_restored:
+            unchecked_states.add(target)
     for (num_restored, num_dropped), paths in paths_by_counts.items():
         if num_restored or num_dropped:
             _warn(paths, num_restored, num_dropped)
@@ -163,8 +187,7 @@ def _warn(paths: list[str], num_restored: int, num_dropped: int) -> None:
         where = f"each of {where} and {len(paths) - 1} more"
     message = (
         f"{where}: the restore brought in {num_restored} pending gradients, and dropped {num_dropped}. That is right "
-        "if the same model continues with the batch that followed the save. Otherwise batches may count twice, a table "
-        "may get another table's gradient, or take_grad may wait forever. Then use a checkpoint from right after "
+        "if training continues with the batch that followed the save. Otherwise use a checkpoint from right after "
         "take_grad, or create the accumulator with trackable=False to keep it out of checkpoints."
     )
     if num_restored and _compat.is_multi_worker():
@@ -199,7 +222,7 @@ def _restore(trackables: Mapping[str, CheckpointState], merged_prefix: tf.Tensor
         contents = tf.raw_ops.RestoreV2(
             prefix=merged_prefix, tensor_names=keys, shape_and_slices=[""] * len(keys), dtypes=[tf.uint8] * len(keys)
         )
-        tf.numpy_function(functools.partial(_restore_all, trackables), contents, [])
+        tf.numpy_function(functools.partial(_restore_all, trackables), [merged_prefix, *contents], [])
 
 
 if _compat.CHECKPOINTS.is_available:
