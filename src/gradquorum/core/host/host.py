@@ -153,10 +153,10 @@ class AccumulatorHost:
         if not self._fast_paths:
             return None
         zero_copy, check_finite = options.zero_copy, self._check_finite
-        blocks: tuple[Block, ...] | list[Block] = ()
-        row_shapes: RowShapes | list[tuple[int, ...] | None] = ()
+        blocks: tuple[Block, ...] = ()
+        row_shapes: RowShapes = ()
         if self._has_many_members:  # A tuple is faster for a few members, but each addition copies it.
-            blocks, row_shapes = [], []
+            blocks, row_shapes = [], []  # type: ignore[assignment]
         num_bytes = 0
         for indices, values in gradient:
             member = len(blocks)  # `enumerate` or `zip` would slow down small gradients.
@@ -179,7 +179,7 @@ class AccumulatorHost:
             num_bytes += block.num_bytes
         if self._has_many_members:
             blocks, row_shapes = tuple(blocks), tuple(row_shapes)
-        receipt = self._offer_blocks(handle, blocks, row_shapes, num_bytes, options)  # type: ignore[arg-type]
+        receipt = self._offer_blocks(handle, blocks, row_shapes, num_bytes, options)
         del blocks, block  # Compaction frees a block only if nothing else refers to it.
         if self.state.is_log_large():  # Testing first avoids the cost of a call.
             self._compactor.compact_if_large(self.state)
