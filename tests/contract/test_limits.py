@@ -71,10 +71,31 @@ def test_call_refuses_an_enormous_value_briefly(make, bad):
 def test_constructor_refuses_an_enormous_value_briefly(bad):
     message_of(gq.SparseSpec, bad)
     options = "shape", "reduction_type", "order", "accumulate_dtype", "max_bytes", "staleness", "engine"
-    for option in options:
+    for option in (*options, "name", "shared_name", "target"):
         message_of(gq.SparseConditionalAccumulator, "float32", **{option: bad})
-    for policy in gq.Window, gq.Weighted:
-        message_of(policy, bad)
+    for call in gq.Window, gq.Weighted, gq.AccumulatorGroup, gq.attach:
+        message_of(call, bad)
+    message_of(gq.AccumulatorGroup, {"a": bad})
+
+
+def test_too_long_name_is_refused(make):
+    name = "n" * (limits.MAX_NAME_LENGTH + 1)
+    assert "at most 65535 characters" in message_of(make.sparse, name=name)
+    assert "at most 65535 characters" in message_of(make.sparse, shared_name=name)
+    assert "at most 65535 characters" in message_of(make.group, {name: SPARSE})
+
+
+def test_too_many_members_are_refused(make, monkeypatch):
+    monkeypatch.setattr("gradquorum.core.inputs.specs.MAX_MEMBERS", 2)
+    assert "at most 2, got 3" in message_of(make.group, dict.fromkeys("abc", SPARSE))
+    assert len(make.group(dict.fromkeys("ab", SPARSE)).members) == 2
+
+
+def test_too_many_workers_are_refused(make):
+    acc = make.sparse(expected_workers=10**12, max_per_worker=1)
+    words = "num_workers: expected at most 1048576"
+    assert words in message_of(gq.SyncReplicas, acc, 1, num_workers=10**12, update=print)
+    assert words in message_of(acc.wait_for_workers, 10**12, timeout=0)
 
 
 def test_shape_with_too_many_dimensions_is_refused_before_it_is_read(acc):

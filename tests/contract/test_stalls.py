@@ -7,7 +7,7 @@ import math
 import pytest
 
 import gradquorum as gq
-from tests.loops import ROW, Training, wait_for_workers, warnings_in
+from tests.loops import ROW, Training, wait_for_workers
 from tests.support import TIMEOUT, round_of, wait_until
 
 
@@ -66,7 +66,35 @@ def test_timeout_advises_local_step_if_every_gradient_was_stale(acc):
     acc.take_grad(1)
     acc.publish()
     acc.apply_grad(*ROW)
-    assert causes_of(acc, 1) == ["1 gradient(s) of this round were stale: pass each gradient's step as local_step"]
+    (cause,) = causes_of(acc, 1)
+    assert cause.startswith("1 gradient(s) of this round were stale with local_step=0, the default: ")
+
+
+@pytest.mark.filterwarnings("ignore::gradquorum.StaleGradientWarning")
+@pytest.mark.parametrize("step", [0, 5])
+def test_timeout_does_not_advise_publishing_after_a_late_backup_in_tensorflows_style(acc, step):
+    acc.set_global_step(step)
+    acc.apply_grad(*ROW, local_step=acc.global_step)
+    acc.take_grad(1)
+    assert not acc.apply_grad(*ROW, local_step=step)
+    assert "publish" not in timeout_of(acc, 1)
+    assert len(causes_of(acc, 1)) == (step == 0)  # A late gradient of step 0 looks like one without a step.
+
+
+@pytest.mark.filterwarnings("ignore::gradquorum.StaleGradientWarning")
+def test_timeout_advises_publishing_if_stale_gradients_use_the_published_step(acc):
+    acc.apply_grad(*ROW, local_step=acc.published_step)
+    acc.take_grad(1)
+    assert not acc.apply_grad(*ROW, local_step=acc.published_step)
+    assert causes_of(acc, 1)[0].startswith("step 1 is not published: workers may use an earlier step; ")
+
+
+def test_timeout_does_not_advise_restarting_a_finished_worker(acc):
+    with acc.worker("done") as worker:
+        worker.apply_grad(*ROW)
+    (cause,) = causes_of(acc, 2)
+    assert cause.endswith("If they have finished, stop taking or lower num_required")
+    assert "start" not in cause
 
 
 def test_timeout_names_the_workers_whose_errors_a_thread_pool_hides(acc):
@@ -88,11 +116,20 @@ def test_timeout_names_the_live_workers_that_have_not_contributed(acc):
     assert cause.startswith("live workers that have not contributed: 7, 'slow'; ")
 
 
-def test_timeout_counts_the_duplicates_of_threads_that_share_a_name(acc):
-    for worker in [acc.worker("w") for _ in range(3)]:
+def test_timeout_counts_retries_without_advice(acc):
+    for _ in range(3):
+        acc.apply_grad(*ROW, worker="w", sequence=0)
+    assert timeout_of(acc, 2).endswith("since the round began, 2 ignored as duplicates")
+
+
+def test_timeout_counts_a_worker_that_contributed_and_left_only_as_left(acc):
+    workers = [acc.worker(index) for index in range(9)]
+    for worker in workers[:2]:
         worker.apply_grad(*ROW)
-    (cause,) = causes_of(acc, 3)
-    assert cause.startswith("2 gradient(s) of this round were dropped as duplicates: give each worker its own name")
+    workers[0].leave()
+    missing, left = causes_of(acc, 9)
+    assert missing.startswith("live workers that have not contributed: 2, 3, 4, 5, 6 and 2 more; ")
+    assert left.startswith("workers that have left or died: 0; ")
 
 
 def test_timeout_counts_only_the_rejected_gradients_of_this_round(make):
@@ -132,7 +169,7 @@ def test_names_and_reasons_stay_text(acc):
     round_of(acc).leave(workers[-1].name, "raised ValueError: two\nlines" + "!" * 10_000)
     missing, left = causes_of(acc, 1)
     assert r"'\x1b[2J\n%s'" in missing
-    assert r"'gone' (raised ValueError: two\nlines!!!" in left
+    assert r"'gone' raised ValueError: two\nlines!!!" in left
     assert (missing + left).isprintable()
     assert len(missing + left) < 600
 
@@ -172,13 +209,16 @@ def test_timeout_and_log_share_the_explanation(make, run_thread, monkeypatch, ca
 
 
 @pytest.mark.parametrize("form", ["take_grad", "take_indexed_slices_grad", "submit_take", "take_grad_async"])
-def test_number_as_the_name_of_a_take_is_warned_once(acc, caplog, form):
-    for name in "label", 0.5, 3:
-        acc.apply_grad(*ROW, local_step=None)
+def test_number_as_the_name_of_a_take_is_refused(acc, form):
+    def take(name):
         result = getattr(acc, form)(1, name)
         if form == "submit_take":
             result.result(TIMEOUT)
         elif form == "take_grad_async":
             asyncio.run(result)
-    (message,) = warnings_in(caplog)
-    assert "got 0.5. To limit the wait, pass timeout=" in message
+
+    acc.apply_grad(*ROW)
+    for name in 0.5, 3:
+        with pytest.raises(gq.InvalidArgumentError, match=f"pass timeout={name}"):
+            take(name)
+    take("label")

@@ -3,6 +3,7 @@
 import collections
 import random
 import sys
+import tracemalloc
 
 import pytest
 
@@ -60,6 +61,35 @@ def test_joining_applying_and_leaving_while_a_take_waits_is_linear(order, stalen
         return work
 
     assert_linear(prepare)
+
+
+@pytest.mark.parametrize("history", ["live", "left", "contributed"])
+def test_timeout_costs_the_same_however_many_names_were_seen(history):
+    def cost(number):
+        acc = gq.SparseConditionalAccumulator("float32", (4, 1))
+        for name in range(number):
+            worker = acc.worker(name)
+            if history == "left":
+                worker.leave()
+            elif history == "contributed":
+                worker.apply_grad([0], [[1.0]])
+
+        def time_out():
+            with pytest.raises(gq.DeadlineExceededError):
+                acc.take_grad(number + 1, timeout=0)
+
+        time_out()
+        lines = lines_run(time_out)
+        tracemalloc.start()  # A copy of the names runs no Python lines.
+        try:
+            time_out()
+            return lines, tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
+
+    (few_lines, few_bytes), (many_lines, many_bytes) = cost(100), cost(2000)
+    assert many_lines == few_lines
+    assert many_bytes < 2 * few_bytes
 
 
 def test_run_for_all_workers_after_half_have_left_is_linear():

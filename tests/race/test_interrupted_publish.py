@@ -1,10 +1,10 @@
-"""Ctrl-C at any point of a `publish` leaves no worker asleep once the chief continues."""
+"""Ctrl-C at any point of a `publish` or a `discard` leaves no worker asleep once the chief continues."""
 
 import itertools
 
 import gradquorum as gq
 from tests.loops import ROW, num_waiting_workers, wait_for_workers
-from tests.support import TIMEOUT, cut_off
+from tests.support import TIMEOUT, cut_off, round_of
 
 
 def test_new_rounds_wake_the_workers_that_an_interrupted_publish_missed(run_thread):
@@ -21,3 +21,18 @@ def test_new_rounds_wake_the_workers_that_an_interrupted_publish_missed(run_thre
         if not was_interrupted:
             break
     assert entry > 6
+
+
+def test_discard_that_was_interrupted_after_it_dropped_the_round_has_woken_the_workers(run_thread):
+    for entry in itertools.count():
+        with gq.SparseConditionalAccumulator("float32") as acc:
+            acc.apply_grad(*ROW)
+            wait = run_thread(acc.wait_published, 1, timeout=TIMEOUT)
+            wait_for_workers(acc)
+            (waiter,) = line = round_of(acc).publication._line
+            was_interrupted = cut_off(acc.discard, entry, ("call", "c_return"))
+            assert acc.num_accumulated() == 1 or waiter not in line
+            acc.publish(1)
+            wait.result()
+        if not was_interrupted:
+            break

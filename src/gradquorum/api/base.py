@@ -29,17 +29,20 @@ from gradquorum.core.errors import (
     StaleGradientWarning,
     UnavailableError,
     level_of_caller,
+    show,
 )
 from gradquorum.core.host import control
 from gradquorum.core.inputs.arguments import (
     check_count,
     check_flag,
+    check_name,
     check_sequence,
     check_timeout,
     check_weight,
     check_worker,
 )
 from gradquorum.core.inputs.arrays import MAX_INT64, as_integer, in_native_order
+from gradquorum.core.inputs.limits import MAX_WORKERS
 from gradquorum.core.inputs.plain import PlainGradient
 from gradquorum.core.inputs.specs import REDUCTIONS, EngineName, RoundSpec
 from gradquorum.core.inputs.validation import CheckedGradient, without_weighted
@@ -85,10 +88,9 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
     def __init__(
         self, spec: RoundSpec, shared_name: str | None, name: str, target: TargetLike | AbstractTarget | None
     ) -> None:
-        if not isinstance(name, str):
-            raise InvalidArgumentError(f"name: expected a string, got {name!r}")
-        if shared_name is not None and not isinstance(shared_name, str):
-            raise InvalidArgumentError(f"shared_name: expected a string, got {shared_name!r}")
+        check_name("name", name)
+        if shared_name is not None:
+            check_name("shared_name", shared_name)
         if shared_name in REDUCTIONS:  # An easy mistake, since `SparseSpec` takes the reduction type in this position.
             raise InvalidArgumentError(
                 f"shared_name: expected a name, got the reduction type {shared_name!r}; pass it as reduction_type= "
@@ -247,7 +249,7 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
             CancelledError: this handle was closed during the wait.
             ClosedError: this handle is closed.
         """
-        need = check_count("num_workers", num_workers)
+        need = check_count("num_workers", num_workers, most=MAX_WORKERS)
         deadline = Deadline(check_timeout(timeout))
         wait = LongWait()
         self.num_accumulated()  # This raises ClosedError if the handle was closed before the wait.
@@ -408,7 +410,7 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
 
         where = as_file_path(path)
         if title is not None and not isinstance(title, str):
-            raise InvalidArgumentError(f"title: expected a string or None, got {title!r}")
+            raise InvalidArgumentError(f"title: expected a string or None, got {show(title)}")
         page = render(self._recording(), self._name if title is None else title)
         with open(where, "w", encoding="utf-8") as file:
             file.write(page)

@@ -17,8 +17,8 @@ from gradquorum.core.errors import (
     InvalidArgumentError,
     NoSuchNameError,
     UnavailableError,
-    show,
 )
+from gradquorum.core.inputs.arguments import check_name
 from gradquorum.targets.factory import attach_target, set_default
 
 _KINDS: dict[str, type[AbstractAccumulator[Any]]] = {
@@ -97,8 +97,7 @@ def attach(shared_name: str, target: TargetLike | None = None, *, timeout: float
         ...     gq.attach("emb", server.address).dtype
         dtype('float32')
     """
-    if not isinstance(shared_name, str):
-        raise InvalidArgumentError(f"shared_name: expected a string, got {show(shared_name)}")
+    check_name("shared_name", shared_name)
     opened, spec = wait_until_found("attach", lambda: attach_target(shared_name, target), timeout, _describe_missing)
     kind = _KINDS.get(spec.kind)
     if kind is None:

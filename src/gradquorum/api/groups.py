@@ -10,10 +10,9 @@ from gradquorum.api.accumulators import build_sparse
 from gradquorum.api.argument_types import DTypeLike, TargetLike
 from gradquorum.api.base import AbstractAccumulator
 from gradquorum.api.workers import GroupWorker
-from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.arguments import check_timeout
 from gradquorum.core.inputs.slices import check_group, plain_group
-from gradquorum.core.inputs.specs import AbstractSpec, DenseSpec, Options, RoundSpec, SparseSpec
+from gradquorum.core.inputs.specs import AbstractSpec, DenseSpec, Options, RoundSpec, SparseSpec, check_members
 from gradquorum.core.inputs.staleness import Staleness
 from gradquorum.core.inputs.validation import check_step
 from gradquorum.core.rounds.records import Merged
@@ -97,7 +96,7 @@ class AccumulatorGroup(AbstractAccumulator[GroupGradient]):
             num_threads=num_threads,
             engine=engine,
         )
-        specs = _check_members(members)
+        specs = check_members(members)
         super().__init__(RoundSpec(type(self).__name__, specs, options), shared_name, name, target)
 
     @property
@@ -202,14 +201,3 @@ class AccumulatorGroup(AbstractAccumulator[GroupGradient]):
         names = tuple(members) if merged.left_out else ()
         untouched = frozenset([names[i] for i in merged.left_out])
         return GroupGradient(members, merged.num_gradients, merged.step, merged.workers, untouched)
-
-
-def _check_members(members: object) -> dict[str, SparseSpec | DenseSpec]:
-    if not isinstance(members, Mapping) or not members:
-        raise InvalidArgumentError(f"members: expected a mapping of one or more specs, got {members!r}")
-    for name, spec in members.items():
-        if not isinstance(name, str) or not name:
-            raise InvalidArgumentError(f"members: expected non-empty strings as names, got {name!r}")
-        if not isinstance(spec, SparseSpec | DenseSpec):
-            raise InvalidArgumentError(f"members[{name!r}]: expected SparseSpec or DenseSpec, got {spec!r}")
-    return dict(members)

@@ -15,9 +15,10 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Generic, NamedTuple, Self, TypeVar
 
-from gradquorum.core.errors import ClosedError, InvalidArgumentError
+from gradquorum.core.errors import ClosedError, InvalidArgumentError, show
 from gradquorum.core.inputs.arguments import check_count, check_flag, check_timeout
 from gradquorum.core.inputs.arrays import as_real
+from gradquorum.core.inputs.limits import MAX_WORKERS
 from gradquorum.core.system.signals import HeldSignals
 from gradquorum.pool.actors import ActorBackend, actor_options
 from gradquorum.pool.backend import AbstractBackend, InlineBackend, worker_environment
@@ -204,7 +205,7 @@ class Chief:
 
     def __init__(self, num_workers: Any, batches_per_step: Any, seed: Any, threads_per_worker: Any) -> None:
         """Validate the arguments that all pools share."""
-        self._num_workers = check_count("num_workers", num_workers, 0)
+        self._num_workers = check_count("num_workers", num_workers, 0, most=MAX_WORKERS)
         # A worker may import a module that opens a pool. That pool's workers would do the same, and so on forever.
         if self._num_workers and Worker.owns_process:
             raise InvalidArgumentError(
@@ -225,7 +226,8 @@ class Chief:
         """Start the workers. Local worker processes are forked from a process that has imported `modules`."""
         if worker_options is not None and not (is_on_ray and isinstance(worker_options, Mapping)):
             raise InvalidArgumentError(
-                f"worker_options: must be a dict of actor options, and requires a Ray target; got {worker_options!r}"
+                f"worker_options: must be a dict of actor options, and requires a Ray target; got "
+                f"{show(worker_options)}"
             )
         backend: AbstractBackend
         if self.is_inline:
@@ -253,7 +255,7 @@ class Chief:
         self.check_open()
         prefetch, timeout = check_flag("prefetch", prefetch), check_timeout(timeout)
         if weight is not None and not callable(weight):
-            raise InvalidArgumentError(f"weight: expected a function of the batch, or None; got {weight!r}")
+            raise InvalidArgumentError(f"weight: expected a function of the batch, or None; got {show(weight)}")
         if not (isinstance(batches, Iterable) or hasattr(batches, "__getitem__")):
             raise InvalidArgumentError(f"batches: expected an iterable, got {type(batches).__name__}")
         if (last := self._steps()) is not None:

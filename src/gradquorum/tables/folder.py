@@ -25,7 +25,7 @@ from typing import Any, NamedTuple, ParamSpec, TypeVar
 from numpy.typing import NDArray
 
 from gradquorum.core.checkpoint.files import replacing
-from gradquorum.core.errors import CheckpointError, InvalidArgumentError
+from gradquorum.core.errors import CheckpointError, InvalidArgumentError, escaped
 from gradquorum.core.system.file_locks import folder_lock
 from gradquorum.core.system.files import sync_folder
 from gradquorum.tables import checkpoint
@@ -161,7 +161,7 @@ def _check_finite(folder: str, old: Manifest | None, new: Manifest) -> None:
     for name, table in new.tables.items():
         if not table.num_nonfinite:
             continue
-        words = f"{folder}: {name}: {table.num_nonfinite} elements are NaN or infinite at step {new.step}"
+        words = f"{folder}: {escaped(name)}: {table.num_nonfinite} elements are NaN or infinite at step {new.step}"
         if old is None:
             _logger.warning("%s; they are saved anyway, because there is no better checkpoint", words)
         elif table.num_nonfinite > checkpoint.num_nonfinite(folder, old.tables[name]):

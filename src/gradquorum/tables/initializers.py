@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from gradquorum.core.engine.interface import AbstractEngine
 from gradquorum.core.engine.keys import INIT_CHUNK_ELEMENTS, fractions, random_bits, uniform
-from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.errors import InvalidArgumentError, show
 from gradquorum.tables.share import slices
 
 
@@ -25,7 +25,9 @@ class Initializer(Struct, frozen=True):
         for name in self.__struct_fields__:
             value = getattr(self, name)
             if isinstance(value, bool) or not isinstance(value, numbers.Real) or not math.isfinite(value):
-                raise InvalidArgumentError(f"{type(self).__name__}: {name}: expected a finite number, got {value!r}")
+                raise InvalidArgumentError(
+                    f"{type(self).__name__}: {name}: expected a finite number, got {show(value)}"
+                )
 
     def draw(self, seed: int, member: str, ids: NDArray[np.int64], width: int) -> NDArray[np.float64]:
         """Return the initial rows for these ids, with shape `[len(ids), width]`."""

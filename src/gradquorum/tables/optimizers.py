@@ -11,7 +11,7 @@ from typing import Any, ClassVar
 from msgspec import Struct
 
 from gradquorum.core.engine.row_updates import RowUpdate
-from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.errors import InvalidArgumentError, show
 
 LearningRate = float | Callable[[int], float]
 """A constant, or a schedule: a function of the global step, which starts at 0."""
@@ -194,11 +194,11 @@ def _check_number(what: str, value: Any) -> float:
     """Validate a finite, non-negative number. Accept a 0-d array, which is what framework schedules return."""
     number = value.item() if getattr(value, "shape", None) == () else value
     if isinstance(number, bool) or not isinstance(number, numbers.Real) or not 0 <= float(number) < math.inf:
-        raise InvalidArgumentError(f"{what}: expected a finite number of 0 or more, got {value!r}")
+        raise InvalidArgumentError(f"{what}: expected a finite number of 0 or more, got {show(value)}")
     return float(number)
 
 
 def _check_betas(betas: Any) -> None:
     is_pair = isinstance(betas, (tuple, list)) and len(betas) == 2
     if not is_pair or not all(isinstance(beta, numbers.Real) and 0 <= float(beta) < 1 for beta in betas):
-        raise InvalidArgumentError(f"SparseAdam: betas: expected two numbers in [0, 1), got {betas!r}")
+        raise InvalidArgumentError(f"SparseAdam: betas: expected two numbers in [0, 1), got {show(betas)}")

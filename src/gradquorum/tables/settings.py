@@ -12,7 +12,7 @@ import numpy as np
 from msgspec import Meta, Struct, structs
 from numpy.typing import NDArray
 
-from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
+from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError, show
 from gradquorum.core.inputs.arguments import check_count
 from gradquorum.core.inputs.arrays import as_index_vector, as_values
 from gradquorum.core.inputs.frameworks import is_torch
@@ -117,7 +117,7 @@ def check_optimizers(tables: Mapping[str, TableSpec], optimizer: Any) -> dict[st
         if not isinstance(one, RowOptimizer) or type(one) is RowOptimizer:
             raise InvalidArgumentError(
                 f"optimizer: expected an optimizer from gradquorum.optim for {name!r}, such as gq.optim.Adagrad(0.05), "
-                f"got {one!r}"
+                f"got {show(one)}"
             )
     return found
 
@@ -131,7 +131,7 @@ def check_inits(tables: Mapping[str, TableSpec], init: Any) -> dict[str, Init]:
         if callable(one) or isinstance(one, (str, Initializer)):
             raise InvalidArgumentError(
                 f"init: expected None, an array, gq.init.Uniform(low, high) or gq.init.Normal(mean, std) for {name!r}, "
-                f"got {one!r}"
+                f"got {show(one)}"
             )
         found[name] = check_rows(f"init[{name!r}]", tables[name].shape, tables[name].dtype, one)
     return found
@@ -148,7 +148,7 @@ def check_keyings(
     for what, given, default in ("admit_after", admit_after, 1), ("evict_after", evict_after, None):
         if not set(given) <= set(keyed) if isinstance(given, Mapping) else not keyed and given != default:
             raise InvalidArgumentError(
-                f"{what} applies only to keyed members, which are {keyed}, got {given!r}; create the member with "
+                f"{what} applies only to keyed members, which are {keyed}, got {show(given)}; create the member with "
                 "SparseSpec(dtype, (None, dim), keyed=True)"
             )
     inits, evicts = _by_member("init", tables, init), _by_member("evict_after", tables, evict_after)

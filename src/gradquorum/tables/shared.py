@@ -21,7 +21,6 @@ from numpy.typing import NDArray
 from gradquorum.core.dtypes import as_dtype
 from gradquorum.core.engine.partition import ALIGNMENT, aligned
 from gradquorum.core.errors import (
-    InvalidArgumentError,
     ResourceExhaustedError,
     UnavailableError,
     UnsupportedSystemError,
@@ -29,7 +28,7 @@ from gradquorum.core.errors import (
 from gradquorum.core.inputs.arguments import check_flag
 from gradquorum.core.inputs.array_types import DTypeLike, ShapeLike, TensorLike
 from gradquorum.core.inputs.arrays import as_dims, as_integer
-from gradquorum.core.inputs.specs import MAX_BYTES, MAX_DIMS
+from gradquorum.core.inputs.specs import MAX_BYTES
 from gradquorum.core.system.locks import new_lock
 from gradquorum.core.system.memfd import MemoryFile, MemoryHandle
 from gradquorum.tables.ages import note_table
@@ -130,10 +129,7 @@ def shared_table(shape: _Shape, dtype: DTypeLike, *, consistent: bool = False) -
 def _as_shape(shape: Any) -> tuple[int, ...]:
     if not hasattr(shape, "__len__"):
         shape = (as_integer("shape", shape),)
-    sizes = as_dims("shape", shape, unknown=())
-    if len(sizes) > MAX_DIMS:
-        raise InvalidArgumentError(f"shape: expected at most {MAX_DIMS} dims, got {len(sizes)}")
-    return sizes  # type: ignore[return-value]  # No size is None.
+    return as_dims("shape", shape, unknown=())  # type: ignore[return-value]  # No size is None.
 
 
 class _Layout(NamedTuple):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from typing import Any
 
-from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.errors import InvalidArgumentError, show
 from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.system.support import require_processes
 from gradquorum.targets.interface import PRIVATE, AbstractServer, AbstractTarget
@@ -86,5 +86,5 @@ def open_shared(target: object, shared_name: str | None, spec: RoundSpec | None,
     hint = f" (for a socket in this folder, pass {os.path.join(os.curdir, str(target))!r})" if is_name else ""
     raise InvalidArgumentError(
         f"target: expected None, 'local', 'ray', a gradquorum.ray.Target or the address of a server, which is a path "
-        f"that contains {os.sep!r}{hint}; got {target!r}"
+        f"that contains {os.sep!r}{hint}; got {show(target)}"
     )

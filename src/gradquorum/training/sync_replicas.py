@@ -22,10 +22,12 @@ from gradquorum.core.errors import (
     InvalidArgumentError,
     ParametersClosedError,
     UnavailableError,
+    show,
 )
 from gradquorum.core.host.control import GetRecording, NumAccepted
 from gradquorum.core.inputs.arguments import check_count, check_timeout
 from gradquorum.core.inputs.arrays import as_integer
+from gradquorum.core.inputs.limits import MAX_WORKERS
 from gradquorum.core.rounds.stalls import explanation_in, name_some
 from gradquorum.core.rounds.stats import heard_since_publication
 from gradquorum.core.system.clock import Deadline, monotonic
@@ -159,8 +161,8 @@ class SyncReplicas:
         params: object = None,
     ) -> None:
         if not isinstance(group, AbstractAccumulator):
-            raise InvalidArgumentError(f"group: expected an AccumulatorGroup or an accumulator, got {group!r}")
-        self._num_workers = check_count("num_workers", num_workers)
+            raise InvalidArgumentError(f"group: expected an AccumulatorGroup or an accumulator, got {show(group)}")
+        self._num_workers = check_count("num_workers", num_workers, most=MAX_WORKERS)
         self._max_per_worker = check_count("max_per_worker", max_per_worker)
         self._declared = num_required
         self._requirement = check_requirement(num_required, self._num_workers, self._max_per_worker)

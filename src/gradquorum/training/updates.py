@@ -20,7 +20,7 @@ from gradquorum.api.groups import AccumulatorGroup
 from gradquorum.api.internal import spec_of
 from gradquorum.api.parameters import Parameters, check_updates
 from gradquorum.core.dtypes import as_dtype
-from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.errors import InvalidArgumentError, show
 from gradquorum.core.inputs.names import renamed
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
 from gradquorum.core.values.gradients import GroupGradient, SparseGradient
@@ -72,7 +72,7 @@ def make_update(group: AbstractAccumulator[Any], update: Any, params: Any) -> Ab
     if not callable(update):
         raise InvalidArgumentError(
             "update: expected a function of the gradient, Parameters, a torch optimizer or a list of them, or an optax "
-            f"transformation, got {update!r}; for another kind of optimizer, write a function that calls it"
+            f"transformation, got {show(update)}; for another kind of optimizer, write a function that calls it"
         )
     if params is not None:
         raise InvalidArgumentError("params: expected None, because update= is a function")

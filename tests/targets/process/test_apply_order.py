@@ -160,6 +160,6 @@ def test_group_with_too_many_members_is_rejected_and_the_session_continues(serve
 
 def test_too_long_accumulator_name_is_rejected_and_the_session_continues(server):
     with gq.SparseConditionalAccumulator("float32", target=server.address) as acc:
-        with pytest.raises(gq.InvalidArgumentError, match="at most 262144 bytes per name or worker"):
+        with pytest.raises(gq.InvalidArgumentError, match="at most 65535 characters"):
             gq.attach("n" * (messages.MAX_TEXT_BYTES + 1), server.address)
         assert acc.num_accumulated() == 0

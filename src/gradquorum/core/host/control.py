@@ -116,7 +116,7 @@ class PublishedStep(Operation[int], frozen=True):
     """The step of the parameters that workers can read."""
 
     def run(self, state: AccumulatorState, handle: Handle) -> int:
-        return state.publication.step
+        return state.publication.read()
 
 
 class Publish(Operation[int], frozen=True):
@@ -209,15 +209,15 @@ class GetWaitStats(Operation[WaitStats], frozen=True):
     """The counts that a take logs during a long wait. Releases up to 0.11 have only this, and no `ExplainStall`."""
 
     def run(self, state: AccumulatorState, handle: Handle) -> WaitStats:
-        return monitoring.wait_stats(state.view())
+        return state.stall().stats
 
 
 class ExplainStall(Operation[tuple[WaitStats, str]], frozen=True):
     """The counts that a take logs during a long wait, and the explanation that follows them."""
 
     def run(self, state: AccumulatorState, handle: Handle) -> tuple[WaitStats, str]:
-        view = state.view()
-        return monitoring.wait_stats(view), stalls.explain(view)
+        stall = state.stall()
+        return stall.stats, stalls.explain(stall)
 
 
 class IsClosed(Operation[bool], frozen=True):

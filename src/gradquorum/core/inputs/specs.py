@@ -15,14 +15,13 @@ from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError, esca
 from gradquorum.core.inputs.arguments import check_choice, check_count, check_flag, check_name
 from gradquorum.core.inputs.array_types import DTypeLike, ShapeLike
 from gradquorum.core.inputs.arrays import as_dims
-from gradquorum.core.inputs.limits import MAX_DIMENSIONS, MAX_MEMBERS
+from gradquorum.core.inputs.limits import MAX_MEMBERS
 from gradquorum.core.inputs.staleness import STRICT, AbstractStaleness, Staleness, as_policy
 
 EngineName = Literal["native", "reference"]
 Reduction = Literal["MEAN", "SUM", "MEAN_BY_COUNT", "MEAN_BY_WEIGHT"]
 REDUCTIONS = get_args(Reduction)
 MAX_BYTES = 2**63 - 1
-MAX_DIMS = MAX_DIMENSIONS
 
 
 class AbstractSpec:

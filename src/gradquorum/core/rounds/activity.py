@@ -138,13 +138,15 @@ class Activity:
 
     __slots__ = (
         "_evicted_counts", "_expired_seconds", "_histories", "_lock", "_older", "_published_step", "_starts", "_takes",
-        "arrivals", "num_rejected",
+        "arrivals", "num_rejected", "num_stale_from_zero",
     )  # fmt: skip
 
     def __init__(self, lock: AnyLock) -> None:
         self._lock = lock
         self.num_rejected: dict[ApplyStatus, int] = {}
         """The number of gradients with each other status than ACCEPTED, since the open round began."""
+        self.num_stale_from_zero = 0
+        """The number of those that were stale and had ``local_step=0``, the default."""
         self.arrivals: Arrivals | None = None
         """The arrival times of the gradients of recent steps. None unless the user has called `observe_arrivals`."""
         self._histories: dict[Worker | None, _History] = {}
@@ -184,6 +186,8 @@ class Activity:
         history.events.append((start if known == local_step else None, monotonic(), value))
         if status is not _ACCEPTED:
             self.num_rejected[status] = self.num_rejected.get(status, 0) + 1
+            if status is ApplyStatus.STALE and lag and not local_step:
+                self.num_stale_from_zero += 1
         if self.arrivals is not None and (status is _ACCEPTED or status is ApplyStatus.STALE):
             self.arrivals.record(step if status is _ACCEPTED else local_step)
 
@@ -207,7 +211,7 @@ class Activity:
         """Record that a take reached its quorum in `step`. The next round starts with `num_initial` gradients."""
         now, takes, following = monotonic(), self._takes, step + 1
         times = TakeTimes(step, called - self._expired_seconds, now)
-        self._expired_seconds, self.num_rejected = 0.0, {}
+        self._expired_seconds, self.num_rejected, self.num_stale_from_zero = 0.0, {}, 0
         self._starts[following % RECENT_STEPS] = following, now
         takes.append(times)
         if len(takes) > _MAX_TAKES:
@@ -236,7 +240,7 @@ class Activity:
     def restarted(self, step: int, num_initial: int) -> None:
         """Record that a step restarts with `num_initial` gradients, for example after a checkpoint is restored."""
         self._starts[step % RECENT_STEPS] = step, monotonic()
-        self.num_rejected = {}
+        self.num_rejected, self.num_stale_from_zero = {}, 0
         if self.arrivals is not None:
             self.arrivals.restart(step, num_initial)
 

@@ -60,7 +60,7 @@ class Membership:
         """The number of workers that have left. While it is 0, every quorum up to `max_quorum` can be reached."""
         self._version = 0
         """A counter that increases with every change."""
-        self.reasons: OrderedDict[Worker, str] = OrderedDict()
+        self._reasons: OrderedDict[Worker, str] = OrderedDict()
         """The reason why each worker left, if a reason was given, as one short line."""
         self._expected = expected_workers
         self._max_per_worker = max_per_worker
@@ -72,14 +72,14 @@ class Membership:
     def join(self, worker: Worker, log: Log, deferred: Log) -> None:
         if worker not in self._live or not self._live[worker]:
             self._set(worker, True, log, deferred)
-        if self.reasons:
-            self.reasons.pop(worker, None)
+        if self._reasons:
+            self._reasons.pop(worker, None)
 
     def leave(self, worker: Worker, why: str | None, log: Log, deferred: Log) -> None:
         if worker in self._live:
             self._set(worker, False, log, deferred)
             if why is not None:
-                self.reasons[worker] = one_line(why, _MAX_REASON_CHARACTERS)
+                self._reasons[worker] = one_line(why, _MAX_REASON_CHARACTERS)
 
     def _set(self, worker: Worker, is_live: bool, log: Log, deferred: Log) -> None:
         # Commit.
@@ -105,21 +105,17 @@ class Membership:
         num_left = len(live) - num_live
         present = OrderedDict.fromkeys(filter(live.__getitem__, live))
         departed = OrderedDict.fromkeys(itertools.filterfalse(live.__getitem__, live))
-        reasons = OrderedDict((worker, why) for worker, why in self.reasons.copy().items() if worker in departed)
+        reasons = OrderedDict((worker, why) for worker, why in self._reasons.copy().items() if worker in departed)
         # Commit.
         self._version += 1
         self._live, self.num_live, self.num_left = live, num_live, num_left
-        self._present, self._departed, self.reasons = present, departed, reasons
+        self._present, self._departed, self._reasons = present, departed, reasons
         log.num_from_departed = deferred.num_from_departed = None
 
     @property
     def all(self) -> dict[Worker, bool]:
         """A new dict of every worker that ever joined, and whether it is live."""
         return dict(self._live)
-
-    def is_live(self, worker: Worker) -> bool:
-        """Return whether a worker has joined and has not left."""
-        return worker in self._present
 
     def missing(self, log: Log) -> Sample:
         """Return the live workers that have no gradient in `log`. The cost does not grow with the number of names."""
@@ -132,9 +128,9 @@ class Membership:
 
     def left(self) -> Sample:
         """Return the workers that have left. Those with a reason come first, because they may explain the others."""
-        workers = _first(NUM_NAMED, self.reasons, without=())
+        workers = _first(NUM_NAMED, self._reasons, without=())
         workers += _first(NUM_NAMED - len(workers), self._departed, without=workers)
-        return Sample({worker: self.reasons.get(worker) for worker in workers}, self.num_left)
+        return Sample({worker: self._reasons.get(worker) for worker in workers}, self.num_left)
 
     def unreachable_error(self, num_required: int, num_possible: int, num_arrived: int) -> UnavailableError:
         """Return the error of a take whose quorum the live workers cannot reach."""

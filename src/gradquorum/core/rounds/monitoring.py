@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from gradquorum.core.rounds.activity import Activity, Recording
-from gradquorum.core.rounds.membership import Worker, sort_workers
+from gradquorum.core.rounds.membership import Sample, Worker, sort_workers
 from gradquorum.core.rounds.records import Overview, WaitStats
 from gradquorum.core.rounds.waiters import Ticket
 from gradquorum.core.values.receipts import ApplyStatus
@@ -25,19 +25,12 @@ class View(NamedTuple):
     num_taken_ever: int
     num_undelivered: int
     num_bytes: int
-    num_deferred: int
-    num_rejected: dict[ApplyStatus, int]
-    """The number of gradients with each other status than ACCEPTED, since the open round began."""
-    num_waiting: int
-    """The number of calls that wait for a step to be published."""
     takes: list[Ticket]
     """The waiting takes, oldest first."""
     contributors: set[Worker]
     """The workers that have a gradient in the open round."""
     workers: dict[Worker, bool]
     """Each worker that ever joined, and whether it is live."""
-    reasons: dict[Worker, str]
-    """Why workers have left, where that is known."""
 
     @property
     def missing(self) -> list[Worker]:
@@ -45,9 +38,29 @@ class View(NamedTuple):
         return [worker for worker, is_live in self.workers.items() if is_live and worker not in self.contributors]
 
 
-def wait_stats(view: View) -> WaitStats:
-    """Return the counts that a take logs during a long wait."""
-    return WaitStats(view.num_gradients, view.step, view.num_stale)
+class Stall(NamedTuple):
+    """What is known about a round that has not reached its quorum."""
+
+    stats: WaitStats
+    is_unpublished: bool
+    """Whether the published step is behind the global step."""
+    is_publication_read: bool
+    """Whether anyone has asked for the published step."""
+    num_waiting: int
+    """The number of calls that wait for a step to be published."""
+    num_deferred: int
+    num_rejected: dict[ApplyStatus, int]
+    """The number of gradients with each other status than ACCEPTED, since the open round began."""
+    num_stale_from_zero: int
+    """The number of those that were stale and had ``local_step=0``, the default."""
+    takes: list[Ticket]
+    """The waiting takes, oldest first."""
+    has_contributors: bool
+    """Whether a named worker has a gradient in the open round."""
+    missing: Sample
+    """The live workers that have no gradient in the open round."""
+    left: Sample
+    """The workers that have left."""
 
 
 def recording(view: View, activity: Activity) -> Recording:

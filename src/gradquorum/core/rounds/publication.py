@@ -40,12 +40,19 @@ class Publication:
         self.step = 0
         self.is_outdated = False
         """Whether the global step was lowered below `step` since it was published."""
+        self.is_read = False
+        """Whether anyone has asked for `step`. A program in TensorFlow's style never does, and need not publish."""
         self._line: deque[Waiter] = deque()
 
     @property
     def num_waiting(self) -> int:
         """The number of calls that wait for a step."""
         return len(self._line)
+
+    def read(self) -> int:
+        """Return the published step to a user."""
+        self.is_read = True
+        return self.step
 
     def publish(self, step: int) -> None:
         """Publish a step and wake all waiters. The caller holds the lock."""

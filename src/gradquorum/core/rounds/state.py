@@ -13,7 +13,8 @@ after any call of a C function and on entry to any Python function, even inside 
 at the same points in any thread. So each transition first prepares everything, and then *commits*: it changes the state
 with statements that nothing can interrupt. These statements follow the line ``# Commit.`` and call no function. They
 also create no tuple, list, dict or slice, because on CPython 3.11 such an allocation may start the garbage collector
-and run finalizers. Calls such as ``wake()`` come only after the state has changed.
+and run finalizers. A take's ``wake()`` comes right after the state has changed. Other waiters check their condition
+again under the lock, so they are woken before the commit, and no interruption can leave them asleep after it.
 
 An exception between two transitions can leave work undone: serving a take whose quorum is complete, or passing the
 round of an abandoned ticket on to the next take. So methods begin with `_recover`, which finishes such work.
@@ -39,7 +40,7 @@ from gradquorum.core.rounds.budget import Budget
 from gradquorum.core.rounds.dedup import NO_MARKS, Marks
 from gradquorum.core.rounds.log import Log
 from gradquorum.core.rounds.membership import Membership, Worker
-from gradquorum.core.rounds.monitoring import View
+from gradquorum.core.rounds.monitoring import Stall, View
 from gradquorum.core.rounds.publication import Publication
 from gradquorum.core.rounds.records import (
     CONTRIBUTION_BYTES,
@@ -50,6 +51,7 @@ from gradquorum.core.rounds.records import (
     Prefix,
     RowShapes,
     Snapshot,
+    WaitStats,
     check_row_shapes,
     merged_row_shapes,
 )
@@ -561,6 +563,10 @@ class AccumulatorState:
         )
         if late.contributions:
             rest, late = rest.followed_by(late, self.max_per_worker, self._unknown_shapes)
+        if self._is_bounded:
+            self.budget.notify_waiters()  # A waiting apply may become stale, and then it needs no memory.
+        if self.publication.step > batch.step:  # The new step is already published, so no `publish` may follow.
+            self.publication.notify_waiters()
         if version != self._version:
             return  # `_serve` checks again.
         # Commit.
@@ -578,10 +584,6 @@ class AccumulatorState:
         if ticket.wake is not None:
             ticket.wake()
         ticket.times = self.activity.detached(batch.step, ticket.called, self._open.num_gradients)
-        if self._is_bounded:
-            self.budget.notify_waiters()  # A waiting apply may now be stale, and then it needs no memory.
-        if self.publication.step > batch.step:  # The new step is already published, so no `publish` may follow.
-            self.publication.notify_waiters()
 
     def _fail_unsatisfiable(self) -> bool:
         """Fail the takes whose quorum the remaining workers cannot reach. Return whether there were any."""
@@ -657,6 +659,8 @@ class AccumulatorState:
         with self._lock:
             self._recover()
             self.check_open(handle)
+            self.budget.notify_waiters()  # A waiting apply may become stale, and then it needs no memory.
+            self.publication.notify_waiters()  # The round may need a waiting worker again.
             before, rewound_from = self.step, self._rewound_from_after(step)
             # Commit.
             self._version += 1
@@ -666,8 +670,6 @@ class AccumulatorState:
                 self.publication.is_outdated = True
             if step != before:
                 self.activity.restarted(step, self._open.num_gradients)
-            self.budget.notify_waiters()  # A waiting apply may now be stale, and then it needs no memory.
-            self.publication.notify_waiters()  # The round may need a waiting worker again.
             return before
 
     def _rewound_from_after(self, step: int) -> int:
@@ -822,7 +824,7 @@ class AccumulatorState:
             return min([batch.serial for batch in batches], default=self._serial)
 
     def view(self) -> View:
-        """Return a copy of what `monitoring.py` and `stalls.py` report."""
+        """Return a copy of what `monitoring.py` reports."""
         with self._lock:
             self._recover()
             return View(
@@ -834,13 +836,27 @@ class AccumulatorState:
                 num_taken_ever=self._num_taken,
                 num_undelivered=len(self._undelivered),
                 num_bytes=self.held_bytes,
-                num_deferred=len(self._deferred.contributions),
-                num_rejected=self.activity.num_rejected.copy(),
-                num_waiting=self.publication.num_waiting,
                 takes=list(self._queue),
                 contributors=set(self._open.by_worker),
                 workers=self._membership.all,
-                reasons=self._membership.reasons.copy(),
+            )
+
+    def stall(self) -> Stall:
+        """Return a copy of what `stalls.py` explains. Unlike `view`, this does not copy every worker's name."""
+        with self._lock:
+            self._recover()
+            return Stall(
+                stats=WaitStats(self._open.num_gradients, self.step, self._num_stale),
+                is_unpublished=self.publication.step < self.step,
+                is_publication_read=self.publication.is_read,
+                num_waiting=self.publication.num_waiting,
+                num_deferred=len(self._deferred.contributions),
+                num_rejected=self.activity.num_rejected.copy(),
+                num_stale_from_zero=self.activity.num_stale_from_zero,
+                takes=list(self._queue),
+                has_contributors=bool(self._open.by_worker),
+                missing=self._membership.missing(self._open),
+                left=self._membership.left(),
             )
 
     def num_accumulated(self, handle: Handle) -> int:
@@ -960,6 +976,8 @@ class AccumulatorState:
 
     def _clear(self) -> tuple[int, object]:
         """Empty the open and the deferred log. Return the number of dropped gradients, and the old logs."""
+        self.budget.notify_waiters()
+        self.publication.notify_waiters()  # The round may need a waiting worker again.
         dropped = self._open, self._deferred
         log, deferred = Log(self._unknown_shapes), Log(self._unknown_shapes)
         # Commit.
@@ -967,8 +985,6 @@ class AccumulatorState:
         self._open, self._deferred = log, deferred
         self._serial += 1
         self.compact_above_bytes = self._compact_from_bytes
-        self.budget.notify_waiters()
-        self.publication.notify_waiters()  # The round may need a waiting worker again.
         return sum(log.num_gradients for log in dropped), dropped
 
 

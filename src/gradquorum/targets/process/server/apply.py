@@ -16,7 +16,8 @@ from numpy.typing import NDArray
 from gradquorum.core.dtypes import round_weight
 from gradquorum.core.errors import GradQuorumError
 from gradquorum.core.host.host import AccumulatorHost
-from gradquorum.core.inputs.specs import MAX_DIMS, SparseSpec
+from gradquorum.core.inputs.limits import MAX_DIMENSIONS
+from gradquorum.core.inputs.specs import SparseSpec, where_of
 from gradquorum.core.inputs.validation import (
     CheckedDense,
     CheckedSparse,
@@ -136,7 +137,8 @@ def _apply(server: ServerContext, peer: Peer, message: m.Apply) -> ApplyReceipt 
     if is_plain and len(message.parts) == 1:
         part = message.parts[0]
         num_rows, row_shape = part.num_rows, part.shape
-        if num_rows is not None and row_shape is not None and len(row_shape) < MAX_DIMS and part.shape_error is None:
+        is_valid = part.shape_error is None
+        if is_valid and num_rows is not None and row_shape is not None and len(row_shape) < MAX_DIMENSIONS:
             receipt = host.apply_packed(handle, memory, num_rows, row_shape, options)
             if receipt is not None:
                 return receipt
@@ -174,7 +176,7 @@ def _gradients(
     gradients: list[CheckedSparse | CheckedDense] = []
     gradient: CheckedSparse | CheckedDense
     for name, spec, part in zip(hosted.names, hosted.members, parts, strict=True):
-        where = f"{name}: " if name else ""
+        where = where_of(name)
         # The client found this error but did not raise it. As in TensorFlow's accumulator, a mismatch
         # with the shape of earlier gradients must be reported first, and only the server knows those gradients.
         shape_error = shape_error_of(part)
