@@ -1,11 +1,12 @@
 """TensorFlow 1 on two parameter servers and three workers: learn word embeddings from WordNet's noun definitions.
 
-    python examples/tensorflow_cluster.py [--steps 300] [--checkpoints FOLDER]
+    tests/only-loopback python examples/tensorflow_cluster.py [--steps 300] [--checkpoints FOLDER]
 
 Only the import of `SyncReplicasOptimizer` differs from a plain TensorFlow program. An update needs two gradients, so
 training continues if you kill worker 1 or 2.
 
-TensorFlow's servers listen on all network interfaces, and run any graph that they are sent. Use a trusted network.
+TensorFlow's servers listen on all network interfaces, and run any graph that they are sent. So the prefix
+`tests/only-loopback` runs the example without a network, on Linux. On a trusted network, pass --allow-network instead.
 
 The data comes from Debian's package wordnet-base. The license is at the top of the data file:
 WordNet 3.0 Copyright 2006 by Princeton University. All rights reserved.
@@ -25,6 +26,8 @@ import tensorflow.compat.v1 as tf
 WORDNET = Path("/usr/share/wordnet/data.noun")
 NUM_SERVERS, NUM_WORKERS = 2, 3
 DIM, BATCH_SIZE, HELD_OUT = 16, 4096, 20_000
+IDLE_TUNNELS = {"erspan0", "gre0", "gretap0", "ip6_vti0", "ip6gre0", "ip6tnl0", "ip_vti0", "sit0", "tunl0"}
+"""Some kernels add these interfaces to every network namespace. They lead nowhere without another interface."""
 
 Cluster = dict[str, list[str]]
 
@@ -77,7 +80,7 @@ def work(cluster: Cluster, index: int, pairs: np.ndarray, options: argparse.Name
         server.target,
         is_chief,
         options.checkpoints,
-        hooks=[optimizer.make_session_run_hook(is_chief, num_tokens=0)],
+        hooks=[optimizer.make_session_run_hook(is_chief)],
         config=tf.ConfigProto(device_filters=["/job:ps", device]),  # so that no worker depends on another
     ) as session:
         is_ready.set()
@@ -101,7 +104,14 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--steps", type=int, default=300)
     parser.add_argument("--checkpoints", metavar="FOLDER", help="save checkpoints to FOLDER, and resume from it")
+    parser.add_argument("--allow-network", action="store_true", help="let the servers listen on all interfaces")
     options = parser.parse_args()
+    interfaces = {name for _, name in socket.if_nameindex()} - IDLE_TUNNELS - {"lo"}
+    if interfaces and not options.allow_network:
+        parser.error(
+            f"TensorFlow's servers would listen on {', '.join(sorted(interfaces))}, and run any graph that they are "
+            "sent. Run this command under tests/only-loopback, or pass --allow-network if you trust the network"
+        )
     if not WORDNET.exists():
         parser.error(f"{WORDNET} is missing; install it with: apt install wordnet-base")
     tf.disable_eager_execution()

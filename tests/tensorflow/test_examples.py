@@ -2,6 +2,8 @@
 
 import re
 import runpy
+import socket
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -42,6 +44,18 @@ def test_cluster_example_skips_blank_lines(tmp_path):
     read_pairs = runpy.run_path(str(ROOT / "examples" / "tensorflow_cluster.py"))["read_pairs"]
     (path := tmp_path / "data.noun").write_text("00001740 03 n 01 entity 0 000 | thing\n\n")
     assert read_pairs(path).tolist() == [[0, 1]]
+
+
+@pytest.mark.usefixtures("tf")
+@pytest.mark.parametrize(("flags", "error"), [([], "would listen on eth0"), (["--allow-network"], "absent is missing")])
+def test_cluster_example_asks_before_it_listens_on_a_network(monkeypatch, capsys, tmp_path, flags, error):
+    main = runpy.run_path(str(ROOT / "examples" / "tensorflow_cluster.py"))["main"]
+    monkeypatch.setitem(main.__globals__, "WORDNET", tmp_path / "absent")  # This ends the run before any server starts.
+    monkeypatch.setattr(socket, "if_nameindex", lambda: [(1, "lo"), (2, "eth0")])
+    monkeypatch.setattr(sys, "argv", ["tensorflow_cluster.py", *flags])
+    with pytest.raises(SystemExit):
+        main()
+    assert error in capsys.readouterr().err
 
 
 @pytest.mark.usefixtures("tf")
