@@ -6,6 +6,9 @@ from pathlib import Path
 import pytest
 
 import gradquorum as gq
+from gradquorum.ray import Target
+from tests.interpreters import run_python
+from tests.support import TIMEOUT
 
 MEMBERS = {"emb": gq.SparseSpec("float32", (4, 1))}
 
@@ -79,3 +82,32 @@ def test_error_names_the_local_folder_that_a_url_once_created():
 def test_other_names_with_colons_or_tildes_are_used_as_given(name):
     parameters().save(name)
     assert os.path.isdir(name)
+
+
+@pytest.mark.linux
+def test_server_reads_its_folder_like_any_other_path(tmp_path):
+    with pytest.raises(gq.InvalidArgumentError, match=r"checkpoint: .* got the URL"):
+        gq.Server(checkpoint="gs://bucket/run")
+    gq.Server(checkpoint="~/run").close()
+    assert (os.listdir(), os.listdir(tmp_path / "home")) == ([], ["run"])
+
+
+def test_ray_target_reads_its_folder_like_any_other_path(tmp_path):
+    with pytest.raises(gq.InvalidArgumentError, match=r"folder: .* got the URL"):
+        Target(durability="checkpoint", folder="gs://bucket/run")
+    assert Target(durability="checkpoint", folder="~/run").folder == str(tmp_path / "home" / "run")
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "serve --address server --checkpoint",
+        "serve --address server --authkey-file",
+        "top --address server --authkey-file",
+        *(f"demo --{option}" for option in ("text", "output", "report", "study")),
+    ],
+)
+def test_command_rejects_a_url(command):
+    done = run_python("-m", "gradquorum", *command.split(), "gs://bucket/run", timeout=TIMEOUT, status=2)
+    assert "got the URL" in done.stderr
+    assert os.listdir() == []

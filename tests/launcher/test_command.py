@@ -43,6 +43,15 @@ def test_bad_input_gets_one_line_and_a_failing_status(words, status, message):
     assert_says_once(finish(*RUN, *words.split()), message, status)
 
 
+@pytest.mark.posix
+@pytest.mark.parametrize("name", ["\x1b[2J.ipynb", "\x1b[2J.sh"])
+def test_control_characters_in_a_files_name_are_escaped(name):
+    Path(name).touch()
+    done = finish(*RUN, name)
+    assert_says_once(done, "try: gradquorum run", 2)
+    assert "\x1b" not in done.stderr
+
+
 def test_help_lists_the_command_and_its_options():
     assert "run     Run a PyTorch or Keras program" in finish(*RUN[:-1], "--help").stdout
     assert "--no-defer" in finish(*RUN, "--help").stdout

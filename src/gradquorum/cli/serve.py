@@ -10,6 +10,7 @@ from pathlib import Path
 import click
 
 from gradquorum.cli.output import drop_output, escaped, escaped_lines
+from gradquorum.cli.paths import LocalPath
 from gradquorum.core.errors import GradQuorumError
 from gradquorum.core.system.limits import allow_most_open_files
 from gradquorum.core.system.support import require_processes
@@ -50,7 +51,7 @@ def _host_and_port(_context: click.Context, _option: click.Parameter, text: str 
 )
 @click.option(
     "--authkey-file",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    type=LocalPath(exists=True, dir_okay=False, path_type=Path),
     metavar="FILE",
     help="File whose exact bytes are the key that clients must know. By default a key is generated and stored next "
     "to the socket.",
@@ -58,7 +59,7 @@ def _host_and_port(_context: click.Context, _option: click.Parameter, text: str 
 @click.option("--max-bytes", type=click.IntRange(1), metavar="N", help="Total memory budget of the server, in bytes.")
 @click.option(
     "--checkpoint",
-    type=click.Path(file_okay=False, path_type=Path),
+    type=LocalPath(file_okay=False, path_type=Path),
     metavar="DIR",
     help="Folder in which to save the accumulators, so that they survive a restart; created if necessary.",
 )

@@ -21,6 +21,7 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
+from gradquorum.cli.paths import LocalPath
 from gradquorum.cli.serve import read_key
 from gradquorum.core.errors import GradQuorumError
 from gradquorum.core.rounds.membership import Worker
@@ -49,7 +50,7 @@ _LINES_PER_ACCUMULATOR = 8
 )
 @click.option(
     "--authkey-file",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    type=LocalPath(exists=True, dir_okay=False, path_type=Path),
     metavar="FILE",
     help="File with the server's key, if the key is not stored next to its socket.",
 )

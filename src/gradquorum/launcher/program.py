@@ -16,6 +16,7 @@ import sys
 
 from gradquorum.core.system import children
 from gradquorum.core.system.support import is_windows
+from gradquorum.core.values.text import printable
 
 # These exit statuses match those of Python and of the shells.
 _BAD_USAGE = 2
@@ -60,10 +61,11 @@ def find(words: list[str]) -> list[str]:
     if not os.path.exists(name):
         raise LaunchError(f"{name!r} is neither a file nor a command on the PATH", _NOT_FOUND)
     if name.endswith(".ipynb"):
-        raise LaunchError(f"{name!r} is a notebook; try: gradquorum run jupyter execute {name}")
+        raise LaunchError(f"{name!r} is a notebook; try: gradquorum run jupyter execute {printable(name)}")
     interpreter = _interpreter_of(name)
     if name.endswith(".sh") or (interpreter and "python" not in interpreter):
-        raise LaunchError(f"{name!r} is not a Python script; try: gradquorum run {interpreter or 'sh'} {name}")
+        command = f"{printable(interpreter or 'sh')} {printable(name)}"
+        raise LaunchError(f"{name!r} is not a Python script; try: gradquorum run {command}")
     if os.path.isdir(name) and not os.path.exists(os.path.join(name, "__main__.py")):
         raise LaunchError(f"{name!r} is a folder without a __main__.py; pass the path of a script instead")
     return [sys.executable, *words]

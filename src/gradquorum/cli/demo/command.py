@@ -20,6 +20,7 @@ from gradquorum.cli.demo.text_file import MAX_BYTES, read_text
 from gradquorum.cli.demo.training import Engine, Examples, Progress, Settings, Training
 from gradquorum.cli.demo.vector_file import check_writable, write_vectors
 from gradquorum.cli.launch import Place, count_workers, describe_workers, open_place, worker_options
+from gradquorum.cli.paths import LocalPath
 from gradquorum.core.engine import available_engines, engine_name
 
 WORDS_TO_READ = 400_000  # Determines the default of --epochs: about seven for the Python documentation.
@@ -54,7 +55,7 @@ NUM_NEIGHBORS = 6
 @click.option("--seed", type=click.IntRange(0), default=0, show_default=True, help="Seed for all random numbers.")
 @click.option(
     "--text",
-    type=click.Path(path_type=Path),
+    type=LocalPath(path_type=Path),
     metavar="FILE",
     show_default="Python's documentation",
     help=f"Text file to train on, plain or as gzip, bzip2 or xz. Only the first {MAX_BYTES >> 20} MiB are read.",
@@ -67,14 +68,14 @@ NUM_NEIGHBORS = 6
 )
 @click.option(
     "--output",
-    type=click.Path(path_type=Path, readable=False),
+    type=LocalPath(path_type=Path, readable=False),
     metavar="FILE",
     help="Write the trained vectors to this file, mean-centered and in word2vec's text format.",
 )
 @click.option(
     "--report",
     "page",
-    type=click.Path(path_type=Path, readable=False),
+    type=LocalPath(path_type=Path, readable=False),
     metavar="FILE.html",
     help="Write an HTML report with a timeline of the workers and a breakdown of the step time.",
 )
@@ -94,7 +95,7 @@ NUM_NEIGHBORS = 6
 )
 @click.option(
     "--study",
-    type=click.Path(path_type=Path, file_okay=False),
+    type=LocalPath(path_type=Path, file_okay=False),
     is_flag=False,
     flag_value=Path("study"),
     metavar="[DIR]",
