@@ -76,7 +76,7 @@ def test_chief_that_is_a_worker_keeps_its_gradient_from_after_an_assign(train):
             assert params.export("w").item() == value / 2
 
 
-def test_hung_backup_worker_does_not_stop_training_after_an_assign(train, run_thread, monkeypatch, caplog):
+def test_hung_backup_worker_does_not_stop_training_after_an_assign(train, run_thread, monkeypatch):
     monkeypatch.setattr("gradquorum.training.assigns._PATIENCE_SECONDS", 0.01)
     sync, params = train(1, 2)
     hanging = sync.worker(1)
@@ -92,9 +92,25 @@ def test_hung_backup_worker_does_not_stop_training_after_an_assign(train, run_th
     params.assign("w", None, [1.0])
     sync.run(1, timeout=TIMEOUT)
     assert params.export("w").item() == 0.5
-    assert "workers [1] are late" in caplog.text
     sync.close()
     call.result()
+
+
+def test_late_backups_gradient_from_before_an_assign_is_stale(train, run_thread, monkeypatch):
+    monkeypatch.setattr("gradquorum.training.assigns._PATIENCE_SECONDS", 0.01)
+    sync, params = train(1, 2)
+    with sync.worker(0) as punctual, sync.worker(1) as late:
+        for worker in punctual, late:
+            run_thread(worker.begin).result()
+        assert punctual.apply(gradient(params))
+        outdated = gradient(params)
+        params.assign("w", None, [4.0])
+        assert sync.run(0) == 0
+        assert late.apply(outdated).status is gq.ApplyStatus.STALE
+        assert late.begin(timeout=TIMEOUT) == 0
+        assert late.apply(gradient(params))
+        sync.run(1, timeout=TIMEOUT)
+    assert params.export("w").item() == 2
 
 
 def test_gradient_from_before_an_assign_is_dropped_by_a_later_sync_replicas(make, run_thread, monkeypatch):

@@ -15,7 +15,7 @@ from typing import Any, ClassVar
 from gradquorum.api.internal import target_of
 from gradquorum.api.parameters import Parameters, has_outdated_gradients, num_assigns
 from gradquorum.core.errors import DeadlineExceededError
-from gradquorum.core.host.control import GetRecording, NumAccepted
+from gradquorum.core.host.control import GetRecording, NumAccepted, Outdate
 from gradquorum.core.system.clock import Deadline
 from gradquorum.core.values.text import from_worker
 from gradquorum.training.requirement import Requirement
@@ -31,7 +31,8 @@ class Assigns:
 
     `assign` does not advance the global step, so the accumulator cannot tell older gradients from newer ones. However,
     each worker submits at most `max_per_worker` gradients per round, and then stays idle until the round ends. The
-    chief therefore waits until every worker has reached that limit, and then discards the round.
+    chief therefore waits until every worker has reached that limit, and then discards the round. If it stops
+    waiting for a backup worker, it makes that worker's next gradient stale.
 
     Attributes:
         chief: the thread that last called `run`. Initially, it is the thread that created this object.
@@ -67,9 +68,8 @@ class Assigns:
             if requirement.can_spare(len(computing), group):
                 patience = patience or Deadline(_PATIENCE_SECONDS)
                 if patience.passed or deadline.passed:
-                    _logger.warning(
-                        "workers %s are late, so their next gradient may be from before an assign", computing
-                    )
+                    for late in computing:
+                        target_of(group).control(Outdate(late))
                     break
             elif deadline.passed:
                 raise DeadlineExceededError(

@@ -151,6 +151,15 @@ class BindParameters(Operation[None], frozen=True):
         state.bind_parameters(handle)
 
 
+class Outdate(Operation[None], frozen=True):
+    """Make a worker's next gradient stale, because the parameters have changed since the worker read them."""
+
+    worker: Worker
+
+    def run(self, state: AccumulatorState, handle: Handle) -> None:
+        state.outdate(handle, self.worker)
+
+
 class AddTableAddress(Operation[list[str]], frozen=True):
     """Record where new `Parameters` have their tables in shared memory, and return the earlier addresses."""
 
