@@ -147,6 +147,26 @@ def test_ctrl_c_during_the_wait_names_the_outcome_and_a_retry_counts_once(make):
 
 
 @pytest.mark.usefixtures("pooled")
+def test_workers_gradient_counts_once_if_its_reply_is_lost(make, monkeypatch):
+    from ray.exceptions import ActorUnavailableError
+
+    acc = make()
+    worker, client = acc.worker(0), acc._target._client
+    wait, lost = client.wait, []
+
+    def lose_the_first_reply(*arguments):
+        answer = wait(*arguments)
+        if not lost:
+            lost.append(answer)
+            raise ActorUnavailableError("the connection broke", None)
+        return answer
+
+    monkeypatch.setattr(client, "wait", lose_the_first_reply)
+    assert worker.apply_grad(*ROW).status is Status.ACCEPTED
+    assert (len(lost), acc.num_accumulated()) == (1, 1)
+
+
+@pytest.mark.usefixtures("pooled")
 def test_shards_free_a_stale_gradient_while_its_reply_is_held(make):
     acc = make(1)
     worker = acc.worker(0)

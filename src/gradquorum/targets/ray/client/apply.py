@@ -150,10 +150,12 @@ class Sender:
         first_number = prepared.number
         receipt = client.retry(attempt, on_retry)
         is_retry = prepared.number != first_number
-        if options.hold is not None and is_retry and receipt.first_status is ApplyStatus.ACCEPTED:
-            # The original was our own first attempt, whose held reply was lost. The caller has sent no duplicate.
+        if not is_retry or receipt.first_status is None:
+            return receipt
+        # The original was our own first attempt, whose reply was lost. The caller has sent no duplicate.
+        if receipt.first_status is ApplyStatus.ACCEPTED:
             return ApplyReceipt(ApplyStatus.ACCEPTED, receipt.step - receipt.lag, 0, receipt.num_accumulated)
-        return receipt
+        return ApplyReceipt(receipt.first_status, receipt.step, receipt.lag, receipt.num_accumulated)
 
     def _withdraw(self, prepared: Prepared, call: OfferCall | None, thread: int, seen: int) -> str | None:
         """Cancel the offer of an interrupted apply. If it may be too late to cancel, return a note for the user.
