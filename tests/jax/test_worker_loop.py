@@ -59,6 +59,13 @@ def test_each_round_gets_the_gradient_of_its_step(acc, run_thread, kind, receive
     assert call.result() == list(range(NUM_STEPS + 1))
 
 
+def test_traced_apply_without_a_name_raises_in_a_loops_body(acc):
+    submit = jax.jit(lambda rows: gqj.apply_grad(acc, (jnp.array([1]), rows)))
+    with pytest.raises(gq.InvalidArgumentError, match="pass the worker"):
+        for step in acc.worker(0):
+            submit(slow_rows(float(step)))
+
+
 @pytest.mark.parametrize("kind", ["plain", "replicas"])
 def test_begin_and_leave_wait_for_the_traced_apply(acc, run_thread, kind):
     def work():

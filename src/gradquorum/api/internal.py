@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from gradquorum.api.base import AbstractAccumulator
+from gradquorum.api.loops import LoopWorker
 from gradquorum.api.receiver import AbstractReceiver
 from gradquorum.api.workers import AbstractWorker
 from gradquorum.core.errors import GradQuorumError, InvalidArgumentError
@@ -110,6 +111,11 @@ def is_in_loop(receiver: AbstractReceiver) -> bool:
     """Return whether `receiver` is a worker whose loop will end by itself once the accumulator is closed."""
     worker = getattr(receiver, "_worker", receiver)  # A worker of `SyncReplicas` wraps one of ours.
     return isinstance(worker, AbstractWorker) and worker._is_iterated and worker._is_usable()
+
+
+def current_worker(receiver: object) -> LoopWorker | None:
+    """Return the worker on whose behalf this thread would apply a gradient to `receiver`, if there is one."""
+    return receiver._current_worker() if isinstance(receiver, AbstractReceiver) else None
 
 
 def set_barrier(receiver: AbstractReceiver, barrier: Callable[[], None]) -> None:

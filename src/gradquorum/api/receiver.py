@@ -33,8 +33,3 @@ class AbstractReceiver:
     @abstractmethod
     def _set_barrier(self, barrier: Callable[[], None]) -> None:
         """Make the accumulator's workers call `barrier` before they begin a step or leave."""
-
-
-def current_worker(receiver: object) -> LoopWorker | None:
-    """Return the worker on whose behalf this thread would apply a gradient to `receiver`, if there is one."""
-    return receiver._current_worker() if isinstance(receiver, AbstractReceiver) else None

@@ -12,7 +12,16 @@ from jax.experimental.sparse import BCOO
 
 from gradquorum.api.argument_types import GradientLike, TensorLike
 from gradquorum.api.base import AbstractAccumulator
-from gradquorum.api.internal import build_result, check_take, is_in_loop, offer, set_barrier, spec_of, take_as
+from gradquorum.api.internal import (
+    build_result,
+    check_take,
+    current_worker,
+    is_in_loop,
+    offer,
+    set_barrier,
+    spec_of,
+    take_as,
+)
 from gradquorum.api.receiver import AbstractReceiver
 from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
 from gradquorum.core.inputs.arguments import check_count, check_flag, check_timeout
@@ -98,6 +107,11 @@ def apply_grad(accumulator: AbstractReceiver, grad: GradientLike, **options: obj
             f"copy={options['copy']}: expected True in a traced function, because JAX owns the memory of its results"
         )
     _check_integers(grad)
+    if isinstance(accumulator, AbstractAccumulator) and options.get("worker") is None and current_worker(accumulator):
+        raise InvalidArgumentError(
+            "accumulator: expected the worker in the body of `for step in worker`, got its accumulator. A traced apply "
+            "may run on another thread, so the loop could not count it; pass the worker, or its name as worker="
+        )
     traced = {name: value for name, value in options.items() if isinstance(value, jax.core.Tracer)}
 
     def call(grad: Any, numbers: Mapping[str, Any]) -> np.bool_:

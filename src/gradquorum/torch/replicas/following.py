@@ -12,8 +12,8 @@ from typing import TypeGuard
 
 import torch
 
+from gradquorum.api.internal import current_worker
 from gradquorum.api.loops import LoopWorker
-from gradquorum.api.receiver import current_worker
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
 
@@ -100,7 +100,7 @@ def _has_values(grad: torch.Tensor | None) -> TypeGuard[torch.Tensor]:
 
 
 def _rows_of(tensor: torch.Tensor) -> torch.Tensor:
-    return torch.atleast_1d(tensor.detach())
+    return tensor.detach() if tensor.ndim else tensor.detach()[None]
 
 
 def _steepest_row(grad: torch.Tensor) -> int:

@@ -48,13 +48,13 @@ def make_replica(model: M, params: Parameters, *, whole: Iterable[str] = ()) -> 
     dense parameter fetches it again. A fetch does not update views that you took earlier, such as ``weight.data``.
 
     Buffers are copied from the model, and so are frozen parameters that are not in `params`. Parameter hooks run in
-    each replica, on that replica's gradient. A replica can be pickled if `params` and those hooks can be pickled.
+    each replica, on that replica's gradient. A replica can be sent to another process if `params` and those hooks can.
     Sending a replica through `multiprocessing` moves its buffers to shared memory, as for any tensor.
 
     Args:
         model: the model from which `params` was created, or one with the same structure. Its parameters may all be on
             ``meta``. It is not modified, and may already contain gradquorum's modules.
-        params: the `Parameters`, or the read-only object that a worker gets by unpickling them.
+        params: the `Parameters`, or the read-only object that a worker has received or attached.
         whole: the names of embeddings to treat as dense layers. They are not replaced, and their whole table is
             fetched. Use this if the model computes with their `weight` directly. An embedding whose weight is tied to
             another kind of layer is always treated this way.
