@@ -256,7 +256,6 @@ def test_stale_gradients_are_freed_immediately_while_a_take_is_waiting(built, ru
 def test_gradient_reaches_a_waiting_take_after_the_step_was_lowered(tf, built, run_thread, is_raw):
     lower = built.set_step
     if is_raw:
-        built.acc._backend.expose()
         with built.build():
             lower = tf.raw_ops.AccumulatorSetGlobalStep(handle=built.acc.accumulator_ref, new_global_step=built.step)
     with built.session() as session:
@@ -291,7 +290,7 @@ def test_no_gradient_is_lost_while_threads_set_the_step(built, run_thread):
 
 
 def test_stale_gradients_are_freed_after_two_takes_if_the_gate_is_exposed(tf, built, run_thread):
-    built.acc._backend.expose()
+    assert built.acc.accumulator_ref is not None
     with built.session() as session:
         session.run(built.set_step, {built.step: 10})
         for step in (10, 11):

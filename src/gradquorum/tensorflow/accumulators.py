@@ -88,6 +88,8 @@ class ConditionalAccumulatorBase(Registered):
         """
         if hasattr(self, "_backend") and self._backend.may_await_restore:
             restore_late_arrivals()
+        if hasattr(self, "_backend") and isinstance(self._backend, AbstractGatedBackend):
+            self._backend.expose()  # With the handle, `tf.raw_ops` can set the step.
         return self._accumulator_ref
 
     @property

@@ -17,7 +17,7 @@ _MESSAGE = (
 
 def reject_debugger() -> tf.Operation:
     """Return an operation that fails if the tensors between operations are being copied."""
-    with tf.name_scope("gradquorum/debugger/"), tf.device("CPU:0"), tf.xla.experimental.jit_scope(compile_ops=False):
+    with tf.name_scope("debugger"), tf.device("CPU:0"), tf.xla.experimental.jit_scope(compile_ops=False):
         original = tf.raw_ops.Empty(shape=[1], dtype=tf.int64, init=True)
         first = tf.raw_ops.InplaceUpdate(x=original, i=[0], v=tf.constant([1], tf.int64))
         second = tf.raw_ops.InplaceUpdate(x=first, i=[0], v=tf.constant([2], tf.int64))
