@@ -62,7 +62,6 @@ def prepare(folder, record, listing, seen):
         "examples": list(release.untested_examples(verdicts, seen)),
         "pages": verdicts.get(MANUAL_TEST) == PRIVATE,
         "public_words": sorted(set(re.findall(r"\w+", json.dumps(record)))),
-        "small_table": tomllib.loads(listing).get("small_table"),
     }
     release.drop_private_statements()
     shutil.rmtree(folder / "src")  # The tests must find only today's package.

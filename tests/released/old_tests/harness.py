@@ -8,7 +8,6 @@ import gc
 import json
 import logging
 import os
-import sys
 import traceback
 import warnings
 from pathlib import Path
@@ -61,13 +60,6 @@ def ray_pool(ray_cluster):
 
     ray_cluster.cloudpickle.register_pickle_by_value(actor_pool)  # Ray's workers cannot import it.
     return actor_pool.Pool(ray_cluster)
-
-
-@pytest.fixture(autouse=True)
-def smaller_tables_wait(monkeypatch):
-    """Defer the updates of tables from the size on that the release's tests were written for."""
-    if PLAN["small_table"] and "torch" in sys.modules:
-        monkeypatch.setattr("gradquorum.torch.nn.sparsify.SMALL_TABLE", PLAN["small_table"])
 
 
 @pytest.fixture(autouse=True)
