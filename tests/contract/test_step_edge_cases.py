@@ -124,7 +124,7 @@ def test_take_fails_at_once_when_the_live_workers_cannot_reach_the_quorum(make):
         acc.take_grad(60)
     assert (caught.value.live, caught.value.needed) == (37, 60)
     assert sorted(caught.value.left) == list(range(27))
-    for words in ("37", "60", "26"):
+    for words in ("37", "60", "0, 1, 2, 3, 4 and 22 more"):
         assert words in str(caught.value)
 
 

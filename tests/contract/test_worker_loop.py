@@ -272,6 +272,17 @@ def test_apply_beyond_max_per_worker_in_a_body_raises_and_the_loop_can_go_on(mak
         assert training.step(1) == 1
 
 
+@plain_kinds
+@pytest.mark.parametrize("name", [None, 0])
+def test_apply_on_the_accumulator_beyond_max_per_worker_in_a_body_raises(make, kind, name):
+    training = Training(make, kind, max_per_worker=1)
+    for step in itertools.islice(training.worker(0), 2):
+        assert training.apply(training.acc, local_step=step, worker=name)
+        with pytest.raises(gq.InvalidArgumentError, match="max_per_worker"):
+            training.apply(training.acc, local_step=step, worker=name)
+        assert training.step(1) == 1
+
+
 def test_body_within_its_limit_is_refused_quietly_if_a_late_gradient_took_its_place(make, kind):
     training = Training(make, kind, 1, staleness=gq.Window(1), max_per_worker=2)
     worker = training.worker(0)
@@ -598,6 +609,36 @@ def test_gradient_from_before_a_rollback_is_stale(make, kind, how, staleness):
         assert next(steps) == expected
         assert training.apply(worker)
         assert training.step(1) == 1
+
+
+def test_gradient_from_before_a_rollback_is_stale_after_training_has_reached_its_step_again(make, kind):
+    training = Training(make, kind, 3)
+    acc, (fast, slow, idle) = training.acc, (training.worker(index) for index in range(3))
+    acc.set_global_step(5)
+    acc.publish()
+    assert slow.begin() == 5
+    acc.set_global_step(3)
+    acc.publish()
+    for _ in itertools.islice(fast, 2):
+        assert training.apply(fast)
+        training.step(1)
+    assert training.apply(slow, math.nan).status is Status.STALE
+    for worker in slow, idle:
+        assert worker.begin() == 5
+        assert training.apply(worker)
+    assert training.take(2) == 2
+
+
+def test_stall_after_a_lowered_step_advises_to_publish(make):
+    training = Training(make, "sparse")
+    acc, worker = training.acc, training.worker(0)
+    acc.set_global_step(5)
+    acc.publish()
+    acc.set_global_step(0)
+    worker.begin()
+    assert training.apply(worker).status is Status.STALE
+    with pytest.raises(gq.DeadlineExceededError, match=r"step 0 is not published.*publish\(\)"):
+        acc.take_grad(1, timeout=0)
 
 
 def test_future_step_is_accepted_without_a_name_or_beyond_the_rollback(acc):

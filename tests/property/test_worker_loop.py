@@ -1,6 +1,7 @@
 """Seeded random programs drive the workers' loops, beside a small model of the rounds and of who may begin."""
 
 import collections
+import math
 import random
 
 import pytest
@@ -46,11 +47,17 @@ class Model:
         self.policy, self.limit = policy, limit
         self.step = self.published = 0
         self.open, self.deferred = [], []
+        self.rewound_from = -math.inf
+        self.outdated = {}
+        """The workers that have not read a step since it was lowered, each with the lowest step since then."""
 
     def count(self, worker, log):
         return sum(gradient.worker == worker for gradient in log)
 
-    def apply(self, worker, body_step, value):
+    def apply(self, worker, body_step, value, is_numbered=True):
+        latest_valid = self.outdated.pop(worker, math.inf) if is_numbered else math.inf
+        if self.step < body_step <= self.rewound_from or body_step > latest_valid:
+            return Status.STALE
         lag, log, status = max(self.step - body_step, 0), self.open, Status.ACCEPTED
         if lag > POLICIES[self.policy][1]:
             if self.policy != "defer":
@@ -65,6 +72,11 @@ class Model:
         taken, self.open, self.deferred = self.open, self.deferred, []
         self.step += 1
         return sum(gradient.value for gradient in taken)
+
+    def lower(self, step):
+        self.rewound_from = max(self.rewound_from, self.step, self.published)
+        self.outdated = {worker: min(step, self.outdated.get(worker, step)) for worker in range(NUM_WORKERS)}
+        self.step = step
 
     def has_room_for(self, worker):
         return self.count(worker, self.open) < (self.limit or 1)
@@ -111,12 +123,14 @@ class Program:
             self.begin(index)
         else:
             ways = self.random.choices(list(BODIES), list(BODIES.values()))[0]
+            self.num_accepted = 0
             for way in ways:
                 self.apply(index, way)
             self.body_steps[index] = None
 
     def begin(self, index):
-        model = self.model
+        model, pacer = self.model, self.pacer(index)
+        reads_step = pacer.ready is None or pacer.is_outdated
         try:
             step = next(self.loops[index])
         except WouldBlock:
@@ -127,7 +141,12 @@ class Program:
             assert step == model.published
             is_unlimited = model.policy == "defer" and model.limit is None  # A deferred gradient is then an extra one.
             assert model.has_room_for(index) or is_unlimited, "the worker exceeds its quota"
+        if reads_step:
+            model.outdated.pop(index, None)
         self.body_steps[index], self.awaited[index] = step, None
+
+    def pacer(self, index):
+        return getattr(self.workers[index], "_worker", self.workers[index])._pacer
 
     def apply(self, index, how):
         worker, step, value = self.workers[index], self.body_steps[index], float(self.random.randrange(1, 10**6))
@@ -142,14 +161,24 @@ class Program:
                 receipt = self.training.apply(worker, value)
                 assert (receipt.status, receipt.first_status) == (Status.DUPLICATE, status)
                 return
-        if how == "named":
-            receipt = self.training.apply(self.acc, value, local_step=step, worker=index)
+        has_waited = how != "named" and self.pacer(index).ready is not None
+        expected = self.model.apply(index, step, value, is_numbered=how != "named")
+        is_surplus = self.num_accepted >= (self.model.limit or 1)
+        if is_surplus and (expected is Status.REFUSED or (expected is Status.STALE and has_waited)):
+            with pytest.raises(gq.InvalidArgumentError, match="max_per_worker"):
+                self.submit(index, how, value)
         else:
-            receipt = self.training.apply(worker, value, wait=how == "wait", timeout=0)
-        assert (receipt.step, receipt.lag) == (self.model.step, max(self.model.step - step, 0))
-        assert receipt.status is self.model.apply(index, step, value)
+            receipt = self.submit(index, how, value)
+            assert (receipt.step, receipt.lag) == (self.model.step, max(self.model.step - step, 0))
+            assert receipt.status is expected
+            self.num_accepted += expected is Status.ACCEPTED
         if how == "wait" and self.model.has_room_for(index):
             self.awaited[index] = self.model.published
+
+    def submit(self, index, how, value):
+        if how == "named":
+            return self.training.apply(self.acc, value, local_step=self.body_steps[index], worker=index)
+        return self.training.apply(self.workers[index], value, wait=how == "wait", timeout=0)
 
     def take(self):
         if self.model.open:
@@ -164,7 +193,7 @@ class Program:
 
     def lower(self):
         self.discard()
-        self.model.step -= self.random.randint(1, 3)
+        self.model.lower(self.model.step - self.random.randint(1, 3))
         self.acc.set_global_step(self.model.step)
         if self.random.random() < 0.7:
             self.publish()

@@ -50,7 +50,7 @@ from gradquorum.core.inputs.zero_copy import all_allow_zero_copy, allows_zero_co
 from gradquorum.core.rounds.activity import Recording
 from gradquorum.core.rounds.arrivals import ArrivalReport
 from gradquorum.core.rounds.records import ApplyOptions, Hold, Merged
-from gradquorum.core.system.clock import Deadline
+from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
 from gradquorum.core.values.text import printable
 from gradquorum.targets.factory import open_target
@@ -66,6 +66,10 @@ _POLL_SECONDS = 0.01
 """The polling interval of `wait_for_workers`."""
 
 _logger = logging.getLogger("gradquorum")
+
+
+_chiefs: weakref.WeakValueDictionary[Hashable, AbstractAccumulator[Any]] = weakref.WeakValueDictionary()
+"""By accumulator, the latest handle that has begun to take."""
 
 
 def _identity_of(target: AbstractTarget, shared_name: str | None) -> Hashable:
@@ -104,7 +108,9 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
         self._newest_workers: weakref.WeakValueDictionary[int | str, loops.LoopWorker] = weakref.WeakValueDictionary()
         """For each worker name, the object that the subclass's `worker(name)` method last returned."""
         self._identity = _identity_of(self._target, shared_name)
-        self._may_have_orphans = self._target.num_workers_found > 0
+        self._opened_at = monotonic()
+        self._taking_process: int | None = None
+        """The process of this handle's first take, or None before that."""
         self._barrier: Callable[[], None] | None = None
         """A function that waits for the applies that a framework has yet to run for the calling thread."""
         self._needs_worker = spec.options.needs_worker
@@ -495,6 +501,7 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
         return f"<{printable(self._name)} {self._spec.summary()}: {state}>"
 
     # Applying gradients. The public methods are in the subclasses, and in the objects that `worker(name)` returns.
+    # `is_direct` says that the user has called the accumulator itself, so that no worker's handle sees the receipt.
 
     def _apply(
         self,
@@ -505,7 +512,7 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
         weight: SupportsFloat,
         copy: bool,
         timeout: float | None,
-        warn_stale: bool = True,
+        is_direct: bool = True,
         hold: Hold | None = None,
     ) -> ApplyReceipt:
         options = self._check_options(local_step, worker, sequence, weight, copy, timeout, hold)
@@ -515,8 +522,10 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
         if options.zero_copy and not all_allow_zero_copy(gradients):
             options = replace(options, zero_copy=False)
         receipt = self._target.apply(gradients, options)
-        if receipt.status is ApplyStatus.STALE and local_step == 0 and warn_stale:
+        if receipt.status is ApplyStatus.STALE and local_step == 0 and is_direct:
             self._warn_stale(receipt)
+        if loops.running and is_direct:
+            self._pass_receipt(options.worker, receipt)
         return receipt
 
     def _apply_plain(
@@ -528,7 +537,7 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
         weight: SupportsFloat,
         copy: bool,
         timeout: float | None,
-        warn_stale: bool = True,
+        is_direct: bool = True,
         hold: Hold | None = None,
     ) -> ApplyReceipt | None:
         """Try the fast path of `_apply`. Return None, without side effects, if the input needs full validation."""
@@ -545,8 +554,10 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
             receipt = self._target.apply_plain(gradient, options)
         except InvalidArgumentError:
             return None  # Let the slow path raise, so that a bad gradient is reported before a bad option.
-        if local_step == 0 and warn_stale and receipt is not None and receipt.status is ApplyStatus.STALE:
+        if local_step == 0 and is_direct and receipt is not None and receipt.status is ApplyStatus.STALE:
             self._warn_stale(receipt)
+        if loops.running and is_direct and receipt is not None:
+            self._pass_receipt(options.worker, receipt)
         return receipt
 
     def _check_options(
@@ -585,6 +596,11 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
         handle._note_apply()
         return handle._name
 
+    def _pass_receipt(self, worker: int | str | None, receipt: ApplyReceipt) -> None:
+        """Give a worker's loop the receipt of an apply that has bypassed its handle."""
+        if worker is not None and (handle := loops.looping_worker(self._identity, worker)) is not None:
+            handle._note_receipt(receipt)
+
     def _current_worker(self) -> loops.LoopWorker | None:
         return loops.worker_in_body(self._identity) if loops.running else None
 
@@ -619,16 +635,22 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
     def _build(self, merged: Merged) -> R:
         """Convert a round's averaged or summed gradients to the result of a take."""
 
-    def _check_orphans(self) -> None:
-        """Before this handle's first take, raise if workers still read an earlier chief's table."""
-        from gradquorum.api.orphans import check_no_orphans
+    def _before_first_take(self) -> None:
+        """Record that this process is a chief, and raise if workers still read an earlier chief's parameters."""
+        self._taking_process, _chiefs[self._identity] = os.getpid(), self
+        if self._target.num_workers_found:
+            from gradquorum.api.orphans import check_no_orphans
 
-        self._may_have_orphans = False
-        check_no_orphans(self._target, self._spec)
+            check_no_orphans(self._target, self._opened_at)
+
+    def _has_chief_here(self) -> bool:
+        """Return whether this process takes the accumulator's rounds."""
+        chief = _chiefs.get(self._identity)
+        return chief is not None and chief._taking_process == os.getpid()
 
     def _check_take(self, num_required: int, exact: bool) -> int:
-        if self._may_have_orphans:
-            self._check_orphans()
+        if self._taking_process is None:
+            self._before_first_take()
         if type(num_required) is int and 1 <= num_required <= MAX_INT64 and exact is False:  # fast path
             return num_required
         number = as_integer("num_required", num_required)

@@ -86,7 +86,7 @@ def apply_quietly(
     `group.apply` warns about a stale gradient for step 0, because its caller may have forgotten to pass the step.
     """
     checked = check_group(group._spec.members, gradients)
-    return group._apply(checked, local_step, worker, None, weight, True, None, warn_stale=False)
+    return group._apply(checked, local_step, worker, None, weight, True, None, is_direct=False)
 
 
 def paced_worker(accumulator: AbstractAccumulator[Any], name: int) -> AbstractWorker:
@@ -116,6 +116,11 @@ def is_in_loop(receiver: AbstractReceiver) -> bool:
 def current_worker(receiver: object) -> LoopWorker | None:
     """Return the worker on whose behalf this thread would apply a gradient to `receiver`, if there is one."""
     return receiver._current_worker() if isinstance(receiver, AbstractReceiver) else None
+
+
+def has_chief_here(worker: LoopWorker) -> bool:
+    """Return whether this process takes the rounds of a worker's accumulator."""
+    return worker._has_chief_here()
 
 
 def set_barrier(receiver: AbstractReceiver, barrier: Callable[[], None]) -> None:

@@ -10,6 +10,7 @@ from collections.abc import Hashable
 from typing import Protocol
 
 from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.values.receipts import ApplyReceipt
 
 
 class LoopWorker(Protocol):
@@ -27,6 +28,10 @@ class LoopWorker(Protocol):
     def _is_open(self) -> bool: ...
 
     def _note_apply(self) -> None: ...
+
+    def _note_receipt(self, receipt: ApplyReceipt) -> None: ...
+
+    def _has_chief_here(self) -> bool: ...
 
 
 class _Bodies(threading.local):

@@ -84,7 +84,7 @@ class Pacer:
         if step is None and self.awaited is not None:
             step = self._wait(self.awaited, monotonic(), timeout)
         elif step is None:
-            step = self._target.control(PublishedStep())
+            step = self._target.control(PublishedStep(self._worker))
         return step
 
     def _catch_up(self) -> None:

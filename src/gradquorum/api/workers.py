@@ -16,6 +16,7 @@ from gradquorum.api.loops import Loop, looping_worker
 from gradquorum.api.pacer import Pacer
 from gradquorum.api.receiver import AbstractReceiver
 from gradquorum.core.errors import CancelledError, ClosedError, GradientsLostError, InvalidArgumentError
+from gradquorum.core.host.control import PublishedStep
 from gradquorum.core.inputs.arguments import check_flag, check_timeout, check_worker
 from gradquorum.core.inputs.plain import PlainGradient, plain_gradient
 from gradquorum.core.inputs.slices import check_group, check_slices, plain_group, split_slices
@@ -65,7 +66,7 @@ class AbstractWorker(AbstractReceiver):
                 name,
             )
         self._live, self._process = True, os.getpid()
-        self._step = accumulator.published_step
+        self._step = self._target.control(PublishedStep(name))
         self._has_begun = False
         self._sequence = accumulator.last_sequence(name) + 1
         self._pacer = Pacer(self._target, self._spec, name)
@@ -107,7 +108,7 @@ class AbstractWorker(AbstractReceiver):
         self._accumulator._await_applies()
         self._check_live()
         self._pacer.ready, self._num_accepted = None, 0
-        self._step, self._has_begun = self._accumulator.published_step, True
+        self._step, self._has_begun = self._target.control(PublishedStep(self._name)), True
         return self._step
 
     def __iter__(self) -> Iterator[int]:
@@ -188,6 +189,13 @@ class AbstractWorker(AbstractReceiver):
         """Record that the accumulator is getting a gradient in this worker's name, whose receipt may not come here."""
         self._pacer.is_outdated = True
 
+    def _note_receipt(self, receipt: ApplyReceipt) -> None:
+        """Count the receipt of such a gradient, and raise if the loop's body has applied too many."""
+        if receipt.status is _ACCEPTED:
+            self._num_accepted += 1
+        elif receipt.status is ApplyStatus.REFUSED and self._num_accepted >= self._quota:
+            raise InvalidArgumentError(self._describe_surplus())
+
     def _current_worker(self) -> Self:
         return self
 
@@ -201,6 +209,9 @@ class AbstractWorker(AbstractReceiver):
     def _is_open(self) -> bool:
         """Return whether the worker can still apply gradients."""
         return self._is_usable() and not self._accumulator.closed
+
+    def _has_chief_here(self) -> bool:
+        return self._accumulator._has_chief_here()
 
     def _check_live(self) -> None:
         if not self._live:
@@ -270,7 +281,7 @@ class AbstractWorker(AbstractReceiver):
         self._check_live()
         options = self._name, self._sequence, weight, copy, timeout
         try:
-            return self._accumulator._apply(gradients, self._step, *options, warn_stale=False, hold=hold)
+            return self._accumulator._apply(gradients, self._step, *options, is_direct=False, hold=hold)
         except InvalidArgumentError:
             # The accumulator rejects a sequence number that is more than `WINDOW` below the highest one that it has
             # seen from this worker. Retry only in that case.

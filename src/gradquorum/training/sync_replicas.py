@@ -82,7 +82,7 @@ class SyncReplicas:
 
     To roll back parameters that you keep yourself, restore them between two calls of `run`. Then lower the group's
     step with `set_global_step`, and call `discard`. A gradient that a worker is still computing for a later step is
-    then stale, unless training reaches that step again first.
+    then stale.
 
     Args:
         group: an `AccumulatorGroup` or an accumulator. Create it with ``expected_workers=num_workers`` and with the

@@ -1,6 +1,7 @@
 """A new chief does not train on the gradients of workers that read an earlier chief's `shared_table`."""
 
 import gc
+import weakref
 
 import pytest
 
@@ -10,6 +11,13 @@ from tests.targets.process import children
 from tests.targets.process.running import exit_code, start
 
 SHAPE = 37, 1
+
+
+@pytest.fixture(autouse=True)
+def new_process(monkeypatch):
+    """Forget the shared memory that earlier tests have left in this process."""
+    monkeypatch.setattr("gradquorum.tables.ages._made_at", weakref.WeakKeyDictionary())
+    monkeypatch.setattr("gradquorum.api.orphans.has_shared_tensors", lambda: False)
 
 
 def open_accumulator(server, name):
@@ -60,9 +68,19 @@ def test_chief_that_has_the_workers_table_goes_on(server, name, tables):
     assert tables[0][0, 0] == 1
 
 
-def test_chief_whose_new_tables_are_not_the_parameters_goes_on(server, name, tables):
-    tables[:] = [gq.shared_table((7, 1), "float32"), gq.shared_table(SHAPE, "int64")]
+def test_chief_without_shared_memory_goes_on(server, name, tables):
+    tables.clear()
+    gc.collect()
     assert open_accumulator(server, name).take_grad(1, timeout=0).step == 2
+
+
+def test_worker_that_has_replaced_a_dead_one_is_no_orphan(server, name):
+    with open_accumulator(server, name) as earlier:
+        with earlier.worker(0) as worker:
+            worker.apply_grad([0], [[1.0]])
+        table, successor = gq.shared_table(SHAPE, "float32"), earlier.worker(0)
+        train(open_accumulator(server, name), table, 1)
+        assert successor.begin() == 1
 
 
 def test_worker_that_has_only_joined_is_no_orphan(server, name):

@@ -2,17 +2,25 @@
 
 import copy
 import itertools
+import time
 
 import pytest
 
 import gradquorum as gq
+from gradquorum.api import base
 from tests.interpreters import TORCH, run_python
 
 torch = pytest.importorskip("torch")
 gqt = pytest.importorskip("gradquorum.torch")
-pytestmark = pytest.mark.frameworks
+pytestmark = [pytest.mark.frameworks, pytest.mark.linux]
 
 NUM_STEPS = 30
+
+
+@pytest.fixture
+def chief_elsewhere(monkeypatch):
+    """Let the worker believe that another process takes the rounds."""
+    monkeypatch.setattr(base.AbstractAccumulator, "_has_chief_here", lambda self: False)
 
 
 def train(chief, own, follow=None, *, lr=0.1, through="worker"):
@@ -38,7 +46,7 @@ def train(chief, own, follow=None, *, lr=0.1, through="worker"):
 
 
 @pytest.fixture(params=[False, True], ids=["dense", "sparse"])
-def models(request):
+def models(request, chief_elsewhere):
     chief = torch.nn.Embedding(5, 2, sparse=request.param)
     return chief, copy.deepcopy(chief)
 
@@ -49,7 +57,28 @@ def test_private_parameters_that_never_change_raise(models, through):
         train(*models, through=through)
 
 
-def test_single_private_parameter_raises():
+@pytest.mark.parametrize("holder", ["state_dict", "numpy"])
+def test_private_parameters_raise_even_if_something_else_refers_to_their_memory(models, holder):
+    chief, own = models
+    kept = own.state_dict() if holder == "state_dict" else own.weight.detach().numpy()
+    with pytest.raises(gq.InvalidArgumentError, match="share_memory"):
+        train(chief, own)
+    del kept
+
+
+def test_thread_may_share_its_memory_with_a_chief_at_a_rate_of_zero():
+    chief, own = (torch.nn.Embedding(5, 2) for _ in range(2))
+    own.weight.data = chief.weight.data
+    assert train(chief, own, lr=0.0) == NUM_STEPS
+
+
+def test_parameters_in_a_shared_table_may_stay_the_same(models):
+    chief, own = models
+    own.weight.data = torch.from_numpy(gq.shared_table((5, 2), "float32"))
+    assert train(chief, own, lr=0.0) == NUM_STEPS
+
+
+def test_single_private_parameter_raises(chief_elsewhere):
     table = torch.nn.Embedding(5, 2, sparse=True)
     table(torch.tensor([3])).sum().backward()
     with gq.SparseConditionalAccumulator("float32", (5, 2)) as acc, pytest.raises(gq.InvalidArgumentError):
@@ -62,14 +91,12 @@ def test_single_private_parameter_raises():
 FOLLOWERS = {
     "copy_": lambda own, chief: own.copy_(chief),
     "new data": lambda own, chief: setattr(own, "data", chief.detach().clone()),
-    "same data": lambda own, chief: setattr(own, "data", chief.data),
-    "numpy": lambda own, chief: own.detach().numpy().__setitem__(..., chief.detach().numpy()),
 }
 
 
 @pytest.mark.parametrize("lr", [0.0, 0.1])
 @pytest.mark.parametrize("how", FOLLOWERS)
-def test_worker_may_copy_or_share_the_weights_even_at_a_rate_of_zero(models, how, lr):
+def test_worker_may_copy_the_weights_even_at_a_rate_of_zero(models, how, lr):
     assert train(*models, FOLLOWERS[how], lr=lr) == NUM_STEPS
 
 
@@ -116,6 +143,27 @@ with gq.Server() as server:
 """
 
 
-@pytest.mark.linux
 def test_forked_worker_without_shared_memory_raises():
     assert "share_memory()" in run_python("-c", FORKED, preload=TORCH).stdout
+
+
+RESTARTED = """
+import sys, torch
+import gradquorum as gq
+
+model = torch.nn.Linear(1, 1, bias=False).share_memory()
+group = gq.attach("model", sys.argv[1])
+try:
+    gq.SyncReplicas(group, 1, num_workers=1, update=torch.optim.SGD(model.named_parameters(), 0.1)).run(1)
+except gq.InvalidArgumentError as error:
+    print(error)
+"""
+
+
+def test_new_chief_with_a_shared_model_rejects_the_workers_of_an_earlier_one():
+    with gq.Server() as server:
+        group = server.group({"weight": gq.DenseSpec("float32", (1, 1))}, "model", expected_workers=1, max_per_worker=1)
+        group.worker(0).apply({"weight": [[1.0]]})
+        time.sleep(0.05)  # Linux rounds a process's start down to 10 ms.
+        assert "as for an earlier chief" in run_python("-c", RESTARTED, server.address).stdout
+        assert group.num_accumulated() == 1

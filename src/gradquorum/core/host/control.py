@@ -113,10 +113,12 @@ class SetGlobalStep(Operation[int], frozen=True):
 
 
 class PublishedStep(Operation[int], frozen=True):
-    """The step of the parameters that workers can read."""
+    """The step of the parameters that workers can read. A `worker` that asks is about to begin that step."""
+
+    worker: Worker | None = None
 
     def run(self, state: AccumulatorState, handle: Handle) -> int:
-        return state.publication.read()
+        return state.read_published(self.worker)
 
 
 class Publish(Operation[int], frozen=True):

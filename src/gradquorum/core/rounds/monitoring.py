@@ -43,7 +43,7 @@ class Stall(NamedTuple):
 
     stats: WaitStats
     is_unpublished: bool
-    """Whether the published step is behind the global step."""
+    """Whether the published step is behind the global step, or predates its lowering."""
     is_publication_read: bool
     """Whether anyone has asked for the published step."""
     num_waiting: int

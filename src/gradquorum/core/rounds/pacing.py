@@ -64,6 +64,12 @@ class StepWait:
 
     def seconds_left(self) -> float:
         """Return the time until the worker may begin, unless the state changes. The caller holds the state's lock."""
+        seconds = self._seconds_left()
+        if not seconds:
+            self._state.read_published(self._worker)
+        return seconds
+
+    def _seconds_left(self) -> float:
         state = self._state
         published = state.publication.step
         # A published step that is ahead of the global step predates a rollback, and does not announce an update.

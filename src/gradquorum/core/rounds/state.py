@@ -116,8 +116,8 @@ class AccumulatorState:
         """Whether this accumulator feeds a `Parameters` object; see `bind_parameters`."""
         self._rewound_from = -MAX_STEP - 1
         """The latest step that a worker may have read before the global step was lowered."""
-        self._outdated: dict[Worker | None, None] = {}
-        """The workers whose next gradient is stale; see `outdate`."""
+        self._outdated: dict[Worker | None, int] = {}
+        """The workers that have not read a step since a rollback, each with the latest step that is still valid."""
         self.max_per_worker = max_per_worker
         self._is_bounded = max_bytes is not None
         """Whether there is a memory budget."""
@@ -275,10 +275,11 @@ class AccumulatorState:
                     status = _STALE
                     if self._staleness.defers:
                         status, log = _DEFERRED, self._deferred
+                # Only a worker's handle, which numbers its gradients, tells us when it reads a step.
+                if self._outdated and sequence is not None and self._is_outdated(local_step, worker):
+                    status = _STALE
                 if self._has_parameters:
                     check_row_shapes(self._declared_row_shapes, contribution.row_shapes)
-                    if worker in self._outdated:
-                        status = _STALE
                 row_shapes = log.row_shapes
                 if status is not _STALE:
                     if not log.contributions:
@@ -308,6 +309,8 @@ class AccumulatorState:
             self._version += 1
             if worker is not None and sequence is not None:
                 self._marks[worker] = marks
+                if worker in self._outdated:
+                    del self._outdated[worker]
             if status is _ACCEPTED or status is _DEFERRED:
                 log.contributions += added
                 log.num_gradients += 1
@@ -317,8 +320,6 @@ class AccumulatorState:
                     log.by_worker[worker] = accepted + 1
             elif status is _STALE:
                 self._num_stale += 1
-                if worker in self._outdated:
-                    del self._outdated[worker]
             count = self._open.num_gradients
             if self.holders is not None:
                 self.holders.add(self)
@@ -349,6 +350,10 @@ class AccumulatorState:
         if local_step is None or local_step <= self.step:
             return False
         return self._has_parameters or (worker is not None and local_step <= self._rewound_from)
+
+    def _is_outdated(self, local_step: int | None, worker: Worker | None) -> bool:
+        """Return whether a worker has read its step before a rollback undid it. Training may be at that step again."""
+        return local_step is not None and local_step > self._outdated.get(worker, MAX_STEP)
 
     def was_processed(self, worker: Worker | None, sequence: int | None) -> bool:
         """Return whether a gradient is a duplicate: its worker's sequence number has already been seen.
@@ -661,20 +666,29 @@ class AccumulatorState:
             self.check_open(handle)
             self.budget.notify_waiters()  # A waiting apply may become stale, and then it needs no memory.
             self.publication.notify_waiters()  # The round may need a waiting worker again.
-            before, rewound_from = self.step, self._rewound_from_after(step)
+            before, (rewound_from, outdated) = self.step, self._after_setting(step)
             # Commit.
             self._version += 1
-            self._rewound_from = rewound_from
-            self.step = step
+            self.step, self._rewound_from, self._outdated = step, rewound_from, outdated
             if step < before and step < self.publication.step:
                 self.publication.is_outdated = True
             if step != before:
                 self.activity.restarted(step, self._open.num_gradients)
             return before
 
-    def _rewound_from_after(self, step: int) -> int:
-        """Return what `_rewound_from` becomes if the global step is set to `step`."""
-        return max(self._rewound_from, self.step, self.publication.step) if step < self.step else self._rewound_from
+    def _after_setting(self, step: int) -> tuple[int, dict[Worker | None, int]]:
+        """Return what `_rewound_from` and `_outdated` become if the global step is set to `step`."""
+        if step >= self.step:
+            return self._rewound_from, self._outdated
+        live = [worker for worker, is_live in self._membership.all.items() if is_live]
+        outdated: dict[Worker | None, int] = {worker: min(step, self._outdated.get(worker, step)) for worker in live}
+        return max(self._rewound_from, self.step, self.publication.step), outdated
+
+    def read_published(self, worker: Worker | None) -> int:
+        """Return the published step. A `worker` is about to compute a gradient for that step."""
+        with self._lock:
+            self._outdated.pop(worker, None)
+            return self.publication.read()
 
     def publish(self, handle: Handle, step: int | None, *, only_increase: bool = False) -> int:
         """Publish a step, by default the global step, and return the published step.
@@ -710,7 +724,7 @@ class AccumulatorState:
         with self._lock:
             self.check_open(handle)
             self._version += 1
-            self._outdated[worker] = None
+            self._outdated[worker] = -MAX_STEP - 1
 
     def add_table_address(self, handle: Handle, address: str) -> list[str]:
         """Record where new `Parameters` have their tables, and return the earlier addresses."""
@@ -847,7 +861,7 @@ class AccumulatorState:
             self._recover()
             return Stall(
                 stats=WaitStats(self._open.num_gradients, self.step, self._num_stale),
-                is_unpublished=self.publication.step < self.step,
+                is_unpublished=self.publication.step < self.step or self.publication.is_outdated,
                 is_publication_read=self.publication.is_read,
                 num_waiting=self.publication.num_waiting,
                 num_deferred=len(self._deferred.contributions),
@@ -941,13 +955,13 @@ class AccumulatorState:
                 after = serial + len(undelivered) + 1
                 replaceable = (after, log.num_gradients + deferred.num_gradients) if overwrite else None
                 dropped = self._open, self._deferred, self._undelivered
-                rewound_from = self._rewound_from_after(snapshot.step)
+                rewound_from, outdated = self._after_setting(snapshot.step)
                 if version != self._version:
                     continue
                 break
             # Commit.
             self._version += 1
-            self.step, self._rewound_from = snapshot.step, rewound_from
+            self.step, self._rewound_from, self._outdated = snapshot.step, rewound_from, outdated
             self._num_stale_before += self._num_stale - snapshot.num_stale  # Keep the overall total unchanged.
             self._num_stale = snapshot.num_stale
             self._open, self._deferred, self._undelivered = log, deferred, undelivered

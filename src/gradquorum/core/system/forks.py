@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import os
 import sys
+import time
 from collections.abc import Callable
 from types import FrameType
 
 _LOADERS = "torch.utils.data.", "torchdata."
 _PF_FORKNOEXEC = 0x40  # The Linux process flag for "forked, but has not called exec".
+_CLOCK_BOOTTIME = 7  # Linux measures a process's start on this clock.
 
 _is_loaders_worker = False
 
@@ -17,6 +19,13 @@ def at_fork(**hooks: Callable[[], object]) -> None:
     """Call `os.register_at_fork`. This is a no-op on systems without fork."""
     if hasattr(os, "register_at_fork"):
         os.register_at_fork(**hooks)
+
+
+def process_age() -> float:
+    """Return the seconds since this process started or was forked. This requires Linux."""
+    with open("/proc/self/stat", "rb") as file:
+        ticks = int(file.read().rpartition(b")")[2].split()[19])
+    return time.clock_gettime(_CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")
 
 
 def may_be_forked_child() -> bool:

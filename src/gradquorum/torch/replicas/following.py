@@ -1,7 +1,7 @@
 """Detects a worker whose model does not follow the chief's updates.
 
-Only gradients travel from a worker to the chief. A worker whose parameters are a private copy, as after a fork without
-``share_memory()``, would compute every gradient from the initial values.
+Only gradients travel from a worker to the chief. A worker process whose parameters are a private copy, as after a fork
+without ``share_memory()``, would compute every gradient from the initial values.
 """
 
 from __future__ import annotations
@@ -12,9 +12,10 @@ from typing import TypeGuard
 
 import torch
 
-from gradquorum.api.internal import current_worker
+from gradquorum.api.internal import current_worker, has_chief_here
 from gradquorum.api.loops import LoopWorker
 from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.system.mappings import is_in_shared_mapping
 from gradquorum.torch import _compat
 
 MAX_UNCHANGED_STEPS = 20
@@ -37,11 +38,11 @@ class _Sample:
         return parameter is None or _marks_of(parameter) != self._marks
 
     def is_frozen(self) -> bool:
-        """Return whether the parameter has kept its values, in memory that nobody else can write."""
+        """Return whether the parameter has kept its values, in memory that no other process can write."""
         parameter = self.parameter()
-        if parameter is None or parameter.is_shared() or not parameter.untyped_storage().resizable():
+        if parameter is None or not torch.equal(_rows_of(parameter)[self._row], self._values):
             return False
-        return _compat.num_users(parameter) == 1 and torch.equal(_rows_of(parameter)[self._row], self._values)
+        return not is_in_shared_mapping(parameter.data_ptr())
 
 
 class _Probe:
@@ -53,19 +54,20 @@ class _Probe:
         if all(type(one) is torch.nn.Parameter and one.is_cpu and not one.is_shared() for one in parameters):
             self._samples = [_Sample(one, one.grad) for one in parameters if _has_values(one.grad)]
 
-    def check(self, step: int) -> bool:
+    def check(self, worker: LoopWorker) -> bool:
         """Return whether the probe must go on, or raise if the parameters are frozen."""
         if not self._samples or any(sample.is_marked() for sample in self._samples):
             return False
-        self._num_steps += step != self._step
-        self._step = step
+        self._num_steps += worker.step != self._step
+        self._step = worker.step
         if self._num_steps < MAX_UNCHANGED_STEPS:
             return True
-        if all(sample.is_frozen() for sample in self._samples):
+        # A thread may share its memory with a chief that is not updating yet.
+        if not has_chief_here(worker) and all(sample.is_frozen() for sample in self._samples):
             raise InvalidArgumentError(
                 "grad: expected parameters that follow the chief's updates, but this worker's are not shared, and "
                 f"{MAX_UNCHANGED_STEPS} steps have changed none of them. Call model.share_memory() before you start "
-                "the workers, or use make_replica. If the model is meant to stay fixed, pass each parameter's .grad"
+                "the workers, or use make_replica. If they are meant to stay fixed that long, pass each one's .grad"
             )
         return False
 
@@ -83,7 +85,7 @@ def check_follows_chief(receiver: object, given: Iterable[object]) -> None:
         probe = _probes[worker]
     except KeyError:
         probe = _probes[worker] = _Probe([one for one in given if isinstance(one, torch.nn.Parameter)], worker.step)
-    if probe is not None and not probe.check(worker.step):
+    if probe is not None and not probe.check(worker):
         _probes[worker] = None
 
 

@@ -35,7 +35,7 @@ class ControlHandler:
         if isinstance(operation, PublishedStep):
             # If the accumulator updates `gq.Parameters`, `stamp` identifies the latest update. The caller passes the
             # stamp with its lookups, so that they wait until that update has been applied.
-            return Published(state.publication.read(), self._recovery.binding.stamp)
+            return Published(operation.run(state, handle), self._recovery.binding.stamp)
         if isinstance(operation, Discard):
             snapshot, serial = state.snapshot(handle), state.serial
             result = operation.run(state, handle)
