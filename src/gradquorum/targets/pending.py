@@ -19,6 +19,9 @@ class PendingTarget:
     This is read during unpickling, so it must not go through `__getattr__`, which would wait with Ray's lock held.
     """
 
+    num_workers_found = 0
+    """This is also read during unpickling. Only a restarted chief needs the number, and it opens its own handle."""
+
     def __init__(self, attached: concurrent.futures.Future[AbstractTarget], address: Any, shared_name: str) -> None:
         self._attached = attached
         self.address = address
