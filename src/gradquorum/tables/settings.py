@@ -175,7 +175,7 @@ def _by_member(what: str, tables: Mapping[str, TableSpec], given: Any) -> dict[s
 def check_member(what: str, tables: Mapping[str, TableSpec], name: Any) -> TableSpec:
     """Validate a member's name and return its table spec."""
     if not isinstance(name, str) or name not in tables:
-        raise InvalidArgumentError(f"{what}: expected a member of the group, one of {list(tables)}, got {name!r}")
+        raise InvalidArgumentError(f"{what}: expected a member of the group, one of {list(tables)}, got {show(name)}")
     return tables[name]
 
 

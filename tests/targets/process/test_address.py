@@ -133,7 +133,7 @@ def test_non_path_address_is_rejected_by_server_and_connect(address):
             call(address)
 
 
-@pytest.mark.parametrize("url", ["grpc://localhost:2222", "tcp://10.0.0.1:80/server"])
+@pytest.mark.parametrize("url", ["grpc://localhost:2222", "tcp://10.0.0.1:80/server", "s3:/bucket/server"])
 def test_url_address_is_rejected_with_a_hint_to_use_ray(url):
     for call in (gq.Server, gq.connect, lambda target: gq.attach("emb", target)):
         with pytest.raises(gq.InvalidArgumentError, match=f"got the URL '{url}'.*pass target='ray'"):

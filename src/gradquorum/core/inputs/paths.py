@@ -5,10 +5,15 @@ from __future__ import annotations
 import os
 import re
 
-from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.errors import InvalidArgumentError, show
 
 _URL = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+(::[A-Za-z0-9+.-]+)*:/")
 """Matches the start of a URL. One slash suffices, because `pathlib` drops the second. One letter is a Windows drive."""
+
+
+def is_url(text: str) -> bool:
+    """Return whether a path is really a URL."""
+    return _URL.match(text) is not None
 
 
 def check_path(what: str, path: object, expected: str = "a file path") -> str:
@@ -19,8 +24,8 @@ def check_path(what: str, path: object, expected: str = "a file path") -> str:
     """
     text = os.fsdecode(path) if isinstance(path, str | bytes | os.PathLike) else ""
     if not text or "\0" in text:
-        raise InvalidArgumentError(f"{what}: expected {expected}, got {path!r}")
-    if _URL.match(text):
+        raise InvalidArgumentError(f"{what}: expected {expected}, got {show(path)}")
+    if is_url(text):
         if os.path.lexists(text):
             advice = f"to use the local data of that name, pass {os.path.abspath(text)!r}"
         else:

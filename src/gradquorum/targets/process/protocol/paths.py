@@ -6,6 +6,7 @@ import os
 import shlex
 
 from gradquorum.core.errors import InvalidArgumentError, show
+from gradquorum.core.inputs.paths import is_url
 
 KEY_SUFFIX = ".key"
 DIRECTORY_PREFIX = "gradquorum-"
@@ -22,7 +23,7 @@ def as_path(address: str | os.PathLike[str]) -> str:
     """
     if not isinstance(address, (str, os.PathLike)) or isinstance(os.fspath(address), bytes):
         raise InvalidArgumentError(f"address: expected a path, got {show(address)}")
-    if "://" in os.fspath(address):
+    if "://" in os.fspath(address) or is_url(os.fspath(address)):
         raise InvalidArgumentError(
             f"address: expected the path of a Unix socket, got the URL {os.fspath(address)!r}: a server accepts only "
             "processes on its own machine; for several machines, pass target='ray'"
