@@ -13,12 +13,16 @@ import weakref
 
 from gradquorum.core.errors import CheckpointError, ParametersClosedError
 from gradquorum.core.system.clock import Deadline
+from gradquorum.tables.view import TableView
 from gradquorum.targets.store import AbstractStore
 
 _SAVE_SECONDS = 600.0
 """The default time between two saves, as in TensorFlow's `MonitoredTrainingSession`."""
 
 _logger = logging.getLogger("gradquorum")
+
+_on_ray: set[Autosave] = set()
+"""The schedules of the open `Parameters` whose tables are on Ray."""
 
 
 class _LastSave(threading.Thread):
@@ -32,11 +36,18 @@ def wait_for_dropped() -> None:
             thread.join()
 
 
+def _finish_all_on_ray() -> None:
+    for autosave in _on_ray.copy():
+        autosave._finish_unclosed()
+    wait_for_dropped()
+
+
 class Autosave:
     """A schedule for saving the tables in `store`, which belong to the `Parameters` object `owner`.
 
     If `every` is a number, the tables are saved at each step that is a multiple of it. If `every` is None, they are
-    saved every ten minutes. They are also saved when `owner` is closed or garbage-collected, or the program exits.
+    saved every ten minutes. They are also saved when `owner` is closed or garbage-collected, before Ray shuts down
+    if they are on Ray, and when the program exits.
 
     `is_saved` says that the tables were just loaded or initialized, so they have no unsaved changes yet.
     """
@@ -52,6 +63,11 @@ class Autosave:
         self._finalizer.atexit = False
         # Exit handlers run in reverse order, so this handler saves the tables before the store's handler closes them.
         atexit.register(self._finish_unclosed)
+        if not isinstance(store.reader, TableView):
+            from gradquorum.targets.ray.shutdown import before_disconnect
+
+            _on_ray.add(self)
+            before_disconnect.add(_finish_all_on_ray)
 
     def _content(self) -> tuple[int, int]:
         """Return a value that changes whenever the tables may have changed."""
@@ -102,7 +118,8 @@ class Autosave:
             pass
 
     def stop(self) -> None:
-        """Stop saving on garbage collection and at exit."""
+        """Stop saving on garbage collection, before Ray shuts down, and at exit."""
+        _on_ray.discard(self)
         self._finalizer.detach()
         atexit.unregister(self._finish_unclosed)
 

@@ -31,6 +31,9 @@ _calls: dict[object, int] = {}
 """Maps each running call to the identifier of its thread."""
 _is_shutting_down = False
 
+before_disconnect: set[Callable[[], None]] = set()
+"""The functions that each shutdown calls while Ray still works. They must not raise."""
+
 
 def shut_down_error() -> UnavailableError:
     """Return the error for a call that a Ray shutdown has interrupted."""
@@ -87,8 +90,10 @@ def guard_shutdown() -> None:
 
 
 def _disconnect_safely(disconnect: Callable[[], None]) -> None:
-    """Reject new Ray calls, wait for the running calls of other threads, and then disconnect."""
+    """Run `before_disconnect`, reject new Ray calls, wait for those of other threads, and then disconnect."""
     global _is_shutting_down
+    for function in before_disconnect.copy():
+        function()
     try:
         _is_shutting_down = True
         deadline = Deadline(_WAIT_SECONDS)
