@@ -80,8 +80,6 @@ def test_only_the_pool_can_unpickle():
     } <= sources.keys()
     # This file only registers reducers, which write pickles. A call of the class's `loads` would still be found.
     sources["api/reattaching.py"] = sources["api/reattaching.py"].replace("ForkingPickler", "Reducers")
-    # This file only wraps Dask's function that writes pickles.
-    sources["tables/dask_guard.py"] = sources["tables/dask_guard.py"].replace("protocol.pickle.dumps", "write")
     assert {name for name, source in sources.items() if can_unpickle(source)} == PICKLING_FILES
     imports = re.compile(rf"pool(\.| import .*)({'|'.join(Path(name).stem for name in PICKLING_FILES)})\b")
     del sources["api/legacy_names.py"]  # It only lists where modules have moved.

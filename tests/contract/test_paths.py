@@ -39,6 +39,15 @@ def folders(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path / "work")
 
 
+@pytest.mark.parametrize("call", [*WRITERS, *READERS, "export"])
+def test_deeply_nested_list_is_rejected(call):
+    nested = []
+    for _ in range(100_000):
+        nested = [nested]
+    with pytest.raises(gq.InvalidArgumentError, match=r"expected .*, got \[\["):
+        (WRITERS | READERS | {"export": parameters().export})[call](nested)
+
+
 @pytest.mark.parametrize("url", ["gs://bucket/run", "simplecache::s3://bucket/run", Path("s3://bucket/run")], ids=str)
 @pytest.mark.parametrize("call", WRITERS | READERS)
 def test_url_is_rejected_before_anything_is_written(call, url):

@@ -10,6 +10,7 @@ import pickle
 import pickletools
 import tempfile
 import zipfile
+from multiprocessing.reduction import ForkingPickler
 from pathlib import Path
 
 import gradquorum as gq
@@ -21,6 +22,10 @@ ADDRESS = "/ADDRESS"
 
 def dump(thing):
     return pickle.dumps(thing, protocol=0).decode("latin-1")
+
+
+def send(thing):
+    return bytes(ForkingPickler.dumps(thing, protocol=0)).decode("latin-1")
 
 
 def import_paths(pickles):
@@ -49,7 +54,7 @@ def record(folder):
             handles[name] = dump(acc).replace(server.address, ADDRESS)
         group = gq.AccumulatorGroup(samples.MEMBERS, target=server.address, expected_workers=1, max_per_worker=1)
         with gq.SyncReplicas(group, 1, num_workers=1, update=print) as sync:
-            short_lived = [dump(sync), *(dump(gq.shared_table(2, "f4", consistent=flag)) for flag in (False, True))]
+            short_lived = [dump(sync), *(send(gq.shared_table(2, "f4", consistent=flag)) for flag in (False, True))]
     for file in (folder / "server").iterdir():
         if file.suffix != ".safetensors":
             file.unlink()

@@ -13,14 +13,15 @@ import pytest
 import gradquorum as gq
 from gradquorum.core.system import memfd
 from gradquorum.tables import shared
-from tests.support import Call, again, cut_off
+from tests.sending import received
+from tests.support import Call, cut_off
 from tests.targets.process import children
 from tests.targets.process.running import exit_code, start
 
 
 def test_consistent_table_supports_in_place_arithmetic():
     before = table = gq.shared_table((6, 4), "float32", consistent=True)
-    same = again(table)
+    same = received(table)
     table += np.full((6, 4), 4, np.float32)
     table -= 1
     table *= np.float32(2)
@@ -115,7 +116,7 @@ def test_failed_write_on_another_handle_does_not_leak_into_the_next_version(dies
         assert exit_code(start(children.die_writing_half, table, method="spawn")) == -signal.SIGKILL
     else:
         with pytest.raises(ZeroDivisionError):
-            again(table)[:] = children.half_written(lambda: 1 / 0)
+            received(table)[:] = children.half_written(lambda: 1 / 0)
     table[3] = 7.0
     assert table.version == 2
     np.testing.assert_array_equal(table[...], [[5, 5], [0, 0], [0, 0], [7, 7]])
@@ -163,7 +164,7 @@ def test_reads_return_independent_copies():
 def test_random_writes_through_several_handles_match_numpy():
     rng = np.random.default_rng(5)
     table, plain = gq.shared_table((20, 3), "float32", consistent=True), np.zeros((20, 3), np.float32)
-    handles = [table, again(table), again(table)]
+    handles = [table, received(table), received(table)]
     for version in range(1, 400):
         ids = rng.permutation(20)[: rng.integers(0, 6)]
         index = [ids, np.arange(20) % 7 == version % 7, slice(2, 9, 3), (ids, 1), ..., int(ids.sum()) % 20]
@@ -195,7 +196,7 @@ def test_reentrant_write_raises_instead_of_deadlocking():
             return np.ones(2, np.float32)
 
     table = gq.shared_table((3, 2), "float32", consistent=True)
-    same = again(table)
+    same = received(table)
     with pytest.raises(gq.GradQuorumError, match="this write would deadlock"):
         table[0] = Values()
     same[2] = 3.0

@@ -16,8 +16,8 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from tests.sending import sent
-from tests.support import TIMEOUT, again
+from tests.sending import received, sent
+from tests.support import TIMEOUT
 from tests.targets.process import children
 from tests.targets.process.leftovers import descriptors, shared_files
 from tests.targets.process.running import exit_code, start
@@ -41,7 +41,7 @@ def num_descriptors():
 @pytest.mark.parametrize("shape", [(), (0,), (3,), (3, 2), (0, 4), (2, 1, 5)], ids=str)
 def test_new_table_is_zeroed_and_its_pickle_shares_its_memory(shape, dtype, consistent):
     table = gq.shared_table(shape, dtype, consistent=consistent)
-    same = again(table)
+    same = received(table)
     for one in (table, same):
         assert one.shape == shape
         assert one.dtype == np.dtype(getattr(ml_dtypes, dtype, dtype))
@@ -100,7 +100,7 @@ def test_table_raises_a_gradquorum_error_outside_linux(monkeypatch):
 @both_kinds
 def test_failed_mmap_raises_and_leaks_no_descriptor(monkeypatch, consistent):
     table = gq.shared_table(3, "float32", consistent=consistent)
-    handle, before = pickle.dumps(table), num_descriptors()
+    handle, before = sent(table), num_descriptors()
 
     def fail(*args, **options):
         raise OSError("no address space")
@@ -115,7 +115,7 @@ def test_failed_mmap_raises_and_leaks_no_descriptor(monkeypatch, consistent):
 @both_kinds
 def test_reaching_the_open_file_limit_raises_resource_exhausted(consistent):
     table = gq.shared_table(3, "float32", consistent=consistent)
-    handle, limits = pickle.dumps(table), resource.getrlimit(resource.RLIMIT_NOFILE)
+    handle, limits = sent(table), resource.getrlimit(resource.RLIMIT_NOFILE)
     calls = [lambda: pickle.loads(handle)] + [lambda: table.__setitem__(0, 1.0)] * consistent
     resource.setrlimit(resource.RLIMIT_NOFILE, (3, limits[1]))  # Files that are already open stay open.
     try:
@@ -124,14 +124,14 @@ def test_reaching_the_open_file_limit_raises_resource_exhausted(consistent):
                 call()
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
-    np.testing.assert_array_equal(again(table)[...], np.zeros(3))
+    np.testing.assert_array_equal(received(table)[...], np.zeros(3))
 
 
 @both_kinds
 def test_dropped_table_closes_its_descriptors(consistent):
     before = num_descriptors()
     table = gq.shared_table((100, 3), "float32", consistent=consistent)
-    same = again(table)
+    same = received(table)
     row = table[5]
     assert num_descriptors() > before
     del table, same, row
@@ -162,13 +162,13 @@ def test_views_pickle_as_handles_and_copies_as_copies():
     empty = gq.shared_table((6, 0), "float32")
     views = table[2:5], table[1], table.T, table[::-2, 1:], table.reshape(-1)[5:9], table[:1].squeeze(), empty[2:]
     for view in views:
-        same = again(view)
+        same = received(view)
         assert same.shape == view.shape
         view[...] = np.random.default_rng(0).random(view.shape)
         np.testing.assert_array_equal(same, view)
     for made in (table.copy(), table[[1, 2]], table + 1, table[table > 0], np.array(table)):
         before = made.copy()
-        same = again(made)
+        same = received(made)
         assert type(same) is np.ndarray
         table += 1
         np.testing.assert_array_equal(same, before)
@@ -178,7 +178,7 @@ def test_views_pickle_as_handles_and_copies_as_copies():
 def test_view_of_another_dtype_pickles_as_a_handle(dtype):
     table = gq.shared_table((6, 4), "float32")
     view = table.view(dtype)
-    same = again(view)
+    same = received(view)
     table[...] = np.random.default_rng(0).random(table.shape)
     assert same.dtype == view.dtype
     np.testing.assert_array_equal(same, view)
@@ -194,7 +194,7 @@ def test_results_of_arithmetic_are_plain_arrays():
     table *= 2
     assert table is before
     assert np.add(table, 1, out=table) is table
-    np.testing.assert_array_equal(again(table), np.full((6, 4), 3))
+    np.testing.assert_array_equal(received(table), np.full((6, 4), 3))
 
 
 # Other processes
@@ -230,7 +230,7 @@ def test_handle_can_be_sent_through_queues_and_back(method):
 def test_unrelated_process_can_unpickle_a_handle_repeatedly(consistent):
     table = gq.shared_table(3, "float32", consistent=consistent)
     program = "import pickle, sys; d = sys.stdin.buffer.read(); pickle.loads(d)[0] = 1; pickle.loads(d)[1] = 2"
-    subprocess.run([sys.executable, "-c", program], input=pickle.dumps(table), check=True, timeout=60)
+    subprocess.run([sys.executable, "-c", program], input=sent(table), check=True, timeout=60)
     np.testing.assert_array_equal(table[...], [1, 2, 0])
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, Literal, NoReturn, Self, TypeVar
+from typing import Any, Literal, Self, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -47,6 +47,11 @@ from gradquorum.targets.store import AbstractStore, SkippedUpdate, Update
 
 P = TypeVar("P", bound="Parameters")
 R = TypeVar("R")
+
+_CANNOT_STORE = (
+    "a pickle of Parameters would not contain the tables; to store them, call save(folder). To share them, pass this "
+    "object to a process of multiprocessing, joblib or Ray, or call Parameters.attach(group) there"
+)
 
 
 class Parameters:
@@ -87,8 +92,8 @@ class Parameters:
             there is none.
         checkpoint_every: save to `checkpoint` whenever the step is a multiple of this number. If None, an update saves
             once ten minutes have passed since the last save. Unsaved changes are also saved on `close`, on garbage
-            collection and at exit. An automatic save raises `CheckpointError` if it would overwrite another run's
-            checkpoint, or would replace finite values with NaN or infinity.
+            collection, before Ray shuts down, and at exit. An automatic save raises `CheckpointError` if it would
+            overwrite another run's checkpoint, or would replace finite values with NaN or infinity.
         admit_after: the number of updates in which an id must appear before a keyed member allocates its row. Earlier
             gradients for the id are dropped. Pass one number for all keyed members, or a mapping by member.
         evict_after: a keyed member evicts an id that has been absent from this many consecutive updates. The id loses
@@ -283,7 +288,8 @@ class Parameters:
 
         The errors are the same as for `lookup`.
         """
-        settings.check_wanted(f"export: {name}", settings.check_member("export", self._tables, name), None)
+        table = settings.check_member("export", self._tables, name)
+        settings.check_wanted(f"export: {name}", table, None)
         return self._read(f"a copy of {name!r}", lambda reader: reader.lookup({name: None}, None)[name])
 
     def export_rows(self, name: str, since: int | None = None) -> KeyedRows:
@@ -514,7 +520,7 @@ class Parameters:
         self.close()
 
     def __reduce__(self) -> tuple[object, ...]:
-        return _received, (type(self), self._tables, self._open_reader(), IfStored(_refuse_to_store))
+        return _received, (type(self), self._tables, self._open_reader(), IfStored(raises=_CANNOT_STORE))
 
     def __repr__(self) -> str:
         shapes = {name: table.shape for name, table in self._tables.items()}
@@ -549,13 +555,6 @@ def read_only(kind: type[P], tables: dict[str, settings.TableSpec], reader: Abst
 
 def _received(kind: type[P], tables: dict[str, settings.TableSpec], reader: AbstractReader, stored: object) -> P:
     return read_only(kind, tables, reader)
-
-
-def _refuse_to_store() -> NoReturn:
-    raise TypeError(
-        "a pickle of Parameters would not contain the tables; to store them, call save(folder). To share them, pass "
-        "this object to a process of multiprocessing, joblib or Ray, or call Parameters.attach(group) there"
-    )
 
 
 def _reduce_for_multiprocessing(parameters: Parameters) -> tuple[Any, ...]:

@@ -6,35 +6,22 @@ Dask identifies an array by its values, and copies or drops it at will. So write
 from __future__ import annotations
 
 import functools
-from contextvars import ContextVar
 from types import ModuleType
 from typing import NoReturn
 
 import numpy as np
 from numpy.typing import NDArray
 
-from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.system.imports import when_imported
-
-_is_dask_pickling = ContextVar("is_dask_pickling", default=False)
-
-
-def check_not_in_dask() -> None:
-    """Raise if the pickle that this thread is writing is Dask's."""
-    if _is_dask_pickling.get():
-        raise InvalidArgumentError(
-            "shared_table: Dask cannot share a table between its workers. Send table.copy() for the values, or share "
-            "the table through multiprocessing, joblib or Ray"
-        )
 
 
 @functools.cache
 def guard_dask(array_type: type) -> None:
-    """Once Dask is imported, make it pickle arrays of this type, and mark its pickles for `check_not_in_dask`."""
+    """Once Dask is imported, make it pickle arrays of this type, which raises, instead of copying them."""
     when_imported(
         {
             "dask.base": functools.partial(_tell_arrays_apart, array_type),
-            "distributed.protocol": functools.partial(_patch, array_type),
+            "distributed.protocol": functools.partial(_send_by_pickle, array_type),
         }
     )
 
@@ -48,18 +35,7 @@ def _tell_arrays_apart(array_type: type, base: ModuleType) -> None:
     base.normalize_token.register(array_type, token)
 
 
-def _patch(array_type: type, protocol: ModuleType) -> None:
-    dumps = protocol.pickle.dumps  # It calls the standard pickler, so it has no reducers of its own.
-
-    @functools.wraps(dumps)
-    def marked_dumps(*arguments: object, **options: object) -> object:
-        token = _is_dask_pickling.set(True)
-        try:
-            return dumps(*arguments, **options)
-        finally:
-            _is_dask_pickling.reset(token)
-
-    protocol.pickle.dumps = marked_dumps
+def _send_by_pickle(array_type: type, protocol: ModuleType) -> None:
     protocol.dask_serialize.register(array_type)(_decline)
 
 

@@ -8,23 +8,24 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Callable
 from types import ModuleType
+from typing import NoReturn, Self
 
 from gradquorum.core.system.imports import when_imported
 
 
 class IfStored:
-    """Unpickles as None if it was sent to a process. Any other pickler calls `get`, and stores the result."""
+    """Raises a `TypeError` in a pickler that may store it. If it is sent to a process, it unpickles as `otherwise`."""
 
-    def __init__(self, get: Callable[[], object]) -> None:
-        self._get = get
+    def __init__(self, *, raises: str, otherwise: object = None) -> None:
+        self._message = raises
+        self.otherwise = otherwise
 
-    def __reduce__(self) -> tuple[object, ...]:
-        return _same, (self._get(),)
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(self._message)
 
-    def __deepcopy__(self, memo: dict[int, object]) -> None:
-        return None
+    def __deepcopy__(self, memo: dict[int, object]) -> Self:
+        return self
 
 
 def _same(value: object) -> object:
@@ -32,8 +33,8 @@ def _same(value: object) -> object:
 
 
 def reduce_for_sending(stored: IfStored) -> tuple[object, ...]:
-    """Pickle an `IfStored` as None."""
-    return _same, (None,)
+    """Pickle an `IfStored` as its `otherwise`."""
+    return _same, (stored.otherwise,)
 
 
 @functools.cache

@@ -1,16 +1,14 @@
 """Arrays in shared memory, for model parameters that several processes use.
 
-Such an array is sent to another process as a *handle*, a reference to its memory. A pickle that may be stored has both
-the handle and the values.
+Such an array is sent to another process as a *handle*, a reference to its memory. A handle is worthless in a file, so
+a pickler that may store it raises.
 """
 
 from __future__ import annotations
 
 import copy
-import functools
 import math
 import operator
-import os
 from collections.abc import Callable
 from functools import partialmethod
 from typing import Any, Literal, NamedTuple, NoReturn, Self, SupportsIndex, TypeAlias, overload
@@ -20,11 +18,7 @@ from numpy.typing import NDArray
 
 from gradquorum.core.dtypes import as_dtype
 from gradquorum.core.engine.partition import ALIGNMENT, aligned
-from gradquorum.core.errors import (
-    ResourceExhaustedError,
-    UnavailableError,
-    UnsupportedSystemError,
-)
+from gradquorum.core.errors import ResourceExhaustedError, UnavailableError
 from gradquorum.core.inputs.arguments import check_flag
 from gradquorum.core.inputs.array_types import DTypeLike, ShapeLike, TensorLike
 from gradquorum.core.inputs.arrays import as_dims, as_integer
@@ -32,17 +26,19 @@ from gradquorum.core.inputs.specs import MAX_BYTES
 from gradquorum.core.system.locks import new_lock
 from gradquorum.core.system.memfd import MemoryFile, MemoryHandle
 from gradquorum.tables.ages import note_table
-from gradquorum.tables.dask_guard import check_not_in_dask, guard_dask
+from gradquorum.tables.dask_guard import guard_dask
 from gradquorum.tables.sending import IfStored, prepare_senders
-from gradquorum.tables.share import slices
 
 _Shape: TypeAlias = ShapeLike | SupportsIndex
 
 _LOCK_FREE_READS = 3
 """The number of lock-free attempts to read a consistent table before the reader takes the writers' lock."""
 
-_COMPARED_ELEMENTS = 1 << 16
-"""The number of elements that are copied at a time to compare a table with its pickle."""
+_CANNOT_STORE = (
+    "a pickle of a shared_table would not contain its values; for the values, pickle table.copy(), or table[...] of a "
+    "consistent table. To share the table, pass it to a process of multiprocessing, joblib or Ray. For an "
+    "independently started process, send multiprocessing.reduction.ForkingPickler.dumps(table), or use Parameters"
+)
 
 
 @overload
@@ -58,9 +54,10 @@ def shared_table(shape: _Shape, dtype: DTypeLike, *, consistent: bool = False) -
     joblib or Ray on the same machine. A forked child inherits it. All these processes see the same memory. This
     function requires Linux, and Dask's distributed scheduler is not supported.
 
-    `pickle`, `joblib.dump` and `torch.save` also store the values. While the table exists, another process of the same
-    user attaches to it by loading such a pickle. Afterward, or on another machine, the pickle loads as a new table with
-    the stored values. It also does so in the process that wrote it, if the table has changed since.
+    `pickle`, `joblib.dump` and `torch.save` raise a `TypeError` for a table or a view of one. To store the values,
+    pickle ``table.copy()``, or ``table[...]`` of a consistent table. To share a table with an independently started
+    process of the same user, send it ``multiprocessing.reduction.ForkingPickler.dumps(table)``, and keep the table
+    until that process has called `pickle.loads`.
 
     By default the table is a `numpy.ndarray`, which is read and written in place without a lock. A read that overlaps a
     write can be *torn*: it mixes old and new elements. (Individual elements are never torn, except in complex128.)
@@ -106,9 +103,10 @@ def shared_table(shape: _Shape, dtype: DTypeLike, *, consistent: bool = False) -
 
     Example:
         >>> import pickle
+        >>> from multiprocessing.reduction import ForkingPickler
         >>> import gradquorum as gq
         >>> table = gq.shared_table((1000, 2), "float32")
-        >>> same = pickle.loads(pickle.dumps(table))  # here or in another process
+        >>> same = pickle.loads(ForkingPickler.dumps(table))  # here or in another process
         >>> table[7] = [1.0, 2.0]
         >>> same[7].tolist()
         [1.0, 2.0]
@@ -166,7 +164,7 @@ class SharedTable(np.ndarray[Any, np.dtype[Any]]):
         """Create an array that is backed by `memory`."""
         self = super().__new__(cls, layout.shape, layout.dtype, memory.map, layout.offset, layout.strides)
         self._memory = memory
-        note_table(memory, self.shape, self.dtype)
+        note_table(memory)
         _prepare_libraries()
         return self
 
@@ -191,10 +189,7 @@ class SharedTable(np.ndarray[Any, np.dtype[Any]]):
         start = np.frombuffer(memory.map, np.uint8, 1).ctypes.data
         offset = self.ctypes.data - start if self.size else 0  # An empty view may point beyond the memory.
         layout = _Layout(self.shape, self.dtype, offset, self.strides)
-        attach = functools.partial(_attach_table, tuple(layout), len(memory.map))
-        # A view loads as a plain array, because each table takes file descriptors, and a list may have many rows.
-        restore = np.asarray if self._memory is None else _new_table
-        return _unpickle, (tuple(memory.handle()), attach, restore, _stored_values(self))
+        return _attach_table, (_handle_of(memory), tuple(layout), len(memory.map))
 
     def __reduce__(self) -> Any:
         return self.__reduce_ex__(2)
@@ -209,47 +204,18 @@ class SharedTable(np.ndarray[Any, np.dtype[Any]]):
         return None
 
 
-def _unpickle(
-    handle: tuple[int, int, str],
-    attach: Callable[[MemoryHandle], SharedTable | ConsistentTable],
-    restore: Callable[[NDArray[np.generic]], object],
-    values: NDArray[np.generic] | None,
-) -> object:
-    """Attach to a pickled table, or restore its `values`, which are None if the table was sent to this process."""
-    source = MemoryHandle(*handle)
-    if values is None:
-        return attach(source)
+def _handle_of(memory: MemoryFile) -> IfStored:
+    return IfStored(raises=_CANNOT_STORE, otherwise=tuple(memory.handle()))
+
+
+def _attach_memory(handle: tuple[int, int, str], num_bytes: int) -> MemoryFile:
     try:
-        table = attach(source)
-    except UnsupportedSystemError:
-        return values
-    except UnavailableError:
-        return restore(values)
-    # A process that loads its own, older pickle wants those values back. If nothing has changed, keep sharing: with a
-    # broadcast, the sender unpickles the table too.
-    if source.process == os.getpid() and not _have_same_bits(np.asarray(table), values):
-        return restore(values)
-    return table
-
-
-def _have_same_bits(one: NDArray[np.generic], other: NDArray[np.generic]) -> bool:
-    return all(one.flat[at].tobytes() == other.flat[at].tobytes() for at in slices(one.size, _COMPARED_ELEMENTS))
-
-
-def _new_table(values: NDArray[np.generic]) -> SharedTable:
-    table = SharedTable(MemoryFile.create(values.nbytes), _Layout(values.shape, values.dtype))
-    table[...] = values
-    return table
-
-
-def _attach_memory(handle: MemoryHandle, num_bytes: int) -> MemoryFile:
-    try:
-        return MemoryFile.attach(handle, num_bytes)
+        return MemoryFile.attach(MemoryHandle(*handle), num_bytes)
     except UnavailableError:  # A pool's task may return a view of its parent's table, and then release the table.
-        return MemoryFile.attach(handle.in_this_process(), num_bytes)
+        return MemoryFile.attach(MemoryHandle(*handle).in_this_process(), num_bytes)
 
 
-def _attach_table(layout: tuple[Any, ...], num_bytes: int, handle: MemoryHandle) -> SharedTable:
+def _attach_table(handle: tuple[int, int, str], layout: tuple[Any, ...], num_bytes: int) -> SharedTable:
     return SharedTable(_attach_memory(handle, num_bytes), _Layout(*layout))
 
 
@@ -290,7 +256,7 @@ class ConsistentTable:
         ]
         self._last: tuple[int, Any] = (0, ...)
         """The last version that this object wrote, and the index that the write assigned to. `...` means all rows."""
-        note_table(memory, layout.shape, layout.dtype)
+        note_table(memory)
         _prepare_libraries()
 
     @staticmethod
@@ -406,33 +372,20 @@ class ConsistentTable:
         return np.array(self[...])
 
     def __reduce__(self) -> tuple[Any, ...]:
-        attach = functools.partial(_attach_consistent, tuple(self._layout))
-        return _unpickle, (tuple(self._memory.handle()), attach, _new_consistent, _stored_values(self))
+        return _attach_consistent, (_handle_of(self._memory), tuple(self._layout))
 
     def __repr__(self) -> str:
         return f"<ConsistentTable {self.dtype.name} {self.shape}: version {self.version}>"
 
 
-def _attach_consistent(layout: tuple[Any, ...], handle: MemoryHandle) -> ConsistentTable:
+def _attach_consistent(handle: tuple[int, int, str], layout: tuple[Any, ...]) -> ConsistentTable:
     found = _Layout(*layout)
     return ConsistentTable(_attach_memory(handle, ConsistentTable.num_bytes(found)), found)
-
-
-def _new_consistent(values: NDArray[np.generic]) -> ConsistentTable:
-    table = shared_table(values.shape, values.dtype, consistent=True)
-    table[...] = values
-    return table
 
 
 def _prepare_libraries() -> None:
     prepare_senders()
     guard_dask(SharedTable)
-
-
-def _stored_values(table: SharedTable | ConsistentTable) -> IfStored:
-    """Return the part of a table's pickle that has its values."""
-    check_not_in_dask()
-    return IfStored(lambda: np.asarray(table))
 
 
 def _fence() -> None:
