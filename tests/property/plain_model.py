@@ -1,5 +1,6 @@
 """A simple single-threaded reference model of an accumulator, built from lists and dicts."""
 
+import math
 from dataclasses import dataclass, field
 
 from gradquorum import ApplyStatus, Defer, Window
@@ -53,6 +54,7 @@ class Model:
     staleness: object = "strict"
     step: int = 0
     published: int = 0
+    rewound_from: float = -math.inf  # The latest step that a rollback has undone.
     num_stale: int = 0
     open: list = field(default_factory=list)
     deferred: list = field(default_factory=list)
@@ -80,7 +82,7 @@ class Model:
         log = self.open
         if lag > most and isinstance(self.staleness, Defer):
             status, log = ApplyStatus.DEFERRED, self.deferred
-        elif lag > most:
+        elif lag > most or (worker is not None and self.was_undone(local_step)):
             status, log = ApplyStatus.STALE, None
             self.num_stale += 1
         if log is not None and self.is_full(log, worker):
@@ -90,6 +92,14 @@ class Model:
         if sequence is not None:
             self.marks.setdefault(worker, {})[sequence] = status
         return status, lag, None
+
+    def was_undone(self, local_step):
+        return local_step is not None and self.step < local_step <= self.rewound_from
+
+    def set_step(self, step):
+        if step < self.step:
+            self.rewound_from = max(self.rewound_from, self.step, self.published)
+        self.step = step
 
     def is_full(self, log, worker):
         mine = sum(other.worker == worker for other in log)

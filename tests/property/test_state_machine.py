@@ -1,6 +1,7 @@
 """A Hypothesis state machine that compares an accumulator with a reference model after every call."""
 
 import itertools
+import math
 
 import hypothesis.strategies as st
 import numpy as np
@@ -215,7 +216,7 @@ class Machine(RuleBasedStateMachine):
 
     @rule(at=st.integers(0, 1), by=st.integers(-2, 3))
     def set_step(self, at, by):
-        self.model.step += by
+        self.model.set_step(self.model.step + by)
         self.handles[at].set_global_step(self.model.step)
 
     @rule(at=st.integers(0, 1), step=st.sampled_from([None, 0, 7, 10**12]))
@@ -242,6 +243,7 @@ class Machine(RuleBasedStateMachine):
         assert left == len(self.model.open) + len(self.model.deferred) + undelivered
         self.subject, self.handles, self.engine = restored, handles, other
         self.model.joined.clear()
+        self.model.rewound_from = 0 if self.model.step < 0 else -math.inf  # The new accumulator was at step 0.
 
     @rule(at=st.integers(0, 1))
     def close_and_attach_again(self, at):

@@ -48,14 +48,14 @@ class Model:
         self.step = self.published = 0
         self.open, self.deferred = [], []
         self.rewound_from = -math.inf
-        self.outdated = {}
+        self.readers, self.outdated = set(), {}
         """The workers that have not read a step since it was lowered, each with the lowest step since then."""
 
     def count(self, worker, log):
         return sum(gradient.worker == worker for gradient in log)
 
-    def apply(self, worker, body_step, value, is_numbered=True):
-        latest_valid = self.outdated.pop(worker, math.inf) if is_numbered else math.inf
+    def apply(self, worker, body_step, value):
+        latest_valid = self.outdated.pop(worker, math.inf)
         if self.step < body_step <= self.rewound_from or body_step > latest_valid:
             return Status.STALE
         lag, log, status = max(self.step - body_step, 0), self.open, Status.ACCEPTED
@@ -75,7 +75,7 @@ class Model:
 
     def lower(self, step):
         self.rewound_from = max(self.rewound_from, self.step, self.published)
-        self.outdated = {worker: min(step, self.outdated.get(worker, step)) for worker in range(NUM_WORKERS)}
+        self.outdated = {worker: min(step, self.outdated.get(worker, step)) for worker in self.readers}
         self.step = step
 
     def has_room_for(self, worker):
@@ -142,6 +142,7 @@ class Program:
             is_unlimited = model.policy == "defer" and model.limit is None  # A deferred gradient is then an extra one.
             assert model.has_room_for(index) or is_unlimited, "the worker exceeds its quota"
         if reads_step:
+            model.readers.add(index)
             model.outdated.pop(index, None)
         self.body_steps[index], self.awaited[index] = step, None
 
@@ -162,7 +163,7 @@ class Program:
                 assert (receipt.status, receipt.first_status) == (Status.DUPLICATE, status)
                 return
         has_waited = how != "named" and self.pacer(index).ready is not None
-        expected = self.model.apply(index, step, value, is_numbered=how != "named")
+        expected = self.model.apply(index, step, value)
         is_surplus = self.num_accepted >= (self.model.limit or 1)
         if is_surplus and (expected is Status.REFUSED or (expected is Status.STALE and has_waited)):
             with pytest.raises(gq.InvalidArgumentError, match="max_per_worker"):

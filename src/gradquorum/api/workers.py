@@ -66,7 +66,7 @@ class AbstractWorker(AbstractReceiver):
                 name,
             )
         self._live, self._process = True, os.getpid()
-        self._step = self._target.control(PublishedStep(name))
+        self._step = accumulator.published_step
         self._has_begun = False
         self._sequence = accumulator.last_sequence(name) + 1
         self._pacer = Pacer(self._target, self._spec, name)

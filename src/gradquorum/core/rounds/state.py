@@ -88,7 +88,7 @@ class AccumulatorState:
         "__weakref__", "_closed", "_compact_from_bytes", "_compaction", "_declared_row_shapes", "_deferred", "_handles",
         "_has_parameters", "_in_flight", "_is_bounded", "_lock", "_marks", "_membership",
         "_num_orphaned", "_num_stale", "_num_stale_before", "_num_taken", "_open", "_outdated", "_queue",
-        "_raises_nonfinite", "_replaceable", "_rewound_from", "_serial", "_staleness", "_undelivered",
+        "_raises_nonfinite", "_readers", "_replaceable", "_rewound_from", "_serial", "_staleness", "_undelivered",
         "_unknown_shapes", "_version", "_weighs", "abandoned", "activity", "budget", "compact_above_bytes", "holders",
         "max_per_worker", "publication", "step", "table_addresses",
     )  # fmt: skip
@@ -116,8 +116,10 @@ class AccumulatorState:
         """Whether this accumulator feeds a `Parameters` object; see `bind_parameters`."""
         self._rewound_from = -MAX_STEP - 1
         """The latest step that a worker may have read before the global step was lowered."""
+        self._readers: set[Worker] = set()
+        """The live workers that begin their steps through a handle, so that we know when they read the step."""
         self._outdated: dict[Worker | None, int] = {}
-        """The workers that have not read a step since a rollback, each with the latest step that is still valid."""
+        """Those that have not read a step since a rollback, each with the latest step that is still valid."""
         self.max_per_worker = max_per_worker
         self._is_bounded = max_bytes is not None
         """Whether there is a memory budget."""
@@ -275,8 +277,7 @@ class AccumulatorState:
                     status = _STALE
                     if self._staleness.defers:
                         status, log = _DEFERRED, self._deferred
-                # Only a worker's handle, which numbers its gradients, tells us when it reads a step.
-                if self._outdated and sequence is not None and self._is_outdated(local_step, worker):
+                if self._outdated and self._is_outdated(local_step, worker):
                     status = _STALE
                 if self._has_parameters:
                     check_row_shapes(self._declared_row_shapes, contribution.row_shapes)
@@ -309,8 +310,8 @@ class AccumulatorState:
             self._version += 1
             if worker is not None and sequence is not None:
                 self._marks[worker] = marks
-                if worker in self._outdated:
-                    del self._outdated[worker]
+            if self._outdated and worker in self._outdated:
+                del self._outdated[worker]
             if status is _ACCEPTED or status is _DEFERRED:
                 log.contributions += added
                 log.num_gradients += 1
@@ -680,14 +681,17 @@ class AccumulatorState:
         """Return what `_rewound_from` and `_outdated` become if the global step is set to `step`."""
         if step >= self.step:
             return self._rewound_from, self._outdated
-        live = [worker for worker, is_live in self._membership.all.items() if is_live]
-        outdated: dict[Worker | None, int] = {worker: min(step, self._outdated.get(worker, step)) for worker in live}
+        outdated: dict[Worker | None, int] = {
+            worker: min(step, self._outdated.get(worker, step)) for worker in self._readers.copy()
+        }
         return max(self._rewound_from, self.step, self.publication.step), outdated
 
     def read_published(self, worker: Worker | None) -> int:
         """Return the published step. A `worker` is about to compute a gradient for that step."""
         with self._lock:
-            self._outdated.pop(worker, None)
+            if worker is not None:
+                self._readers.add(worker)
+                self._outdated.pop(worker, None)
             return self.publication.read()
 
     def publish(self, handle: Handle, step: int | None, *, only_increase: bool = False) -> int:
@@ -764,6 +768,8 @@ class AccumulatorState:
         """Mark a worker as having left. Takes that fail as a result include the reason `why` in their error."""
         with self._lock:
             self._version += 1
+            self._readers.discard(worker)
+            self._outdated.pop(worker, None)
             self._membership.leave(worker, why, self._open, self._deferred)
             self._serve()
 
