@@ -124,8 +124,19 @@ def pytest_runtest_setup(item):
     gc.collect()
     gc.freeze()  # Each collection then scans only the objects of one test.
     autosave.wait_for_dropped()
+    _release_signals()
     if "monkeypatch" in item.fixturenames:
         silence_sessions()
+
+
+def _release_signals():
+    """Restore the handlers that `HeldSignals` still defers.
+
+    A test that interrupts from a profile function also raises while signals are held, which no real handler can.
+    """
+    for number in signal.valid_signals():
+        while getattr(handler := signal.getsignal(number), "__module__", None) == "gradquorum.core.system.signals":
+            signal.signal(number, *handler.__defaults__)
 
 
 def _skip_to_failure(config, report):
