@@ -62,8 +62,12 @@ def test_changed_model_is_rejected(tf, kind, restored, change, is_late, is_trace
     def step():
         return train(kind, model.accs, 1)
 
+    run = tf.function(step, autograph=False) if is_traced else step
+    if is_late and change == "frozen table":  # The list may grow until an accumulator is used again.
+        run()
+        message += ".* restore again"
     with pytest.raises(tf.errors.InvalidArgumentError, match=message):
-        tf.function(step, autograph=False)() if is_traced else step()
+        run()
 
 
 @changes
@@ -106,6 +110,54 @@ def test_same_model_may_fill_its_list_while_it_applies_gradients(kind, restored)
     assert [kind.take(acc, 2) for acc in model.accs] == [5, 5.5, 6]
 
 
+@pytest.mark.parametrize(("discards", "means"), [(False, [5, 5.5, 6]), (True, [10, 10, 10])])
+def test_same_model_may_fill_its_list_while_it_takes_gradients(kind, restored, discards, means):
+    model, taken = restored(0), []
+    for _ in range(3):
+        model.accs.append(kind.make())
+        if discards:
+            model.accs[-1].accumulator_ref.discard()
+        taken += train(kind, [model.accs[-1]], 1)
+    assert taken == means
+    assert train(kind, model.accs, 1) == [10] * 3
+
+
+def test_short_list_that_was_filled_late_is_rejected_at_the_second_apply(tf, kind, restored):
+    model = restored(2, is_late=True)
+    kind.apply(model.accs[0], 10)
+    with pytest.raises(tf.errors.InvalidArgumentError, match=r"lacks model/accs.2.* Nothing has changed"):
+        kind.apply(model.accs[0], 10)
+    assert [acc.accumulator_ref.discard() for acc in model.accs] == [2, 1]
+    assert train(kind, model.accs, 1) == [10, 10]
+
+
+@pytest.mark.parametrize("kept", ["0", "1"])
+def test_dict_with_digits_as_keys_may_lose_an_accumulator(tf, kind, new_model, save, kept):
+    model, tuned = new_model(), new_model()
+    model.accs, tuned.accs = {key: kind.make() for key in "01"}, {kept: kind.make()}
+    for key, acc in model.accs.items():
+        kind.apply(acc, int(key))
+    tf.train.Checkpoint(model=tuned).read(save(model=model)).expect_partial()
+    assert train(kind, [tuned.accs[kept]], 2) == [(10 + int(kept)) / 2]
+
+
+@pytest.mark.parametrize("addition", ["head", "counter", "other shape", "head in a dict"])
+def test_new_variable_is_rejected_if_it_may_get_gradients_from_a_list(tf, kind, save, addition):
+    model, tuned = tf.Module(), tf.Module()
+    for one in model, tuned:
+        acc = kind.make()
+        one.table, one.accs = tf.Variable([[0.0]]), {"table": acc} if addition == "head in a dict" else [acc]
+        if one is model:
+            kind.apply(acc, 2)
+    tuned.new = tf.Variable({"counter": [[0]], "other shape": 0.0}.get(addition, [[0.0]]), name="new")
+    tf.train.Checkpoint(model=tuned).read(save(model=model))
+    if addition == "head":
+        with pytest.raises(tf.errors.InvalidArgumentError, match="lacks the trainable variable new"):
+            kind.apply(acc, 10)
+    else:
+        assert train(kind, [acc], 2) == [6]
+
+
 def test_model_may_change_after_the_restored_round(kind, restored):
     model = restored(3)
     assert train(kind, model.accs, 2) == [5, 5.5, 6]
@@ -126,7 +178,7 @@ def test_restored_model_is_not_kept_alive(restored):
 
 
 @pytest.mark.parametrize("num_batches", [2, 4], ids=["within a round", "after a round"])
-@changes
+@pytest.mark.parametrize("change", [*CHANGES, "both"])
 def test_manuals_model_is_fine_tuned_only_from_the_end_of_a_round(tf, save, change, num_batches):
     keras = pytest.importorskip("keras", minversion="3")
     exec(manual.block("tf-train-step"), names := {})
@@ -143,7 +195,8 @@ def test_manuals_model_is_fine_tuned_only_from_the_end_of_a_round(tf, save, chan
         return keras.layers.Dense(2, use_bias=False, **options)
 
     fit(model := make(dense(), dense()), num_batches)
-    tuned = make(dense(trainable=False), dense()) if change == "frozen table" else make(dense(), dense(), dense())
+    heads = [] if change == "frozen table" else [dense()]
+    tuned = make(dense(trainable=change == "new head"), dense(), *heads)
     tf.train.Checkpoint(model=tuned).read(save(model=model)).expect_partial()
     if num_batches == 2:
         with pytest.raises(tf.errors.InvalidArgumentError, match="has pending gradients"):

@@ -16,7 +16,7 @@ import logging
 import os
 import pkgutil
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from types import CodeType, SimpleNamespace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -128,7 +128,9 @@ TrackableSaver = RESTORES.needs(f"{_CHECKPOINT}:TrackableSaver")
 RESTORES.needs(f"{_CHECKPOINT}:TrackableSaver.restore")
 _LoadStatus = RESTORES.needs(f"{_CHECKPOINT}:CheckpointLoadStatus")
 RESTORES.needs_attributes(f"{_CHECKPOINT}:CheckpointLoadStatus.__init__", "_checkpoint", "_object_graph_view")
-RESTORES.needs_attributes(f"{_CHECKPOINT}:_CheckpointRestoreCoordinator.__init__", "save_path_string", "dtype_map")
+RESTORES.needs_attributes(
+    f"{_CHECKPOINT}:_CheckpointRestoreCoordinator.__init__", "save_path_string", "dtype_map", "object_by_proto_id"
+)
 
 _context = MULTI_WORKER_WARNING.needs("python.eager.context:context")
 MULTI_WORKER_WARNING.needs_attributes("python.eager.context:Context.__init__", "_collective_leader")
@@ -139,6 +141,8 @@ class RestoredFile(NamedTuple):
 
     path: str
     keys: Iterable[str]
+    matched: Mapping[int, Trackable]
+    """The objects that the file has, including those that are created later. It refers to them weakly."""
     root: Trackable
     list_children: Callable[[], list[Trackable]]
     """Returns the root's children, including those that the checkpoint has only attached to it."""
@@ -150,7 +154,13 @@ def restored_file(status: object) -> RestoredFile | None:
         return None
     file, view = status._checkpoint, status._object_graph_view
     path = os.fsdecode(file.save_path_string)
-    return RestoredFile(path, file.dtype_map, view.root, lambda: [one.ref for one in view.list_children(view.root)])
+    return RestoredFile(
+        path,
+        file.dtype_map,
+        file.object_by_proto_id,
+        view.root,
+        lambda: [one.ref for one in view.list_children(view.root)],
+    )
 
 
 def children_of(owner: Trackable) -> dict[str, Trackable]:

@@ -124,7 +124,8 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase):
 
     `tf.train.Checkpoint` stores the gradients and the global step of an accumulator that was created in eager mode,
     unless it is on a server. SavedModels, ``.keras`` files and ``.h5`` files do not store them. If pending gradients
-    are restored into a model that has gained an accumulator, or lost one from a list, its applies and takes raise.
+    are restored into a model that has gained an accumulator, or lost one from a list, its applies and takes raise. So
+    they do if the gradients are in a list, and the model has gained a trainable variable of their shape.
 
     A function that uses an accumulator cannot have ``jit_compile=True``.
 

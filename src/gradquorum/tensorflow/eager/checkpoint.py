@@ -82,6 +82,10 @@ class CheckpointState(_compat.Trackable):  # type: ignore[misc]
     def is_closed(self) -> bool:
         return bool(self._acc.closed)
 
+    def fits(self, variable: tf.Variable) -> bool:
+        """Return whether the accumulator could hold this variable's gradients."""
+        return bool(tf.TensorShape(self._acc.shape).is_compatible_with(variable.shape))
+
     def describe(self) -> str:
         return f"{printable(self._acc.name)} of shape {self._acc.shape}"
 
