@@ -99,3 +99,7 @@ class AbstractReplica(ABC):
     @abstractmethod
     def diagnose(self, session: tf.compat.v1.Session, seconds: float) -> Diagnosis:
         """Explain why a step has been blocked for `seconds`. `watchdog.py` detects such steps."""
+
+    def release(self, session: tf.compat.v1.Session) -> bool:
+        """Let a blocked step return if its round can no longer fill. Return whether that was the case."""
+        return False

@@ -41,7 +41,7 @@ _NO_ANSWER = "The server that holds the global step does not answer."
 # The keys of two collections, which are lists stored on a graph. The keys are not strings, so that the collections stay
 # out of exported graphs.
 _STEPS = ("gradquorum/steps",)  # Holds a (training step, replica) pair for each call of `watch`.
-_FETCHES = ("gradquorum/fetches",)  # Holds one dict, the cache of `_replicas_of`.
+_FETCHES = ("gradquorum/fetches",)  # Holds one dict, the cache of `replicas_of`.
 _logger = logging.getLogger("gradquorum")
 
 
@@ -77,7 +77,7 @@ class _BlockedRun:
 
     def check(self, call: _Call) -> None:
         """Start a diagnosis of the call's training steps, unless the previous diagnosis is still running."""
-        replicas = _replicas_of(call.session.graph, call.operations())
+        replicas = replicas_of(call.session.graph, call.operations())
         if not replicas:
             return
         is_due = time.monotonic() - self._last_report >= REPORT_SECONDS
@@ -92,6 +92,8 @@ class _BlockedRun:
     def _diagnose(self, replicas: set[AbstractReplica], session: tf.compat.v1.Session, is_due: bool) -> None:
         for replica in replicas:
             try:
+                if replica.release(session):
+                    continue
                 reason, is_urgent = replica.diagnose(session, time.monotonic() - self._start)
             except (tf.errors.DeadlineExceededError, tf.errors.UnavailableError):
                 reason, is_urgent = _NO_ANSWER, False
@@ -238,7 +240,7 @@ def _session_runs() -> dict[Hashable, _Call]:
     return calls
 
 
-def _replicas_of(graph: tf.Graph, fetches: list[tf.Operation]) -> set[AbstractReplica]:
+def replicas_of(graph: tf.Graph, fetches: list[tf.Operation]) -> set[AbstractReplica]:
     """Return the replicas whose training steps must run to compute `fetches`. The result is cached per fetch."""
     steps = graph.get_collection(_STEPS)
     if not steps:

@@ -18,4 +18,5 @@ oracle in tests.
 * `server_wait`: implements the wait in `take_grad` for an accumulator that processes share through a
   `gradquorum.Server`. This case needs no gate.
 * `protocol`, `replica`: `SyncReplicasOptimizer` for workers that are threads and share one session.
+* `ended_threads`: releases a step of that optimizer if the other workers' threads have ended.
 """

@@ -23,6 +23,7 @@ import tensorflow as tf
 from gradquorum.tensorflow.backend import AbstractBackend, set_static_shapes
 from gradquorum.tensorflow.optimizer.ops import local_variable, only_if, read_step
 from gradquorum.tensorflow.optimizer.replica import (
+    AbstractReplica,
     GlobalStep,
     Gradient,
     Means,
@@ -46,6 +47,7 @@ class SessionRound:
         has_chief: whether the program has requested the chief's session hook or `QueueRunner` from the
             `SyncReplicasOptimizer`. The hook or the runner runs the updates in a background thread.
         sessions_with_chief: the sessions in which the chief's `QueueRunner` has been started.
+        replicas: the replicas whose steps use this round.
         tokens: the queue of tokens. Each holds a round number and the global step.
         count: the number of gradients that are waiting for the next update.
         initializer: resets the counts of gradients and updates, and each accumulator's round number, to 0.
@@ -56,6 +58,7 @@ class SessionRound:
         self.settings = spec.num_required, spec.sparse_reduction
         self.has_chief = False
         self.sessions_with_chief: weakref.WeakSet[tf.compat.v1.Session] = weakref.WeakSet()
+        self.replicas: list[AbstractReplica] = []
         self.num_required = spec.num_required
         self._accumulators = {
             variable.name: _Accumulator(gradient, variable, spec.sparse_reduction) for gradient, variable in spec.pairs

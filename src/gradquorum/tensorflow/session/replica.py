@@ -15,6 +15,7 @@ from gradquorum.tensorflow import _compat
 from gradquorum.tensorflow.optimizer.ops import local_variable, only_if, read_step
 from gradquorum.tensorflow.optimizer.replica import AbstractReplica, Diagnosis, Pairs, ReplicaSpec
 from gradquorum.tensorflow.optimizer.watchdog import QUERY_OPTIONS
+from gradquorum.tensorflow.session.ended_threads import StepThreads
 from gradquorum.tensorflow.session.protocol import open_round, rounds_of_variables
 
 _ONE_SESSION = (
@@ -22,6 +23,8 @@ _ONE_SESSION = (
     "variables on a job of your cluster with replica_device_setter or tf.device, or set the optimizer's target='graph'"
 )
 _POLL_SECONDS = 0.05
+_ADVICE_SECONDS = 5.0
+"""The first step that waits this long logs the advice at once. Later ones do not, since a replica may just be slow."""
 
 
 class _Step(NamedTuple):
@@ -40,8 +43,12 @@ class SessionReplica(AbstractReplica):
     def __init__(self, spec: ReplicaSpec) -> None:
         self._spec = spec
         self._steps: list[_Step] = []
+        self.threads: StepThreads | None = None
+        """Only a replica with the chief's hook has this."""
+        self._has_advised = False
         with spec.own_scope():  # Ignore the caller's device and control dependencies.
             self._round = open_round(spec)
+            self._round.replicas.append(self)
             self.tokens = self._round.tokens
             self._local_round = local_variable("local_round", 0, tf.int64)
             """The number of the round for which this replica computes gradients."""
@@ -85,7 +92,8 @@ class SessionReplica(AbstractReplica):
             has_python_ops = any(isinstance(gradient, tf.IndexedSlices) for gradient, _ in self._spec.pairs)
             with self._spec.own_scope():
                 probe = _ProcessProbe() if has_python_ops else None
-            return _ChiefHook(self.runner, self.first_tokens(self._spec.num_required), probe)
+                self.threads = self.threads or StepThreads(self._round, self._spec)
+            return _ChiefHook(self.runner, self.first_tokens(self._spec.num_required), probe, self.threads)
         self._follow_chief()
         return tf.compat.v1.train.SessionRunHook()
 
@@ -97,10 +105,19 @@ class SessionReplica(AbstractReplica):
                 "and sparse_reduction_type."
             )
         count = session.run(self._round.count, options=QUERY_OPTIONS)
+        is_urgent = not self._has_advised and seconds >= _ADVICE_SECONDS and 0 < count < self._round.num_required
+        self._has_advised |= is_urgent
         return Diagnosis(
             f"The round has {count} of {self._round.num_required} gradients. The other replicas must run as threads of "
-            "this session. If there are fewer replicas, pass their number as total_num_replicas."
+            "this session. If there are fewer replicas, pass their number as total_num_replicas. If they run in turn, "
+            f"or the last batches do not fill a round, pass num_tokens={self._round.num_required} to the chief's hook "
+            "or to get_init_tokens_op.",
+            is_urgent,
         )
+
+    def release(self, session: tf.compat.v1.Session) -> bool:
+        peers = [replica for replica in self._round.replicas if isinstance(replica, SessionReplica)]
+        return any(peer.threads.release(session) for peer in peers if peer.threads is not None)
 
     def _follow_chief(self) -> None:
         """Move the steps to the chief's round, if this replica was given other settings than the chief.
@@ -121,6 +138,7 @@ class SessionReplica(AbstractReplica):
             )
         _compat.FOLLOWING.require()
         (self._round,) = with_chief
+        self._round.replicas.append(self)
         for step in self._steps:
             with self._spec.own_scope(), tf.control_dependencies([step.start]):
                 moved = self._round.replica_step(step.pairs, self._local_round)
@@ -150,11 +168,16 @@ class _ChiefHook(tf.compat.v1.train.SessionRunHook):  # type: ignore[misc]
     """Starts the updates, and releases waiting replicas when the session stops."""
 
     def __init__(
-        self, runner: tf.compat.v1.train.QueueRunner, more_tokens: tf.Operation, probe: _ProcessProbe | None
+        self,
+        runner: tf.compat.v1.train.QueueRunner,
+        more_tokens: tf.Operation,
+        probe: _ProcessProbe | None,
+        threads: StepThreads,
     ) -> None:
         self._runner = runner
         self._more_tokens = more_tokens
         self._probe = probe
+        self._threads = threads
         self._last_runs: dict[int, tf.compat.v1.train.SessionRunContext] = {}
         """The context of each thread's latest run."""
 
@@ -169,6 +192,7 @@ class _ChiefHook(tf.compat.v1.train.SessionRunHook):  # type: ignore[misc]
 
     def before_run(self, run_context: tf.compat.v1.train.SessionRunContext) -> None:
         self._last_runs[threading.get_ident()] = run_context
+        self._threads.record(run_context)
 
     def end(self, session: tf.compat.v1.Session) -> None:
         """Finish an update that is under way, so that later hooks see a complete step."""

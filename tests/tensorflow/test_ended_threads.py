@@ -1,0 +1,68 @@
+"""In one session, a step whose round cannot fill returns, or logs the cure."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from tests.support import TIMEOUT, wait_until
+from tests.tensorflow.test_sync_replicas import model, monitored, v1  # noqa: F401 - fixtures
+
+# ruff: noqa: F811
+
+pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+
+
+@pytest.fixture(autouse=True)
+def quick_watchdog(gqtf, monkeypatch):
+    monkeypatch.setattr(gqtf.optimizer.watchdog, "SAMPLE_SECONDS", 0.05)
+    monkeypatch.setattr(gqtf.session.replica, "_ADVICE_SECONDS", 0.2)
+
+
+def start(session, m, num_steps, steps):
+    thread = threading.Thread(
+        target=lambda: steps.extend(session.run(m.train, {m.ids: [0]}) for _ in range(num_steps)), daemon=True
+    )
+    thread.start()
+    return thread
+
+
+@pytest.mark.parametrize("is_shared", [True, False], ids=["one optimizer", "two optimizers"])
+def test_last_step_returns_once_the_other_thread_has_ended(v1, model, is_shared):
+    chief = model(2)
+    other = chief if is_shared else model(2)
+    hooks = [chief.sync.make_session_run_hook(True)] + ([] if is_shared else [other.sync.make_session_run_hook(False)])
+    with monitored(v1, *hooks) as session:
+        session.run(chief.step)  # This thread lives on, but is no replica.
+        steps = []
+        for thread in start(session, chief, 2, steps), start(session, other, 3, steps):
+            thread.join(TIMEOUT)
+        assert sorted(steps) == [1, 1, 2, 2, 2]
+
+
+def test_step_waits_for_a_late_thread_in_each_epoch(v1, model, gqtf, monkeypatch):
+    releases, release = [], gqtf.session.replica.SessionReplica.release
+    monkeypatch.setattr(gqtf.session.replica.SessionReplica, "release", lambda *args: releases.append(release(*args)))
+    m, steps = model(2), []
+    with monitored(v1, m.sync.make_session_run_hook(True)) as session:
+        for _ in range(2):
+            releases.clear()
+            early = start(session, m, 1, steps)
+            wait_until(lambda: len(releases) >= 2)
+            for thread in early, start(session, m, 1, steps):
+                thread.join(TIMEOUT)
+    assert steps == [1, 1, 2, 2]
+
+
+def test_step_in_a_pool_logs_the_cure_early_and_the_cure_works(v1, model, caplog):
+    m = model(2)
+    hook = m.sync.make_session_run_hook(True)
+    with ThreadPoolExecutor(2) as pool:
+        with monitored(v1, hook) as session:
+            waiting = pool.submit(session.run, m.train, {m.ids: [0]})
+            wait_until(lambda: "pass num_tokens=2" in caplog.text)
+            assert session.run(m.train, {m.ids: [0]}) == waiting.result() == 1
+        with v1.Graph().as_default():
+            m = model(2)
+            with monitored(v1, m.sync.make_session_run_hook(True, 2)) as session:
+                assert len(list(pool.map(lambda _: session.run(m.train, {m.ids: [0]}), range(5)))) == 5
