@@ -34,6 +34,44 @@ def test_state_of_a_warm_up_call_is_rejected_and_nothing_is_lost(jit):
     assert update(6, second)[0] == -53
 
 
+@pytest.mark.parametrize("mistake", ["reused", "restored"])
+def test_new_init_works_after_an_asynchronous_rejection(run_thread, mistake):
+    def work():
+        tx = gqj.MultiSteps(optax.sgd(1.0), 2)
+        jitted, first = jax.jit(tx.update), tx.init(PARAM)
+
+        def update(gradient, state):
+            return jax.block_until_ready(jitted(slow(np.float32(gradient)), state))
+
+        _, second = update(100, first)
+        wrong = first if mistake == "reused" else pickle.loads(pickle.dumps(second))
+        jitted.lower(slow(PARAM), wrong).compile()
+        with pytest.raises(REJECTED, match="state: expected"):
+            update(4, wrong)
+        assert update(6, update(4, tx.init(PARAM))[1])[0] == -5
+
+    @jax.jit
+    def slow(value):
+        """Return the value after enough work that JAX dispatches the update asynchronously."""
+        matrix = jax.lax.fori_loop(0, 100, lambda _, m: jax.numpy.tanh(m @ m), jax.numpy.full((300, 300), value))
+        return value + 0 * matrix[0, 0]
+
+    run_thread(work).result()
+
+
+@modes
+def test_gradient_step_can_be_reset_within_a_round_only_after_a_flush(jit):
+    tx = gqj.MultiSteps(optax.sgd(1.0), 2)
+    update, state = update_of(tx, jit), tx.init(PARAM)
+    for gradient in 1, 2, 3:
+        _, state = update(gradient, state)
+    with pytest.raises(REJECTED, match=r"To change gradient_step .* call flush first"):
+        update(4, state._replace(gradient_step=state.gradient_step * 0))
+    _, state = tx.flush(state)
+    _, state = update(4, state._replace(gradient_step=state.gradient_step * 0))
+    assert update(6, state)[0] == -5
+
+
 def test_compiling_in_advance_needs_no_warm_up_call():
     tx = gqj.MultiSteps(optax.sgd(1.0), 2)
     state = tx.init(PARAM)

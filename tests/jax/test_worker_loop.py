@@ -142,3 +142,17 @@ def test_new_accumulator_works_after_a_traced_call_has_raised_for_a_close(run_th
             assert compiled_apply(other)()
 
     run_thread(work).result()
+
+
+def test_error_for_a_close_names_the_cure_for_compiled_functions(run_thread):
+    def work():
+        with gq.SparseConditionalAccumulator("float32", (5, 1)) as other:
+            later = compiled_apply(other)
+            with gq.SparseConditionalAccumulator("float32", (5, 1)) as closed:
+                submit = compiled_apply(closed)
+            with pytest.raises(jax.errors.JaxRuntimeError, match=r"closed.* call jax.clear_caches"):
+                jax.block_until_ready(submit())
+            jax.clear_caches()
+            assert later()
+
+    run_thread(work).result()

@@ -1,4 +1,4 @@
-"""Ordered host callbacks, and the recovery from one that has met a closed accumulator.
+"""Ordered host callbacks, and the recovery from one that has met a closed accumulator or a reused state.
 
 JAX orders a thread's callbacks by passing a token from each to the next. If an asynchronous callback raises, the token
 keeps the error, and all later callbacks of that thread fail with it.
@@ -37,19 +37,26 @@ def call_in_order(function: Callable[..., T], results: object, *arguments: objec
     def call(*values: object) -> T:
         try:
             return function(*values)
-        except CLOSE_ERRORS:
+        except CLOSE_ERRORS as error:
             _threads_with_close.add(thread)
-            raise
+            raise type(error)(
+                f"{error}. If compiled functions repeat this error for other accumulators, call jax.clear_caches()"
+            ) from error
 
     return cast(T, io_callback(call, results, *arguments, ordered=True))
 
 
 def await_callbacks() -> None:
     """Wait for the callbacks that this thread has dispatched. JAX logs their errors, and their results raise them."""
+    forget_error(*(kind.__name__ for kind in CLOSE_ERRORS))
+
+
+def forget_error(*texts: str) -> None:
+    """Wait for this thread's callbacks. If one has raised an error with one of the texts, let later ones run again."""
     try:
         jax.effects_barrier()
     except jax.errors.JaxRuntimeError as error:
         # Any other error stays in the token, because it may be the program's only sign of a lost gradient.
-        if any(kind.__name__ in str(error) for kind in CLOSE_ERRORS):
+        if any(text in str(error) for text in texts):
             with contextlib.suppress(ImportError, AttributeError):
                 pkgutil.resolve_name(_TOKENS).clear()

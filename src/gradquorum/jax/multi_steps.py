@@ -145,6 +145,8 @@ class MultiSteps:
                 "init cannot be called in a traced function, because all runs of that function would share "
                 "one gradient buffer; call init first, and pass the state to the function"
             )
+        else:
+            Window.forget_rejection()
         return MultiStepsState(one, two, three, self._inner.init(params), Window(params))
 
     def update(

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from typing import Any, NamedTuple, SupportsInt
+from typing import Any, ClassVar, NamedTuple, SupportsInt
 
 import jax
 import jax.numpy as jnp
@@ -19,6 +19,7 @@ from jax.experimental.sparse import BCOO
 from gradquorum.api.groups import AccumulatorGroup
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.system.locks import new_lock
+from gradquorum.jax.callbacks import forget_error
 from gradquorum.jax.gradients import pad_rows, padding_id
 from gradquorum.jax.row_steps import Leaf, RowStepper
 
@@ -46,6 +47,7 @@ class Window:
     """The `mini_step` of the newest state."""
     reported_step = 0
     """The `gradient_step` of the newest state."""
+    _has_any_rejected: ClassVar[bool] = False
 
     def __init__(self, params: Any) -> None:
         self.params = jax.tree.map(_shape_of, params)
@@ -57,6 +59,12 @@ class Window:
     def __reduce__(self) -> tuple[Any, ...]:
         return Window, (self.params,)
 
+    @classmethod
+    def forget_rejection(cls) -> None:
+        """Keep JAX from repeating an error of `check_state` in this thread's later callbacks."""
+        if cls._has_any_rejected:  # Other programs need not wait for their callbacks.
+            forget_error("state: expected mini_step=0", "state: expected the newest state")
+
     def check_state(self, mini_step: SupportsInt, gradient_step: SupportsInt) -> None:
         """Raise unless the window holds the gradients that a state with these counters has accumulated.
 
@@ -66,17 +74,18 @@ class Window:
         count, step = int(mini_step), int(gradient_step)
         if count == self.reported and (not count or step == self.reported_step):
             return
+        Window._has_any_rejected = True
         if self.form is None:
             raise InvalidArgumentError(
                 f"state: expected mini_step=0 in a copied or restored state, got {count}. Accumulated gradients are "
                 "not saved, so save right after a step or flush(). To go on without those gradients, pass "
-                "state._replace(mini_step=state.mini_step * 0)"
+                "state._replace(mini_step=state.mini_step * 0). If a jitted update repeats this error, call init once"
             )
         raise InvalidArgumentError(
             f"state: expected the newest state, with mini_step={self.reported} and gradient_step={self.reported_step}, "
             f"got {count} and {step}. All states from one init share their accumulated gradients, so use each state "
             "once. To start again or to restore, call init(params) anew. To compile without a warm-up call, use "
-            "jax.jit(f).lower(...).compile()"
+            "jax.jit(f).lower(...).compile(). To change gradient_step while mini_step is not 0, call flush first"
         )
 
     def report(self, gradient_step: SupportsInt) -> np.int32:
