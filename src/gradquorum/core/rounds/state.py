@@ -55,6 +55,7 @@ from gradquorum.core.rounds.records import (
     check_row_shapes,
     merged_row_shapes,
 )
+from gradquorum.core.rounds.rollbacks import Rollbacks
 from gradquorum.core.rounds.waiters import Handle, Ticket, cancel_closed, check_may_wait, leave_queue
 from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.core.system.locks import new_rlock
@@ -86,11 +87,10 @@ class AccumulatorState:
     # Without slots, CPython is slow at attribute reads and method calls on an object with more than 30 attributes.
     __slots__ = (
         "__weakref__", "_closed", "_compact_from_bytes", "_compaction", "_declared_row_shapes", "_deferred", "_handles",
-        "_has_parameters", "_in_flight", "_is_bounded", "_lock", "_marks", "_membership",
-        "_num_orphaned", "_num_stale", "_num_stale_before", "_num_taken", "_open", "_outdated", "_queue",
-        "_raises_nonfinite", "_readers", "_replaceable", "_rewound_from", "_serial", "_staleness", "_undelivered",
-        "_unknown_shapes", "_version", "_weighs", "abandoned", "activity", "budget", "compact_above_bytes", "holders",
-        "max_per_worker", "publication", "step", "table_addresses",
+        "_has_parameters", "_in_flight", "_is_bounded", "_lock", "_marks", "_membership", "_num_orphaned", "_num_stale",
+        "_num_stale_before", "_num_taken", "_open", "_queue", "_raises_nonfinite", "_replaceable", "_rollbacks",
+        "_serial", "_staleness", "_undelivered", "_unknown_shapes", "_version", "_weighs", "abandoned", "activity",
+        "budget", "compact_above_bytes", "holders", "max_per_worker", "publication", "step", "table_addresses",
     )  # fmt: skip
 
     def __init__(
@@ -114,12 +114,7 @@ class AccumulatorState:
         self._declared_row_shapes = declared_row_shapes or self._unknown_shapes
         self._has_parameters = False
         """Whether this accumulator feeds a `Parameters` object; see `bind_parameters`."""
-        self._rewound_from = -MAX_STEP - 1
-        """The latest step that a worker may have read before the global step was lowered."""
-        self._readers: set[Worker] = set()
-        """The live workers that begin their steps through a handle, so that we know when they read the step."""
-        self._outdated: dict[Worker | None, int] = {}
-        """Those that have not read a step since a rollback, each with the latest step that is still valid."""
+        self._rollbacks = Rollbacks()
         self.max_per_worker = max_per_worker
         self._is_bounded = max_bytes is not None
         """Whether there is a memory budget."""
@@ -277,7 +272,8 @@ class AccumulatorState:
                     status = _STALE
                     if self._staleness.defers:
                         status, log = _DEFERRED, self._deferred
-                if self._outdated and self._is_outdated(local_step, worker):
+                outdated = self._rollbacks.outdated
+                if outdated and self._rollbacks.is_outdated(local_step, worker):
                     status = _STALE
                 if self._has_parameters:
                     check_row_shapes(self._declared_row_shapes, contribution.row_shapes)
@@ -310,8 +306,8 @@ class AccumulatorState:
             self._version += 1
             if worker is not None and sequence is not None:
                 self._marks[worker] = marks
-            if self._outdated and worker in self._outdated:
-                del self._outdated[worker]
+            if outdated and worker in outdated:
+                del outdated[worker]
             if status is _ACCEPTED or status is _DEFERRED:
                 log.contributions += added
                 log.num_gradients += 1
@@ -350,11 +346,7 @@ class AccumulatorState:
         """
         if local_step is None or local_step <= self.step:
             return False
-        return self._has_parameters or (worker is not None and local_step <= self._rewound_from)
-
-    def _is_outdated(self, local_step: int | None, worker: Worker | None) -> bool:
-        """Return whether a worker has read its step before a rollback undid it. Training may be at that step again."""
-        return local_step is not None and local_step > self._outdated.get(worker, MAX_STEP)
+        return self._has_parameters or (worker is not None and local_step <= self._rollbacks.latest_undone)
 
     def was_processed(self, worker: Worker | None, sequence: int | None) -> bool:
         """Return whether a gradient is a duplicate: its worker's sequence number has already been seen.
@@ -667,31 +659,27 @@ class AccumulatorState:
             self.check_open(handle)
             self.budget.notify_waiters()  # A waiting apply may become stale, and then it needs no memory.
             self.publication.notify_waiters()  # The round may need a waiting worker again.
-            before, (rewound_from, outdated) = self.step, self._after_setting(step)
+            before, rollbacks = self.step, self._rollbacks_at(step)
             # Commit.
             self._version += 1
-            self.step, self._rewound_from, self._outdated = step, rewound_from, outdated
+            self.step, self._rollbacks = step, rollbacks
             if step < before and step < self.publication.step:
                 self.publication.is_outdated = True
             if step != before:
                 self.activity.restarted(step, self._open.num_gradients)
             return before
 
-    def _after_setting(self, step: int) -> tuple[int, dict[Worker | None, int]]:
-        """Return what `_rewound_from` and `_outdated` become if the global step is set to `step`."""
+    def _rollbacks_at(self, step: int) -> Rollbacks:
+        """Return what `_rollbacks` becomes if the global step is set to `step`."""
         if step >= self.step:
-            return self._rewound_from, self._outdated
-        outdated: dict[Worker | None, int] = {
-            worker: min(step, self._outdated.get(worker, step)) for worker in self._readers.copy()
-        }
-        return max(self._rewound_from, self.step, self.publication.step), outdated
+            return self._rollbacks
+        return self._rollbacks.lowered(step, max(self.step, self.publication.step))
 
     def read_published(self, worker: Worker | None) -> int:
         """Return the published step. A `worker` is about to compute a gradient for that step."""
         with self._lock:
             if worker is not None:
-                self._readers.add(worker)
-                self._outdated.pop(worker, None)
+                self._rollbacks.note_read(worker)
             return self.publication.read()
 
     def publish(self, handle: Handle, step: int | None, *, only_increase: bool = False) -> int:
@@ -728,7 +716,7 @@ class AccumulatorState:
         with self._lock:
             self.check_open(handle)
             self._version += 1
-            self._outdated[worker] = -MAX_STEP - 1
+            self._rollbacks.outdate(worker)
 
     def add_table_address(self, handle: Handle, address: str) -> list[str]:
         """Record where new `Parameters` have their tables, and return the earlier addresses."""
@@ -768,8 +756,7 @@ class AccumulatorState:
         """Mark a worker as having left. Takes that fail as a result include the reason `why` in their error."""
         with self._lock:
             self._version += 1
-            self._readers.discard(worker)
-            self._outdated.pop(worker, None)
+            self._rollbacks.forget(worker)
             self._membership.leave(worker, why, self._open, self._deferred)
             self._serve()
 
@@ -961,13 +948,13 @@ class AccumulatorState:
                 after = serial + len(undelivered) + 1
                 replaceable = (after, log.num_gradients + deferred.num_gradients) if overwrite else None
                 dropped = self._open, self._deferred, self._undelivered
-                rewound_from, outdated = self._after_setting(snapshot.step)
+                rollbacks = self._rollbacks_at(snapshot.step)
                 if version != self._version:
                     continue
                 break
             # Commit.
             self._version += 1
-            self.step, self._rewound_from, self._outdated = snapshot.step, rewound_from, outdated
+            self.step, self._rollbacks = snapshot.step, rollbacks
             self._num_stale_before += self._num_stale - snapshot.num_stale  # Keep the overall total unchanged.
             self._num_stale = snapshot.num_stale
             self._open, self._deferred, self._undelivered = log, deferred, undelivered

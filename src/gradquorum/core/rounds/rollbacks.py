@@ -1,0 +1,51 @@
+"""Tells which gradients were computed from parameters that a rollback has since replaced."""
+
+from __future__ import annotations
+
+import math
+
+from gradquorum.core.rounds.membership import Worker
+
+
+class Rollbacks:
+    """What one accumulator remembers of its rollbacks. The lock of `AccumulatorState` guards it.
+
+    A gradient's step alone does not tell, because training reaches an undone step again. But a worker's handle says
+    when it reads the step, so we know which workers have not read it since.
+    """
+
+    __slots__ = ("_readers", "latest_undone", "outdated")
+
+    def __init__(self) -> None:
+        self.latest_undone: float = -math.inf
+        """The latest step that a worker may have read before the global step was lowered."""
+        self._readers: set[Worker] = set()
+        """The live workers that begin their steps through a handle."""
+        self.outdated: dict[Worker | None, float] = {}
+        """The workers that have neither read the step nor applied a gradient since, each with its latest valid step."""
+
+    def lowered(self, step: int, latest_undone: int) -> Rollbacks:
+        """Return the record for after the global step is lowered to `step`, so that a commit can swap it in."""
+        after = Rollbacks()
+        after.latest_undone = max(self.latest_undone, latest_undone)
+        after._readers = self._readers
+        after.outdated = {worker: min(step, self.outdated.get(worker, step)) for worker in self._readers.copy()}
+        return after
+
+    def is_outdated(self, local_step: int | None, worker: Worker | None) -> bool:
+        """Return whether a worker has read `local_step` before a rollback undid it."""
+        return local_step is not None and local_step > self.outdated.get(worker, math.inf)
+
+    def outdate(self, worker: Worker) -> None:
+        """Treat whatever step a worker has read as undone."""
+        self.outdated[worker] = -math.inf
+
+    def note_read(self, worker: Worker) -> None:
+        """Record that a worker begins a step."""
+        self._readers.add(worker)
+        self.outdated.pop(worker, None)
+
+    def forget(self, worker: Worker) -> None:
+        """Forget a worker that has left."""
+        self._readers.discard(worker)
+        self.outdated.pop(worker, None)
