@@ -327,7 +327,7 @@ def test_blocked_step_is_logged_even_if_its_diagnosis_hangs(gqtf, program, quick
 def test_watchdog_reports_only_runs_that_include_a_step(gqtf, program):
     sync = gqtf.SyncReplicasOptimizer(program.sgd, 1)
     train = sync.minimize(program.loss, program.step)
-    replicas_of = gqtf.optimizer.watchdog._replicas_of
+    replicas_of = gqtf.optimizer.watchdog.replicas_of
     assert not replicas_of(train.graph, [program.loss.op, program.table.op, *sync.get_chief_queue_runner().enqueue_ops])
     assert len(replicas_of(train.graph, [train.op])) == 1
 
