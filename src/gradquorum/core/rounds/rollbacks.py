@@ -14,12 +14,12 @@ class Rollbacks:
     when it reads the step, so we know which workers have not read it since.
     """
 
-    __slots__ = ("_readers", "latest_undone", "outdated")
+    __slots__ = ("latest_undone", "outdated", "readers")
 
     def __init__(self) -> None:
         self.latest_undone: float = -math.inf
         """The latest step that a worker may have read before the global step was lowered."""
-        self._readers: set[Worker] = set()
+        self.readers: set[Worker] = set()
         """The live workers that begin their steps through a handle."""
         self.outdated: dict[Worker | None, float] = {}
         """The workers that have neither read the step nor applied a gradient since, each with its latest valid step."""
@@ -28,8 +28,8 @@ class Rollbacks:
         """Return the record for after the global step is lowered to `step`, so that a commit can swap it in."""
         after = Rollbacks()
         after.latest_undone = max(self.latest_undone, latest_undone)
-        after._readers = self._readers
-        after.outdated = {worker: min(step, self.outdated.get(worker, step)) for worker in self._readers.copy()}
+        after.readers = self.readers
+        after.outdated = {worker: min(step, self.outdated.get(worker, step)) for worker in self.readers.copy()}
         return after
 
     def is_outdated(self, local_step: int | None, worker: Worker | None) -> bool:
@@ -42,10 +42,10 @@ class Rollbacks:
 
     def note_read(self, worker: Worker) -> None:
         """Record that a worker begins a step."""
-        self._readers.add(worker)
+        self.readers.add(worker)
         self.outdated.pop(worker, None)
 
     def forget(self, worker: Worker) -> None:
         """Forget a worker that has left."""
-        self._readers.discard(worker)
+        self.readers.discard(worker)
         self.outdated.pop(worker, None)

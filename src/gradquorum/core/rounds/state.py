@@ -677,9 +677,11 @@ class AccumulatorState:
 
     def read_published(self, worker: Worker | None) -> int:
         """Return the published step. A `worker` is about to compute a gradient for that step."""
+        rollbacks = self._rollbacks
+        if worker is None or (worker in rollbacks.readers and not rollbacks.outdated):  # There is nothing to record.
+            return self.publication.read()
         with self._lock:
-            if worker is not None:
-                self._rollbacks.note_read(worker)
+            self._rollbacks.note_read(worker)
             return self.publication.read()
 
     def publish(self, handle: Handle, step: int | None, *, only_increase: bool = False) -> int:
