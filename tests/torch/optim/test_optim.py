@@ -192,24 +192,47 @@ def test_sparse_adam_keeps_its_weight_decay_when_it_loads_a_state_without_one():
     assert optimizer.param_groups[0]["weight_decay"] == 0.5
 
 
-@pytest.mark.parametrize(
-    ("given", "in_group", "num_warnings"), [(0, 0.5, 1), (0.1, 0.5, 0), (0, None, 0), (0.1, None, 0), (None, 0, 0)]
-)
-def test_sparse_adam_warns_once_if_only_a_group_has_weight_decay(given, in_group, num_warnings, caplog):
+@pytest.mark.parametrize("strided", [False, True])
+def test_sparse_adam_ignores_a_groups_weight_decay_as_pytorch_does(strided, caplog):
+    ours, expected = (table_with_gradient(torch.float64, strided=strided) for _ in range(2))
+    for module, table in (optim, ours), (torch.optim, expected):
+        optimizer = module.SparseAdam([{"params": [table], "weight_decay": 0.5}])
+        optimizer.step()
+        optimizer.load_state_dict(optimizer.state_dict())
+        optimizer.step()
+    torch.testing.assert_close(ours, expected, rtol=1e-13, atol=1e-13)
+    assert not caplog.messages
+
+
+@pytest.mark.parametrize(("given", "in_group"), [(0, 0.5), (0.1, 0.5), (0, None), (0.1, None), (None, 0)])
+def test_sparse_adam_that_was_given_a_weight_decay_applies_the_groups(given, in_group):
     ours, expected = table_with_gradient(), table_with_gradient()
     optimizer = optim.SparseAdam([{"params": [ours], "weight_decay": in_group}], weight_decay=given)
     for one in 2 * [optimizer, optim.SparseAdam([expected], weight_decay=in_group or 0)]:
         one.step()
     assert torch.equal(ours, expected)
-    assert ["PyTorch's SparseAdam ignores" in message for message in caplog.messages] == [True] * num_warnings
+
+
+def test_sparse_adam_takes_the_weight_decay_of_a_loaded_state():
+    ours, expected = table_with_gradient(), table_with_gradient()
+    loaded, saved = optim.SparseAdam([ours]), optim.SparseAdam([expected], weight_decay=0.5)
+    loaded.load_state_dict(saved.state_dict())
+    loaded.step(), saved.step()
+    assert torch.equal(ours, expected)
 
 
 @pytest.mark.parametrize(
-    ("module", "in_group", "expected"), [(torch.optim, 0.5, 0), (optim, 0.5, 0.5), (optim, None, 0)]
+    ("module", "options", "in_group", "expected"),
+    [
+        (torch.optim, {}, 0.5, 0),
+        (optim, {}, 0.5, 0),
+        (optim, {"weight_decay": 0}, 0.5, 0.5),
+        (optim, {"weight_decay": 0}, None, 0),
+    ],
 )
-def test_sparse_adam_decays_a_table_on_ray_as_in_one_process(module, in_group, expected):
+def test_sparse_adam_decays_a_table_on_ray_as_in_one_process(module, options, in_group, expected):
     row_optimizer = pytest.importorskip("gradquorum.torch.pool.ray.optimizers").row_optimizer
-    optimizer = module.SparseAdam([{"params": [table_with_gradient()], "weight_decay": in_group}])
+    optimizer = module.SparseAdam([{"params": [table_with_gradient()], "weight_decay": in_group}], **options)
     assert row_optimizer("table", optimizer, optimizer.param_groups[0]).weight_decay == expected
 
 

@@ -82,16 +82,16 @@ class FusedOptimizer(_Base):
     @torch.compiler.disable  # type: ignore[untyped-decorator] # The compiler cannot trace our kernels.
     def _step_parameters(self) -> None:
         """Validate all parameters first, and then update them."""
-        self._warn_of_options()
         stepper = self._stepper_class(self, self._step_unfused)
         find_tables_if_enabled(stepper)
         with groups_with_shards(stepper.optimizer) as groups:
-            for action in stepper.prepare(groups):
+            for action in stepper.prepare(self._effective(groups)):
                 action()
         stepper.sort_new_states()
 
-    def _warn_of_options(self) -> None:
-        """Warn if an option has another effect than in PyTorch. Programs can set options at any time."""
+    def _effective(self, groups: list[Group]) -> list[Group]:
+        """Return the groups with the options that the step must use."""
+        return groups
 
     # Saving and loading. The next two methods do their work in hooks, so that the user's post-hooks see the result.
 
