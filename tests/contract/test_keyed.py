@@ -339,3 +339,28 @@ def check_memory_running_out(make, tmp_path, action):
                 one.update(1, timeout=TIMEOUT)
             apply(one, ids), one.update(1, timeout=TIMEOUT)
         assert content(params) == content(expected)
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize("restarts", [False, True], ids=["rollback", "restart"])
+@pytest.mark.parametrize("num_steps", [0, 2, 6])
+def test_export_since_a_clock_from_before_a_load_has_the_changed_rows(make, restarts, num_steps, tmp_path):
+    with contextlib.ExitStack() as stack:
+        params = stack.enter_context(gq.Parameters(make.group(KEYED), SGD(1.0)))
+        step(params, [1, 2])
+        params.save(tmp_path)
+        for _ in range(3):
+            step(params, [1])
+        since = params.export_rows("emb").clock
+        if restarts:
+            stack.close()
+            params = stack.enter_context(gq.Parameters(make.group(KEYED), SGD(1.0)))
+        params.load(tmp_path)
+        for _ in range(num_steps):
+            step(params, [2])
+        for _consumer in range(2):
+            news = params.export_rows("emb", since)
+            assert (news.ids.tolist(), news.rows[:, 0].tolist()) == ([1, 2], [-1, -1 - num_steps])
+        for _ in range(5):
+            step(params, [3])
+        assert params.export_rows("emb", params.export_rows("emb", news.clock).clock).ids.tolist() == [3]

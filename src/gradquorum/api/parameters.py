@@ -299,7 +299,7 @@ class Parameters:
             name: the member's name.
             since: to export only the rows that changed since an earlier export, pass that result's `clock`, which is
                 the table's update count. The two exports overlap by one update, so some unchanged rows may be returned
-                again. None exports all rows, which is necessary after a `load`.
+                again. All rows are exported if `since` is None, or may be from before a `load`.
 
         Raises:
             InvalidArgumentError: the member is not keyed. See `lookup` for other errors.

@@ -27,6 +27,7 @@ from gradquorum.core.system.growing import GrowingFile
 from gradquorum.core.system.memfd import MemoryHandle
 from gradquorum.core.system.signals import HeldSignals
 from gradquorum.tables import key_index
+from gradquorum.tables.exports import ExportLog
 from gradquorum.tables.initializers import DISTRIBUTIONS, key_of, write_initial_rows
 from gradquorum.tables.key_index import Ints, KeyIndex
 from gradquorum.tables.optimizers import RowOptimizer
@@ -42,6 +43,8 @@ The last three describe the row initializer: its distribution, its random seed, 
 """
 _NUM_WRITES = _ARGUMENTS + 2
 """The header word that counts the writes that have started."""
+_NUM_CLEARS = _NUM_WRITES + 1
+"""The header word that counts the calls of `clear`. The constructor makes the first, and each load makes another."""
 _NEVER = -(2**63)
 
 
@@ -96,6 +99,7 @@ class KeyedTable(AbstractTable):
         self._is_shared = is_shared or handle is not None
         self._num_writes = 0
         """The number of finished writes. In a forked child, it keeps its value from the time of the fork."""
+        self._exports = ExportLog()
         if layout.keying is not None and handle is None:
             self.clear(layout.keying)
 
@@ -206,6 +210,11 @@ class KeyedTable(AbstractTable):
             return KeyedRows(ids, rows, last, clock, int(self._words[_EVICT_AFTER]) or None)
 
         return self._read(read)
+
+    def export_changes(self, since: int | None, *, with_rows: bool = True) -> KeyedRows:
+        """Like `export_rows`, for a user's copy of the table. Return all rows if `since` may predate a load."""
+        read = functools.partial(self.export_rows, with_rows=with_rows)
+        return self._exports.export(read, since, int(self._words[_NUM_CLEARS]) - 1)
 
     # Writing
 
@@ -369,6 +378,7 @@ class KeyedTable(AbstractTable):
         with self._writing():
             self._index.clear(self._num_reserved_ids)
             self._num_reserved_ids = 0
+            self._words[_NUM_CLEARS] += 1
             self._columns(reserve=True)
             self.layout = self.layout._replace(keying=keying)
             kind = [one and one.__name__ for one in DISTRIBUTIONS].index(keying.distribution)

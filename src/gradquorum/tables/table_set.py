@@ -69,11 +69,11 @@ class TableSet(dict[str, AbstractTable]):
         return {name: self[name].lookup(wanted, initialize_missing) for name, wanted in ids.items()}
 
     def export_ids(self, name: str, since: int | None) -> KeyedRows:
-        """Return the ids whose rows changed in update number `since` or later, or all ids if `since` is None.
+        """Return the ids that `KeyedTable.export_changes` selects.
 
         The table must be keyed. The result omits the rows, which may be too large to send to the caller at once.
         """
-        return self.keyed(name).export_rows(since, with_rows=False)
+        return self.keyed(name).export_changes(since, with_rows=False)
 
     def contains(self, name: str, ids: NDArray[np.int64]) -> NDArray[np.bool_]:
         """Return whether each id has a row in this process's share of a keyed table."""

@@ -83,6 +83,7 @@ class AbstractReader(ABC):
 
         Pass the earlier export's `clock`, which counts the table's updates, as `since`. The result has the rows last
         written at ``clock >= since``. It therefore repeats the rows of the last update before the earlier export.
+        If `since` may predate a load, the result has all rows.
         """
 
     @abstractmethod
@@ -140,7 +141,7 @@ class TableView(AbstractReader):
         return Rows(*self._read(timeout, self.tables.lookup, ids, initialize_missing))
 
     def export_rows(self, name: str, since: int | None) -> KeyedRows:
-        return self._read(None, self.tables.keyed(name).export_rows, since)[0]
+        return self._read(None, self.tables.keyed(name).export_changes, since)[0]
 
     def num_rows(self, name: str) -> int:
         return self._read(None, len, self.tables[name])[0]
