@@ -529,10 +529,13 @@ def test_range_in_a_wrappers_state_is_restored(tmp_path, caplog):
         (NotImplementedError("no state"), "no state"),
     ],
 )
-def test_unsavable_wrapper_state_is_skipped_with_a_warning(schedule, cause, tmp_path, caplog):
-    gqt.save_checkpoint(tmp_path, *trained(with_schedule(schedule), 2))
-    [warning] = caplog.messages
-    assert "Scheduled" in warning and cause in warning and "Nothing was saved" not in warning
+def test_unsavable_wrapper_state_raises_and_its_inner_optimizer_can_be_saved(schedule, cause, tmp_path):
+    model, optimizer = trained(with_schedule(schedule), 2)
+    gqt.save_checkpoint(tmp_path, model, optimizer.optimizer)
+    models.train(model, optimizer, BATCHES[2:3])
+    with pytest.raises(gq.InvalidArgumentError, match=r"Scheduled cannot be saved.*Nothing was saved") as caught:
+        gqt.save_checkpoint(tmp_path, model, optimizer)
+    assert cause in str(caught.value)
     model, optimizer = trained(with_schedule(schedule), 0)
     gqt.load_checkpoint(tmp_path, model, optimizer)
     assert optimizer.schedule is schedule
@@ -606,7 +609,7 @@ def test_load_changes_nothing_if_user_code_raises(culprit, make, small_pieces, t
 
 
 @pytest.mark.linux
-def test_hook_runs_once_and_sees_the_loaded_tables_even_without_a_backup(tmp_path, monkeypatch, caplog):
+def test_hook_runs_once_and_sees_the_loaded_tables_even_without_a_backup(tmp_path, monkeypatch):
     def look(model, keys):
         assert keys == ([], [])
         seen.append([model.fixed.weight.clone(), model.user(models.IDS)])
@@ -618,7 +621,17 @@ def test_hook_runs_once_and_sees_the_loaded_tables_even_without_a_backup(tmp_pat
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "none"))
     gqt.load_checkpoint(tmp_path, model)
     models.assert_same(seen[1:], seen[:1])
-    assert "could not be backed up to disk" in caplog.text
+
+
+def test_error_of_a_hook_says_that_the_model_is_partially_loaded_if_there_is_no_backup(tmp_path, monkeypatch):
+    gqt.save_checkpoint(tmp_path, model := torch.nn.Linear(1, 1))
+    model.register_load_state_dict_post_hook(lambda *_: 1 / 0)
+    with pytest.raises(ZeroDivisionError) as caught:
+        gqt.load_checkpoint(tmp_path, model)
+    assert not hasattr(caught.value, "__notes__")
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "none"))
+    with pytest.raises(ZeroDivisionError, match=r"partially loaded.*could not be backed up to disk"):
+        gqt.load_checkpoint(tmp_path, model)
 
 
 def test_hook_may_rename_and_skip_entries_but_another_model_is_still_rejected(small_pieces, tmp_path):

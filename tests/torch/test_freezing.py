@@ -171,19 +171,12 @@ def test_frozen_table_exports_its_rows():
 
 @pytest.mark.linux
 @pytest.mark.parametrize("kind", [gqt.KeyedEmbedding, gqt.KeyedEmbeddingBag])
-@pytest.mark.parametrize(
-    ("method", "arguments", "rows"), [("remove", [[1]], [[20]]), ("assign", [[1], [[5.0]]], [[5], [20]])]
-)
-def test_assign_and_remove_skip_a_frozen_module_with_one_warning(kind, method, arguments, rows, caplog):
-    student = kind.from_pretrained([1, 2], [[10.0], [20.0]])
-    model = nn.ModuleDict({"teacher": gqt.freeze(student), "student": student})
-    for module in 2 * list(model.modules()):
-        if isinstance(module, kind):
-            getattr(module, method)(*arguments)
-    assert student.export_rows().rows.tolist() == rows
-    assert model.teacher.export_rows().rows.tolist() == [[10], [20]]
-    [warning] = caplog.messages
-    assert warning.startswith(method) and "freeze it again" in warning
+@pytest.mark.parametrize(("method", "arguments"), [("remove", [[1]]), ("assign", [[1], [[5.0]]])])
+def test_assign_and_remove_raise_on_a_frozen_module(kind, method, arguments):
+    frozen = gqt.freeze(kind.from_pretrained([1, 2], [[10.0], [20.0]]))
+    with pytest.raises(gq.InvalidArgumentError, match=f"{method}: .*freeze it again"):
+        getattr(frozen, method)(*arguments)
+    assert frozen.export_rows().rows.tolist() == [[10], [20]]
 
 
 def test_frozen_table_pickled_by_0_4_0_exports_its_rows():

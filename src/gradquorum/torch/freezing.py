@@ -33,7 +33,7 @@ def freeze(model: nn.Module) -> nn.Module:
     `torch.export` and `torch.onnx.export` accept the copy, also with a dynamic batch size, and the exported model runs
     without gradquorum. The copy is in `eval()` mode and requires no gradients. It has none of gradquorum's training
     speedups. Its modules keep their classes. Its keyed embeddings are read-only: their `assign` and `remove` methods
-    only log a warning.
+    raise.
 
     An exported embedding bag does not validate its offsets. With `include_last_offset`, a `torch.export` program
     requires at least two bags, as it does for `nn.EmbeddingBag`.
@@ -72,7 +72,7 @@ def freeze(model: nn.Module) -> nn.Module:
         frozen = copy.deepcopy(model, memo)
         for owner, table in keyed:
             # `owner` is already in `memo`, so `deepcopy` returns its counterpart in `frozen`.
-            copy.deepcopy(owner, memo)._use_frozen_table(table)  # noqa: SLF001
+            copy.deepcopy(owner, memo)._use_frozen_table(table, owner)  # noqa: SLF001
     for module in frozen.modules():
         for hooks in _compat.call_hooks(module):
             if HOOK_KEY in hooks:  # We added this hook to speed up the training of an embedding bag.

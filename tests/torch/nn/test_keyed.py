@@ -16,6 +16,7 @@ gqt = pytest.importorskip("gradquorum.torch")
 optim = pytest.importorskip("gradquorum.torch.optim")
 models = pytest.importorskip("tests.torch.keyed_model")
 IDS, BATCHES, Model, assert_same, train = models.IDS, models.BATCHES, models.Model, models.assert_same, models.train
+ModelState = pytest.importorskip("gradquorum.torch.checkpoints.model").ModelState
 nn = torch.nn
 pytestmark = pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled")
 
@@ -432,11 +433,69 @@ def test_subclass_tensors_and_submodules_are_saved_and_loaded(tmp_path):
 
 
 @pytest.mark.linux
-def test_state_from_0_4_0_without_subclass_tensors_loads_with_a_warning(caplog):
+def test_state_without_subclass_tensors_loads_only_if_not_strict():
     state = Extended().state_dict()
     del state["scale"], state["shift"]
+    with pytest.raises(RuntimeError, match=r'Missing key.*"scale", "shift"'):
+        Extended().load_state_dict(state)
     loaded = Extended()
     assert "scale" in loaded.load_state_dict({}, strict=False).missing_keys
-    loaded.load_state_dict(state)
+    assert loaded.load_state_dict(state, strict=False) == (["scale", "shift"], [])
     assert_same(loaded.state_dict()["weight"], state["weight"])
-    assert "lacks scale, shift" in caplog.text
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize("is_from_0_4_0", [False, True])
+def test_folder_without_subclass_tensors_loads_only_if_it_is_from_0_4_0(is_from_0_4_0, tmp_path, monkeypatch, caplog):
+    saved, loaded = nn.Sequential(Extended()), nn.Sequential(Extended())
+    del saved[0].scale, saved[0].shift
+    before = copy.deepcopy(loaded.state_dict())
+    if is_from_0_4_0:
+        to_save = ModelState.to_save
+        monkeypatch.setattr(ModelState, "to_save", lambda self: {"model": to_save(self)["model"]})
+    gqt.save_checkpoint(tmp_path, saved)
+    if is_from_0_4_0:
+        gqt.load_checkpoint(tmp_path, loaded)
+        assert_same(loaded.state_dict(), before | saved.state_dict())
+        assert "0.scale, 0.shift keep their current values" in caplog.text
+    else:
+        with pytest.raises(gq.InvalidArgumentError, match=r"0\.scale: expected a tensor"):
+            gqt.load_checkpoint(tmp_path, loaded)
+        assert_same(loaded.state_dict(), before)
+
+
+def train_on(table, *batches):
+    for ids in batches:
+        table.zero_grad()
+        table(ids).sum().backward()
+        optim.SGD(table.parameters(), 1.0).step()
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize("how", ["state_dict", "folder", "new module", "pickle"])
+@pytest.mark.parametrize("num_steps", [0, 2, 6])
+def test_export_since_a_clock_from_before_a_load_has_the_changed_rows(how, num_steps, tmp_path):
+    table = gqt.KeyedEmbedding(1, init=None)
+    train_on(table, [1, 2])
+    state, pickled = copy.deepcopy(table.state_dict()), pickle.dumps(table)
+    gqt.save_checkpoint(tmp_path, table)
+    train_on(table, [1], [1], [1])
+    since = table.export_rows().clock
+    if how == "pickle":
+        table = pickle.loads(pickled)
+    elif how == "folder":
+        gqt.load_checkpoint(tmp_path, table)
+    else:
+        table = gqt.KeyedEmbedding(1) if how == "new module" else table
+        table.load_state_dict(state)
+    train_on(table, *[[2]] * num_steps)
+    for one in gqt.freeze(table), table, table:
+        news = one.export_rows(since)
+        assert (news.ids.tolist(), news.rows.tolist()) == ([1, 2], [[-1], [-1 - num_steps]])
+    train_on(table, *[[3]] * 5)
+    assert table.export_rows(table.export_rows(news.clock).clock).ids.tolist() == [3]
+
+
+@pytest.mark.linux
+def test_export_since_a_clock_that_the_table_has_not_reached_has_all_rows():
+    assert gqt.KeyedEmbedding.from_pretrained([7], [[1.0]]).export_rows(since=5).ids.tolist() == [7]

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import logging
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from typing import IO, Any, cast
@@ -33,8 +32,6 @@ from gradquorum.torch.weights.ray import RayTable
 _CHUNK_ELEMENTS = 1 << 20
 """The number of elements that are in memory at a time."""
 
-_logger = logging.getLogger("gradquorum")
-
 
 @contextlib.contextmanager
 def backed_up(folder: str, model: nn.Module, optimizers: Sequence[Optimizer], states: object) -> Iterator[None]:
@@ -45,6 +42,7 @@ def backed_up(folder: str, model: nn.Module, optimizers: Sequence[Optimizer], st
     On Ray, the shards write their backups in the checkpoint's `folder`, because it may be the only folder that they can
     access.
     """
+    failure = None
     with contextlib.ExitStack() as files, contextlib.ExitStack() as undo:
         try:
             backup = _Backup(files.enter_context(tempfile.TemporaryFile(buffering=0)), undo)
@@ -57,12 +55,16 @@ def backed_up(folder: str, model: nn.Module, optimizers: Sequence[Optimizer], st
             if sharded := [one for one in model.parameters() if isinstance(one, RayTable)]:
                 backup.add_shards(sharded[0], files.enter_context(tempfile.TemporaryDirectory(".backup", dir=folder)))
         except OSError as error:
-            _logger.warning(
-                "load_checkpoint: the old values could not be backed up to disk (%s), so a hook that raises would "
-                "leave the model partially loaded",
-                error,
-            )
-        yield
+            failure = str(error)  # Most loads raise nothing, and so need no backup.
+        try:
+            yield
+        except BaseException as error:
+            if failure is not None:
+                error.add_note(
+                    "load_checkpoint: the model and the optimizer may be partially loaded, because their old values "
+                    f"could not be backed up to disk ({failure}). Load a checkpoint before you use them"
+                )
+            raise
         undo.pop_all()
 
 

@@ -12,7 +12,6 @@ from torch import nn
 from torch.optim import Optimizer
 
 from gradquorum.torch import _compat
-from gradquorum.torch.nn.keyed import AbstractKeyedEmbedding, KeyedEmbedding, KeyedEmbeddingBag
 
 _STANDARD_MODULES = "torch.nn.modules.module", "torch.nn.modules.batchnorm", "torch.optim.", "gradquorum."
 """Loading code from these Python modules is not custom: it accepts any state with the right names and shapes."""
@@ -27,9 +26,6 @@ def converts_state(module: nn.Module) -> bool:
 
 def may_accept_other_keys(module: nn.Module) -> bool:
     """Return whether a module may accept keys that differ from those of its own `state_dict`."""
-    if isinstance(module, AbstractKeyedEmbedding) and type(module) not in (KeyedEmbedding, KeyedEmbeddingBag):
-        # This subclass of our keyed embeddings may add tensors. Checkpoints from gradquorum 0.4.0 or older lack them.
-        return True
     return converts_state(module) or bool(_compat.hooks_after_load(module))
 
 

@@ -64,13 +64,13 @@ def save_checkpoint(
         folder: the destination. It is created if necessary, and any checkpoint in it is replaced. On Ray, it must be
             accessible from all nodes.
         model: any module, including the model of an open `WorkerPool`.
-        optimizer: an optimizer, a list of optimizers, or None. If the `state_dict` of an optimizer wrapper cannot be
-            saved, a warning gives the reason, and only the inner optimizer's state is saved.
+        optimizer: an optimizer, a list of optimizers, or None.
         extra: additional state to save, such as the epoch, `pool.step` or a scheduler's `state_dict`. It may consist of
             tensors, numbers and strings, nested in lists and dicts.
 
     Raises:
-        InvalidArgumentError: an argument is invalid.
+        InvalidArgumentError: an argument is invalid, or a state has a value that cannot be saved. The old checkpoint
+            is unchanged.
         OSError: the checkpoint could not be written. The old checkpoint is unchanged.
 
     Example:
@@ -103,7 +103,8 @@ def load_checkpoint(
     All files are verified first, so the model and the optimizer are unchanged after any of the errors below. This
     function calls `load_state_dict`, so hooks and `set_extra_state` run as usual. If a hook or a custom loading method
     raises, the model and the optimizer are restored from a backup that was made before the load. The backup is in
-    ``TMPDIR``. On Ray, the shards write their backup to the checkpoint folder instead.
+    ``TMPDIR``. On Ray, the shards write their backup to the checkpoint folder instead. If the backup cannot be written,
+    the load goes on without it, and such an exception says so in a note.
 
     If a module has a `load_state_dict` pre-hook or overrides ``_load_from_state_dict``, its memory use doubles during
     the load. Keyed tables, and most tables with ``sparse=True``, are loaded before any load hook runs, so a hook cannot

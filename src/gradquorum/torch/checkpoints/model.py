@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import logging
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
@@ -13,6 +14,7 @@ from gradquorum.torch import _compat
 from gradquorum.torch.checkpoints import custom
 from gradquorum.torch.checkpoints.trees import Decoder, OwnRows
 from gradquorum.torch.modules import Usage
+from gradquorum.torch.nn.keyed import AbstractKeyedEmbedding
 from gradquorum.torch.sharding.shard import FixedShard
 from gradquorum.torch.tensors import SUPPORTED_DTYPES
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
@@ -20,6 +22,8 @@ from gradquorum.torch.weights.sparsified import SparsifiedWeight
 StateDict = dict[str, Any]
 
 _WRONG_MODEL = "the checkpoint belongs to a different model"
+
+_logger = logging.getLogger("gradquorum")
 
 
 class ModelState:
@@ -77,6 +81,8 @@ class ModelState:
         for key, wanted in own_rows.items():
             if saved.pop(key, None) is not wanted.current:
                 raise InvalidArgumentError(f"{folder}: {key}: the checkpoint has no such table; {_WRONG_MODEL}")
+        if versions is None:  # The checkpoint is from gradquorum 0.4.0 or older.
+            saved |= self._never_saved(folder, saved)
         unchecked = self._prefixes(custom.may_accept_other_keys)
         for key in (*self._rest, *saved):
             expected = _describe(self._rest, key)
@@ -109,6 +115,16 @@ class ModelState:
         for key in getattr(result, "unexpected_keys", ()):
             if key not in self.current:
                 raise InvalidArgumentError(f"{folder}: {key}: the model has no such key; {_WRONG_MODEL}")
+
+    def _never_saved(self, folder: str, saved: StateDict) -> StateDict:
+        """Return the current values of what subclasses add to keyed embeddings, which 0.4.0 did not save."""
+        keyed = self._prefixes(lambda module: isinstance(module, AbstractKeyedEmbedding))
+        keys = [key for key in self._rest if key not in saved and key[: key.rfind(".") + 1] in keyed]
+        if keys:
+            _logger.warning(
+                "%s: %s keep their current values, because gradquorum 0.4.0 did not save them", folder, ", ".join(keys)
+            )
+        return {key: self._rest[key] for key in keys}
 
     def _prefixes(self, predicate: Callable[[nn.Module], bool]) -> tuple[str, ...]:
         """Return the `state_dict` key prefixes of the modules that satisfy a predicate."""
