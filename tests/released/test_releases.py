@@ -23,6 +23,8 @@ CHANGED_DEFAULTS = {
     ("gradquorum.torch", "module_specs"): {
         "reduction_type='MEAN'": "reduction_type='MEAN_BY_COUNT'",
     },
+    ("gradquorum", "WorkerPool"): {"seed=0": "seed=None"},
+    ("gradquorum.torch", "WorkerPool"): {"seed=0": "seed=None"},
 }
 """The defaults that were changed on purpose. The changelog has the upgrade step for each."""
 MODULES = [

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 from abc import ABC, abstractmethod
 
+from gradquorum.core.system.environment import initial_variable
 from gradquorum.pool.worker import Answer, Request, Worker
 
 Events = list[tuple[int, Answer | None]]
@@ -73,7 +74,8 @@ class InlineBackend(AbstractBackend):
 
 def worker_environment(num_threads: int) -> dict[str, str]:
     """Return the environment variables for a new worker. They keep results bitwise identical across workers."""
-    hash_seed = os.environ.get("PYTHONHASHSEED", "")
+    # Programs often set the hash seed after startup, which does not change this process's hashes.
+    hash_seed = initial_variable("PYTHONHASHSEED")
     threads = dict.fromkeys(("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS"), str(num_threads))
     allocator = {name: os.environ.get(name, value) for name, value in _ALLOCATOR.items()}
     binding = {"OMP_PROC_BIND": "false"}  # Otherwise OpenMP would pin every worker to the same first core.

@@ -12,6 +12,8 @@ import logging
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from gradquorum.api.groups import AccumulatorGroup
 from gradquorum.api.internal import apply_quietly, spec_of, target_of
 from gradquorum.core.errors import GradQuorumError, InvalidArgumentError
@@ -53,7 +55,9 @@ class WorkerPool(AbstractPool):
             no server.
         batches_per_step: the number of batches in a step; by default one per worker. It affects the training result.
         seed: 0 or more. For each batch, the global random generators are seeded from this value, the step number and
-            the batch's index within the step.
+            the batch's index within the step. By default the pool draws it from NumPy's global generator when it opens,
+            so `numpy.random.seed` before the pool repeats a run. A resumed run equals an unbroken one if the pool has
+            the same seed: pass `seed`, or open the pool after the same `numpy.random.seed` and the same draws.
         threads_per_worker: the number of OpenMP and BLAS threads in each worker. On Ray, it also sets ``num_cpus``.
         worker_options: options for the Ray actors, such as ``resources``.
 
@@ -84,11 +88,11 @@ class WorkerPool(AbstractPool):
         num_workers: int,
         *,
         batches_per_step: int | None = None,
-        seed: int = 0,
+        seed: int | None = None,
         threads_per_worker: int = 1,
         worker_options: Mapping[str, Any] | None = None,
     ) -> None:
-        self._chief = Chief(num_workers, batches_per_step, seed, threads_per_worker)
+        self._chief = Chief(num_workers, batches_per_step, seed, threads_per_worker, _draw_seed)
         _check_group(group, self._chief.is_inline)
         self._round = _Round(group, self._chief)
         self._chief.start((), target_of(group).keeps_tables, worker_options)
@@ -139,6 +143,10 @@ class WorkerPool(AbstractPool):
     def close(self) -> None:
         """Stop the workers. The group stays open. Further calls are no-ops."""
         self._chief.close()
+
+
+def _draw_seed() -> int:
+    return int(np.random.randint(2**63 - 1, dtype=np.int64))
 
 
 def _check_group(group: Any, is_inline: bool) -> None:

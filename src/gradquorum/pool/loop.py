@@ -51,6 +51,9 @@ class AbstractWork(ABC, Generic[S]):
         """Adjust the weights that the user gave a step's batches, for example by normalizing them to sum to 1."""
         return weights
 
+    def rehearse(self, compute: Callable[[], list[bytes]]) -> None:
+        """Prepare for `begin`. To try the step out, call `compute`, which returns the results, and then `abort`."""
+
     @abstractmethod
     def begin(self) -> int:
         """Prepare a step, and return its `local_step`, the step number with which the workers tag their gradients."""
@@ -75,6 +78,9 @@ class AbstractWork(ABC, Generic[S]):
 
     def before_last_step(self) -> None:
         """Prepare for the last step. This is called only if the iterable of batches supports `len`."""
+
+    def after_last_step(self) -> None:
+        """Run checks after the batches are exhausted. A ``break`` skips this, because it could not raise."""
 
     def after_loop(self) -> None:
         """Run the final checks, after the batches are exhausted or the user has left the loop."""
@@ -198,13 +204,16 @@ class Chief:
     """Owns the workers of a pool, and runs one loop at a time on them.
 
     Attributes:
+        seed: the number from which each batch's random seeds are derived.
         step: the number of the next step.
         clock: times the phases of each step. The phase "moving" is the transfer of batches and rows.
         is_inline: whether batches run in this process, because `num_workers` is 0.
     """
 
-    def __init__(self, num_workers: Any, batches_per_step: Any, seed: Any, threads_per_worker: Any) -> None:
-        """Validate the arguments that all pools share."""
+    def __init__(
+        self, num_workers: Any, batches_per_step: Any, seed: Any, threads_per_worker: Any, draw_seed: Callable[[], int]
+    ) -> None:
+        """Validate the arguments that all pools share. If `seed` is None, call `draw_seed`."""
         self._num_workers = check_count("num_workers", num_workers, 0, most=MAX_WORKERS)
         # A worker may import a module that opens a pool. That pool's workers would do the same, and so on forever.
         if self._num_workers and Worker.owns_process:
@@ -214,8 +223,8 @@ class Chief:
             )
         given = max(self._num_workers, 1) if batches_per_step is None else batches_per_step
         self.batches_per_step = check_count("batches_per_step", given, or_none=True)
-        self._seed = check_count("seed", seed, 0)
         self.num_threads = check_count("threads_per_worker", threads_per_worker)
+        self.seed = draw_seed() if seed is None else check_count("seed", seed, 0, or_none=True)
         self.step, self.is_inline = 0, not self._num_workers
         self._process, self._is_closed = os.getpid(), False
         self._has_warned_of_prefetch = False
@@ -318,6 +327,8 @@ class Chief:
                     break
                 work.after_body()
             self.clock.end(len(step_batches))
+        else:
+            work.after_last_step()
         # At exit, a generator can be closed after this module's globals have been set to None.
         if not self._is_closed and sys and not sys.is_finalizing():
             work.after_loop()
@@ -331,22 +342,28 @@ class Chief:
     ) -> S | None:
         """Compute one step on the workers, and call `meanwhile` as they work. On failure, discard the gradients."""
         self.clock.enter("moving")
-        local_step, weights = work.begin(), work.weigh([batch.weight for batch in step_batches])
-        number = self.step  # Read the step only now, because `work.begin` may change it.
+        weights = work.weigh([batch.weight for batch in step_batches])
 
         def describe(slot: int) -> str:
             shown = " ".join(reprlib.repr(work.unpack(step_batches[slot].content)).split())
-            return f"batch {step_batches[slot].number} (step {number}, slot {slot}): {shown}"
+            return f"batch {step_batches[slot].number} (step {self.step}, slot {slot}): {shown}"
 
-        tasks = [
-            Task((self._seed, number, slot), local_step, weights[slot], batch.content)
-            for slot, batch in enumerate(step_batches)
-        ]
-        try:
+        def compute(local_step: int, meanwhile: Callable[[], None] | None = None) -> list[bytes]:
+            # Read `self.step` only now, because `work.begin` may change it.
+            tasks = [
+                Task((self.seed, self.step, slot), local_step, weights[slot], batch.content)
+                for slot, batch in enumerate(step_batches)
+            ]
             self.clock.enter("computing")
             results = self.dispatcher.run(Plan(work.job, work.parcels, tasks, describe), timeout, meanwhile)
             self.clock.enter("moving")
-            return work.finish(number, results, weights)
+            return results
+
+        work.rehearse(lambda: compute(work.begin()))
+        local_step = work.begin()
+        try:
+            results = compute(local_step, meanwhile)
+            return work.finish(self.step, results, weights)
         except BaseException:
             work.abort()
             raise

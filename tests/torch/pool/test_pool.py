@@ -40,7 +40,7 @@ BATCHES = list(torch.randint(30, (14, 6), generator=torch.Generator().manual_see
 def workers():
     """One pool for most tests. Each test adds its own model to the pool's container module."""
     holder = nn.Sequential()
-    with gq.torch.WorkerPool(holder, 2, batches_per_step=3) as pool:
+    with gq.torch.WorkerPool(holder, 2, batches_per_step=3, seed=0) as pool:
         yield holder, pool
 
 
@@ -50,7 +50,7 @@ def pool_for(request):
     if request.param:
         holder, pool = request.getfixturevalue("workers")
     else:
-        pool = gq.torch.WorkerPool(holder := nn.Sequential(), 0, batches_per_step=3)
+        pool = gq.torch.WorkerPool(holder := nn.Sequential(), 0, batches_per_step=3, seed=0)
         request.addfinalizer(pool.close)
 
     class Pool:
@@ -325,41 +325,6 @@ def test_late_write_warns_in_a_loop_of_unknown_length(caplog, breaks):
     assert [message.split()[0] for message in caplog.messages] == ["order"]
 
 
-@pytest.mark.parametrize(("batches_per_step", "num_warnings"), [(1, 0), (2, 1)])
-def test_metric_on_the_model_warns_once_if_it_misses_batches(caplog, batches_per_step, num_warnings):
-    def loss_of(model, ids):
-        model.auc.update(ids / 30, ids % 2)
-        return model.bias.sum()
-
-    model = nn.Linear(1, 1)
-    model.auc = pytest.importorskip("torchmetrics").AUROC("binary")
-    with gq.torch.WorkerPool(model, 0, batches_per_step=batches_per_step) as pool:
-        list(pool.backward(loss_of, BATCHES[:4]))
-    assert len(model.auc.preds) == 4 // batches_per_step
-    assert ["auc," in message and "step.outputs" in message for message in caplog.messages] == [True] * num_warnings
-
-
-def test_running_totals_warn_but_caches_and_batch_norm_do_not(caplog):
-    def loss_of(model, ids):
-        loss = model(ids)
-        model.count += len(ids)
-        model.total += loss.item()
-        model.losses.append(loss.item())
-        model.sums["loss"] += loss.detach()
-        model.hits += ids.bincount(minlength=30)
-        model.last = loss.detach()
-        model.memo[len(model.memo)] = 1
-        return loss
-
-    torch.manual_seed(0)
-    model = Net()
-    totals = {"count": 0, "total": 0.0, "losses": [], "sums": {"loss": 0}, "hits": torch.zeros(30)}
-    vars(model).update(totals, memo={})
-    with gq.torch.WorkerPool(model, 0, batches_per_step=2) as pool:
-        list(pool.backward(loss_of, BATCHES * 2))
-    assert sorted(re.search(r"adds to (\S+),", message)[1] for message in caplog.messages) == sorted(totals)
-
-
 @pytest.mark.parametrize(("step_seconds", "names"), [(0.05, ["history"]), (1, [])])
 def test_state_that_is_slow_to_send_warns_once(caplog, monkeypatch, step_seconds, names):
     monkeypatch.setattr("gradquorum.torch.pool.advice.thread_time", itertools.count(0, 0.01).__next__)
@@ -421,27 +386,6 @@ def test_dense_gradient_of_a_large_table_warns_once(caplog):
         list(pool.backward(lambda model, ids: model(ids).sum(), BATCHES[:2]))
     (advice,) = caplog.messages
     assert advice.endswith("create the embedding with sparse=True, or on one machine call gq.torch.sparsify(model)")
-
-
-@pytest.mark.parametrize(
-    ("calls", "num_warnings"), [("zero_grad step", 1), ("step zero_grad step", 0), ("zero_grad", 0)]
-)
-def test_zero_grad_before_the_optimizer_step_warns_once(caplog, calls, num_warnings):
-    optimizer = torch.optim.SGD((model := nn.Linear(1, 1)).parameters())
-    with gq.torch.WorkerPool(model, 0) as pool:
-        for _ in pool.backward(lambda model, _: model.weight.sum(), range(3)):
-            [getattr(optimizer, name)() for name in calls.split()]
-    assert caplog.text.count("Delete the zero_grad()") == num_warnings
-
-
-@pytest.mark.parametrize(("step", "seed", "num_warnings"), [(0, 0, 1), (1, 0, 0), (0, 1, 0)])
-def test_second_pool_warns_if_it_repeats_the_random_numbers_of_the_first(caplog, step, seed, num_warnings):
-    model = nn.Linear(1, 1)
-    for first, given in (0, 0), (step, seed):
-        with gq.torch.WorkerPool(model, 0, seed=given) as pool:
-            pool.step = first
-            list(pool.backward(lambda model, _: model.weight.sum(), [0]))
-    assert caplog.text.count("open one pool around all epochs") == num_warnings
 
 
 def test_loss_can_be_a_method_of_a_trainer_that_holds_the_pool():

@@ -1,67 +1,193 @@
-"""Heuristics that tell a running total from a cache or a moving average, by how a buffer or attribute grows.
+"""Rejects a running total that `loss_of` keeps in a buffer or attribute.
 
-A pool keeps only the changes of each step's first batch, so a running total would miss the other batches.
+A pool keeps only the changes of each step's first batch, so a running total would miss the other batches. But a value
+that grows may also be a moving average, a maximum, an assigned step number, or the position in a memory bank. Its
+values alone cannot tell, so the chief *rehearses* one step: it adds an offset to the growing value, computes the step,
+and discards the gradients. The value is a total if it keeps the whole offset, and no array, such as a memory bank,
+depends on it.
 """
 
 from __future__ import annotations
 
 import collections
+import copy
+import logging
+import math
 import sys
+from collections.abc import Iterable, Iterator, Mapping
 
 import numpy as np
+import torch
+from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from gradquorum.torch.pool.fingerprints import is_dense
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.torch.pool.state import Change, Key, ModelState
 
-_EQUAL_RISES = 3
-"""A value is a running total if it increases by the same amount in at least this many steps, like a counter."""
-_RISES = 8
-"""A value is also a running total if it increases in this many steps, and has doubled since the first increase."""
+_RISES = 2
+"""Rehearse a value once it has grown in this many steps in a row."""
+_LIST_RISES = 8
+"""Warn of a list once it has grown in this many steps in a row."""
+_TOLERANCE = 2e-6
+"""The share of the offset that rounding may change. A moving average with a decay of 0.99999 loses five times that."""
+_CURE = (
+    "To count all batches, write `return loss, values` in loss_of, and sum the values in the loop's body: "
+    "`for values in step.outputs: ...`"
+)
+
+_logger = logging.getLogger("gradquorum")
 
 
-def is_metric(module: nn.Module) -> bool:
+class Totals:
+    """Tracks how the batches of one pool change the model's buffers and attributes. It decides once for each name."""
+
+    def __init__(self) -> None:
+        self._rises = collections.Counter[str]()
+        self._decided: set[str] = set()
+        self._suspects: dict[str, int] = {}
+        """The number of elements of each value that awaits its rehearsal, by name."""
+        self._shifted: Key | None = None
+        self._offset = 0
+        self.rehearsed: Mapping[Key, Change] = {}
+        """The changes that the first batch made in the rehearsal of the current step."""
+
+    @property
+    def has_suspects(self) -> bool:
+        """Whether the next step must be rehearsed."""
+        return bool(self._suspects)
+
+    def next_rehearsal(self, state: ModelState) -> tuple[Key, object] | None:
+        """Return the entry to rehearse and its shifted value, or None if the suspect is no longer a number."""
+        name = min(self._suspects, key=self._suspects.__getitem__)  # A count is the likeliest total.
+        del self._suspects[name]
+        for key in state.values():
+            if state.name_of(key) == name and _amount(value := state.get(key)):
+                self._shifted = key
+                self._offset = math.ceil(max(float(np.abs(one).max(initial=0)) for one in _arrays_in(value)))
+                return key, _plus(value, self._offset)
+        return None
+
+    def check(self, state: ModelState, changes: Mapping[Key, Change]) -> None:
+        """Raise if `changes`, which a step's first batch made and `state` does not have yet, add to a running total."""
+        shifted, self._shifted = self._shifted, None
+        for key, change in changes.items():
+            name = state.name_of(key)
+            module = state.module_of(key)
+            if _is_metric(module):
+                raise _total_error(name.rpartition(".")[0])
+            if key == shifted and self._is_total(key, state, changes):
+                self._suspects[name] = 0  # A loop that tries again must get the same error.
+                raise _total_error(name)
+            if name not in self._decided and not _keeps_averages(module):
+                self._record(name, state.get(key), change.value)
+
+    def _record(self, name: str, old: object, new: object) -> None:
+        """Count a rise, or else stop watching the value."""
+        self._rises[name] += 1
+        if isinstance(old, list) and isinstance(new, list) and len(new) > len(old):
+            if self._rises[name] == _LIST_RISES:
+                self._decided.add(name)
+                # A memory bank also grows until it is full, so the program may be right.
+                _logger.warning("loss_of appends to %s, which keeps only each step's first batch. %s", name, _CURE)
+            return
+        before = _amount(old)
+        after = _amount(new)
+        if after is not None and before is None and self._rises[name] == 1:
+            return  # The batch has created the value.
+        if before is None or after is None or after <= before:
+            self._decided.add(name)
+        elif self._rises[name] == _RISES:
+            self._decided.add(name)
+            self._suspects[name] = _size(new)
+
+    def _is_total(self, key: Key, state: ModelState, changes: Mapping[Key, Change]) -> bool:
+        """Return whether the rehearsal's offset survived in the entry `key`, and reached no other array."""
+        offsets = {
+            other: 0
+            for other, change in changes.items()
+            if _size(change.value) > 1 and not _keeps_averages(state.module_of(other))
+        }
+        offsets[key] = self._offset
+        return all(
+            one in self.rehearsed and _differs_by(self.rehearsed[one].value, changes[one].value, offset)
+            for one, offset in offsets.items()
+        )
+
+
+def _total_error(name: str) -> InvalidArgumentError:
+    return InvalidArgumentError(
+        f"loss_of adds to {name}, a running total, but the pool keeps only the change made by the first batch of each "
+        f"step. {_CURE}"
+    )
+
+
+def _is_metric(module: nn.Module) -> bool:
     """Return whether a module is a torchmetrics `Metric`, whose state always accumulates."""
     return isinstance(module, getattr(sys.modules.get("torchmetrics"), "Metric", ()))
 
 
-class Growth:
-    """Tracks how batches change one attribute or buffer."""
+def _keeps_averages(module: nn.Module) -> bool:
+    """Return whether a module has a momentum, like `BatchNorm`. Its moving averages do not need every batch."""
+    return "momentum" in vars(module)
 
-    def __init__(self, module: nn.Module) -> None:
-        # A module with a momentum, such as `BatchNorm`, keeps a moving average, which does not need every batch.
-        self._is_decided = "momentum" in vars(module)
-        self._rises = collections.deque[float](maxlen=_RISES)
-        self._first_amount = 0.0  # The value's `_amount` after its first increase.
 
-    def shows_total(self, old: object, new: object) -> bool:
-        """Record a batch's change. Return True, at most once, when the changes so far look like a running total."""
-        if self._is_decided:
-            return False
-        before = _amount(old)
-        after = _amount(new)
-        is_memo = type(new) is dict and type(old) is dict and len(new) != len(old)  # A cache gains or loses keys.
-        if before is None or after is None or is_memo:
-            return False
-        if not after > before:
-            self._is_decided = True
-            return False
-        self._rises.append(after - before)
-        self._first_amount = self._first_amount or after
-        is_count = len(self._rises) >= _EQUAL_RISES and len(set(self._rises)) == 1 and after > self._first_amount
-        is_sum = len(self._rises) == _RISES and after >= 2 * self._first_amount
-        self._is_decided = is_count or is_sum
-        return self._is_decided
+def _is_numeric(value: object) -> bool:
+    """Return whether a value is a real number, or an array of them that is precise enough for a total."""
+    if type(value) is Tensor:
+        is_plain = value.layout is torch.strided and value.is_cpu and not value.is_nested
+        return is_plain and value.dtype in (torch.int32, torch.int64, torch.float32, torch.float64)
+    if isinstance(value, np.ndarray | np.number):
+        return value.dtype.kind in "iuf" and value.itemsize >= 4
+    return type(value) is float or (type(value) is int and abs(value) < 2**63)
+
+
+def _arrays_in(value: object) -> Iterator[NDArray[np.generic]]:
+    """Yield the numbers in a value, or in the items of a container."""
+    items: Iterable[object] = [value]
+    if isinstance(value, dict):
+        items = value.values()
+    elif isinstance(value, list | tuple | collections.deque):
+        items = value
+    for item in items:
+        if isinstance(item, Tensor) and item.dtype in (torch.float16, torch.bfloat16):
+            item = item.float()
+        if _is_numeric(item):
+            yield item.numpy(force=True) if isinstance(item, Tensor) else np.asarray(item)
+
+
+def _size(value: object) -> int:
+    return sum(array.size for array in _arrays_in(value))
 
 
 def _amount(value: object) -> float | None:
-    """Return a number that increases when something is added to `value`, or None if there is no such number."""
-    if isinstance(value, list | set | collections.deque):
-        return len(value)
+    """Return a finite number that grows when something is added to `value`, or None if there is no such number."""
+    if not all(map(_is_numeric, value.values() if isinstance(value, dict) else [value])):
+        return None
+    with np.errstate(all="ignore"):
+        amount = sum(float(np.abs(array).sum(dtype=np.float64)) for array in _arrays_in(value))
+    return amount if amount < 2**53 else None
+
+
+def _plus(value: object, offset: int) -> object:
+    """Return a copy of a value that has an `_amount`, with `offset` added to each number."""
     if isinstance(value, dict):
-        return sum(_amount(one) or 0 for one in value.values() if not isinstance(one, dict))
-    if isinstance(value, Tensor) and is_dense(value) and value.itemsize > 1:
-        return float(abs(value.detach().sum().item()))
-    if isinstance(value, np.ndarray | np.number | int | float) and (array := np.asarray(value)).dtype.kind in "iuf":
-        with np.errstate(all="ignore"):
-            return abs(float(array.sum()))
-    return None
+        result = copy.copy(value)
+        for name, item in value.items():
+            result[name] = _plus(item, offset)
+        return result
+    if isinstance(value, Tensor):
+        return value.detach() + offset
+    return value + offset  # type: ignore[operator]
+
+
+def _differs_by(shifted: object, value: object, offset: int) -> bool:
+    """Return whether each number in `shifted` exceeds that in `value` by `offset`."""
+    firsts = list(_arrays_in(shifted))
+    seconds = list(_arrays_in(value))
+    if [one.shape for one in firsts] != [one.shape for one in seconds]:
+        return False
+    with np.errstate(all="ignore"):
+        return all(
+            np.allclose(first.astype(np.float64) - offset, second, rtol=0, atol=_TOLERANCE * offset, equal_nan=True)
+            for first, second in zip(firsts, seconds, strict=True)
+        )

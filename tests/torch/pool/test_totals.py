@@ -1,0 +1,144 @@
+"""A running total on the model raises, because a pool would miss batches. Other state that grows keeps working."""
+
+import copy
+
+import numpy as np
+import pytest
+
+import gradquorum as gq
+
+torch = pytest.importorskip("torch")
+nn = torch.nn
+from tests.torch.pool.plain_loop import PlainLoop  # noqa: E402
+
+pytestmark = [pytest.mark.frameworks, pytest.mark.usefixtures("by_value"), pytest.mark.linux]
+BATCHES = [torch.arange(start, start + 4) for start in range(0, 160, 4)]
+
+
+def make_model(value):
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Embedding(160, 4), nn.BatchNorm1d(4), nn.utils.spectral_norm(nn.Linear(4, 4))).double()
+    model[2].weight = model[2].weight.detach()
+    if isinstance(value, torch.Tensor):
+        model.register_buffer("kept", value.clone())
+    else:
+        model.kept = copy.deepcopy(value)
+    return model
+
+
+def add_to_item(model, ids, loss):
+    model.kept["loss"] += loss.detach()
+
+
+def add_and_keep_the_last(model, ids, loss):
+    model.kept += 1
+    model.last = ids * loss.detach()
+
+
+TOTALS = {
+    "count in a buffer": (torch.tensor(0), lambda model, ids, loss: model.kept.add_(len(ids))),
+    "count in an attribute": (0, lambda model, ids, loss: setattr(model, "kept", model.kept + 1)),
+    "uneven count": (7, lambda model, ids, loss: setattr(model, "kept", model.kept + int(ids[1]))),
+    "float": (0.0, lambda model, ids, loss: setattr(model, "kept", model.kept + loss.item())),
+    "float32": (torch.tensor(1000.0), lambda model, ids, loss: model.kept.add_(loss.item())),
+    "histogram": (torch.zeros(160), lambda model, ids, loss: model.kept.add_(ids.bincount(minlength=160))),
+    "array": (np.zeros(7, np.int32), lambda model, ids, loss: np.add.at(model.kept, ids.numpy() % 7, 1)),
+    "dict": ({"loss": 0}, add_to_item),
+    "beside an array": (0, add_and_keep_the_last),
+}
+
+
+@pytest.mark.parametrize(("kind", "num_workers"), [*((kind, 0) for kind in TOTALS), ("count in a buffer", 2)])
+def test_running_total_raises_and_the_failed_step_changes_nothing(kind, num_workers):
+    first, add = TOTALS[kind]
+
+    def loss_of(model, ids):
+        loss = model(ids).square().mean()
+        add(model, ids, loss)
+        return loss
+
+    model = make_model(first)
+    with gq.torch.WorkerPool(model, num_workers, batches_per_step=4) as pool:
+        for _ in range(2):
+            with pytest.raises(gq.InvalidArgumentError, match=r"adds to kept, a running total.*step\.outputs"):
+                for _ in pool.backward(loss_of, BATCHES):
+                    before = copy.deepcopy((model.kept, model.state_dict(), pool.step))
+            torch.testing.assert_close((model.kept, model.state_dict(), pool.step), before, rtol=0, atol=0)
+
+
+def test_running_total_is_right_with_one_batch_per_step():
+    model = make_model(torch.tensor(0))
+    with gq.torch.WorkerPool(model, 0, batches_per_step=1) as pool:
+        list(pool.backward(lambda model, ids: model(ids).sum() + 0 * model.kept.add_(len(ids)), BATCHES))
+    assert model.kept == 160
+
+
+def enqueue(model, rows, wraps):
+    """Write to a memory bank, as MoCo does."""
+    start = int(model.position) % len(model.kept)
+    model.kept[start : start + 4] = rows
+    model.position = (start + 4) % len(model.kept) if wraps else model.position + 4
+
+
+def keep_mean(model, ids, rows):
+    model.position += 1
+    model.kept += (rows.mean(0) - model.kept) / model.position
+
+
+RIGHT = {
+    "queue": (torch.zeros(400, 4), lambda model, ids, rows: enqueue(model, rows.abs(), True)),
+    "short queue": (torch.zeros(12, 4), lambda model, ids, rows: enqueue(model, rows, True)),
+    "queue with an unbounded position": (torch.zeros(32, 4), lambda model, ids, rows: enqueue(model, rows, False)),
+    "bank by id": (torch.zeros(160, 4), lambda model, ids, rows: model.kept.index_copy_(0, ids, rows.abs().float())),
+    "mask": (torch.zeros(160), lambda model, ids, rows: model.kept.index_fill_(0, ids, 1)),
+    "moving average": (torch.tensor(0.0), lambda model, ids, rows: model.kept.mul_(0.9999).add_(0.0001)),
+    "mean with its count": (torch.zeros(4), keep_mean),
+    "maximum": (0, lambda model, ids, rows: setattr(model, "kept", max(model.kept, int(ids.max())))),
+    "assigned step": (0, lambda model, ids, rows: setattr(model, "kept", int(ids[0]) // 16 + 1)),
+}
+
+
+@pytest.mark.parametrize(("kind", "num_workers"), [*((kind, 0) for kind in RIGHT), ("queue", 2)])
+def test_growing_state_that_is_no_total_trains_as_before(caplog, kind, num_workers):
+    first, change = RIGHT[kind]
+
+    def loss_of(model, ids):
+        rows = model(ids)
+        change(model, ids, rows.detach())
+        return (rows * torch.rand(4) - torch.as_tensor(model.kept).double().mean()).square().mean()
+
+    def train(model, loop):
+        model.position = 0
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        for _ in loop.backward(loss_of, BATCHES):
+            optimizer.step()
+        return model.state_dict(), model.kept, model.position
+
+    model, plain = make_model(first), make_model(first)
+    with gq.torch.WorkerPool(model, num_workers, batches_per_step=4, seed=0) as pool:
+        torch.testing.assert_close(train(model, pool), train(plain, PlainLoop(plain, 4)))
+    assert not caplog.messages
+
+
+def test_growing_list_warns_once_because_it_may_be_a_memory_bank(caplog):
+    model = make_model([])
+    with gq.torch.WorkerPool(model, 0, batches_per_step=2) as pool:
+        list(pool.backward(lambda model, ids: model.kept.append(ids) or model(ids).sum(), BATCHES))
+    assert [message.split(",")[0] for message in caplog.messages] == ["loss_of appends to kept"]
+
+
+def test_metric_on_the_model_raises_if_it_would_miss_batches():
+    def loss_of(model, ids):
+        model.auc.update(ids / 160, ids % 2)
+        return model.bias.sum()
+
+    model = nn.Linear(1, 1)
+    model.auc = pytest.importorskip("torchmetrics").AUROC("binary")
+    with gq.torch.WorkerPool(model, 0, batches_per_step=1) as pool:
+        list(pool.backward(loss_of, BATCHES[:4]))
+    with (
+        gq.torch.WorkerPool(model, 0, batches_per_step=2) as pool,
+        pytest.raises(gq.InvalidArgumentError, match=r"adds to auc, .*step\.outputs"),
+    ):
+        list(pool.backward(loss_of, BATCHES[:4]))
+    assert len(model.auc.preds) == 4
