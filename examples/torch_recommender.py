@@ -46,7 +46,7 @@ def load_ratings():
 
 
 checkpoint = sys.argv[1] if len(sys.argv) > 1 else None
-torch.manual_seed(0)
+torch.manual_seed(0)  # This also decides the pool's seed, which a resumed run must share.
 training, validation = load_ratings()
 loader = DataLoader(training, batch_size=128, shuffle=True)
 model = Recommender()

@@ -134,7 +134,7 @@ def train(model: Model, data: Data, checkpoint: Path, num_workers: int = 0, targ
         return BATCHES_PER_STEP * loss_of(model, batch, all_nouns, all_kinds)
 
     with gq.torch.WorkerPool(
-        model, num_workers, batches_per_step=BATCHES_PER_STEP, target=target, optimizer=optimizer
+        model, num_workers, batches_per_step=BATCHES_PER_STEP, seed=0, target=target, optimizer=optimizer
     ) as pool:
         if checkpoint.exists():
             resume(checkpoint, pool, parts)

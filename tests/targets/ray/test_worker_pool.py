@@ -28,7 +28,7 @@ def train(target, num_workers, mark):
                 os._exit(1)
             return {"emb": (ids, rows - 1)}
 
-        with gq.WorkerPool(group, num_workers, batches_per_step=3) as pool:
+        with gq.WorkerPool(group, num_workers, batches_per_step=3, seed=0) as pool:
             for step in pool.apply(gradient_of, range(61)):
                 params.update(step.num_batches, timeout=0)
         return params.export("emb")

@@ -185,7 +185,7 @@ def check_like_one_process(name, results):
 def workers(libraries):
     """One pool for all models, because each of its workers takes seconds to import the libraries."""
     models = torch.nn.ModuleDict()
-    with gq.torch.WorkerPool(models, 2, batches_per_step=BATCHES_PER_STEP) as pool:
+    with gq.torch.WorkerPool(models, 2, batches_per_step=BATCHES_PER_STEP, seed=0) as pool:
         yield models, pool
 
 
@@ -205,7 +205,7 @@ def test_models_learn_on_ray_as_in_one_process(ray_cluster, libraries):
     models = torch.nn.ModuleDict({name: made.model for name, made in cases.items()})
     optimizer = torch.optim.SGD(models.parameters(), RATE)
     options = {"target": "ray", "optimizer": optimizer, "worker_options": {"runtime_env": {"env_vars": libraries}}}
-    with gq.torch.WorkerPool(models, 1, batches_per_step=BATCHES_PER_STEP, **options) as pool:
+    with gq.torch.WorkerPool(models, 1, batches_per_step=BATCHES_PER_STEP, seed=0, **options) as pool:
         assert pool.parameters is not None
         for name, made in cases.items():
             made.optimizer = optimizer
