@@ -84,6 +84,7 @@ def test_table_and_incremental_exports_match_a_dict_model(make, tmp_path, monkey
     @given(st.integers(1, 3), st.none() | st.integers(1, 4), st.lists(ACTIONS, min_size=15, max_size=30))
     def check(admit_after, evict_after, actions):
         plain, saved, received, since = PlainTable(admit_after, evict_after), None, {}, None
+        was_loaded = False
         options = {"init": INIT, "seed": 3, "admit_after": admit_after, "evict_after": evict_after}
         with gq.Parameters(group, Adagrad(1.0, 0, 1), **options) as params:
             for action, ids in [*actions, ("send", [])]:
@@ -102,10 +103,10 @@ def test_table_and_incremental_exports_match_a_dict_model(make, tmp_path, monkey
                     assert as_dict(gq.load_tables(tmp_path).export_rows("emb")) == plain.rows()
                 elif action == "load" and saved:
                     params.load(tmp_path)
-                    plain, received, since = pickle.loads(saved), {}, None
+                    plain, received, was_loaded = pickle.loads(saved), {}, True  # `since` stays as it is.
                 elif action == "send":
                     news = params.export_rows("emb", since)
-                    assert news.clock == plain.clock and (news.last >= (since or 0)).all()
+                    assert news.clock == plain.clock and (was_loaded or (news.last >= (since or 0)).all())
                     received, since = received | as_dict(news), news.clock
                     limit = news.evict_after or np.inf
                     received = {id_: one for id_, one in received.items() if news.clock - one[1] < limit}
@@ -364,3 +365,24 @@ def test_export_since_a_clock_from_before_a_load_has_the_changed_rows(make, rest
         for _ in range(5):
             step(params, [3])
         assert params.export_rows("emb", params.export_rows("emb", news.clock).clock).ids.tolist() == [3]
+
+
+@pytest.mark.linux
+def test_exports_are_incremental_again_after_a_rollback_but_not_for_a_clock_from_before_it(make, tmp_path):
+    with gq.Parameters(make.group(KEYED), SGD(1.0)) as params:
+        step(params, [1])
+        step(params, [2])
+        params.save(tmp_path)
+        since = None
+        for _ in range(3):
+            step(params, [1])
+            since = params.export_rows("emb", since).clock
+        before = since
+        params.load(tmp_path)
+        since = params.export_rows("emb").clock
+        for id_ in 3, 4, 5:
+            step(params, [id_])
+            news = params.export_rows("emb", since)
+            assert news.ids.tolist() == [id_ - 1, id_]
+            since = news.clock
+        assert params.export_rows("emb", before).ids.tolist() == [1, 2, 3, 4, 5]

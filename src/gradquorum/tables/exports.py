@@ -6,32 +6,43 @@ lacks, so the holder gets all rows.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import Protocol, TypeVar
 
-if TYPE_CHECKING:
-    from gradquorum.tables.keyed import KeyedRows
+
+class _Export(Protocol):
+    @property
+    def clock(self) -> int: ...
+
+
+E = TypeVar("E", bound=_Export)
 
 
 class ExportLog:
-    """Remembers which clock values the exports of one table have returned since its last load."""
+    """Remembers the clock values that the exports of one table have returned."""
 
     def __init__(self) -> None:
         self._num_loads = 0
-        self._lowest = 0
-        """The lowest clock value that was returned only after the last load."""
-        self._highest = -1
+        self._current = range(0)
+        """The clock values from the first to the latest export after the last load."""
+        self._held = Counter[int]()
+        """The clock values that were returned, and have not come back as `since` yet."""
+        self._outdated: set[int] = set()
+        """The values that were held during a load. The clock may reach them again."""
 
-    def export(self, read: Callable[[int | None], KeyedRows], since: int | None, num_loads: int) -> KeyedRows:
+    def export(self, read: Callable[[int | None], E], since: int | None, num_loads: int) -> E:
         """Return ``read(since)``, or all rows if `since` may predate the last of the table's `num_loads` loads."""
-        is_first = num_loads != self._num_loads
-        if since is not None and num_loads and (is_first or not self._lowest <= since <= self._highest):
+        if num_loads != self._num_loads:
+            self._outdated.update(self._held)
+            self._num_loads, self._current, self._held = num_loads, range(0), Counter()
+        if since is not None and num_loads and (since not in self._current or since in self._outdated):
             since = None
         found = read(since)
         if since is not None and since > found.clock:  # This `since` is from another run.
             found = read(None)
-        if is_first:
-            self._lowest = max(found.clock, self._highest + 1)
-        self._highest = max(self._highest, found.clock)
-        self._num_loads = num_loads
+        self._current = range(self._current.start if self._current else found.clock, found.clock + 1)
+        self._held[found.clock] += 1
+        if since is not None and (count := self._held.pop(since, 0)) > 1:
+            self._held[since] = count - 1
         return found
