@@ -241,22 +241,15 @@ def test_cache_with_a_graph_is_recomputed_for_each_batch(pool_for):
     assert check_like_one_process(pool_for, model, loss_of)[0].cache is None
 
 
-@pytest.mark.parametrize("write", [lambda bank: bank.add_(1), lambda bank: bank.data.add_(1)], ids=["seen", "unseen"])
-def test_large_buffer_written_by_every_batch_is_synchronized(pool_for, write):
+@pytest.mark.parametrize("alias", [lambda bank: bank, lambda bank: bank.data], ids=["seen", "unseen"])
+def test_large_buffer_written_by_every_batch_is_synchronized(pool_for, alias):
+    def write(bank):
+        return alias(bank).mul_(2).add_(1)  # Adding alone would be a running total, which raises.
+
     model = nn.Linear(1, 1)
     model.register_buffer("bank", torch.zeros(100_000))
     check_like_one_process(pool_for, model, lambda model, _: model.weight.sum() * write(model.bank)[5].clone())
-    assert model.bank[0] == 5
-
-
-def test_late_untracked_write_to_a_large_buffer_raises(pool_for):
-    model = nn.Linear(1, 1)
-    model.register_buffer("bank", torch.zeros(100_000))
-    with pytest.raises(
-        gq.InvalidArgumentError, match=r"m.bank: this value was modified .* too large for the pool to check"
-    ):
-        for step in pool_for(model).backward(lambda model, _: model.weight.sum(), range(60)):
-            model.bank.data.add_(step.number == 5)
+    assert model.bank[0] == 31
 
 
 def reverse(array):
@@ -288,15 +281,16 @@ def test_value_written_at_every_step_is_synchronized_at_any_size(pool_for, kind)
 
 
 @pytest.mark.parametrize("kind", LARGE)
-def test_late_write_raises_before_the_loop_ends(pool_for, kind):
-    make, write, _ = LARGE[kind]
+def test_rare_write_is_synchronized_at_any_size(pool_for, kind):
+    make, write, read = LARGE[kind]
     model = nn.Linear(1, 1)
-    with pytest.raises(gq.InvalidArgumentError, match=r"m\.data: this value was modified"):
-        for step in pool_for(model).backward(lambda model, _: model.bias.sum(), range(24)):
-            if step.number == 1:
-                model.data = make()
-            if step.number == 5:
-                write(model.data)
+    model.data = make()
+    for step in pool_for(model).backward(lambda model, _: (model.bias.sum(), float(read(model.data))), iter(range(36))):
+        assert step.outputs == [float(read(model.data))] * 3
+        if step.number == 6:
+            model.data = make()
+        if step.number in (4, 10):
+            write(model.data)
 
 
 def test_late_write_by_the_loss_function_raises_before_the_loop_ends():
@@ -307,22 +301,6 @@ def test_late_write_by_the_loss_function_raises_before_the_loop_ends():
         pytest.raises(gq.InvalidArgumentError, match="bank: this value was modified"),
     ):
         list(pool.backward(lambda model, number: model.bias.sum() + model.bank.data.add_(number == 5)[0], range(8)))
-
-
-@pytest.mark.parametrize("breaks", [False, True])
-def test_late_write_warns_in_a_loop_of_unknown_length(caplog, breaks):
-    model = nn.Linear(1, 1)
-    model.order = np.arange(100_000)
-    model.constant = [Config(np.ones(3)), model.weight, object(), collections.OrderedDict(a="b"), np.int64(3)] * 20
-    model.constant.append(model.constant)
-    with gq.torch.WorkerPool(model, 0) as pool:
-        for step in pool.backward(lambda model, _: model.weight.sum(), iter(range(9))):
-            torch.optim.SGD(model.parameters()).step()
-            if step.number == 5:
-                reverse(model.order)
-            if step.number == 7 and breaks:
-                break
-    assert [message.split()[0] for message in caplog.messages] == ["order"]
 
 
 @pytest.mark.parametrize(("step_seconds", "names"), [(0.05, ["history"]), (1, [])])
