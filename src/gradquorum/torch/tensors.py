@@ -45,7 +45,8 @@ def as_array(tensor: torch.Tensor) -> NDArray[Any]:
     permanently non-resizable.
     """
     typestr = _TYPESTRS[tensor.dtype]
-    interface = {"version": 3, "data": (tensor.data_ptr(), False), "shape": tensor.shape, "typestr": typestr}
+    address = torch.Tensor.data_ptr(tensor)  # Under `enable`, a parameter's own method would end deferred updates.
+    interface = {"version": 3, "data": (address, False), "shape": tensor.shape, "typestr": typestr}
     return np.asarray(SimpleNamespace(__array_interface__=interface, owner=tensor))
 
 

@@ -29,6 +29,7 @@ from gradquorum.torch.automatic.closing import report_at_exit
 from gradquorum.torch.automatic.matrices import Matrices
 from gradquorum.torch.patches import SWAP_TENSORS, TO_DLPACK, Function, Patches
 from gradquorum.torch.report import ledger
+from gradquorum.torch.weights.addresses import parameter_address
 from gradquorum.torch.weights.state_dicts import save_and_track
 
 if TYPE_CHECKING:
@@ -72,6 +73,9 @@ class _Switch:
         # A table is a plain parameter before its first step and after an evaluation, which is when programs save it.
         if _compat.SAVE_METHOD in vars(torch.nn.Module):
             self._patches.wrap(torch.nn.Module, _compat.SAVE_METHOD, functools.partial(save_and_track, LARGE))
+        if defers and "data_ptr" not in vars(torch.nn.Parameter):
+            torch.nn.Parameter.data_ptr = lambda self: parameter_address(LARGE, self)  # type: ignore[method-assign]
+            self._patches.callback(delattr, torch.nn.Parameter, "data_ptr")
         for kind in Adam, AdamW, Adagrad, SGD, SparseAdam:
             if not self._wrap_step(kind):
                 _logger.warning("torch.optim.%s is not sped up, because its step has been replaced", kind.__name__)
@@ -175,6 +179,8 @@ def enable(*, defer: bool = True, quiet: bool = False) -> AbstractContextManager
 
     * While a table is being trained, its weight and its gradient are tensor subclasses, so `type(weight)` changes.
       So does the type of its tensor in a `state_dict` that you keep during training.
+    * `enable` notices ``weight.data_ptr()``, and then keeps that table up to date. An address can show out-of-date
+      rows if you took it before `enable`, or from another tensor or a storage that you have since dropped.
     * `enable` patches `to_dlpack` in the globals of every module, which covers imports. If you stored that function
       elsewhere before calling `enable`, it can export out-of-date rows.
     * `torch.compile`, TorchScript or `disable` can raise while another thread uses a table. A second thread can also

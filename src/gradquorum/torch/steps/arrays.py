@@ -94,7 +94,8 @@ def gradient_of(
         grad = -grad
     else:
         memory = _memory_of(parameter)
-        if -grad.nbytes < grad.data_ptr() - memory.data_ptr() < memory.nbytes:  # The kernels' arrays must not overlap.
+        distance = grad.data_ptr() - Tensor.data_ptr(memory)  # As in `as_array`, avoid the parameter's own method.
+        if -grad.nbytes < distance < memory.nbytes:  # The kernels' arrays must not overlap.
             grad = grad.clone()
     return ids, as_matrix(grad.contiguous())
 

@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from gradquorum.torch import _compat
+from gradquorum.torch.weights.addresses import is_storage_kept
 from gradquorum.torch.weights.base import memory_of
 from gradquorum.torch.weights.deferred import DeferredUpdates, flush_if_private
 from gradquorum.torch.weights.state_dicts import Record, tracked
@@ -25,8 +26,6 @@ from gradquorum.torch.weights.watched import Alias, Watched
 
 _COPIERS = Tensor.__deepcopy__.__code__, Tensor.__reduce_ex__.__code__
 """These methods check a tensor's class more than once, so the class must not change while they run."""
-_collected_for: weakref.WeakSet[Record] = weakref.WeakSet()
-"""The records for which another garbage collection would be in vain."""
 
 
 class KeptTensors:
@@ -45,8 +44,6 @@ class KeptTensors:
         deferred, memory = weight.deferred, weight.memory()
         earlier, self._records = self._records, weakref.WeakSet()
         kept = tracked(id(memory.untyped_storage()))
-        if kept and _compat.SAVE_LEAKS:
-            _release_saved_storage(memory, {record for _, record in kept})
         if kept and deferred.is_private and _may_watch(memory):
             for tensor, record in kept:
                 if _try_watch(tensor, record, memory) and type(tensor) is Alias:
@@ -63,7 +60,7 @@ class KeptTensors:
 
 def _may_watch(memory: Tensor) -> bool:
     # A kept tensor may be the input of a compiled graph, which does not support an `Alias`.
-    return not (memory.is_shared() or _is_storage_kept(memory) or _compat.has_compiled())
+    return not (memory.is_shared() or is_storage_kept(memory) or _compat.has_compiled())
 
 
 def _try_watch(tensor: Tensor, record: Record, memory: Tensor) -> bool:
@@ -97,24 +94,6 @@ def unwatch_kept_tensors() -> None:
             with tensor.deferred.lock:
                 if become(tensor, tensor.as_plain("a kept state_dict"), tensor.grad):
                     record.predecessor = None
-
-
-def _is_storage_kept(memory: Tensor) -> bool:
-    """Return whether the program holds a tensor's storage object, as `torch.save` does while it writes."""
-    unknown = torch.empty(1, device="cpu")
-    return sys.getrefcount(memory.untyped_storage()) > sys.getrefcount(unknown.untyped_storage())
-
-
-def _release_saved_storage(memory: Tensor, records: set[Record]) -> None:
-    """Collect garbage if `torch.save` may have leaked a storage. A training loop may never trigger a collection."""
-    if gc.isenabled() and not _collected_for.issuperset(records):
-        for generation in 1, 2:  # A full collection is slow, and rarely needed.
-            if _is_storage_kept(memory):
-                gc.collect(generation)
-        if _is_storage_kept(memory):
-            _collected_for.update(record for _, record in tracked())
-    if not _is_storage_kept(memory):
-        _collected_for.difference_update(records)
 
 
 def _is_any_thread_copying() -> bool:

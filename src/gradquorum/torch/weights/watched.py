@@ -21,6 +21,7 @@ from gradquorum.core.engine import get_engine
 from gradquorum.core.engine.dense_adam import Floats
 from gradquorum.torch import _compat
 from gradquorum.torch.tensors import as_array
+from gradquorum.torch.weights.addresses import give_address
 from gradquorum.torch.weights.base import (
     NEED_NO_VALUES,
     READ_MEMORY,
@@ -33,7 +34,7 @@ from gradquorum.torch.weights.base import (
 from gradquorum.torch.weights.deferred import DeferredUpdates, is_weight_of
 from gradquorum.torch.weights.reads import LOOKUP_COST, OPERATION_COST
 from gradquorum.torch.weights.row_lookups import LOOKUPS, written_ids
-from gradquorum.torch.weights.state_dicts import track
+from gradquorum.torch.weights.state_dicts import track, tracked
 
 _NEED_NO_FLUSH = NEED_NO_VALUES | {"stride", "storage_offset", "is_pinned", "is_neg", "is_conj", "new_empty_strided"}
 """The functions that use only a tensor's metadata."""
@@ -158,6 +159,9 @@ class Watched(Tensor):
                 return _alias(function, args[0])
             if name == "data=" and args[0] is args[1]:  # A no-op `Module.to` runs `weight.data = weight`.
                 return None
+            if name == "data_ptr":  # Savers such as safetensors read a `state_dict` through its addresses.
+                is_for_saving = any(one is args[0] for one, _ in tracked())
+                return give_address(args[0].flushed_memory(name), is_for_saving=is_for_saving)
             if name not in _MAY_DO_NOTHING:
                 _prepare_full_access(name, (*args, *kwargs.values()))
             if name in READ_MEMORY and isinstance(args[0], Watched):
@@ -176,7 +180,8 @@ class Watched(Tensor):
         if name not in _NEED_NO_FLUSH:
             for one in find(Watched, (*args, *kwargs.values())):
                 one.deferred.prepare_full_access(one, name)
-        if all(issubclass(kind, Watched) for kind in types):
+        # Turning dispatch off would hide the operator from a tracer.
+        if all(issubclass(kind, Watched) for kind in types) and not _compat.is_simulated():
             with _compat.unguarded(), _compat.undispatched():
                 return operator(*args, **kwargs)
         args, kwargs = replaced(Watched, memory_of, (args, kwargs))
