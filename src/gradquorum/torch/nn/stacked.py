@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Generic, Self, TypeVar
 
 import torch
@@ -16,6 +17,12 @@ from gradquorum.torch.nn.stacked_ids import Layout, join_bags
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
 E = TypeVar("E", nn.Embedding, nn.EmbeddingBag)
+
+
+class PaddingRow(int):
+    """One padding row that stands for all `rows` of a stack. A sharded table writes to all of them."""
+
+    rows: Sequence[int]
 
 
 class AbstractStack(nn.Module, Generic[E]):
@@ -58,8 +65,39 @@ class AbstractStack(nn.Module, Generic[E]):
         self.embedding.reset_parameters()
         self._zero_padding_rows()
 
+    def apply(self, fn: Callable[[nn.Module], None]) -> Self:
+        """Like `Module.apply`. If `fn` zeros the row `padding_idx` of `embedding`, all padding rows become zeros."""
+        rows, embedding = self._layout.padding_rows, self.embedding
+        if not rows or not isinstance(embedding, (nn.Embedding, nn.EmbeddingBag)):
+            return super().apply(fn)
+        # Prefer a nonzero row, so that a row of zeros afterwards is the work of `fn`.
+        stand_in = PaddingRow(next(iter(self._nonzero_padding_rows()), rows[0]))
+        stand_in.rows = rows
+        original, embedding.padding_idx = embedding.padding_idx, stand_in
+        try:
+            embedding.apply(fn)
+        finally:
+            embedding.padding_idx = original
+        if (nonzero := self._nonzero_padding_rows()) and stand_in not in nonzero:
+            self._zero_padding_rows()
+        for child in self.children():
+            if child is not embedding:
+                child.apply(fn)
+        fn(self)
+        return self
+
+    def _nonzero_padding_rows(self) -> list[int]:
+        """Return the padding rows that are not zeros, if this process has the table's values."""
+        rows, weight = self._layout.padding_rows, self.weight
+        is_here = type(weight) in (nn.Parameter, SparsifiedWeight) and not weight.is_meta
+        if not is_here or weight.shape != (self._layout.num_rows, self.embedding_dim):  # FSDP flattens a parameter.
+            return []
+        with torch.no_grad():
+            are_nonzero = weight[torch.tensor(rows, device="cpu")].any(1).tolist()
+        return list(itertools.compress(rows, are_nonzero))
+
     def _zero_padding_rows(self) -> None:
-        if self._layout.padding_rows:
+        if self._layout.padding_rows and not self.weight.is_meta:  # A write on ``meta`` would count as an initializer.
             with torch.no_grad():
                 self.weight[torch.tensor(self._layout.padding_rows, device="cpu")] = 0
 

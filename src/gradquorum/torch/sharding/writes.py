@@ -18,6 +18,7 @@ from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.tables.initializers import Initializer, Normal, Uniform
 from gradquorum.tables.settings import check_ids
 from gradquorum.torch import _compat
+from gradquorum.torch.nn.stacked import PaddingRow
 from gradquorum.torch.patches import Function, Patches
 from gradquorum.torch.sharding.channel import Ints
 from gradquorum.torch.sharding.shard import FixedShard
@@ -112,7 +113,7 @@ def split_index(shard: FixedShard, index: Any) -> tuple[Ints | range, int | slic
 
 
 def _as_assignment(shard: FixedShard, index: object, value: object) -> Write | None:
-    selection = split_index(shard, index)
+    selection = split_index(shard, list(index.rows) if isinstance(index, PaddingRow) else index)
     if selection is None or isinstance(value, AbstractRemoteTable) or getattr(value, "is_meta", False):
         return None
     ids, columns = selection
