@@ -17,10 +17,11 @@ from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.system.signals import HeldSignals
 from gradquorum.torch.sharding.gradient import ShardedTableGradient
 from gradquorum.torch.sharding.group import GROUPS, parts_in
-from gradquorum.torch.sharding.shard import AbstractShard, State
+from gradquorum.torch.sharding.shard import AbstractShard, FixedShard, State
 from gradquorum.torch.sharding.weight import ShardedTable
 from gradquorum.torch.weights.partial import InMemory, PartialTensor
 from gradquorum.torch.weights.row_operations import Rows
+from gradquorum.torch.weights.tracing import is_traced
 
 _SHARDED_STATE = (
     "an optimizer's state that is sharded over the ranks; read or change it inside `with ddp.gathered(optimizer):`"
@@ -119,8 +120,16 @@ def groups_with_shards(optimizer: Optimizer) -> Iterator[list[dict[str, Any]]]:
     if not tables:
         yield optimizer.param_groups
         return
+    if is_traced():
+        raise InvalidArgumentError(
+            f"step: a tracer cannot record the update of the sharded table {tables[0].member!r}; call step outside the "
+            "traced function. Nothing has changed"
+        )
     with contextlib.ExitStack() as undo:
         undo.enter_context(HeldSignals()).hold()  # No checkpoint may see half a step.
+        for shard in tables[0].group.shards:  # This includes frozen tables, which may be in no optimizer.
+            if isinstance(shard, FixedShard) and shard.drawn_rows is not None:
+                shard.check_initialized()
         for group in {table.group for table in tables}:
             undo.enter_context(group.channel.exclusively("step"))
         updated = [table for table in tables if _prepare_shard(optimizer, table.shard, undo)]

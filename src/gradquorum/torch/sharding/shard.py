@@ -25,6 +25,7 @@ from gradquorum.torch.sharding.leftovers import Leftovers
 from gradquorum.torch.tensors import as_array, as_sparse, with_huge_pages
 from gradquorum.torch.weights.gradients import KeyedGradient, TableGradient
 from gradquorum.torch.weights.keyed import OPTIMIZERS, KeyedWeight
+from gradquorum.torch.weights.meta import lost_initializer_error, sample_ids
 from gradquorum.torch.weights.module_table import ModuleTable, remove_from_state
 from gradquorum.torch.weights.row_operations import Rows
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
@@ -112,6 +113,8 @@ class FixedShard(AbstractShard):
     """A shard of an `nn.Embedding` or `nn.EmbeddingBag`. A row's local id is its slot."""
 
     local: SparsifiedWeight
+    drawn_rows: Floats | None = None
+    """A sample of the rows, while the program still has to replace them."""
 
     def __init__(self, name: str, weight: Tensor, channel: Channel, is_sparse: bool) -> None:
         super().__init__(name, weight, channel)
@@ -143,6 +146,19 @@ class FixedShard(AbstractShard):
         rows = self._rows()
         for some in slices(len(rows), INIT_CHUNK_ELEMENTS // rows.shape[1]):
             rows[some] = initializer.draw(seed, self.name, self.slots.ids(some), rows.shape[1])
+        self.drawn_rows = None
+
+    def expect_initializer(self) -> None:
+        """Make the first step raise unless the table is initialized or loaded before it."""
+        self.drawn_rows = self.local.read_rows(sample_ids(self.max_rows))
+
+    def check_initialized(self) -> None:
+        """Raise if no rank's rows have changed since `expect_initializer`. This is a collective."""
+        assert self.drawn_rows is not None
+        is_unchanged = np.array_equal(self.drawn_rows, self.local.read_rows(sample_ids(self.max_rows)))
+        if self.channel.announce(f"the first step of {self.name}", flags=int(is_unchanged)).flags.all():
+            raise lost_initializer_error(self.name, "initialize it on all ranks after wrapping the model")
+        self.drawn_rows = None
 
     def assign(self, ids: Ints | range, rows: Tensor, columns: int | slice = slice(None)) -> None:
         """Overwrite rows with rank 0's values, in pieces. This is a collective, with the same ids on all ranks."""

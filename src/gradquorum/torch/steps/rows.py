@@ -22,6 +22,7 @@ from gradquorum.torch.steps.stepper import AbstractStepper, Action, Group
 from gradquorum.torch.weights.gradients import has_rows
 from gradquorum.torch.weights.keyed import OPTIMIZERS, KeyedWeight
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
+from gradquorum.torch.weights.tracing import is_traced
 
 if TYPE_CHECKING:
     from gradquorum._native import UpdateBatch
@@ -106,6 +107,11 @@ class AbstractRowStepper(AbstractStepper):
             raise InvalidArgumentError(
                 f"step: {name}={group[name]!r} is not supported for keyed tables; put the table in a parameter group "
                 "without that option. Nothing has changed"
+            )
+        if is_traced():
+            raise InvalidArgumentError(
+                "step: a tracer cannot record the update of a keyed table; call step outside the traced function. "
+                "Nothing has changed"
             )
         OPTIMIZERS.add(self.optimizer)
         parameter.own.attach_optimizer_state(  # `own` wraps the parameter's keyed table.

@@ -18,6 +18,14 @@ from gradquorum.torch import _compat
 from gradquorum.torch.weights.table import AbstractTableWeight
 
 
+def is_traced() -> bool:
+    """Return whether a tracer records this thread. Its trace would not include our kernels."""
+    try:
+        return _compat.is_tracing() or _compat.is_simulated()
+    except ImportError:  # The row optimizers must work without PyTorch's private names.
+        return False
+
+
 def record(lookup: Callable[..., Tensor], weight: AbstractTableWeight, ids: object, *options: object) -> Tensor:
     """Return `lookup(weight, ids, *options)`, and record the call so that each run of the trace repeats it."""
     if _compat.is_in_onnx_export():
