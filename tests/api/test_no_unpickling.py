@@ -30,8 +30,7 @@ PICKLING_FILES = {
     "pool/pickling.py",
     "pool/script.py",  # These two rebuild code within the pool's pickles.
     "torch/pool/compiled.py",
-    "pool/variables.py",  # These two pickle values only to compare them.
-    "torch/pool/fingerprints.py",
+    "pool/variables.py",  # It pickles values to compare them.
 }
 MARKS_MEMORY = "from pickle import PickleBuffer"
 """An allowed import. `PickleBuffer` marks memory that Ray can send without a copy, and deserializes nothing."""

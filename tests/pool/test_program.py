@@ -7,7 +7,6 @@ import os
 import signal
 import sys
 import textwrap
-import threading
 import traceback
 import types
 import uuid
@@ -155,22 +154,40 @@ def test_only_changed_data_is_sent_and_only_once(results, files, tmp_path):
     assert list(results(data.read)) == [first]
 
 
-def test_changed_unpicklable_variable_warns_once(results, files):
-    config = files.load("config", "import threading\nlock = threading.Lock()\nscale = 1\ndef read(): return scale")
-    config.scale = [5, threading.Lock()]
-    with pytest.warns(UserWarning, match=r"config\.scale differs in the workers and cannot be sent .*lock"):
-        assert list(results(config.read)) == [1]
-    assert list(results(config.read)) == [1]
+def test_settings_that_hold_a_lock_reach_the_workers(results, files):
+    config = files.load(
+        "config",
+        """
+        import threading
+        class Settings:
+            def __init__(self): self.lock, self.scale = threading.Lock(), 1
+        settings = Settings()
+        def read():
+            with settings.lock: return settings.scale
+        """,
+    )
+    config.settings.scale = 5
+    assert list(results(config.read)) == [5]
 
 
-def test_replacement_worker_gets_the_code_and_data_from_the_start_of_the_loop(results, files):
+def test_unpicklable_part_of_a_variable_raises_only_in_a_worker_that_uses_it(results, files, tmp_path):
+    text = "settings = {}\ndef read(): return settings['scale']\ndef write(): settings['log'].write('x')"
+    config = files.load("config", text)
+    with open(tmp_path / "log", "w") as log:
+        config.settings.update(scale=5, log=log)
+        assert list(results(config.read)) == [5]
+        with pytest.raises(gq.InvalidArgumentError, match=r"config\.settings: cannot be pickled .* open file"):
+            list(results(config.write))
+
+
+def test_replacement_worker_gets_the_imported_code_and_the_current_data(results, files):
     config = files.load("config", "scale = [0]")
     files.load("removed", "one = 1")
     text = "from . import config, removed\ndef read(): return config.scale[0] * removed.one"
     losses = files.load("losses", text)
     config.scale[0] = 1
     for result in results(losses.read, kills=1):
-        assert result == 1
+        assert result == config.scale[0]
         files.write("losses", f"{text} * 10")
         files.write("config", "scale = [")
         (files.folder / "removed.py").unlink(missing_ok=True)

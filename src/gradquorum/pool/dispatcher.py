@@ -97,11 +97,9 @@ class Dispatcher:
             error = failed.args[0]
         else:
             self._is_consistent = True
-            self._program.warn()
             return results
         self._schedule.begin(0, self._clock())
         self._is_consistent = True
-        self._program.warn()  # Warn about global variables that differ in the workers, which may explain the error.
         raise error
 
     def wait_for_tasks(self, from_step: int) -> None:

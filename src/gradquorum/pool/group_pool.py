@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Hashable, Iterable, Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -19,7 +19,10 @@ from gradquorum.api.internal import apply_quietly, spec_of, target_of
 from gradquorum.core.errors import GradQuorumError, InvalidArgumentError
 from gradquorum.core.values.receipts import ApplyStatus
 from gradquorum.pool.loop import AbstractPool, AbstractWork, Chief, Steps
-from gradquorum.pool.pickling import Call, Packer, reduce_generator, unpack
+from gradquorum.pool.mirror.anatomy import Anatomy
+from gradquorum.pool.mirror.chief import ChiefMirror
+from gradquorum.pool.mirror.worker import Layout, Place, WorkerMirror
+from gradquorum.pool.pickling import PLAIN, Call, Packer, reduce_global_generator, unpack
 from gradquorum.pool.worker import AbstractJob, Answer, Parcel, Task, seeded
 from gradquorum.targets.process.protocol.keys import known_key, remember_key
 
@@ -117,10 +120,9 @@ class WorkerPool(AbstractPool):
 
         Args:
             gradient_of: a function that returns a batch's gradient in the form that `AccumulatorGroup.apply` accepts,
-                or ``(gradient, anything)``. This call sends the workers a copy of the function and of the variables
-                that it captures. To see updates, the function must therefore read the parameters from `Parameters` or
-                from a `gradquorum.shared_table`, an array in shared memory. The function may run twice for one
-                batch.
+                or ``(gradient, anything)``. The workers get a copy of the function and of all that it refers to, and
+                each step sends them what the loop's body has changed. A changed array is sent whole, so keep large
+                tables in `Parameters` or a `gradquorum.shared_table`. The function may run twice for one batch.
             batches: any iterable of picklable objects. If it has a `len`, the returned iterator has one too.
             weight: a function that returns a batch's weight, for accumulators that use ``"MEAN_BY_WEIGHT"``.
                 It runs in this process.
@@ -220,18 +222,23 @@ class _Work(AbstractWork[PoolStep]):
     """The chief's side of one `WorkerPool.apply` loop."""
 
     def __init__(self, round_: _Round, gradient_of: Callable[[Any], Any], is_inline: bool) -> None:
-        self._round, self._is_inline = round_, is_inline
-        job = _Job(round_.group, gradient_of, is_inline)
-        if is_inline:  # There are no workers. Skip pickling, so that the parameters need not be shareable.
-            self.job = Parcel(job)
+        self._round, self._gradient_of, self._is_inline = round_, gradient_of, is_inline
+        self._anatomy = Anatomy(PLAIN)
+        self._pack_job()
+
+    def _pack_job(self) -> None:
+        self._mirror = ChiefMirror(self._gradient_of, "gradient_of", self._anatomy, is_inline=self._is_inline)
+        layout = self._mirror.layout()
+        if self._is_inline:  # There are no workers. Skip pickling, so that the parameters need not be shareable.
+            self.job = Parcel(_Job(self._round.group, layout, is_inline=True))
             return
         packer = Packer(is_job=True)
-        address = target_of(round_.group).address
+        address = target_of(self._round.group).address
         if isinstance(address, str) and (key := known_key(address)):
             # Workers need the server's authentication key, which a pickled group omits.
             packer.add(Call(remember_key, (address, key)), "key")
-        packer.add(gradient_of, "gradient_of", reduce_generator)
-        self.job = Parcel(packer.add(job, "group").finish())
+        packer.add(layout, "gradient_of", reduce_global_generator, may_omit=True)
+        self.job = Parcel(packer.add(Call(_Job, (self._round.group, layout, False)), "group").finish())
 
     def pack(self, batch: Any, what: str) -> bytes:
         return Packer(stays_here=self._is_inline).add(batch, what).finish()
@@ -240,7 +247,15 @@ class _Work(AbstractWork[PoolStep]):
         return unpack(batch)[0]
 
     def begin(self) -> int:
+        if not self._is_inline:  # Otherwise the function runs on the originals.
+            with self._anatomy.reading_once():
+                self._mirror.update()
+                if self._mirror.is_outdated:
+                    self._pack_job()
         return self._round.begin()
+
+    def parcels(self, wanted: set[Hashable]) -> Mapping[Hashable, Parcel]:
+        return self._mirror.parcels
 
     def finish(self, number: int, results: list[bytes], weights: list[float]) -> PoolStep | None:
         counts, outputs = zip(*(unpack(result)[0] for result in results), strict=True)
@@ -259,13 +274,17 @@ class _Work(AbstractWork[PoolStep]):
 class _Job(AbstractJob):
     """The worker's side of one `WorkerPool.apply` loop: calls `gradient_of`, and submits the gradient."""
 
-    def __init__(self, group: AccumulatorGroup, gradient_of: Callable[[Any], Any], is_inline: bool) -> None:
-        self._group, self._gradient_of, self._is_inline = group, gradient_of, is_inline
+    def __init__(self, group: AccumulatorGroup, layout: Layout, is_inline: bool) -> None:
+        self._group, self._is_inline = group, is_inline
+        self._mirror = WorkerMirror(layout, Anatomy(PLAIN))
+
+    def receive(self, key: Place, content: bytes) -> None:
+        self._mirror.receive(key, content)
 
     def run(self, task: Task) -> Answer:
         [batch] = unpack(task.batch)
-        with seeded(task, restores=self._is_inline):
-            returned = self._gradient_of(batch)
+        with seeded(task, self._mirror.generators(), is_inline=self._is_inline):
+            returned = self._mirror.function(batch)
         gradient, output = returned if isinstance(returned, tuple) and len(returned) == 2 else (returned, None)
         if not isinstance(gradient, Mapping):
             raise InvalidArgumentError(

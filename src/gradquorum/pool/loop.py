@@ -9,7 +9,6 @@ import logging
 import math
 import os
 import reprlib
-import sys
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, Mapping, Sequence
@@ -81,9 +80,6 @@ class AbstractWork(ABC, Generic[S]):
 
     def after_last_step(self) -> None:
         """Run checks after the batches are exhausted. A ``break`` skips this, because it could not raise."""
-
-    def after_loop(self) -> None:
-        """Run the final checks, after the batches are exhausted or the user has left the loop."""
 
 
 class Steps(ChiefOnly, Iterator[S]):
@@ -329,9 +325,6 @@ class Chief:
             self.clock.end(len(step_batches))
         else:
             work.after_last_step()
-        # At exit, a generator can be closed after this module's globals have been set to None.
-        if not self._is_closed and sys and not sys.is_finalizing():
-            work.after_loop()
 
     def _step(
         self,

@@ -194,6 +194,11 @@ class SharedTable(np.ndarray[Any, np.dtype[Any]]):
     def __reduce__(self) -> Any:
         return self.__reduce_ex__(2)
 
+    @property
+    def is_shared(self) -> bool:
+        """Whether this array is in shared memory, rather than a copy."""
+        return self._find_memory() is not None
+
     def _find_memory(self) -> MemoryFile | None:
         """Return the shared memory that backs this array or its base, or None for a copy."""
         array: Any = self

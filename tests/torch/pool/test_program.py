@@ -57,8 +57,9 @@ def test_workers_follow_module_level_devices_models_and_schedulers(files, reques
                 setup.optimizer.step()
             setup.scheduler.step()
         exec("def validate(model=model): pass", vars(setup))
-        with pytest.warns(UserWarning, match=r"setup\.validate .* refers to the pool's model"):
-            list(pool.backward(setup.loss_of, [ids], timeout=TIMEOUT))
+        list(pool.backward(setup.loss_of, [ids], timeout=TIMEOUT))
+        with pytest.raises(gq.InvalidArgumentError, match=r"setup\.validate: .* refers to the pool's model"):
+            list(pool.backward(lambda model, ids: setup.validate(), [ids], timeout=TIMEOUT))
 
 
 @pytest.mark.parametrize("backend", ["eager", pytest.param("inductor", marks=pytest.mark.soak)])

@@ -8,38 +8,33 @@ from __future__ import annotations
 
 import collections
 import dataclasses
-import enum
-from collections.abc import Iterator, Mapping, Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 
 from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.pool.mirror.anatomy import SCALARS, Anatomy
+from gradquorum.pool.mirror.chief import ChiefMirror
+from gradquorum.pool.mirror.snapshots import Snapshot, is_same
+from gradquorum.pool.mirror.worker import ABSENT
 from gradquorum.torch import _compat
-from gradquorum.torch.pool.fingerprints import SCALARS, Fingerprint, digest, is_dense, items_of
+from gradquorum.torch.pool.anatomy import is_dense, is_record
 
 Key = tuple[int, bool, str]
 """Identifies a state entry: the index of its module, whether it is a buffer, and its name."""
 
 _OF_EVERY_MODULE = frozenset(vars(torch.nn.Module())) - {"training"}
 _VERIFY_AGES = frozenset({1, 2, 15})
-"""Verify the checksum of a large value at the 1st, 2nd and 15th check after its last change.
+"""A worker reads a large value in full at the 1st, 2nd and 15th batch after its last change.
 
-Reading a large value in full is too slow for every check. Most training loops write to a value at every step or never,
-so a few early verifications find most writes.
+Doing so after every batch is too slow. Most loss functions write to a value in every batch or never, so a few early
+verifications find most writes.
 """
 _VERIFY_EVERY = 1024
-"""After that, verify the checksum once per this many checks."""
-ASSIGN_A_COPY = "assign a copy to the attribute after such a write"
-
-
-class _Absent(enum.Enum):
-    ABSENT = 0
-
-
-ABSENT = _Absent.ABSENT
-"""The value of an attribute that a module does not have."""
+"""After that, it does so once per this many batches."""
 
 
 class Change(NamedTuple):
@@ -54,42 +49,27 @@ class _Seen:
     """The record of an entry since its last change."""
 
     value: object
-    fingerprint: Fingerprint
-    digest: object = None
-    """The checksum of the whole value, set by `store_checksum`. It is None if the fingerprint detects every write."""
+    snapshot: Snapshot | None
+    """None if only the value's identity counts."""
     age: int = 0
-    """The number of checks since the last change."""
+    """In a worker, the number of checks since the last change."""
     verified_at: int = 0
-    """The value of `age` when the checksum was last verified."""
+    """The value of `age` when the worker last read the whole value."""
 
 
-class ModelState:
-    """Detects which buffers and attributes have changed since the previous check, without keeping copies of them.
+class ModelState(ABC):
+    """Reads and writes the entries of a model, and finds those that were assigned or changed in place.
 
-    Each call of `changes` is one *check*, which compares each entry's fingerprint with the previous one. A fingerprint
-    can miss a write to a large entry, so some checks also read such an entry in full, and *verify* it against a
-    checksum. If a checksum reveals a write that the fingerprint missed, there are two cases:
-
-    * The previous check also read the entry in full, so the write is new. The entry is reported as changed, and is
-      verified at every later check.
-    * Otherwise the write may be older, and a batch may have used an outdated value. `changes` raises an error.
+    Attributes:
+        first: the object that each mutable entry held when tracking began. The user's loss function may hold a
+            reference to this object. So a worker that receives a change to it overwrites its own copy in place.
     """
 
-    def __init__(self, modules: Mapping[str, torch.nn.Module], parameters: Sequence[torch.Tensor]) -> None:
+    def __init__(self, modules: Mapping[str, torch.nn.Module]) -> None:
         self._paths = list(modules)
         self._modules = list(modules.values())
-        self._parameters = {id(parameter) for parameter in parameters}
         self._seen: dict[Key, _Seen] = {}
-        self._watched: set[Key] = set()
-        """The entries that are verified at every check."""
-        for key, _ in self._entries():
-            self.accept(key)
-        self.first = {key: seen.value for key, seen in self._seen.items() if seen.fingerprint.summary is not None}
-        """The object that each mutable entry held when tracking began.
-
-        The user's loss function may hold a reference to this object. So a worker that receives a change to the object
-        overwrites its own copy in place, instead of replacing it.
-        """
+        self.first = {key: value for key, value in self._entries() if _can_be_overwritten(value)}
 
     def _entries(self) -> Iterator[tuple[Key, Any]]:
         for number, module in enumerate(self._modules):
@@ -132,92 +112,134 @@ class ModelState:
         if (value := self.get(key)) is ABSENT:
             self._seen.pop(key, None)
         else:
-            self._seen[key] = _Seen(value, Fingerprint(value, self._parameters))
-            self.store_checksum(key)
+            self._seen[key] = _Seen(value, None if type(value) in SCALARS else self._snapshot(key, value) or None)
 
-    def store_checksum(self, key: Key) -> None:
-        """Store the checksum for later verification. Call this when an entry is sent to the other process."""
-        seen = self._seen.get(key)
-        if seen is not None and seen.fingerprint.is_partial:
-            seen.digest = digest(seen.value, self._parameters)
-
-    def changes(self, *, verify_all: bool = False) -> dict[Key, Change]:
-        """Return the changes since the last check.
-
-        A changed entry has no checksum yet. To give it one, do either of these before the next check:
-
-        * Send the entry to the other process, and call `store_checksum`.
-        * Reset the entry to the other process's value, and call `accept`.
-
-        Raises:
-            InvalidArgumentError: a large value was modified in a way that earlier checks may have missed.
-        """
-        before = self._seen
-        self._seen = {}
+    def changes(self) -> dict[Key, Change]:
+        """Return the entries that have changed. Each must be passed to `accept` before the next call."""
         changes = {}
+        num_kept = 0
         for key, value in self._entries():
-            seen = before.pop(key, None)
-            if (
-                seen is not None
-                and seen.fingerprint.summary is None  # The value cannot change in place.
-                and (seen.value is value or _is_equal(seen.value, value))
-            ):
-                self._seen[key] = seen
+            if (seen := self._seen.get(key)) is None:
+                changes[key] = Change(value, is_in_place=False)
                 continue
-            fingerprint = Fingerprint(value, self._parameters)
-            is_in_place = seen is not None and seen.value is value
-            if (
-                seen is None
-                or not is_in_place
-                or fingerprint.summary != seen.fingerprint.summary
-                or self._verify_checksum(key, seen, verify_all)
-            ):
-                seen = _Seen(value, fingerprint)
-                changes[key] = Change(value, is_in_place)
-            self._seen[key] = seen
-        return changes | dict.fromkeys(before, Change(ABSENT, False))
+            num_kept += 1
+            if seen.value is not value and not is_same(seen.value, value):
+                changes[key] = Change(value, is_in_place=False)
+            elif seen.snapshot is not None and self._has_changed(key, seen, seen.snapshot):
+                changes[key] = Change(value, is_in_place=True)
+        if num_kept < len(self._seen):
+            changes |= {key: Change(ABSENT, is_in_place=False) for key in self._seen if self.get(key) is ABSENT}
+        return changes
 
-    def _verify_checksum(self, key: Key, seen: _Seen, is_forced: bool) -> bool:
-        """Read an entry in full if its verification is due, and return whether it has changed."""
-        if seen.digest is None:
+    @abstractmethod
+    def _snapshot(self, key: Key, value: object) -> Snapshot | None:
+        """Return a snapshot of an entry's value, or None if only its identity counts."""
+
+    @abstractmethod
+    def _has_changed(self, key: Key, seen: _Seen, snapshot: Snapshot) -> bool:
+        """Return whether an entry's value has changed in place."""
+
+
+class ChiefState(ModelState):
+    """Finds every change that the loop's body makes, by reading each entry in full.
+
+    An object or a dict in an attribute is left to the mirror, which sends only its changed parts. That ends when the
+    attribute has to be sent whole.
+    """
+
+    def __init__(self, modules: Mapping[str, torch.nn.Module], anatomy: Anatomy, mirror: ChiefMirror) -> None:
+        super().__init__(modules)
+        self._anatomy = anatomy
+        self._mirror = mirror
+        self._due: set[Key] = set()
+        """The entries to send in the first step, because a worker finds their random generators only in a parcel."""
+        for key, value in self._entries():
+            self._seen[key] = seen = _Seen(value, None)
+            if type(value) in SCALARS or not self._is_read(key):
+                continue
+            is_whole = key[1] or isinstance(value, torch.Tensor | np.ndarray | list | set | collections.deque)
+            borders = () if is_whole else mirror.attach(key, self.module_of(key), key[2])
+            seen.snapshot = Snapshot(value, anatomy, borders, mirror.is_read) or None
+            if seen.snapshot is not None and seen.snapshot.has_generator:
+                self._due.add(key)
+        for module in self._modules:
+            for name, hooks in vars(module).items():
+                if name in _OF_EVERY_MODULE and name.endswith("_hooks") and hooks:
+                    mirror.attach((id(module), name), module, name)
+
+    def _is_read(self, key: Key) -> bool:
+        return key[1] or self._mirror.is_read(self.module_of(key), key[2])
+
+    def _snapshot(self, key: Key, value: object) -> Snapshot | None:
+        self._due.discard(key)
+        return Snapshot(value, self._anatomy, (), self._mirror.is_read) if self._is_read(key) else None
+
+    def _has_changed(self, key: Key, seen: _Seen, snapshot: Snapshot) -> bool:
+        return key in self._due or snapshot.has_changed()
+
+
+class WorkerState(ModelState):
+    """Finds the changes that `loss_of` makes to plain data.
+
+    A quick check can miss a write to a large entry, so some checks also read such an entry in full. If that reveals a
+    write that the quick check missed, there are two cases:
+
+    * The previous check also read the entry in full, so the write is new. The entry is reported as changed, and is
+      read in full at every later check.
+    * Otherwise the write may be older, and a batch may have used a value that another batch left. `changes` raises.
+
+    Attributes:
+        verifies_all: whether the checks read every entry in full.
+    """
+
+    def __init__(self, modules: Mapping[str, torch.nn.Module], anatomy: Anatomy) -> None:
+        super().__init__(modules)
+        self._anatomy = anatomy
+        self._watched: set[Key] = set()
+        """The entries that are read in full at every check."""
+        self.verifies_all = False
+        for key, _ in self._entries():
+            self.accept(key)
+
+    def accept_holders(self, changed: Collection[int]) -> None:
+        """Call `accept` for each entry that holds an object whose `id` is in `changed`."""
+        for key, seen in self._seen.items():
+            if seen.snapshot is not None and seen.snapshot.holds_any(changed):
+                self.accept(key)
+
+    def _snapshot(self, key: Key, value: object) -> Snapshot:
+        return Snapshot(value, self._anatomy)
+
+    def _has_changed(self, key: Key, seen: _Seen, snapshot: Snapshot) -> bool:
+        if snapshot.has_changed_quickly():
+            return True
+        if not snapshot.is_large:
             return False
         seen.age += 1
-        if not (is_forced or key in self._watched or seen.age in _VERIFY_AGES or seen.age % _VERIFY_EVERY == 0):
+        if not (self.verifies_all or key in self._watched or seen.age in _VERIFY_AGES or seen.age % _VERIFY_EVERY == 0):
             return False
-        if digest(seen.value, self._parameters) == seen.digest:
+        if not snapshot.has_changed():
             seen.verified_at = seen.age
             return False
         if seen.verified_at < seen.age - 1:
             raise InvalidArgumentError(
-                f"{self.name_of(key)}: this value was modified through .data or NumPy, or inside a long container. "
-                "It is too large for the pool to check completely in each step, so some batches may have used the old "
-                f"values; {ASSIGN_A_COPY}"
+                f"{self.name_of(key)}: this value was modified by loss_of through .data or NumPy, or inside a long "
+                "container. It is too large for a worker to check completely after each batch, so the write may have "
+                "been lost; assign a copy to the attribute after such a write"
             )
         self._watched.add(key)
         return True
 
-    def unseen_changes(self) -> list[str]:
-        """Return the names of the entries whose change went undetected because the last check did not verify them."""
-        return [
-            self.name_of(key)
-            for key, seen in self._seen.items()
-            if seen.verified_at < seen.age
-            and self.get(key) is seen.value
-            and Fingerprint(seen.value, self._parameters).summary == seen.fingerprint.summary
-            and digest(seen.value, self._parameters) != seen.digest
-        ]
 
-
-def _is_equal(old: object, new: object) -> bool:
-    """Compare scalars such that NaN equals itself, and 1 differs from 1.0."""
-    return type(new) in SCALARS and type(old) is type(new) and repr(old) == repr(new)
+def _can_be_overwritten(value: object) -> bool:
+    return isinstance(value, torch.Tensor | np.ndarray | list | dict | set | collections.deque) or is_record(value)
 
 
 def _overwrite(target: Any, value: Any) -> bool:
     """Copy `value` into `target` in place, so that all references see the change. Return False if that fails."""
     if type(target) is not type(value):
         return False
-    if is_dense(target):
+    if is_dense(target) and not isinstance(target, torch.nn.Parameter):
         if (target.shape, target.dtype) != (value.shape, value.dtype):
             return False
         if isinstance(target, np.ndarray):
@@ -225,14 +247,15 @@ def _overwrite(target: Any, value: Any) -> bool:
         if target.is_inference() or target.requires_grad or 0 in target.stride():
             return False
         target.copy_(value)
-    elif isinstance(items := items_of(target), list):
-        items[:] = value
-    elif isinstance(items, collections.deque):
-        items.clear()
-        items.extend(value)
-    elif isinstance(items, dict | set):
-        items.clear()
-        items.update(items_of(value))
+    elif isinstance(target, list | collections.deque):
+        target.clear()
+        target.extend(value)
+    elif isinstance(target, dict | set):
+        target.clear()
+        target.update(value)
+    elif is_record(target):
+        vars(target).clear()
+        vars(target).update(vars(value))
     else:
         return False
     return True

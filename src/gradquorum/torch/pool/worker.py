@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple, cast
 
 import torch
 
 from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.pool.mirror.worker import Layout, Place, WorkerMirror
 from gradquorum.pool.pickling import Known, Packer, PicklingRules, unpack
 from gradquorum.pool.worker import AbstractJob, Answer, Task, seeded
 from gradquorum.torch import _compat
 from gradquorum.torch.nn.fuse import fuse_bag
+from gradquorum.torch.pool.anatomy import PlainAnatomy, TorchAnatomy
 from gradquorum.torch.pool.captures import foreign_tensor, name_in
 from gradquorum.torch.pool.pickling import as_state, as_variable, by_value, has_graph
 from gradquorum.torch.pool.placement import AbstractLink, write_error
-from gradquorum.torch.pool.state import Change, ModelState
+from gradquorum.torch.pool.state import Change, WorkerState
 
 SETTINGS = 0
 """The key of the `Settings` parcel. A buffer or attribute has a tuple key, and the link's parcels have string keys."""
@@ -85,15 +87,16 @@ class Job(AbstractJob):
     submitted. If `loss_of` returns ``(loss, output)``, the result also holds `output`.
     """
 
-    def __init__(self, model: Model, loss_of: Callable[..., Any], link: AbstractLink, num_threads: int | None) -> None:
+    def __init__(self, model: Model, layout: Layout, link: AbstractLink, num_threads: int | None) -> None:
         """Set up the worker's model. `num_threads` is None if the job runs in the chief's process."""
-        self._model, self._loss_of, self._link, self._is_inline = model, loss_of, link, num_threads is None
+        self._model, self._link, self._is_inline = model, link, num_threads is None
         for module in model.modules.values():
             # Make each sparse `EmbeddingBag` produce coalesced gradients. The pool would have to coalesce them anyway.
             fuse_bag(module)
-        self._known, self._state = model.known(), ModelState(model.modules, list(model.parameters.values()))
+        self._known = model.known()
+        self._mirror = WorkerMirror(layout, TorchAnatomy(self.rules()))
+        self._state = WorkerState(model.modules, PlainAnatomy(self.rules()))
         self._autocast_dtype, self._is_first = None, True
-        self._is_last_step = False
         self._batches: dict[int, object] = {}
         """The unpickled batches that have not run yet. The key is `Task.slot`."""
         if num_threads is not None:
@@ -102,15 +105,16 @@ class Job(AbstractJob):
     def receive(self, key: Any, content: bytes) -> None:
         if isinstance(key, str):
             self._link.receive(key, content)
-            return
-        if key == LAST_STEP:
-            self._is_last_step = True
-            return
-        [value] = unpack(content, self._known)
-        if key == SETTINGS:
-            value.adopt(self._model.parameters.values())
-            self._autocast_dtype = value.autocast_dtype
+        elif key == LAST_STEP:
+            self._state.verifies_all = True
+        elif key == SETTINGS:
+            [settings] = unpack(content)
+            settings.adopt(self._model.parameters.values())
+            self._autocast_dtype = settings.autocast_dtype
+        elif isinstance(key, Place):
+            self._state.accept_holders(self._mirror.receive(key, content))
         else:
+            value = cast(Change, self._mirror.load(key, content))
             # If the chief modified a buffer or attribute in place, do the same here, because `loss_of` may hold its own
             # reference to the object. `first` is the object that the model held when the job began.
             first = self._state.first.get(key) if value.is_in_place else None
@@ -140,7 +144,8 @@ class Job(AbstractJob):
         # `loss_of` must not write to parameters. `trace_writes` enables an extra, slow check for such writes.
         # Such a write can crash a worker, and `is_suspect` means that a worker has already died on this task.
         trace_writes = self._is_first or task.is_suspect or self._is_inline
-        with self._link.computing(parameters, trace_writes), seeded(task, restores=self._is_inline):
+        seeding = seeded(task, self._mirror.generators(), is_inline=self._is_inline)
+        with self._link.computing(parameters, trace_writes), seeding:
             loss, output = self._backward(batch, task.weight)
         after = self._identities()
         if after != before:
@@ -153,8 +158,8 @@ class Job(AbstractJob):
             parameters[name].grad = None
         report = self._link.submit(gradients, task)
         gradients = {name: one.coalesce() if one.is_sparse else one for name, one in gradients.items()}
-        changes = self._state.changes(verify_all=self._is_last_step)
-        self._is_last_step = False
+        changes = self._state.changes()
+        self._state.verifies_all = False
         # The chief keeps only the changes that the step's first batch made to buffers and attributes.
         kept = {key: _without_graph(change) for key, change in changes.items()} if task.slot == 0 else {}
         packer = Packer(self._known, stays_here=self._is_inline)
@@ -186,7 +191,7 @@ class Job(AbstractJob):
             # Disable autocast's weight cache. A job in the chief's process may run inside the user's autocast context,
             # where the cache would keep outdated parameter values.
             with torch.autocast("cpu", dtype, enabled=dtype is not None, cache_enabled=False):
-                returned = self._loss_of(self._model.root, batch)
+                returned: Any = self._mirror.function(self._model.root, batch)
             loss, output = returned if isinstance(returned, tuple | list) and len(returned) == 2 else (returned, None)
             _check_loss(loss, needs_gradient=share > 0)
             if any(parameter.grad is not None for parameter in self._model.parameters.values()):
@@ -208,7 +213,7 @@ class Job(AbstractJob):
                 seen.add(node)
                 leaf = getattr(node, "variable", None)
                 if isinstance(leaf, torch.nn.Parameter) and id(leaf) not in self._known.places:
-                    raise foreign_tensor(f"loss_of: {name_in(self._loss_of, leaf)}", leaf)
+                    raise foreign_tensor(f"loss_of: {name_in(self._mirror.function, leaf)}", leaf)
                 nodes += [following for following, _ in node.next_functions]
 
 

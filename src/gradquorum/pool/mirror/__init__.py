@@ -1,0 +1,10 @@
+"""Keeps the workers' copies of the user's objects equal to the originals, while the loop's body changes those.
+
+A job gives each worker a copy of the user's function, and of all that it refers to. Before each step, the chief finds
+what has changed, and sends only that. The workers change their copies in place, so references to them stay valid.
+
+* `anatomy.py` says what an object consists of.
+* `reach.py` finds the code that the function may run, and the names that this code mentions.
+* `snapshots.py` detects that a value has changed.
+* `chief.py` numbers the mutable objects, and pickles their changes. `worker.py` finds the copies, and changes them.
+"""

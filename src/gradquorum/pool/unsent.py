@@ -1,0 +1,50 @@
+"""The stand-in for a value that the chief cannot send to a worker.
+
+Programs hold many values that no worker needs, such as an open log file. So such a value is an error only once a worker
+uses it.
+"""
+
+from __future__ import annotations
+
+from typing import NoReturn
+
+from gradquorum.core.errors import InvalidArgumentError
+
+_OPERATORS = "add sub mul matmul truediv floordiv mod pow and or xor"
+_USES = (
+    "call getitem setitem delitem contains iter next len bool int float index array enter exit str format fspath "
+    "eq ne lt le gt ge neg abs setattr reduce_ex"
+)
+
+
+class Unsent:
+    """Raises `InvalidArgumentError` with a message on any use."""
+
+    __slots__ = ("_message",)
+    _message: str
+
+    def __init__(self, message: str) -> None:
+        object.__setattr__(self, "_message", message)
+
+    def __getattr__(self, name: str) -> NoReturn:
+        if name.startswith("__"):  # Libraries probe for such names, which is no use of the value.
+            raise AttributeError(name)
+        self._fail()
+
+    def __repr__(self) -> str:
+        return f"<{self._message}>"
+
+    def _fail(self, *arguments: object, **keywords: object) -> NoReturn:
+        raise InvalidArgumentError(self._message)
+
+
+for _name in *_USES.split(), *_OPERATORS.split(), *(f"r{name}" for name in _OPERATORS.split()):
+    setattr(Unsent, f"__{_name}__", Unsent._fail)
+
+
+def unpicklable(what: str, error: BaseException) -> str:
+    """Return the message for a value that pickling has refused with `error`. `what` names the value."""
+    return (
+        f"{what}: cannot be pickled for another process: {type(error).__name__}: {error}. Remove the unpicklable part, "
+        "or create it in the worker, for example from a file name"
+    )

@@ -1,0 +1,117 @@
+"""Extends the mirror's `Anatomy` to tensors and modules."""
+
+from __future__ import annotations
+
+import argparse
+import dataclasses
+import types
+from collections.abc import Callable
+from typing import cast
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor, nn
+
+from gradquorum.pool.mirror.anatomy import Anatomy, Kind
+from gradquorum.pool.pickling import PicklingRules
+from gradquorum.torch import _compat
+from gradquorum.torch.pool.pickling import bytes_of
+
+
+def is_dense(value: object) -> bool:
+    """Return whether a value is an array or a plain tensor whose elements can be read as bytes."""
+    if isinstance(value, np.ndarray):
+        return not value.dtype.hasobject
+    if not isinstance(value, Tensor) or type(value) not in (Tensor, nn.Parameter):
+        return False
+    return value.layout is torch.strided and value.is_cpu and not (value.is_quantized or value.is_nested)
+
+
+def is_record(value: object) -> bool:
+    """Return whether a value is an object that only holds fields, such as an instance of a dataclass."""
+    has_fields = isinstance(value, types.SimpleNamespace | argparse.Namespace) or dataclasses.is_dataclass(type(value))
+    return has_fields and hasattr(value, "__dict__") and not isinstance(value, nn.Module)
+
+
+class TorchAnatomy(Anatomy):
+    """Takes apart the objects of a PyTorch program."""
+
+    plain_bases = Anatomy.plain_bases | {nn.Module}
+    library_names = frozenset({"forward", *vars(nn.Module())})
+
+    def _kind_of_type(self, cls: type) -> Kind:
+        if issubclass(cls, Tensor):
+            return Kind.ARRAY
+        if issubclass(cls, torch.optim.Optimizer | _compat.SCRIPTED_MODULE):
+            return Kind.OPAQUE
+        if issubclass(cls, nn.Module):
+            return Kind.INSTANCE
+        if issubclass(cls, torch.dtype | torch.device | torch.layout):
+            return Kind.CONSTANT
+        return super()._kind_of_type(cls)
+
+    def _kind_of_array(self, array: object) -> Kind:
+        if not isinstance(array, Tensor):
+            return super()._kind_of_array(array)
+        return Kind.ARRAY if is_dense(array) else Kind.OPAQUE
+
+    def header(self, thing: object) -> object:
+        if not isinstance(thing, Tensor):
+            return super().header(thing)
+        with _compat.unguarded():
+            # The version counter is not enough, because it misses writes through `.data` and by `BatchNorm`.
+            version = None if thing.is_inference() else _compat.version_of(thing)
+            if not is_dense(thing):
+                return version
+            return version, thing.shape, thing.dtype, thing.requires_grad, thing.data_ptr()
+
+    def _bytes_of(self, array: object) -> NDArray[np.uint8]:
+        return np.asarray(bytes_of(array)) if isinstance(array, Tensor) else super()._bytes_of(array)
+
+    def content_of(self, thing: object) -> object:
+        if isinstance(thing, Tensor):
+            return thing.detach(), thing.requires_grad and thing.is_leaf
+        return super().content_of(thing)
+
+    def overwrite(self, copy: object, content: object) -> None:
+        if not isinstance(copy, Tensor):
+            super().overwrite(copy, content)
+            return
+        values, requires_grad = cast(tuple[Tensor, bool], content)
+        # Set `.data` instead of calling `copy_`: the shape may differ, and the old memory may be read-only.
+        copy.requires_grad_(False).data = values
+        copy.requires_grad_(requires_grad)
+
+
+class SharingAnatomy(TorchAnatomy):
+    """Takes the views of the parameters for constants, because the workers share their memory."""
+
+    def __init__(self, reader: TorchAnatomy, reduce_shared: Callable[[object], object]) -> None:
+        """`reader` reads the arrays, so that both read each only once. `reduce_shared` is the placement's reducer."""
+
+        def reduce(thing: object) -> object:
+            reduced = reduce_shared(thing)
+            return reader.rules.reduce(thing) if reduced is NotImplemented else reduced
+
+        super().__init__(PicklingRules(reader.rules.known, reduce))
+        self._reader = reader
+        self._reduce_shared = reduce_shared
+
+    def _kind_of_array(self, array: object) -> Kind:
+        if is_dense(array) and self._reduce_shared(array) is not NotImplemented:
+            return Kind.CONSTANT
+        return super()._kind_of_array(array)
+
+    def summary(self, thing: object, kind: Kind) -> object:
+        return self._reader.summary(thing, kind) if kind is Kind.ARRAY else super().summary(thing, kind)
+
+
+class PlainAnatomy(TorchAnatomy):
+    """Takes all but plain data for constants. Only tensors, arrays, containers and records go back to the chief."""
+
+    def kind_of(self, thing: object) -> Kind:
+        kind = super().kind_of(thing)
+        if kind is Kind.CONTAINER or isinstance(thing, Tensor | np.ndarray | tuple) or is_record(thing):
+            return kind
+        return Kind.CONSTANT
