@@ -249,14 +249,13 @@ def test_state_dict_that_training_has_made_inconsistent_raises():
         only_the_table = wrapper.module.table.state_dict()
     torch.testing.assert_close(kept[0], copied[0])
     train(wrapper, optimizer, [1])
-    for state in kept:
+    for state in *kept, only_the_table:
         with rejects("outdated"):
             pickle.dumps(state)
     with pytest.raises(RuntimeError, match=r"copy\.deepcopy"), wrapper.gathered():
         wrapper.module.load_state_dict(kept[0])
     wrapper.module.load_state_dict(copied[0])
     assert_same_model(wrapper, twin)
-    torch.testing.assert_close(only_the_table, twin.table.state_dict())
 
 
 @on_ranks
@@ -275,10 +274,11 @@ def test_sharding_nothing_warns():
 
 
 @on_ranks
-def test_detached_tensors_that_training_has_made_inconsistent_warn():
+def test_detached_tensors_that_training_has_made_inconsistent_raise():
     wrapper = wrap()
     with wrapper.gathered():
-        _kept = [parameter.detach() for parameter in wrapper.parameters()]
-    with mock.patch.object(channel._logger, "warning") as warning:
-        train(wrapper, gqt.optim.SGD(wrapper.parameters()))
-    assert [call.args[1] for call in warning.call_args_list] == ["table.weight", "bag.weight"]
+        kept = [parameter.detach() for parameter in wrapper.parameters()]
+    train(wrapper, gqt.optim.SGD(wrapper.parameters()))
+    for name, tensor in zip(["table.weight", "bag.weight"], kept, strict=False):
+        with rejects(f"outdated copy of {name}"):
+            tensor.sum()

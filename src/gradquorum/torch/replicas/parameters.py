@@ -150,8 +150,7 @@ def load_parameters(model: torch.nn.Module, params: Parameters) -> None:
     """Copy the values of `Parameters` into an ordinary model. The model's weights on ``meta`` move to the CPU.
 
     Buffers, such as the running statistics of `BatchNorm`, are not in `params`. Copy them from a replica with
-    ``model.load_state_dict(replica.state_dict(), strict=False)``. Do that before calling this function, because
-    `load_state_dict` also overwrites the dense parameters.
+    ``model.load_state_dict(dict(replica.named_buffers()), strict=False)``.
 
     Raises:
         InvalidArgumentError: the model does not match the parameters. Nothing has changed. For other errors, see

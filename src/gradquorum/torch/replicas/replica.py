@@ -24,6 +24,8 @@ from gradquorum.torch.replicas.parameters import UNFREEZE_FIRST, find_tables, ma
 from gradquorum.torch.sharding.weight import fetching, groups_in
 from gradquorum.torch.weights.base import MemberWeight, lost_write
 from gradquorum.torch.weights.dense import DenseLayers, DenseWeight, HeldForward, has_values
+from gradquorum.torch.weights.entries import entry_of
+from gradquorum.torch.weights.keyed import KeyedWeight
 from gradquorum.torch.weights.table import Fetched, TableWeight
 
 M = TypeVar("M", bound=torch.nn.Module)
@@ -41,7 +43,8 @@ def make_replica(model: M, params: Parameters, *, whole: Iterable[str] = ()) -> 
     """Return a copy of a model, of the same class, that reads its current weights from `params`.
 
     The replica's embeddings are gradquorum's `Embedding` and `EmbeddingBag`, and no table is copied. Modifying a
-    parameter, even with `load_state_dict`, raises an error.
+    parameter, even with `load_state_dict`, raises an error. Its `state_dict` has the keys of the model's, and so needs
+    the memory for all tables.
 
     Dense parameters are fetched once and cached during a forward pass of the replica. They are also cached during a
     ``with fetch(...)`` block, and during a step of our training loop, `SyncReplicas`. At any other time, each read of a
@@ -94,6 +97,8 @@ def make_replica(model: M, params: Parameters, *, whole: Iterable[str] = ()) -> 
         one = named[name]
         if id(one) in tables:
             weights[name] = TableWeight(params, member, one.requires_grad)
+            if isinstance(one, KeyedWeight):
+                vars(weights[name])["keying"] = one.own.table.keying  # The replica's `state_dict` includes it.
         else:
             weights[name] = DenseWeight(dense, member, one, one.requires_grad)
     replica: M = copy_with(model, weights)
@@ -101,9 +106,17 @@ def make_replica(model: M, params: Parameters, *, whole: Iterable[str] = ()) -> 
     for module in replica.modules():
         if any(isinstance(one, DenseWeight) for one in module.parameters()):
             module.register_load_state_dict_pre_hook(_check_state)
+            module.register_state_dict_post_hook(_follow_parameters)
             if type(module) not in _ONE_READ and type(module).forward is not torch.nn.Module.forward:
                 module.forward = HeldForward(dense, module)
     return replica
+
+
+def _follow_parameters(module: torch.nn.Module, state: dict[str, object], prefix: str, _: object) -> None:
+    """Replace the `state_dict` entries of a module's own dense weights, which a later fetch would not update."""
+    for name, weight in module.named_parameters(recurse=False, remove_duplicate=False):
+        if isinstance(weight, DenseWeight) and state.get(prefix + name, weight) is not weight:
+            state[prefix + name] = entry_of(weight.layers.params, weight.member, weight)
 
 
 def _check_state(module: Any, state: Mapping[str, Any], prefix: str, *_: Any) -> None:

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-import logging
-import weakref
-from collections.abc import Iterator, Sequence
+import functools
+from collections.abc import Callable, Iterator, Sequence
 
 import numpy as np
 import torch
@@ -21,15 +20,16 @@ from gradquorum.torch.modules import Usage
 from gradquorum.torch.sharding.channel import Channel
 from gradquorum.torch.sharding.gradient import ShardedTableGradient
 from gradquorum.torch.sharding.group import ShardGroup
-from gradquorum.torch.sharding.leftovers import Leftovers, References, recording_entries
 from gradquorum.torch.sharding.optimizers import set_shard_state, shard_state
 from gradquorum.torch.sharding.shard import AbstractShard, FixedShard, KeyedShard, per_row_entries
 from gradquorum.torch.sharding.weight import ShardedTable
 from gradquorum.torch.sharding.writes import patch_initializers
 from gradquorum.torch.weights.base import memory_of
-from gradquorum.torch.weights.keyed import KeyedWeight
+from gradquorum.torch.weights.copies import Copies, checksum
+from gradquorum.torch.weights.keyed import KeyedWeight, checksum_of
 from gradquorum.torch.weights.optimizer_check import watch_optimizers
 from gradquorum.torch.weights.sparsified import SparsifiedWeight, make_plain
+from gradquorum.torch.weights.state_dicts import SaveGuard
 from gradquorum.torch.weights.swapping import (
     free_for_swap,
     held_error,
@@ -37,8 +37,6 @@ from gradquorum.torch.weights.swapping import (
     replace_table,
     wrappers_hooking,
 )
-
-_logger = logging.getLogger("gradquorum")
 
 
 def distribute(tables: Sequence[Usage], process_group: dist.ProcessGroup) -> ShardGroup:
@@ -59,6 +57,7 @@ def distribute(tables: Sequence[Usage], process_group: dist.ProcessGroup) -> Sha
         for earlier in wrappers_hooking(usage.weight):
             record_reducer_hooks(earlier, [])
     _agree_to_move(group, "the sharding of the tables")
+    differing = _differing_from_rank_0(group, "the tables' values")
     for usage, shard in zip(tables, group.shards, strict=True):
         if type(usage.weight) is SparsifiedWeight:
             make_plain(usage.weight)  # Even if the swap fails, the rows and the moments are then up to date.
@@ -70,8 +69,21 @@ def distribute(tables: Sequence[Usage], process_group: dist.ProcessGroup) -> Sha
             shard.assign(padding, torch.zeros(len(padding), 1, device="cpu"))
         else:
             shard.scatter()
-        _replace(shard, ShardedTable(group, shard))
+        with group.reader.copies[shard].leaving(shard.weight):
+            _replace(shard, ShardedTable(group, shard))
+    for shard in differing:
+        group.reader.forget_fetched(shard)
     return group
+
+
+def _differing_from_rank_0(group: ShardGroup, operation: str) -> list[AbstractShard]:
+    """Return the whole tables that rank 0's values will change on this rank. A keyed table notices that itself."""
+    checksums = [0] * len(group.shards)
+    for index, shard in enumerate(group.shards):
+        if isinstance(shard, FixedShard) and shard.weight.is_cpu and group.channel.size > 1:
+            checksums[index] = checksum(shard.weight.detach().contiguous().view(torch.uint8).numpy())
+    first = group.channel.announce(operation, flags=checksums).flags[0]
+    return [shard for shard, ours, theirs in zip(group.shards, checksums, first, strict=True) if ours != theirs]
 
 
 def _new_shard(usage: Usage, channel: Channel) -> AbstractShard:
@@ -91,6 +103,7 @@ def _agree_to_move(group: ShardGroup, operation: str) -> None:
 def gathered(group: ShardGroup, model: nn.Module, optimizers: Sequence[Optimizer]) -> Iterator[None]:
     """Give every rank the whole tables, and these optimizers' state for them. Rank 0's changes to tables are kept."""
     is_outermost = not group.is_gathered
+    is_mixed = None
     # The shards stay as they are, so that a rank can leave the block with an exception without any collective.
     with contextlib.ExitStack() as undo:
         with torch.inference_mode(False), HeldSignals() as signals:
@@ -99,34 +112,61 @@ def gathered(group: ShardGroup, model: nn.Module, optimizers: Sequence[Optimizer
                 for shard in group.shards:
                     _gather_state(shard, optimizer, undo)
             if is_outermost:
-                _gather_tables(group, model, undo)
+                _agree_to_move(group, "gathered()")
+                reason = group.why_inconsistent("gathered()")
+                _gather_tables(group, undo)
+                if reason:  # Do not raise yet, because the block may be about to load a good state.
+                    is_mixed = _guard_mixed_tables(group, model, reason, undo)
         yield
         if is_outermost:
             with HeldSignals() as signals:
                 signals.hold()
-                group.channel.announce("the end of gathered()")
+                differing = _differing_from_rank_0(group, "the end of gathered()")
+                is_repaired = (
+                    is_mixed and not group.channel.announce("the end of a repair", flags=is_mixed()).flags[0, 0]
+                )
                 for shard in group.shards:
                     shard.scatter()
+                    if is_repaired:
+                        shard.last_step = 0
                 undo.close()
+                for shard in differing:
+                    group.reader.forget_fetched(shard)
 
 
-def _gather_tables(group: ShardGroup, model: nn.Module, undo: contextlib.ExitStack) -> None:
-    _agree_to_move(group, "gathered()")
-    if reason := group.why_inconsistent("gathered()"):  # The block may be about to load a good state.
-        _logger.warning("%s; do not save this model over a good checkpoint", reason)
-    followers: References = []
-    others = [one for one in model.parameters() if one.requires_grad and type(one) is not ShardedTable]
-    entries = {id(one): followers for one in others}
-    for shard in group.shards:
-        group.reader.forget_fetched(shard)
-        _replace(shard, shard.gather())
+def _gather_tables(group: ShardGroup, undo: contextlib.ExitStack) -> None:
+    for shard, copies in group.reader.copies.items():
+        group.reader.drop_rows(shard)
+        whole = shard.gather()
+        if isinstance(whole, KeyedWeight):
+            whole.own.copies = copies
+        else:
+            whole = nn.Parameter(copies.returned(whole.detach()))
+        _replace(shard, whole)
         undo.callback(_restore_placeholder, group, shard)
-        if isinstance(shard, FixedShard):  # The `state_dict` of a keyed table is a copy in any case.
-            copies = entries.setdefault(id(shard.weight), [])
-            shard.leftovers.append(Leftovers(copies, followers, weakref.ref(shard.weight.untyped_storage()), others))
-    undo.enter_context(recording_entries(entries))
     group.is_gathered = True
     undo.callback(setattr, group, "is_gathered", False)
+    for shard, copies in group.reader.copies.items():
+        if isinstance(shard, FixedShard):  # A keyed table checks this itself, and may be about to load the copy.
+            copies.check_unwritten(shard.name)
+
+
+def _guard_mixed_tables(
+    group: ShardGroup, model: nn.Module, reason: str, undo: contextlib.ExitStack
+) -> Callable[[], bool]:
+    """Make `state_dict` raise until other values are loaded. Return the function that says whether it still does."""
+    weights = [shard.weight for shard in group.shards]
+    mixed = list(map(checksum_of, weights))
+
+    def is_mixed() -> bool:
+        return list(map(checksum_of, weights)) == mixed
+
+    advice = "so it cannot be saved. Load a good state with load_state_dict or gq.torch.load_checkpoint"
+    guard = SaveGuard(is_mixed, functools.partial(InvalidArgumentError, f"{reason}, {advice}"))
+    for module in model.modules():
+        if any(one is weight for one in module.parameters(recurse=False) for weight in weights):
+            undo.enter_context(module.register_state_dict_pre_hook(guard))
+    return is_mixed
 
 
 def _gather_state(shard: AbstractShard, optimizer: Optimizer, undo: contextlib.ExitStack) -> None:
@@ -141,8 +181,10 @@ def _gather_state(shard: AbstractShard, optimizer: Optimizer, undo: contextlib.E
         optimizer.state.pop(shard.weight, None)
     undo.callback(_scatter_state, shard, optimizer)
     if isinstance(shard, FixedShard):  # The step count beside these copies follows the training.
-        copies = [weakref.ref(one) for one in per_row_entries(whole).values()]
-        shard.leftovers.append(Leftovers(copies, copies))
+        copies = Copies()
+        for column in per_row_entries(whole).values():
+            copies.add(column)
+        shard.leftovers.append(copies)
 
 
 @torch.inference_mode(False)
@@ -152,7 +194,12 @@ def _scatter_state(shard: AbstractShard, optimizer: Optimizer) -> None:
 
 @torch.inference_mode(False)
 def _restore_placeholder(group: ShardGroup, shard: AbstractShard) -> None:
-    weight, placeholder = shard.weight, ShardedTable(group, shard)
+    with group.reader.copies[shard].leaving(shard.weight):
+        _put_placeholder(shard, ShardedTable(group, shard))
+
+
+def _put_placeholder(shard: AbstractShard, placeholder: ShardedTable) -> None:
+    weight = shard.weight
     if free_for_swap(weight):
         _replace(shard, placeholder)
         return

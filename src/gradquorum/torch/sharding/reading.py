@@ -20,6 +20,7 @@ from gradquorum.torch import _compat
 from gradquorum.torch.sharding.channel import Announcement, Headers, Ints
 from gradquorum.torch.sharding.routing import NO_IDS, Route, Router, no_rows, take
 from gradquorum.torch.sharding.shard import AbstractShard
+from gradquorum.torch.weights.keyed import copies_of
 from gradquorum.torch.weights.table import Fetched, pick_rows
 
 Found = dict[AbstractShard, Floats]
@@ -55,11 +56,13 @@ class Reader:
 
     Attributes:
         averaging: the exchange of gradients that a backward pass has begun, or None.
+        copies: what the program has kept of each table from when it was whole.
     """
 
     def __init__(self, router: Router) -> None:
         self.channel, self.shards, self._router = router.channel, router.shards, router
         self.averaging: Announcement | None = None
+        self.copies = {shard: copies_of(shard.weight) for shard in self.shards}
         self._fetches: list[dict[AbstractShard, tuple[Fetched, bool]]] = []
         """For each open `fetch` block, its rows and their `initialize_missing`."""
         self._is_training = False
@@ -79,6 +82,7 @@ class Reader:
 
     def find(self, shard: AbstractShard, request: Request) -> tuple[IdGroups, Floats]:
         """Group the ids, and return a row for each group. This is a collective, except inside `fetch`."""
+        self.copies[shard].check_unwritten(shard.name)
         if self._fetches:
             found = self._find_fetched(shard, request)
             if self._is_training and (served := self._repeatable.setdefault(shard, [])) is not None:
@@ -139,7 +143,12 @@ class Reader:
         self._repeatable.clear()
 
     def forget_fetched(self, shard: AbstractShard) -> None:
-        """Drop the fetched rows of a table that is about to change. This is not a collective."""
+        """Drop the fetched rows of a table that is about to change, and expire its copies. This is not a collective."""
+        self.drop_rows(shard)
+        self.copies[shard].expire(shard.name)
+
+    def drop_rows(self, shard: AbstractShard) -> None:
+        """Drop the fetched rows of a table. This is not a collective."""
         for block in self._fetches:
             block.pop(shard, None)
         self._repeatable.pop(shard, None)

@@ -17,6 +17,7 @@ from gradquorum.torch import _compat
 from gradquorum.torch._compat import unguarded
 from gradquorum.torch.tensors import check_order
 from gradquorum.torch.weights.base import NEED_NO_VALUES, find, name_of
+from gradquorum.torch.weights.copies import Copies
 from gradquorum.torch.weights.remote import AbstractRemoteTable
 from gradquorum.torch.weights.table import TableWeight
 
@@ -44,11 +45,13 @@ class RayTable(AbstractRemoteTable, TableWeight):
         find_ahead: in a worker, a function that looks up prefetched rows. It takes a table's name and ids, and returns
             ``(groups, rows)``. `groups` holds the unique ids and their positions in the input. `rows` has one row per
             unique id, or is None if the rows were not prefetched.
+        copies: in the chief, what the program has kept of the table from when it was in this process.
     """
 
-    OWN_ATTRIBUTES = (*TableWeight.OWN_ATTRIBUTES, "table_round", "passes_for_meta", "find_ahead")
+    OWN_ATTRIBUTES = (*TableWeight.OWN_ATTRIBUTES, "table_round", "passes_for_meta", "find_ahead", "copies")
 
     table_round: _Round | None = None
+    copies: Copies | None = None
     find_ahead: Callable[[str, NDArray[np.int64]], tuple[IdGroups, NDArray[Any] | None]] | None = None
 
     @property
@@ -78,6 +81,11 @@ class RayTable(AbstractRemoteTable, TableWeight):
             self.table_round.make_steps()
         with reporting_deaths():
             yield self.params
+
+    def read_rows(self, ids: NDArray[np.int64], initialize_missing: bool) -> NDArray[Any]:
+        if self.copies:
+            self.copies.check_unwritten(self.member)
+        return super().read_rows(ids, initialize_missing)
 
     def _find(self, ids: NDArray[np.int64], initialize_missing: bool) -> tuple[IdGroups, NDArray[Any]]:
         if self.find_ahead is None or self.fetched is not None or not initialize_missing or not len(ids):

@@ -1,8 +1,15 @@
-"""Tracks the tensors that `Module.state_dict` has returned for tables, so that `kept.py` can find them."""
+"""Tracks the tensors that `Module.state_dict` has returned for tables, so that `kept.py` can find them.
+
+`SaveGuard` stops a `state_dict` that would lack a table's values.
+"""
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import weakref
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
 
 import torch
 from torch import Tensor, nn
@@ -73,3 +80,33 @@ def swap_untracked(original: Function, /, *args: object, **kwargs: object) -> ob
 
 
 SWAP_TENSORS.around = swap_untracked
+
+_is_metadata_only = ContextVar("is_metadata_only", default=False)
+
+
+@contextlib.contextmanager
+def metadata_only() -> Iterator[None]:
+    """Temporarily switch off each `SaveGuard`, for callers that need only the keys and shapes of a `state_dict`."""
+    token = _is_metadata_only.set(True)
+    try:
+        yield
+    finally:
+        _is_metadata_only.reset(token)
+
+
+class SaveGuard:
+    """A `state_dict` pre-hook that raises while `is_unusable`. It also stops pickling and copying of the module."""
+
+    def __init__(self, is_unusable: Callable[[], bool], error: Callable[[], Exception]) -> None:
+        self._is_unusable = is_unusable
+        self._error = error
+
+    def __call__(self, *_: object) -> None:
+        """Raise if the values cannot be saved now."""
+        if not _is_metadata_only.get() and self._is_unusable():
+            raise self._error()
+
+    def __reduce__(self) -> tuple[object, ...]:
+        self()
+        # In the copy, this hook becomes `partial(slice)`: a harmless callable that unpickles without gradquorum.
+        return functools.partial, (slice,)

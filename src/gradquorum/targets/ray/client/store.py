@@ -15,7 +15,7 @@ import os
 import secrets
 import weakref
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from typing import Any, TypeVar
 
 import numpy as np
@@ -183,6 +183,10 @@ class ShardStore(AbstractStore):
         self._unreported: dict[str, int] = {}
         """For each kind of call ("update" or "other") that has yet to report a rollback, the step that was restored."""
         self._is_closed, self.num_loads = False, 0
+        self.saved_in: str | None = None
+        """The folder of the last save or load, unless the tables have changed since."""
+        self.on_change: Callable[[Iterable[str]], None] = lambda names: None
+        """Called with the names of the tables that `update_members`, `assign`, `remove` or `restore` changes."""
         self._promised_step: int | None = None
         """The step that the tables must reach after the last `update_members`. `_paused` raises if they have not."""
         self._history = folders.History.new()
@@ -365,6 +369,7 @@ class ShardStore(AbstractStore):
         Raises:
             DeadlineExceededError: fewer than `num_gradients` gradients have arrived.
         """
+        self._note_change(steps)
         published = self._recovering(functools.partial(self._taker.update_members, num_gradients, steps), "update")
         self.reader.last_step = self._promised_step = published.step
         return published
@@ -378,7 +383,12 @@ class ShardStore(AbstractStore):
             with self._paused():
                 self._assign(name, ids, rows)
 
+        self._note_change([name])
         self._recovering(assign)
+
+    def _note_change(self, names: Iterable[str]) -> None:
+        self.saved_in = None
+        self.on_change(names)
 
     def _assign(self, name: str, ids: NDArray[np.int64] | None, rows: NDArray[Any]) -> None:
         if ids is not None:
@@ -400,6 +410,7 @@ class ShardStore(AbstractStore):
                 route = self._placement.route(name, ids[piece])
                 self._shard_calls.ask_some(ShardTables.remove, {shard: (name, ids[piece][at]) for shard, at in route})
 
+        self._note_change([name])
         self.between_updates(remove)
 
     def _part_size(self, name: str) -> int:
@@ -460,6 +471,7 @@ class ShardStore(AbstractStore):
                 folders.save(folder, write, self._history, is_automatic=is_automatic, rest=rest)
 
         self._recovering(save)
+        self.saved_in = folder
 
     @folders.waiting_for_lock
     def check_can_save(self, folder: str) -> None:
@@ -499,6 +511,8 @@ class ShardStore(AbstractStore):
                 self._unreported = {}
 
         _retry_if_lost(restore)
+        self._note_change(self._settings.tables)
+        self.saved_in = folder
 
     def _load(self, folder: str, *, is_rollback: bool = False) -> int:
         """Load a checkpoint, and return its step. The coordinator adopts that step when updates resume."""

@@ -1,35 +1,22 @@
 """Prevents the placeholder for a lost table from being saved over a good checkpoint.
 
 If a shard dies, the tables are lost. Closing the pool then leaves a placeholder in the model: a table full of NaN, or
-an empty keyed table.
+an empty keyed table. A table that was created on ``meta`` may return there, and then has no rows to save either.
 """
 
 from __future__ import annotations
 
-import contextlib
 import functools
-from collections.abc import Callable, Iterator
-from contextvars import ContextVar
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from gradquorum.core.errors import UnavailableError
+from gradquorum.core.errors import InvalidArgumentError, UnavailableError
 from gradquorum.torch.weights.keyed import KeyedWeight
 from gradquorum.torch.weights.ray import RayTable
-
-_is_metadata_only = ContextVar("is_metadata_only", default=False)
-
-
-@contextlib.contextmanager
-def metadata_only() -> Iterator[None]:
-    """Temporarily allow `state_dict` on a lost table, for callers that need only its keys and shapes."""
-    token = _is_metadata_only.set(True)
-    try:
-        yield
-    finally:
-        _is_metadata_only.reset(token)
+from gradquorum.torch.weights.state_dicts import SaveGuard
+from gradquorum.torch.weights.state_dicts import metadata_only as metadata_only
 
 
 def guard_module(name: str, module: nn.Module) -> None:
@@ -44,7 +31,7 @@ def guard_module(name: str, module: nn.Module) -> None:
             return weight.own.table is placeholder and not weight.num_rows()
         return isinstance(weight, Tensor) and not isinstance(weight, RayTable) and _is_all_nan(weight)
 
-    module.register_state_dict_pre_hook(_Guard(f"model: {name}", is_lost))
+    module.register_state_dict_pre_hook(SaveGuard(is_lost, functools.partial(_lost_error, f"model: {name}")))
 
 
 def guard_optimizer(name: str, optimizer: Optimizer, weight: Tensor) -> None:
@@ -59,28 +46,28 @@ def guard_optimizer(name: str, optimizer: Optimizer, weight: Tensor) -> None:
         def is_lost() -> bool:
             return "is_lost" in optimizer.state.get(weight, {})
 
-        optimizer.register_state_dict_pre_hook(_Guard(f"optimizer: {name}", is_lost))
+        optimizer.register_state_dict_pre_hook(SaveGuard(is_lost, functools.partial(_lost_error, f"optimizer: {name}")))
 
 
 def _is_all_nan(weight: Tensor) -> bool:
     return not weight.is_meta and bool(weight[:1].isnan().any() and weight.isnan().all())
 
 
-class _Guard:
-    """A `state_dict` pre-hook that raises while a table is lost. It also stops pickling and copying of the module."""
+def _lost_error(what: str) -> UnavailableError:
+    return UnavailableError(
+        f"{what}: cannot be saved, because its values were lost when a shard of the pool died. Keep your last "
+        "checkpoint, and load it with load_state_dict or gq.torch.load_checkpoint"
+    )
 
-    def __init__(self, what: str, is_lost: Callable[[], bool]) -> None:
-        self._what = what
-        self._is_lost = is_lost
 
-    def __call__(self, *_: object) -> None:
-        if not _is_metadata_only.get() and self._is_lost():
-            raise UnavailableError(
-                f"{self._what}: cannot be saved, because its values were lost when a shard of the pool died. Keep "
-                "your last checkpoint, and load it with load_state_dict or gq.torch.load_checkpoint"
-            )
-
-    def __reduce__(self) -> tuple[object, ...]:
-        self()
-        # In the copy, this hook becomes `partial(slice)`: a harmless callable that unpickles without gradquorum.
-        return functools.partial, (slice,)
+def guard_released(name: str, module: nn.Module, folder: str | None) -> None:
+    """Make an embedding's `state_dict` raise while its table is on ``meta``. `folder` has the table's checkpoint."""
+    where = "the pool did not train them" if folder is None else f"they are in the checkpoint {folder!r}"
+    error = functools.partial(
+        InvalidArgumentError,
+        f"model: {name}: expected a table with rows, but they ended with the pool, and {where}. Call state_dict "
+        "inside `with pool.gathered():`, or load a checkpoint into a new model or pool",
+    )
+    module.register_state_dict_pre_hook(
+        SaveGuard(lambda: isinstance(one := module.weight, Tensor) and one.is_meta, error)
+    )

@@ -29,6 +29,7 @@ class TableRound:
     Attributes:
         store: the storage of the tables.
         stamp: the id of the last update. Workers wait for that update to finish before they read rows.
+        has_updated: whether the shards have applied any update.
         pending: the gradients in the round that have no update request yet and were not dropped, by table name.
     """
 
@@ -36,6 +37,7 @@ class TableRound:
         self.store = cast(ShardStore, store_of(params))
         self.pending: dict[str, RayTableGradient] = {}
         self.stamp = (0, 0)
+        self.has_updated = False
         self._group, self._weights = group, weights
         self._step = 0
         """The accumulator's step. It never decreases, so a gradient from an earlier round is always stale."""
@@ -125,7 +127,7 @@ class TableRound:
 
     def _update(self, num_gradients: int, steps: dict[str, MemberStep]) -> None:
         self._step, self.stamp = self.store.update_members(num_gradients, steps)
-        self._is_empty = True
+        self._is_empty = self.has_updated = True
 
     def _open(self) -> int:
         """Empty the accumulator if necessary, and return its step."""

@@ -7,8 +7,9 @@ Python object, so the user's optimizers still refer to it.
 from __future__ import annotations
 
 import contextlib
+import functools
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -17,7 +18,14 @@ import torch
 from gradquorum.api.groups import AccumulatorGroup
 from gradquorum.api.internal import tables_of
 from gradquorum.api.parameters import Parameters
-from gradquorum.core.errors import ClosedError, InvalidArgumentError, InvalidDTypeError, UnavailableError
+from gradquorum.core.errors import (
+    ClosedError,
+    InvalidArgumentError,
+    InvalidDTypeError,
+    ResourceExhaustedError,
+    UnavailableError,
+)
+from gradquorum.core.system.memory import available_bytes
 from gradquorum.core.system.signals import HeldSignals
 from gradquorum.tables.initializers import Normal
 from gradquorum.tables.optimizers import SGD, RowOptimizer
@@ -25,18 +33,22 @@ from gradquorum.tables.settings import Keying
 from gradquorum.tables.table import Part, TableLayout
 from gradquorum.torch import _compat
 from gradquorum.torch.modules import Usage, sparse_spec, survey
-from gradquorum.torch.pool.ray.lost import guard_module, guard_optimizer
+from gradquorum.torch.pool.ray.lost import guard_module, guard_optimizer, guard_released
 from gradquorum.torch.pool.ray.optimizers import DENSE_HINT, row_optimizer
 from gradquorum.torch.pool.ray.round import TableRound
 from gradquorum.torch.steps.kinds import columns_of, group_of, num_updates_of, state_of
 from gradquorum.torch.tensors import DTYPES
-from gradquorum.torch.weights.keyed import KeyedWeight, is_keyed
+from gradquorum.torch.weights.copies import Copies
+from gradquorum.torch.weights.keyed import KeyedWeight, checksum_of, copies_of, is_keyed
 from gradquorum.torch.weights.module_table import ModuleTable
 from gradquorum.torch.weights.optimizer_check import check_optimizer
 from gradquorum.torch.weights.ray import RayTable, hooks_error, reporting_deaths
 from gradquorum.torch.weights.remote import options_error
 from gradquorum.torch.weights.sparsified import DeferralPolicy, SparsifiedWeight
 from gradquorum.torch.weights.swapping import replace_table
+
+_KEY_BYTES = 64
+"""About how much memory a keyed table's index needs for each id."""
 
 
 class MovedTable(NamedTuple):
@@ -130,6 +142,7 @@ class RayTables:
         """Move the tables to the shards. If that fails, the model and its optimizers are left unchanged."""
         self._tables, self.weights = tables, {name: table.weight for name, table in tables.items()}
         self._is_gathered = self._is_closed = False
+        self._copies = {name: copies_of(weight) for name, weight in self.weights.items()}
         specs = {name: sparse_spec(one, one.dtype, "SUM") for name, one in self.weights.items()}
         random_inits = {name: Normal(0, 1) for name, one in self.weights.items() if one.is_meta and not is_keyed(one)}
         keyings = {name: table.keying for name, table in tables.items() if table.keying}
@@ -145,6 +158,7 @@ class RayTables:
                 if ids := tables[name].padding_ids:
                     self.params.assign(name, ids, np.zeros((len(ids), tables[name].weight.shape[1]), specs[name].dtype))
             self._scatter(list(tables))
+            self.round.store.on_change = functools.partial(_expire, self._copies)
             for optimizer in {table.optimizer for table in tables.values()} - {None}:
                 stack.enter_context(optimizer.register_step_pre_hook(self._step))
                 stack.enter_context(optimizer.register_state_dict_pre_hook(self._check_state_is_here))
@@ -152,12 +166,14 @@ class RayTables:
             self._closing = stack.pop_all()
 
     def check_on_shards(self) -> None:
-        """Raise if the tables are gathered in the chief, where a step cannot use them."""
+        """Raise if the tables are gathered in the chief, where a step cannot use them, or have missed a write."""
         if self._is_gathered:
             raise InvalidArgumentError(
                 "backward: the tables are still gathered in this process; exit the `with pool.gathered():` block "
                 "before the next step. If exiting that block failed, close the pool"
             )
+        for name, copies in self._copies.items():
+            copies.check_unwritten(name)
 
     @contextlib.contextmanager
     def gathered(self, *, meta: bool) -> Iterator[None]:
@@ -170,33 +186,44 @@ class RayTables:
             yield
             return
         away = self._on_shards()
-        coming = [name for name in away if meta or self._tables[name].meta_state is None]
+        coming = [name for name in away if meta or not self._is_from_meta(name)]
         staying = [self.weights[name] for name in away if name not in coming and not self.weights[name].passes_for_meta]
         self._gather(coming)
         was_gathered, self._is_gathered = self._is_gathered, True
+        saved = {}
         try:
             for weight in staying:
                 weight.passes_for_meta = True
+            if self.round.store.saved_in is not None:
+                saved = {name: checksum_of(self.weights[name]) for name in coming if self._is_from_meta(name)}
+            self._check_no_lost_writes()
             yield
         finally:
             if not self._is_closed:
                 for weight in staying:
                     weight.passes_for_meta = False
+                if any(checksum_of(self.weights[name]) != saved[name] for name in saved):
+                    self.round.store.saved_in = None
                 self._scatter(coming)
                 self._is_gathered = was_gathered
 
     def close(self) -> None:
         """Move the tables back into the model for good, and stop the shards. If interrupted, call this again.
 
+        A table that was created on ``meta`` returns there, unless that would discard trained rows.
+
         Raises:
+            ResourceExhaustedError: such rows do not fit in this process. The shards keep them.
             UnavailableError: the tables are lost, for example because a shard died. Keyed tables are then empty, and
                 the other tables are filled with NaN. Saving a lost table raises until you load a checkpoint.
         """
         if self._is_closed:
             return
-        # Tables that were created on the ``meta`` device are not fetched. They become ``meta`` tensors again.
-        coming = [name for name in self._on_shards() if self._tables[name].meta_state is None]
+        coming = [name for name in self._on_shards() if not self._is_from_meta(name)]
         try:
+            if len(coming) < len(self._on_shards()) and self._has_unsaved_training():
+                coming = self._on_shards()
+                self._check_fit(coming)
             if coming:
                 self._gather(coming)
         except UnavailableError:
@@ -208,11 +235,40 @@ class RayTables:
             raise
         with _uninterrupted():
             self._finish()
+        self._check_no_lost_writes()
+
+    def _is_from_meta(self, name: str) -> bool:
+        return self._tables[name].meta_state is not None
+
+    def _has_unsaved_training(self) -> bool:
+        self.round.make_steps()
+        return self.round.has_updated and self.round.store.saved_in is None
+
+    def _check_fit(self, names: list[str]) -> None:
+        """Raise if gathering these tables would exhaust memory. Without this check, Linux would kill the process."""
+        needed, specs = 0, tables_of(self.params)
+        for name in names:
+            width = sum(TableLayout(specs[name], self._tables[name].rule).widths.values())
+            row_bytes = width * specs[name].dtype.itemsize + (_KEY_BYTES if specs[name].is_keyed else 0)
+            needed += self.weights[name].num_rows() * row_bytes
+        if needed > (available := available_bytes()):
+            raise ResourceExhaustedError(
+                f"close: the tables {names} have trained rows that are in no checkpoint, and fetching them needs "
+                f"{needed:,} bytes, but only {available:,} are free. The shards still have them; call "
+                "gq.torch.save_checkpoint, and then close the pool again",
+                needed_bytes=needed,
+            )
+
+    def _check_no_lost_writes(self) -> None:
+        """Raise for writes to copies that were gone when their tables returned. A keyed table checks this itself."""
+        for name, table in self._tables.items():
+            if table.keying is None:
+                self._copies[name].check_unwritten(name)
 
     def _replace_lost(self, name: str) -> None:
         """Replace a lost table with a placeholder into which a checkpoint can be loaded."""
         table = self._tables[name]
-        self._install(name, self._new_columns(name, math.nan), 1, self._new_keyed(name, table.keying))
+        self._install(name, self._new_columns(name, math.nan), 1, self._new_keyed(name, table.keying), Copies())
         for module in table.modules:
             guard_module(name, module)
         if table.optimizer is not None:
@@ -230,6 +286,8 @@ class RayTables:
             else:
                 empty = torch.nn.Parameter(torch.empty(table.weight.shape, dtype=table.weight.dtype, device="meta"))
             _replace_weight(table, empty, table.kind, table.meta_state)
+            for module in table.modules:
+                guard_released(name, module, self.round.store.saved_in)
         self._is_closed = True
         with contextlib.suppress(UnavailableError, ClosedError):
             self._closing.close()
@@ -240,6 +298,8 @@ class RayTables:
         """Have the shards update an optimizer's tables. This hook runs before `optimizer.step()`."""
         own = [name for name in self._on_shards() if self._tables[name].optimizer is optimizer]
         groups = {name: group_of(optimizer, self.weights[name]) for name in own}
+        # The update may have to wait for another optimizer, but the program sees it from now on.
+        _expire(self._copies, [name for name in own if self._copies[name] and self.weights[name].grad is not None])
         self.round.step({name: row_optimizer(name, optimizer, group) for name, group in groups.items() if group})
 
     def _check_state_is_here(self, optimizer: Any, *_: Any) -> None:
@@ -274,13 +334,14 @@ class RayTables:
             elif not table.weight.is_meta:
                 contents[name] = columns_of(name, table.weight, table.state, table.rule)
         with reporting_deaths():
-            for name, content in contents.items():
-                self.round.store.write_table(name, content, num_updates_of(self._tables[name].state))
+            for name in list(contents):  # An array that stayed in `contents` would look like a copy of the program's.
+                self.round.store.write_table(name, contents.pop(name), num_updates_of(self._tables[name].state))
         with _uninterrupted():
             for name in names:
                 weight = RayTable(self.params, name)
-                weight.table_round = self.round
-                _replace_weight(self._tables[name], weight, RayTable, None)
+                weight.table_round, weight.copies = self.round, self._copies[name]
+                with self._copies[name].leaving(self.weights[name]):
+                    _replace_weight(self._tables[name], weight, RayTable, None)
 
     def _gather(self, names: list[str]) -> None:
         """Move tables and their gradients into the chief. No parameter changes until all tables have been read."""
@@ -289,8 +350,8 @@ class RayTables:
                 self.round.fetch_gradients()
         found = {name: self._read(name) for name in names}
         with _uninterrupted():
-            for name, content in found.items():
-                self._install(name, *content)
+            for name, (columns, num_updates, own) in found.items():
+                self._install(name, columns, num_updates, own, self._copies[name])
 
     def _read(self, name: str) -> tuple[Part, int, ModuleTable | None]:
         """Fetch a table. Return its columns, its number of updates, and its `ModuleTable` if the table is keyed."""
@@ -325,15 +386,23 @@ class RayTables:
         }
 
     @torch.inference_mode(False)
-    def _install(self, name: str, columns: Part, num_updates: int, own: ModuleTable | None) -> None:
+    def _install(self, name: str, columns: Part, num_updates: int, own: ModuleTable | None, copies: Copies) -> None:
         """Set the user's parameter and its optimizer state from `columns`, or from `own` for a keyed table."""
         table = self._tables[name]
         state = state_of(columns, num_updates, table.rule)
-        if own is not None:
+        content: torch.Tensor
+        if own is None:
+            content = torch.nn.Parameter(copies.returned(torch.from_numpy(columns["rows"])))
+        else:
             own.set_state_owner(state)
-        _replace_weight(
-            table, KeyedWeight(own) if own else torch.nn.Parameter(torch.from_numpy(columns["rows"])), table.kind, state
-        )
+            own.copies = copies
+            content = KeyedWeight(own)
+        _replace_weight(table, content, table.kind, state)
+
+
+def _expire(copies: Mapping[str, Copies], names: Iterable[str]) -> None:
+    for name in names:
+        copies[name].expire(name)
 
 
 @contextlib.contextmanager

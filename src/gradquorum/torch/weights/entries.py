@@ -1,0 +1,156 @@
+"""The `state_dict` entries of weights that are stored in `Parameters`.
+
+They obey the rule of `copies.py`. But nothing tells this process when the chief updates the parameters, so an entry
+checks for that whenever it is used.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Self, SupportsIndex
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from gradquorum.api.parameters import Parameters, num_assigns
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.tables.settings import Keying
+from gradquorum.torch import _compat
+from gradquorum.torch.weights.base import (
+    NEED_NO_VALUES,
+    TransparentTensorMeta,
+    find,
+    lost_write,
+    memory_of,
+    name_of,
+    replaced,
+    written_by,
+)
+from gradquorum.torch.weights.copies import outdated
+from gradquorum.torch.weights.dense import has_values
+from gradquorum.torch.weights.module_table import STATE_KEYS, ModuleTable
+from gradquorum.torch.weights.table import TableWeight
+
+
+class _Source:
+    """A member's values in this process.
+
+    Attributes:
+        memory: the values, or None for a keyed table. Its entries cannot follow, because their sizes change.
+    """
+
+    def __init__(self, params: Parameters, member: str) -> None:
+        self.params, self.member = params, member
+        self.memory: Tensor | None = None
+        self._version = self._read_version()
+
+    def _read_version(self) -> tuple[int, int]:
+        return self.params.step, num_assigns(self.params)
+
+    def read(self) -> Tensor:
+        """Return a copy of the current values."""
+        return torch.from_numpy(self.params.export(self.member))
+
+    def make_current(self, use: str) -> None:
+        """Read the values again if they may have changed."""
+        if (version := self._read_version()) == self._version:
+            return
+        if self.memory is None:
+            raise InvalidArgumentError(f"{use}: expected an ordinary tensor, got {outdated(self.member)}")
+        self.memory.data.copy_(self.read().reshape(self.memory.shape))
+        self._version = version
+
+
+class Entry(Tensor, metaclass=TransparentTensorMeta):
+    """A read-only tensor with a member's current values, or a view of one. Its copies are plain tensors."""
+
+    source: _Source
+
+    def __new__(cls, memory: Tensor, source: _Source) -> Self:
+        """Watch a plain tensor that `source` keeps current."""
+        self: Self = _compat.make_subclass(cls, memory, False)
+        self.source = source
+        return self
+
+    @classmethod
+    def __torch_function__(
+        cls,
+        function: Callable[..., object],
+        types: Sequence[type],
+        args: Sequence[object] = (),
+        kwargs: dict[str, object] | None = None,
+    ) -> object:
+        name, kwargs = name_of(function), kwargs or {}
+        entries: list[Entry] = []
+        if name not in NEED_NO_VALUES and name != "share_memory_":
+            if written := find(cls, [written_by(name, args, kwargs)]):
+                raise lost_write(written[0].source.member)
+            entries = find(cls, (*args, *kwargs.values()))
+        for entry in entries:
+            entry.source.make_current(name)
+        if any(kind is not cls and kind is not Tensor for kind in types):  # Another subclass must see the call too.
+            plain_args, plain_kwargs = replaced(cls, memory_of, (tuple(args), kwargs))
+            return function(*plain_args, **plain_kwargs)
+        with _compat.unguarded():
+            result = function(*args, **kwargs)
+            if isinstance(result, np.ndarray):
+                result.flags.writeable = result.flags.owndata
+            return replaced(Tensor, entries[0].as_view, result) if entries else result
+
+    def as_view(self, result: Tensor) -> Tensor:
+        """Return an operation's result, as an entry if it is a view of this one."""
+        if type(result) is Tensor and not result.requires_grad and _compat.is_alias_of(result, self):
+            return Entry(result, self.source)
+        return result
+
+    def _plain(self, use: str) -> Tensor:
+        self.source.make_current(use)
+        return memory_of(self)
+
+    def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[object, ...]:
+        return self._plain("pickling").__reduce_ex__(protocol)  # type: ignore[no-any-return]
+
+    def __deepcopy__(self, memo: dict[int, object]) -> Tensor:
+        return self._plain("deepcopy").clone()
+
+    def __repr__(self) -> str:
+        return repr(self._plain("repr"))
+
+
+@torch.inference_mode(False)
+def entry_of(params: Parameters, member: str, like: Tensor) -> Entry:
+    """Return a member's entry, with the shape, dtype and device of `like`."""
+    source = _Source(params, member)
+    source.memory = source.read().reshape(like.shape).to(like.device, like.dtype)
+    return Entry(source.memory, source)
+
+
+@torch.inference_mode(False)
+def entries_of(weight: TableWeight) -> dict[str, Tensor]:
+    """Return a table's entries, under the keys that an ordinary model has for them."""
+    if not weight.table.is_keyed:
+        return {"weight": entry_of(weight.params, weight.member, weight)}
+    source = _Source(weight.params, weight.member)
+    keying: Keying | None = getattr(weight, "keying", None)
+    table = ModuleTable.of(weight.table, keying or Keying.of(None, 0, "", 1, None))
+    table.fill(weight.export_rows(None))
+    state = table.state_dict()
+    if keying is None:  # Only `make_replica` knows how new rows are initialized.
+        del state["seed"], state["init"]
+    return {key: Entry(tensor, source) for key, tensor in state.items()}
+
+
+def check_load(
+    weight: TableWeight, state: Mapping[str, object], prefix: str, missing: list[str], unexpected: list[str]
+) -> None:
+    """Do what `load_state_dict` can do for a read-only table: report its keys, and raise if it would change."""
+    keys = STATE_KEYS if weight.table.is_keyed else ("weight",)
+    unexpected.extend(key for key in state if key.startswith(prefix) and key.removeprefix(prefix) not in keys)
+    if prefix + "weight" not in state:
+        missing.append(prefix + "weight")
+        return
+    for key, entry in entries_of(weight).items():
+        values = state.get(prefix + key, entry)
+        if key in ("ids", "weight") and not (isinstance(values, Tensor) and has_values(memory_of(entry), values)):
+            raise lost_write(weight.member)

@@ -1,0 +1,116 @@
+"""A kept `state_dict` follows tables on Ray or raises, and closing the pool discards no trained rows."""
+
+import copy
+
+import pytest
+
+import gradquorum as gq
+from gradquorum.ray import Target
+
+torch = pytest.importorskip("torch")
+gqt = pytest.importorskip("gradquorum.torch")
+keeping = pytest.importorskip("tests.torch.keeping")
+pytestmark = pytest.mark.ray
+KINDS = ["sparse", "keyed"]
+
+
+@pytest.fixture(autouse=True)
+def pooled(ray_pool):
+    with ray_pool.used():
+        yield
+
+
+def start(model):
+    optimizer = gqt.optim.SGD(model.parameters(), 0.1)
+    pool = gqt.WorkerPool(model, 0, batches_per_step=1, target=Target(1), optimizer=optimizer)
+    return pool, keeping.pools_stepper(pool, optimizer)
+
+
+def on_meta(kind):
+    if kind == "keyed":
+        return torch.nn.Sequential(gqt.KeyedEmbedding(3, device="meta"), torch.nn.Linear(3, 1))
+    return torch.nn.Sequential(torch.nn.Embedding(keeping.ROWS, 3, device="meta"), torch.nn.Linear(3, 1))
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("seed", range(3))
+def test_random_programs_get_pytorchs_result_or_an_error(kind, seed):
+    model, twin = keeping.make_model(kind), keeping.make_model()
+    kept = [(model.state_dict(), twin.state_dict())]
+    pool, step = start(model)
+    with pool:
+        twins_step = keeping.stepper(twin, torch.optim.SGD(twin.parameters(), 0.1))
+        keeping.run_program(seed, model, twin, kept, step, twins_step, pool.gathered)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_state_dict_raises_once_the_shards_have_changed_the_table(kind, tmp_path):
+    model = keeping.make_model(kind)
+    kept = model.state_dict()
+    pool, step = start(model)
+    with pool:
+        pool.parameters.save(tmp_path)
+        changes = step, lambda _: pool.parameters.load(tmp_path), lambda _: pool.parameters.assign("0.weight", [1], row)
+        row = torch.ones(1, 3, dtype=torch.float64)
+        for change in changes:
+            keeping.saved(kept)
+            change(keeping.IDS)
+            with pytest.raises(gq.InvalidArgumentError, match=r"outdated copy of 0\.weight"):
+                keeping.saved(kept)
+            with pool.gathered():
+                kept = model.state_dict()
+    keeping.assert_same(keeping.saved(kept), model.state_dict())
+    keeping.stepper(model, gqt.optim.SGD(model.parameters(), 0.1))(keeping.IDS)
+    if kind != "keyed":
+        keeping.assert_same(kept, model.state_dict())
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_write_that_misses_the_shards_raises(kind):
+    model = keeping.make_model(kind)
+    kept = model.state_dict()
+    pool, step = start(model)
+    with pool:
+        for use in model, step:
+            kept["0.weight"].mul_(2)
+            with pytest.raises(gq.InvalidArgumentError, match="was modified"):
+                use(keeping.IDS)
+        kept["0.weight"].zero_()
+        with pool.gathered():
+            model.load_state_dict(kept)
+        assert not model[0](keeping.IDS).any()
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("last", ["step", "edit"])
+def test_closing_fetches_meta_tables_with_unsaved_rows(kind, last, tmp_path):
+    pool, step = start(model := on_meta(kind))
+    with pool:
+        step(keeping.IDS)
+        gqt.save_checkpoint(tmp_path, model)
+        if last == "step":
+            step(keeping.IDS)
+        else:
+            with pool.gathered():
+                model.load_state_dict(model.state_dict() | {"0.weight": torch.ones(keeping.ROWS, 3)})
+        rows = model[0](keeping.IDS).detach()
+    assert keeping.saved(model.state_dict())["0.weight"].equal(rows)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_closing_keeps_unsaved_rows_that_do_not_fit_on_the_shards(kind, tmp_path, monkeypatch):
+    pool, step = start(model := on_meta(kind))
+    with pool:
+        step(keeping.IDS)
+        rows = model[0](keeping.IDS).detach()
+        monkeypatch.setattr("gradquorum.torch.pool.ray.tables.available_bytes", lambda: 10, raising=False)
+        with pytest.raises(gq.ResourceExhaustedError, match="save_checkpoint"):
+            pool.close()
+        gqt.save_checkpoint(tmp_path, model)
+    assert model[0].weight.is_meta
+    for save in model.state_dict, lambda: copy.deepcopy(model):
+        with pytest.raises(gq.InvalidArgumentError, match=tmp_path.name):
+            save()
+    with start(model)[0]:
+        gqt.load_checkpoint(tmp_path, model)
+        assert model[0](keeping.IDS).equal(rows)
