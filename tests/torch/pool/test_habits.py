@@ -74,15 +74,15 @@ def check_script(seed, pools, folder):
     print(*script.sources(), sep="\n")
     plain = PlainLoop(make_model(), BATCHES_PER_STEP)
     expected = script.run(folder, plain.model, lambda loss_of: plain.backward(loss_of, BATCHES))
-    states, runs = [], {}
+    states, runs = {}, {}
     for label, (model, pool) in pools.items():
         reset(model)
         pool.step = 0
         runs[label] = script.run(folder, model, lambda loss_of: pool.backward(loss_of, BATCHES, timeout=TIMEOUT))  # noqa: B023
-        states.append(copy.deepcopy(model.state_dict()))
+        states[label] = copy.deepcopy(model.state_dict())
     habits.check_outputs(expected, runs)
-    torch.testing.assert_close(states[0], plain.model.state_dict(), rtol=1e-9, atol=1e-11)
-    torch.testing.assert_close(states, [states[0]] * len(states), rtol=0, atol=0)
+    torch.testing.assert_close(states, dict.fromkeys(states, plain.model.state_dict()), rtol=1e-9, atol=1e-11)
+    return states
 
 
 def reset(model):
@@ -113,7 +113,9 @@ def pools(preloaded_torch):
 )
 def test_random_loop_matches_one_process_for_any_number_of_workers(pools, seed, tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
-    check_script(seed, pools, tmp_path)
+    states = check_script(seed, pools, tmp_path)
+    # Without workers, the batches run on this process's threads, which may round differently.
+    torch.testing.assert_close(states["1 workers"], states["2 workers"], rtol=0, atol=0)
 
 
 @pytest.mark.ray
