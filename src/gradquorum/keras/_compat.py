@@ -11,6 +11,7 @@ optional name each in `report.py` and `switch.py`, which must work without Tenso
 
 import contextlib
 import sys
+import threading
 import traceback
 from collections.abc import Iterator, Sequence
 from typing import TypeAlias
@@ -27,6 +28,16 @@ ACCUMULATORS = "_accumulators"
 MOMENTUMS = "_momentums"
 VELOCITIES = "_velocities"
 BUFFERS = "_accumulated_gradients"
+
+WRITE_METHODS = (
+    *("assign", "assign_add", "assign_sub", "batch_scatter_update", "_strided_slice_assign", "_restore_from_tensors"),
+    *(f"scatter_{name}" for name in ("add", "sub", "mul", "div", "min", "max", "update")),
+    *(f"scatter_nd_{name}" for name in ("add", "sub", "min", "max", "update")),
+)
+"""The methods that write to a `tf.Variable`."""
+
+POOL_THREAD = "tf_Compute"
+"""The system's name for the threads on which TensorFlow runs traced functions."""
 
 UPDATE_METHODS = frozenset(
     {"update_step", "assign", "assign_add", "assign_sub", "_apply_weight_decay", "_clip_gradients"}
@@ -117,6 +128,22 @@ def eager_context() -> object | None:
 
     current = context.context_safe()
     return current if getattr(current, "_initialized", True) else None
+
+
+def is_in_callback() -> bool:
+    """Return whether code runs eagerly on a thread that Python has not started, as in a `tf.py_function`.
+
+    That thread may be the only one on which TensorFlow runs traced functions, so a call of one could wait forever.
+    """
+    return isinstance(threading.current_thread(), threading._DummyThread) and tf.executing_eagerly()
+
+
+def execute(operation: str, inputs: Sequence[tf.Tensor]) -> None:
+    """Run an operation eagerly that has no Python wrapper and no output. Its attribute `T` lists the inputs' dtypes."""
+    from tensorflow.python.eager import context, execute  # noqa: TID251
+
+    dtypes = [one.dtype.as_datatype_enum for one in inputs]
+    execute.execute(operation.encode(), 0, list(inputs), ("T", dtypes), context.context())
 
 
 def is_called_for_saving() -> bool:

@@ -2,14 +2,13 @@
 
 import functools
 import importlib.util
-import os
 import platform
 from collections.abc import Callable, Sequence
 
 import tensorflow as tf
 
-from gradquorum.core.system.cores import num_cores
 from gradquorum.core.system.support import is_linux
+from gradquorum.keras import _compat, support
 
 is_enabled = False
 """Whether table functions use the native kernels. Only `enable_if` sets this."""
@@ -45,11 +44,14 @@ def enable_if(check: Callable[[], bool]) -> bool:
     return _has_failed
 
 
-def add_operation(name: str, dtype: tf.DType, inputs: Sequence[tf.Tensor]) -> tf.Operation:
-    """Add a call of a native kernel to the function that is being traced. The last input is the key of its weights."""
-    inputs = [*inputs, tf.constant(_num_threads(), tf.int64)]
+def add_operation(name: str, dtype: tf.DType, inputs: Sequence[tf.Tensor]) -> tf.Operation | None:
+    """Run a native kernel, or add a call of it to the current trace. The last input is the key of its weights."""
+    operation, inputs = f"{_prefix()}_{dtype.name}_{name}", [*inputs, tf.constant(_num_threads(), tf.int64)]
+    if tf.executing_eagerly():
+        _compat.execute(operation, inputs)
+        return None
     dtypes = tf.compat.v1.AttrValue(list={"type": [one.dtype.as_datatype_enum for one in inputs]})
-    return tf.compat.v1.get_default_graph().create_op(f"{_prefix()}_{dtype.name}_{name}", inputs, attrs={"T": dtypes})
+    return tf.compat.v1.get_default_graph().create_op(operation, inputs, attrs={"T": dtypes})
 
 
 def key_of(weights: tf.Variable) -> tf.Tensor:
@@ -87,8 +89,4 @@ def _prefix() -> str:
 
 def _num_threads() -> int:
     """Return how many threads TensorFlow gives to one operation."""
-    setting: int = tf.config.threading.get_intra_op_parallelism_threads()
-    variable = os.environ.get("TF_NUM_INTRAOP_THREADS", "").strip()
-    if not setting and variable.isdecimal():
-        setting = int(variable)
-    return setting if setting > 0 else num_cores()
+    return support.num_threads(tf.config.threading.get_intra_op_parallelism_threads(), "TF_NUM_INTRAOP_THREADS")

@@ -7,6 +7,36 @@ from typing import NamedTuple, Self
 
 import tensorflow as tf
 
+from gradquorum.keras import _compat
+
+_FREEZING_ADVICE = "gradquorum_cannot_be_frozen__capture_a_copy_of_the_slot_or_train_with_the_optimizer_of_Keras"
+"""Freezing fails at `DisableCopyOnRead`, and its error shows nothing of ours but the name of that operation."""
+
+
+class _HiddenVariable(_compat.BaseResourceVariable):
+    """A variable of a table's lazy state, which other code finds among a function's variables or in an export.
+
+    That code sees the slots settled. So to it, this variable is a constant that fits settled slots, and ignores writes.
+    Our updates use only the handle.
+    """
+
+    shown_shape: tf.TensorShape
+    shown_value: int
+
+    def __repr__(self) -> str:
+        # TensorFlow shows this if an export lacks the variable.
+        return "<the lazy state of an optimizer of gradquorum; attach that optimizer to the exported object>"
+
+    def _read_variable_op(self, no_copy: bool = False) -> tf.Tensor:
+        return tf.fill(self.shown_shape, tf.cast(self.shown_value, self.dtype))
+
+    def _ignore_write(self, *args: object, **kwargs: object) -> Self:
+        return self
+
+
+for _name in _compat.WRITE_METHODS:
+    setattr(_HiddenVariable, _name, _HiddenVariable._ignore_write)  # noqa: SLF001
+
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class Ref:
@@ -23,9 +53,11 @@ class Ref:
         return cls(variable.handle, variable.dtype, weakref.ref(variable))
 
     @classmethod
-    def create(cls, value: tf.Tensor, shape: tf.TensorShape | None = None) -> Self:
-        """Return a reference to a new variable."""
+    def create(cls, value: tf.Tensor, shape: tf.TensorShape | None = None, shown_value: int = 0) -> Self:
+        """Return a reference to a new variable. Other code, such as an export, finds it filled with `shown_value`."""
         variable = tf.Variable(value, trainable=False, shape=shape)
+        variable.shown_shape, variable.shown_value = value.shape, shown_value
+        variable.__class__ = _HiddenVariable
         return cls(variable.handle, variable.dtype, lambda: variable)
 
     def read(self) -> tf.Tensor:
@@ -55,7 +87,7 @@ class Ref:
 
     def disable_copy_on_read(self) -> tf.Operation:
         """Undo a side effect of `gather` and `scatter`: TensorFlow would copy the variable whenever it is read."""
-        return tf.raw_ops.DisableCopyOnRead(resource=self.handle)
+        return tf.raw_ops.DisableCopyOnRead(resource=self.handle, name=_FREEZING_ADVICE)
 
 
 class Slices(NamedTuple):

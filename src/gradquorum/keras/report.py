@@ -25,8 +25,8 @@ NAMES = "SGD", "Adagrad", "RMSprop", "Adam", "AdamW"
 _NO_TABLE = f"no variable with at least {MIN_TABLE_SIZE:,} elements got a sparse gradient"
 _NO_OPTIMIZER = "none of our optimizers has made a step; call enable() before you create the optimizer"
 _PLAIN_SLOT = (
-    "a traced function uses a slot's tf.Variable, so that slot gets dense updates from now on; "
-    "let the function capture the Keras variable instead"
+    "a traced function uses a slot's tf.Variable, or the program took its handle, so that slot gets dense updates "
+    "from now on; use the Keras variable instead"
 )
 
 

@@ -29,7 +29,7 @@ _IDS = [[0, 2, 0], [1, 1, 0], [2, 2, 2], [0, 1, 1]]
 def passes(optimizer: keras.Optimizer, ours: type, theirs: type, dtype: tf.DType, kind: Kind) -> bool:
     """Return whether both classes train a tiny variable alike, with the kinds of options that an optimizer has."""
     options = tuple(name for name in _OPTIONS if _is_set(getattr(optimizer, name)))
-    return _passes(ours, theirs, options, dtype, kind)
+    return _passes(ours, theirs, options, dtype, kind, _compat.is_in_callback())
 
 
 def _is_set(option: object) -> bool:
@@ -38,12 +38,14 @@ def _is_set(option: object) -> bool:
 
 
 @functools.cache
-def _passes(ours: type, theirs: type, options: tuple[str, ...], dtype: tf.DType, kind: Kind) -> bool:
+def _passes(
+    ours: type, theirs: type, options: tuple[str, ...], dtype: tf.DType, kind: Kind, is_in_callback: bool
+) -> bool:
     def check() -> bool:
         try:
             with _compat.outside_of_traces(), tf.device("CPU:0"):
                 results = [_train(one, options, dtype, kind) for one in (ours, theirs)]
-                if native.is_enabled:
+                if native.is_enabled and not is_in_callback:
                     _check_traced_call()
             for actual, expected in zip(*results, strict=True):
                 np.testing.assert_allclose(actual, expected, rtol=1e-4, atol=1e-7)

@@ -1,5 +1,7 @@
 """The slots that hide a table's lazy state from all other code."""
 
+import contextvars
+import functools
 import weakref
 from collections.abc import Callable
 from typing import Self, SupportsIndex
@@ -9,6 +11,9 @@ import tensorflow as tf
 
 from gradquorum.keras import _compat
 
+_borrowed: contextvars.ContextVar[tf.Variable | None] = contextvars.ContextVar("borrowed", default=None)
+"""The slot whose own method is running. That method needs the handle, but does not keep it."""
+
 
 class WatchedSlot(_compat.BaseResourceVariable):
     """The TensorFlow variable of a slot. It is settled before other code uses it, eagerly or in a traced function.
@@ -17,6 +22,7 @@ class WatchedSlot(_compat.BaseResourceVariable):
 
     A function that settles cannot be frozen, or exported without the optimizer. So only a function that uses the Keras
     variable settles. For any other, the slot becomes a plain variable for good, which each step leaves settled.
+    So does a slot whose handle is given out, because we cannot see the uses of a handle.
     """
 
     settle: Callable[[], None]
@@ -43,15 +49,31 @@ class WatchedSlot(_compat.BaseResourceVariable):
 
     @property
     def handle(self) -> tf.Tensor:
-        """The resource, through which the slot is written."""
-        if not _unwatch_if_captured(self):
+        """The resource. The slot stays lazy only if one of its own methods asks for it."""
+        if _borrowed.get() is not self:
+            _unwatch(self)
+        elif not _unwatch_if_captured(self):
             self.settle()
         return self._handle
+
+    @property
+    def graph(self) -> tf.Graph:
+        """The handle's graph. TensorFlow probes for this attribute."""
+        return self._handle.graph
+
+    @property
+    def op(self) -> tf.Operation:
+        """The handle's operation. TensorFlow probes for this attribute."""
+        return self._handle.op
 
     @property
     def device(self) -> str:
         """The device. Asking for it settles nothing."""
         return str(self._handle.device)
+
+    def is_initialized(self, name: str | None = None) -> tf.Tensor:
+        """Return whether the slot has a value. This settles nothing."""
+        return tf.raw_ops.VarIsInitializedOp(resource=self._handle, name=name)
 
     def sparse_read(self, indices: tf.Tensor, name: str | None = None) -> tf.Tensor:
         """Return rows."""
@@ -73,9 +95,12 @@ class WatchedSlot(_compat.BaseResourceVariable):
     def _lazy_read(self, op: tf.Operation | None) -> tf.Variable:
         """Return the result of a write. This settles again, in case another thread has made a step meanwhile."""
         result = self.plain_class._lazy_read(self, op)  # noqa: SLF001
+        if tf.executing_eagerly():
+            return self
         if isinstance(self, WatchedSlot):
-            result._read_variable_op = self._read_variable_op  # noqa: SLF001
-        return self if tf.executing_eagerly() else result
+            result.slot, result._read_variable_op = self, self._read_variable_op  # noqa: SLF001
+            result.__class__ = _with_handle_of_slot(type(result))
+        return result
 
     def __tf_tracing_type__(self, context: object) -> tf.types.experimental.TraceType:
         _unwatch(self)  # As an argument, the slot may reach a trace that was made for another variable.
@@ -85,9 +110,28 @@ class WatchedSlot(_compat.BaseResourceVariable):
         _allow_settling(self)  # An asynchronous checkpoint traces this, and only ever calls that function.
         self.plain_class._copy_trackable_to_cpu(self, object_map)  # noqa: SLF001
 
-    def _trackable_children(self, *args: object, **kwargs: object) -> dict[str, object]:
-        self.settle()  # A SavedModel may read the scale before the slot.
-        return dict(self.plain_class._trackable_children(self, *args, **kwargs))  # noqa: SLF001
+
+def _borrowing(name: str) -> Callable[..., object]:
+    """Return a version of a `tf.Variable`'s method that leaves a slot lazy."""
+
+    def method(slot: WatchedSlot, *args: object, **kwargs: object) -> object:
+        token = _borrowed.set(slot)
+        try:
+            return getattr(slot.plain_class, name)(slot, *args, **kwargs)
+        finally:
+            _borrowed.reset(token)
+
+    return tf.autograph.experimental.do_not_convert(method)  # type: ignore[no-any-return]
+
+
+for _name in _compat.WRITE_METHODS:
+    setattr(WatchedSlot, _name, _borrowing(_name))
+
+
+@functools.cache
+def _with_handle_of_slot(kind: type) -> type:
+    """Return a subclass for the result of a traced write, which is a second variable with the slot's handle."""
+    return type(kind.__name__, (kind,), {"handle": property(lambda result: result.slot.handle)})
 
 
 def _allow_settling(slot: tf.Variable) -> None:

@@ -54,12 +54,16 @@ class Moment(NamedTuple):
     scale: Ref
     """A float64 scalar. It is 1 if the slot is settled."""
     is_watched: Ref
-    """False once the slot is a plain variable. No read of it may then find scaled values, even during a step."""
+    """False once the slot is a plain variable. No read of it may then find scaled values, even during a step.
+
+    It is also False in an export, because the slots of a loaded SavedModel are plain variables.
+    """
 
     @classmethod
     def create(cls, slot: tf.Variable) -> Self:
         """Return the moment that a settled slot holds."""
-        return cls(Ref.to(slot), Ref.create(tf.constant(1, tf.float64)), Ref.create(tf.constant(True)))
+        scale = Ref.create(tf.constant(1, tf.float64), shown_value=1)
+        return cls(Ref.to(slot), scale, Ref.create(tf.constant(True)))
 
     def factor(self) -> tf.Tensor:
         """Return the scale in the dtype of the values."""

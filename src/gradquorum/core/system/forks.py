@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import sys
 import time
@@ -36,6 +37,17 @@ def may_be_forked_child() -> bool:
     except OSError:
         return True
     return bool(flags & _PF_FORKNOEXEC)
+
+
+def thread_names() -> dict[int, str]:
+    """Return the system's name for each thread of this process, by native id and oldest first. This needs Linux."""
+    names = {}
+    with contextlib.suppress(OSError):
+        for thread in os.listdir("/proc/self/task"):
+            # The thread may have ended.
+            with contextlib.suppress(OSError), open(f"/proc/self/task/{thread}/comm", errors="replace") as file:
+                names[int(thread)] = file.read().strip()
+    return names
 
 
 def must_avoid_copies() -> bool:
