@@ -222,4 +222,5 @@ void bind_dense(nb::module_& m);   ///< DenseReducer, DenseBlock.
 void bind_table(nb::module_& m);   ///< update_rows, gather_rows, and functions for EmbeddingBag, Adam, keyed tables.
 void bind_keras(nb::module_& m);   ///< define_keras_operations, num_keras_updates.
 void bind_session(nb::module_& m);  ///< define_session_kernel, count_tickets.
+void bind_references(nb::module_& m);  ///< hash_references.
 void bind_memory(nb::module_& m);  ///< trim_memory, memory_stats, set_memory_cap.

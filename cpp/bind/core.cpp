@@ -103,5 +103,6 @@ NB_MODULE(_native, m) {
   bind_table(m);
   bind_keras(m);
   bind_session(m);
+  bind_references(m);
   bind_memory(m);
 }

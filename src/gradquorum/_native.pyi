@@ -272,6 +272,11 @@ def count_tickets(key: int) -> tuple[int, int]:
     Return how many gradients an accumulator holds in all sessions, and how many of its takes wait.
     """
 
+def hash_references(containers: list) -> int:
+    """
+    Return a hash of the addresses of the objects that the containers hold, in order.
+    """
+
 def trim_memory(min_bytes: int = 0) -> int:
     """
     Free the cached buffers of at least `min_bytes` bytes each. Return the number of bytes freed.

@@ -13,7 +13,10 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
+from gradquorum.core.engine import available_engines, get_engine
 from gradquorum.pool.mirror import anatomy
+from gradquorum.pool.mirror.chief import ChiefMirror
+from gradquorum.pool.pickling import PLAIN
 from tests.pool import test_program
 from tests.support import TIMEOUT
 
@@ -181,6 +184,34 @@ def test_constant_is_read_once_per_step_and_only_if_the_code_mentions_it(pool, m
     for number, _ in enumerate(steps(pool, trainer.loss)):
         assert number == 0 or sizes == [trainer.features.nbytes]
         sizes.clear()
+
+
+@pytest.mark.parametrize("engine", available_engines())
+def test_hash_of_references_shows_each_change_of_a_container(engine):
+    first, second, cell = object(), object(), types.CellType(1)
+    containers = [[first], [second], {"a": 1}, {1}, collections.deque([1, 2]), collections.OrderedDict(a=1, b=1), cell]
+    changes = [
+        lambda: containers[1].insert(0, containers[0].pop()),
+        containers[1].reverse,
+        lambda: containers[2].update(b=containers[2].pop("a")),
+        lambda: containers[2].update(b=2),
+        lambda: containers[3].add(2),
+        containers[4].rotate,
+        lambda: containers[5].move_to_end("a"),
+        lambda: setattr(cell, "cell_contents", 2),
+    ]
+    hash_references = get_engine(engine).hash_references
+    for change in changes:
+        before = hash_references(containers)
+        assert hash_references(containers) == before
+        change()
+        assert hash_references(containers) != before
+
+
+def test_large_graph_of_objects_follows_with_few_nodes(pool):
+    tree = [[types.SimpleNamespace(weight=1) for _ in range(100)] for _ in range(100)]
+    assert len(ChiefMirror(lambda: tree, "tree", anatomy.Anatomy(PLAIN), is_inline=False)._nodes) < 3000
+    check_follows(pool, lambda: tree[-1][-1].weight, lambda value: setattr(tree[-1][-1], "weight", value))
 
 
 def test_replaced_array_is_freed_in_the_chief(pool):

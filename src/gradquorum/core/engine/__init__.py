@@ -36,6 +36,9 @@ coo_memory = _engines[engine_name].coo_memory
 coo_tensors = _engines[engine_name].coo_tensors
 """Wrap an accumulated gradient's ids and rows in tensors, without a copy. See `AbstractEngine.coo_tensors`."""
 
+hash_references = _engines[engine_name].hash_references
+"""Hash which objects some Python containers hold. See `AbstractEngine.hash_references`."""
+
 share_openmp_threads = _engines[engine_name].share_openmp_threads
 """Let the engine use the threads of a loaded OpenMP runtime. See `AbstractEngine.share_openmp_threads`."""
 

@@ -16,6 +16,7 @@ The engines give bitwise identical results, except for NaN payloads. They comput
 
 from __future__ import annotations
 
+import gc
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
@@ -431,6 +432,15 @@ class AbstractEngine(ABC):
 
     def fence(self) -> None:  # noqa: B027
         """Issue a memory fence. Without the C++ engine, this is a no-op, which is safe only on x86."""
+
+    def hash_references(self, containers: list[object]) -> int:
+        """Return a hash of the addresses of the objects that some Python containers hold, in order.
+
+        Only hashes from one engine in one process are comparable.
+        """
+        keys = [key for container in containers if isinstance(container, dict) for key in dict.keys(container)]
+        held = [one for container in containers for one in (container, *gc.get_referents(container))]
+        return hash(tuple(map(id, keys + held)))
 
     def share_openmp_threads(self) -> None:  # noqa: B027
         """Let kernels run on busy-waiting OpenMP threads, such as PyTorch's.

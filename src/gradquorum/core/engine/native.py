@@ -35,6 +35,7 @@ from gradquorum._native import (
     flush_deferred_rows,
     gather_rows,
     group_ids,
+    hash_references,
     merge_rows,
     split,
     step_adam,
@@ -310,6 +311,9 @@ class NativeEngine(AbstractEngine):
 
     def fence(self) -> None:
         fence()
+
+    def hash_references(self, containers: list[object]) -> int:
+        return hash_references(containers)
 
     def share_openmp_threads(self) -> None:
         if not may_be_forked_child() and adopt_openmp():

@@ -7,12 +7,13 @@ import collections
 import contextlib
 import enum
 import functools
+import gc
 import io
 import operator
 import sys
 import types
 import typing
-from collections.abc import Callable, Collection, Hashable, Iterable, Iterator
+from collections.abc import Callable, Collection, Hashable, Iterator
 from typing import NamedTuple, cast
 
 import numpy as np
@@ -26,10 +27,13 @@ from gradquorum.pool.variables import digest_of
 from gradquorum.tables.shared import SharedTable
 
 SCALARS = frozenset({type(None), bool, int, float, complex, str, bytes})
-MAX_LINKS = 256
+_MAX_LINKS = 256
 """The items of a longer container are not mirrored one by one. If one changes, the whole container is sent."""
 
 _MUTABLE_CONTAINERS = list, dict, set, collections.deque
+_PLAIN_CONTAINERS = frozenset(
+    {*_MUTABLE_CONTAINERS, types.CellType, collections.OrderedDict, collections.defaultdict, collections.Counter}
+)
 _CONSTANT_TYPES = (
     ChiefOnly,
     Unsent,
@@ -108,6 +112,13 @@ def variable(owner: object, name: str) -> object:
     return vars(owner)[name]
 
 
+def without_scalars(things: Collection[object]) -> list[object]:
+    """Return the objects that may refer to others. This is quick for a long container of numbers or strings."""
+    if SCALARS.issuperset(map(type, things)):
+        return []
+    return [thing for thing in things if type(thing) not in SCALARS]
+
+
 def is_users(definition: object) -> bool:
     """Return whether a function, class or module is from the user's own code, rather than from a library."""
     if isinstance(definition, types.FunctionType):
@@ -119,21 +130,17 @@ def is_users(definition: object) -> bool:
     return space.get("__name__") == "__main__" or is_user_source(space.get("__file__"))
 
 
-class _CellItems:
-    """The content of a closure's cell, as a live collection of one item, or none."""
-
-    def __init__(self, cell: types.CellType) -> None:
-        self._cell = cell
-
-    def __iter__(self) -> Iterator[object]:
-        with contextlib.suppress(ValueError):
-            yield self._cell.cell_contents
-
-    def __len__(self) -> int:
-        return len(list(iter(self)))
-
-    def __contains__(self, thing: object) -> bool:
-        return any(one is thing for one in self)
+def items_in(container: object) -> list[object]:
+    """Return all that a container holds: its items, a dict's keys and values, and the attributes of a subclass."""
+    if isinstance(container, types.CellType):
+        return gc.get_referents(container)
+    items = [*dict.keys(container), *dict.values(container)] if isinstance(container, dict) else []
+    for kind in list, set, collections.deque:
+        if isinstance(container, kind):
+            items = list(kind.__iter__(container))  # A subclass's own `__iter__` may compute other items.
+    if type(container) not in _PLAIN_CONTAINERS and (attributes := getattr(container, "__dict__", None)):
+        items.append(attributes)
+    return items
 
 
 class Anatomy:
@@ -180,7 +187,11 @@ class Anatomy:
             return Kind.ARRAY
         if issubclass(cls, generators.generator_types()):
             return Kind.GENERATOR
-        if cls in SCALARS or issubclass(cls, _CONSTANT_TYPES) or cls.__module__.split(".")[0] in _CONSTANT_PACKAGES:
+        if (
+            cls in SCALARS
+            or issubclass(cls, _CONSTANT_TYPES)
+            or str(cls.__module__).split(".")[0] in _CONSTANT_PACKAGES
+        ):
             return Kind.CONSTANT
         return Kind.INSTANCE if _is_pickled_as_attributes(cls) else Kind.OPAQUE
 
@@ -192,30 +203,18 @@ class Anatomy:
 
     # The parts of an object
 
-    def wrapped(self, wrapper: object) -> Iterable[object]:
+    def wrapped(self, wrapper: object) -> Collection[object]:
         """Return the objects that a wrapper refers to."""
         if isinstance(wrapper, tuple | frozenset):
             return wrapper
         return [link.follow(wrapper, link.key) for link in self.links(wrapper)]
 
-    def views(self, container: object) -> list[Collection[object]]:
-        """Return live collections that together hold all that is in a container."""
-        if isinstance(container, types.CellType):
-            return [_CellItems(container)]
-        views: list[Collection[object]] = [cast(Collection[object], container)]
-        if isinstance(container, dict):
-            base = collections.OrderedDict if isinstance(container, collections.OrderedDict) else dict
-            views = [base.keys(container), base.values(container)]
-        if attributes := getattr(container, "__dict__", None):
-            views += attributes.keys(), attributes.values()
-        return views
-
     def links(self, thing: object) -> list[Link]:
         """Return the ways to the parts of a wrapper or a container that a worker can follow in its copy."""
         if isinstance(thing, types.CellType):
-            return [Link(getattr, "cell_contents") for _ in _CellItems(thing)]
+            return [Link(getattr, "cell_contents") for _ in items_in(thing)]
         if isinstance(thing, (tuple, frozenset, *_MUTABLE_CONTAINERS)):
-            if isinstance(thing, set | frozenset) or len(thing) > MAX_LINKS:
+            if isinstance(thing, set | frozenset) or len(thing) > _MAX_LINKS:
                 return []
             keys = thing if isinstance(thing, dict) else range(len(thing))
             return [Link(operator.getitem, key) for key in keys if type(key) in SCALARS]
@@ -257,7 +256,7 @@ class Anatomy:
     def can_overwrite(self, thing: object, kind: Kind) -> bool:
         """Return whether `overwrite` works for a copy of an object."""
         if kind is Kind.CONTAINER:
-            return type(thing).__module__ in ("builtins", "collections")
+            return type(thing) in _PLAIN_CONTAINERS
         if kind is Kind.ARRAY:
             return not isinstance(thing, np.ndarray) or thing.flags.writeable
         return kind is Kind.GENERATOR
@@ -269,7 +268,7 @@ class Anatomy:
         if isinstance(thing, dict):
             return list(thing.items())
         if isinstance(thing, (types.CellType, *_MUTABLE_CONTAINERS)):
-            return list(self.views(thing)[0])
+            return items_in(thing)
         return generators.state_of(cast("generators.Generator", thing))
 
     def overwrite(self, copy: object, content: object) -> None:

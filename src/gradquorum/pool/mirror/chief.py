@@ -10,14 +10,17 @@ Only the objects that exist when the job is pickled become nodes. A later object
 
 from __future__ import annotations
 
+import collections
 import dataclasses
 import functools
+import gc
 import sys
 import types
 from collections.abc import Callable, Container, Hashable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from typing import cast
 
+from gradquorum.pool.generators import is_own_generator
 from gradquorum.pool.mirror.anatomy import SCALARS, Anatomy, Kind, Link, is_users, variable
 from gradquorum.pool.mirror.packing import ChangePacker
 from gradquorum.pool.mirror.reach import Reach, variables_of_class
@@ -27,6 +30,9 @@ from gradquorum.pool.pickling import Call, Reducer, is_imported_by_name
 from gradquorum.pool.unsent import Unsent
 from gradquorum.pool.variables import module_name_of
 from gradquorum.pool.worker import Parcel
+
+_MAX_NODES = 2048
+"""The nodes that the function, or one attached attribute, can have. Checking a node costs more than checking a part."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -86,7 +92,8 @@ class ChiefMirror:
         self._nodes: dict[int, _Node] = {}
         self._references: dict[int, int] = {}
         """The numbers of the nodes that a pickle may name, by `id`. Cells are missing: pickle never shares them."""
-        self._unopened: list[_Node] = []
+        self._unopened = collections.deque[_Node]()
+        self._max_nodes = _MAX_NODES
         self._attached: dict[Hashable, set[int]] = {}
         """The `id` of the nodes that each attached attribute refers to."""
         self._has_lost_nodes = False
@@ -145,7 +152,8 @@ class ChiefMirror:
         if type(value) in SCALARS:
             return set()
         kind = self._anatomy.kind_of(value)
-        if id(value) in self._nodes or kind is Kind.INSTANCE or self._anatomy.can_overwrite(value, kind):
+        can_be_node = kind is Kind.INSTANCE or self._anatomy.can_overwrite(value, kind)
+        if id(value) in self._nodes or (can_be_node and len(self._nodes) < self._max_nodes):
             self._add_link(parent, link, value)
             self._add_node(value, label)
             return {id(value)}
@@ -169,7 +177,7 @@ class ChiefMirror:
     def _open_nodes(self) -> None:
         """Give each new node its entries, which may add more nodes."""
         while self._unopened:
-            node = self._unopened.pop()
+            node = self._unopened.popleft()
             kind = self._anatomy.kind_of(node.thing)
             if not (node.is_root or kind is Kind.INSTANCE):
                 borders = self._connect_parts(node.thing, node.label, set()) if kind is Kind.CONTAINER else ()
@@ -186,17 +194,20 @@ class ChiefMirror:
     def _first_entry(self, value: object, borders: Container[int], *, opens_value: bool = False) -> _Entry:
         snapshot = Snapshot(value, self._anatomy, borders, self._reach.is_read, opens_value=opens_value)
         # A worker cannot find a generator that is no node, but a parcel lists the generators in it.
-        is_due = snapshot.has_generator and self._anatomy.kind_of(value) is not Kind.GENERATOR
+        is_due = snapshot.has_generator and not (opens_value and is_own_generator(value))
         return _Entry(value, snapshot, is_due)
 
     def _variables(self, node: _Node) -> Mapping[str, object]:
         """Return the variables of a node that are entries, and remember all its variables in `node.variables`."""
         owner = node.thing
-        variables = owner if isinstance(owner, dict) else vars(owner)
-        node.variables = Items([variables.keys(), variables.values()])
+        space = owner if isinstance(owner, dict) else vars(owner)
+        if isinstance(owner, type):
+            [space] = gc.get_referents(space)  # This is the dict behind the class's read-only view.
+        variables = space.copy()
+        node.variables = Items([space], variables)
         if not node.is_root:
-            return dict(variables)
-        variables = variables_of_class(owner) if isinstance(owner, type) else dict(variables)
+            return variables
+        variables = variables_of_class(owner) if isinstance(owner, type) else variables
         return {name: value for name, value in variables.items() if self._reach.is_read(owner, name)}
 
     def attach(self, key: Hashable, instance: object, name: str) -> Container[int]:
@@ -205,6 +216,7 @@ class ChiefMirror:
         Returns:
             The `id` of each mirrored object that the attribute refers to. The caller must watch the rest.
         """
+        self._max_nodes = len(self._nodes) + _MAX_NODES
         nodes = self._connect(instance, Link(variable, name), variable(instance, name), name, set())
         if nodes:
             self._layout.roots[self._number(instance)] = instance

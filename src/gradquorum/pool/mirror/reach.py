@@ -17,7 +17,7 @@ import types
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-from gradquorum.pool.mirror.anatomy import SCALARS, Anatomy, Kind, is_users
+from gradquorum.pool.mirror.anatomy import SCALARS, Anatomy, Kind, is_users, items_in, without_scalars
 from gradquorum.pool.script import is_internal
 from gradquorum.pool.sources import users_modules
 from gradquorum.pool.variables import members_of, pickled_parts
@@ -176,8 +176,7 @@ class Reach:
             case Kind.INSTANCE:
                 self._add_variables(thing, vars(thing))
             case Kind.CONTAINER:
-                for view in self._anatomy.views(thing):
-                    self._pending.extend(view)
+                self._pending += without_scalars(items_in(thing))
             case Kind.OPAQUE:
                 with contextlib.suppress(Exception):  # If it cannot be pickled, no worker gets its parts.
                     self._pending.extend(pickled_parts(thing, self._anatomy.rules))

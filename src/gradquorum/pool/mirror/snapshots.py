@@ -2,50 +2,37 @@
 
 from __future__ import annotations
 
-import itertools
-import operator
-from collections.abc import Callable, Collection, Container, Iterable
+from collections.abc import Callable, Collection, Container, Sized
 
+from gradquorum.core.engine import hash_references
 from gradquorum.pool.checksums import SMALL_BYTES
 from gradquorum.pool.generators import is_own_generator
-from gradquorum.pool.mirror.anatomy import SCALARS, Anatomy, Kind
+from gradquorum.pool.mirror.anatomy import SCALARS, Anatomy, Kind, items_in, without_scalars
 from gradquorum.pool.variables import holds
 
-_QUICK_ITEMS = 1 << 14
+_QUICK_ITEMS = 1 << 15
 """A quick check compares at most this many items of containers."""
 _QUICK_ARRAYS = 64
 """A quick check looks at no more than this many arrays, and reads only the small ones."""
 
 
 class Items:
-    """Remembers which objects some live collections hold. It keeps them alive, so their addresses are not reused."""
+    """Remembers which objects some containers hold. It keeps them alive, so their addresses are not reused."""
 
-    __slots__ = ("_items", "_lengths", "_views")
+    __slots__ = ("_containers", "_hash", "_kept")
 
-    def __init__(self, views: Iterable[Collection[object]] = ()) -> None:
-        self._views: list[Collection[object]] = []
-        self._lengths: list[int] = []
-        self._items: list[object] = []
-        for view in views:
-            self.add(view)
+    def __init__(self, containers: list[object], kept: object) -> None:
+        """`kept` must hold all that the containers hold now."""
+        self._containers = containers
+        self._kept = kept
+        self._hash = hash_references(containers)
 
-    def __len__(self) -> int:
-        return len(self._views) + len(self._items)
-
-    def add(self, view: Collection[object]) -> None:
-        """Remember one more collection."""
-        self._views.append(view)
-        self._lengths.append(len(view))
-        self._items.extend(view)
+    def __bool__(self) -> bool:
+        return bool(self._containers)
 
     def have_changed(self) -> bool:
-        """Return whether a collection has gained, lost, moved or replaced an item."""
-        if list(map(len, self._views)) != self._lengths:
-            return True
-        try:
-            return not all(map(operator.is_, itertools.chain.from_iterable(self._views), self._items))
-        except RuntimeError:  # Another thread has just changed a dict.
-            return True
+        """Return whether a container has gained, lost, moved or replaced an item."""
+        return hash_references(self._containers) != self._hash
 
 
 class Snapshot:
@@ -54,6 +41,7 @@ class Snapshot:
     Attributes:
         borders: the `id` of each object at which the snapshot stopped, because something else watches that object.
         has_generator: whether the value holds one of the user's random generators.
+        is_large: whether `has_changed_quickly` can miss a change.
     """
 
     def __init__(
@@ -77,89 +65,95 @@ class Snapshot:
         self._anatomy = anatomy
         self.borders: set[int] = set()
         self.has_generator = False
-        self._quick_items = Items()
-        self._slow_items = Items()
-        self._lengths: list[tuple[Collection[object], int]] = []
+        self._quick_containers: list[object] = []
+        self._slow_containers: list[object] = []
+        self._kept: list[object] = []
+        self._lengths: list[tuple[Sized, int]] = []
         self._headers: list[tuple[object, object]] = []
         self._quick_summaries: list[tuple[object, Kind, object]] = []
         self._slow_summaries: list[tuple[object, Kind, object]] = []
+        self._num_quick_items = 0
         self._mutable: set[int] = set()
         seen = {id(value)} if opens_value else set()
-        level = list(self._open(value, is_read)) if opens_value else [value]
+        level = self._open(value, is_read) if opens_value else [value]
         while level:
             following: list[object] = []
-            for thing in level:
-                if type(thing) in SCALARS or id(thing) in seen:
+            for thing in without_scalars(level):
+                if id(thing) in seen:
                     continue
                 seen.add(id(thing))
                 if id(thing) in borders:
                     self.borders.add(id(thing))
                 else:
-                    following.extend(self._open(thing, is_read))
+                    following += self._open(thing, is_read)
             level = following
+        self._quick_items = Items(self._quick_containers, self._kept)
+        self._slow_items = Items(self._slow_containers, self._kept)
+        self.is_large = bool(self._slow_items or self._slow_summaries)
 
-    def _open(self, thing: object, is_read: Callable[[object, str], bool]) -> Iterable[object]:
+    def _open(self, thing: object, is_read: Callable[[object, str], bool]) -> Collection[object]:
         """Record the state of one object, and return the objects that it refers to."""
         kind = self._anatomy.kind_of(thing)
         if kind is Kind.WRAPPER:
             return self._anatomy.wrapped(thing)
         self._mutable.add(id(thing))
         if kind is Kind.CONTAINER:
-            views = self._anatomy.views(thing)
-            self._add_items(views)
-            return itertools.chain.from_iterable(views)
+            return self._add_container(thing)
         if kind is Kind.INSTANCE:
-            attributes = vars(thing)
-            self._add_items([attributes.keys(), attributes.values()])
-            return [value for name, value in attributes.items() if is_read(thing, name)]
+            self._add_container(vars(thing))
+            return [value for name, value in vars(thing).copy().items() if is_read(thing, name)]
         if kind in (Kind.ARRAY, Kind.GENERATOR, Kind.OPAQUE):
             self._add_summary(thing, kind)
         return ()
 
-    def _add_items(self, views: list[Collection[object]]) -> None:
-        for view in views:
-            if len(self._quick_items) + len(view) <= _QUICK_ITEMS:
-                self._quick_items.add(view)
-                continue
-            self._slow_items.add(view)
-            if len(self._lengths) < _QUICK_ARRAYS:
-                self._lengths.append((view, len(view)))
+    def _add_container(self, container: object) -> list[object]:
+        items = items_in(container)
+        self._kept += items
+        if self._num_quick_items + len(items) < _QUICK_ITEMS:
+            self._num_quick_items += 1 + len(items)
+            self._quick_containers.append(container)
+        else:
+            self._slow_containers.append(container)
+            if isinstance(container, Sized) and len(self._lengths) < _QUICK_ARRAYS:
+                self._lengths.append((container, len(container)))
+        return items
 
     def _add_summary(self, thing: object, kind: Kind) -> None:
         header = self._anatomy.header(thing)
-        is_quick = len(self._headers) < _QUICK_ARRAYS
-        if is_quick:
-            self._headers.append((thing, header))
-        is_quick = is_quick and kind is Kind.ARRAY and self._anatomy.num_bytes(thing) <= SMALL_BYTES
-        summaries = self._quick_summaries if is_quick else self._slow_summaries
+        summaries = self._slow_summaries
+        if len(self._headers) + len(self._quick_summaries) < _QUICK_ARRAYS:
+            if kind is Kind.ARRAY and self._anatomy.num_bytes(thing) <= SMALL_BYTES:
+                summaries = self._quick_summaries
+            else:
+                self._headers.append((thing, header))
         summaries.append((thing, kind, (header, self._anatomy.summary(thing, kind))))
         if kind is not Kind.ARRAY and not self.has_generator:
             self.has_generator = holds(thing, is_own_generator, self._anatomy.rules)
 
     def __bool__(self) -> bool:
-        return bool(self._quick_items or self._slow_items or self._headers)
+        return bool(self._quick_items or self._quick_summaries) or self.is_large
 
     def holds_any(self, ids: Collection[int]) -> bool:
         """Return whether the value holds a mutable object with one of these ids."""
         return not self._mutable.isdisjoint(ids)
 
-    @property
-    def is_large(self) -> bool:
-        """Whether `has_changed_quickly` can miss a change."""
-        return bool(self._slow_items or self._slow_summaries)
-
     def has_changed(self) -> bool:
         """Return whether anything has changed. This reads the whole value."""
-        return self.has_changed_quickly() or self._slow_items.have_changed() or self._differ(self._slow_summaries)
+        if self.has_changed_quickly():
+            return True
+        return self.is_large and (self._slow_items.have_changed() or self._differ(self._slow_summaries))
 
     def has_changed_quickly(self) -> bool:
         """Return whether a check that takes little time, whatever the value's size, finds a change."""
-        return (
-            self._quick_items.have_changed()
-            or any(len(view) != length for view, length in self._lengths)
-            or any(self._anatomy.header(thing) != header for thing, header in self._headers)
-            or self._differ(self._quick_summaries)
-        )
+        if self._quick_items.have_changed():
+            return True
+        for container, length in self._lengths:
+            if len(container) != length:
+                return True
+        for thing, header in self._headers:
+            if self._anatomy.header(thing) != header:
+                return True
+        return bool(self._quick_summaries) and self._differ(self._quick_summaries)
 
     def _differ(self, summaries: list[tuple[object, Kind, object]]) -> bool:
         anatomy = self._anatomy

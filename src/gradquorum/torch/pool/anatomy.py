@@ -34,6 +34,10 @@ def is_record(value: object) -> bool:
     return has_fields and hasattr(value, "__dict__") and not isinstance(value, nn.Module)
 
 
+def _version(tensor: Tensor) -> int | None:
+    return None if tensor.is_inference() else _compat.version_of(tensor)
+
+
 class TorchAnatomy(Anatomy):
     """Takes apart the objects of a PyTorch program."""
 
@@ -59,12 +63,11 @@ class TorchAnatomy(Anatomy):
     def header(self, thing: object) -> object:
         if not isinstance(thing, Tensor):
             return super().header(thing)
+        # The version counter misses writes through `.data` and by `BatchNorm`, which only `summary` detects.
+        if is_dense(thing):
+            return _version(thing), thing.shape, thing.dtype, thing.requires_grad, thing.data_ptr()
         with _compat.unguarded():
-            # The version counter is not enough, because it misses writes through `.data` and by `BatchNorm`.
-            version = None if thing.is_inference() else _compat.version_of(thing)
-            if not is_dense(thing):
-                return version
-            return version, thing.shape, thing.dtype, thing.requires_grad, thing.data_ptr()
+            return _version(thing)
 
     def _bytes_of(self, array: object) -> NDArray[np.uint8]:
         return np.asarray(bytes_of(array)) if isinstance(array, Tensor) else super()._bytes_of(array)
