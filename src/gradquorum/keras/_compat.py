@@ -10,6 +10,7 @@ optional name each in `report.py` and `switch.py`, which must work without Tenso
 # ruff: noqa: SLF001
 
 import contextlib
+import os
 import sys
 import threading
 import traceback
@@ -19,6 +20,8 @@ from typing import TypeAlias
 import keras
 import tensorflow as tf
 from tensorflow.python.ops.resource_variable_ops import BaseResourceVariable as BaseResourceVariable  # noqa: TID251
+
+from gradquorum.core.system.cores import num_cores
 
 Gradient: TypeAlias = tf.Tensor | tf.IndexedSlices
 Variable: TypeAlias = keras.Variable | tf.Variable
@@ -128,6 +131,14 @@ def eager_context() -> object | None:
 
     current = context.context_safe()
     return current if getattr(current, "_initialized", True) else None
+
+
+def num_threads(setting: int, variable: str) -> int:
+    """Return the size of one of TensorFlow's pools, given its setting and the name of its environment variable."""
+    text = os.environ.get(variable, "").strip()
+    if not setting and text.isdecimal():
+        setting = int(text)
+    return setting if setting > 0 else num_cores()
 
 
 def is_in_callback() -> bool:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 import tensorflow as tf
 
 from gradquorum.core.system.support import is_linux
-from gradquorum.keras import _compat, support
+from gradquorum.keras import _compat
 
 is_enabled = False
 """Whether table functions use the native kernels. Only `enable_if` sets this."""
@@ -89,4 +89,4 @@ def _prefix() -> str:
 
 def _num_threads() -> int:
     """Return how many threads TensorFlow gives to one operation."""
-    return support.num_threads(tf.config.threading.get_intra_op_parallelism_threads(), "TF_NUM_INTRAOP_THREADS")
+    return _compat.num_threads(tf.config.threading.get_intra_op_parallelism_threads(), "TF_NUM_INTRAOP_THREADS")

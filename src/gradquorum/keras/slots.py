@@ -99,7 +99,8 @@ class WatchedSlot(_compat.BaseResourceVariable):
             return self
         if isinstance(self, WatchedSlot):
             result.slot, result._read_variable_op = self, self._read_variable_op  # noqa: SLF001
-            result.__class__ = _with_handle_of_slot(type(result))
+            kind: type = type(result)
+            result.__class__ = _with_handle_of_slot(kind)
         return result
 
     def __tf_tracing_type__(self, context: object) -> tf.types.experimental.TraceType:
