@@ -74,7 +74,7 @@ class _Switch:
         if _compat.SAVE_METHOD in vars(torch.nn.Module):
             self._patches.wrap(torch.nn.Module, _compat.SAVE_METHOD, functools.partial(save_and_track, LARGE))
         if defers and "data_ptr" not in vars(torch.nn.Parameter):
-            torch.nn.Parameter.data_ptr = lambda self: parameter_address(LARGE, self)  # type: ignore[method-assign]
+            torch.nn.Parameter.data_ptr = _parameter_address  # type: ignore[method-assign, assignment]
             self._patches.callback(delattr, torch.nn.Parameter, "data_ptr")
         for kind in Adam, AdamW, Adagrad, SGD, SparseAdam:
             if not self._wrap_step(kind):
@@ -155,6 +155,10 @@ def _model_of(ddp: torch.nn.Module, /, module: object = None, *_: object, **__: 
         attributes = module if isinstance(module, dict) else vars(ddp)
         module = attributes.get(_compat.CHILDREN, {}).get("module")
     return module if isinstance(module, torch.nn.Module) else None
+
+
+def _parameter_address(parameter: torch.nn.Parameter) -> int:
+    return parameter_address(LARGE, parameter)
 
 
 def _may_be_table(parameter: torch.Tensor) -> bool:
