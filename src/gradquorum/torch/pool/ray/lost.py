@@ -62,11 +62,11 @@ def _lost_error(what: str) -> UnavailableError:
 
 def guard_released(name: str, module: nn.Module, folder: str | None) -> None:
     """Make an embedding's `state_dict` raise while its table is on ``meta``. `folder` has the table's checkpoint."""
-    where = "the pool did not train them" if folder is None else f"they are in the checkpoint {folder!r}"
+    where = "the pool did not train it" if folder is None else f"the rows are in the checkpoint {folder!r}"
     error = functools.partial(
         InvalidArgumentError,
-        f"model: {name}: expected a table with rows, but they ended with the pool, and {where}. Call state_dict "
-        "inside `with pool.gathered():`, or load a checkpoint into a new model or pool",
+        f"model: {name}: expected a table with rows, got one on the meta device, because its pool has closed; "
+        f"{where}. Call state_dict inside `with pool.gathered():`, or load a checkpoint into a new model or pool",
     )
     module.register_state_dict_pre_hook(
         SaveGuard(lambda: isinstance(one := module.weight, Tensor) and one.is_meta, error)
