@@ -330,7 +330,7 @@ def test_remove_drops_optimizer_state_after_a_step_load_or_copy(after):
 
 @pytest.mark.linux
 @pytest.mark.parametrize("mode", [torch.no_grad, torch.inference_mode])
-def test_writing_to_a_state_dict_warns_unless_it_is_then_loaded(mode):
+def test_writing_to_a_state_dict_raises_unless_it_is_then_loaded(mode):
     table = gqt.KeyedEmbedding.from_pretrained([1], [[1.0]])
     for use in lambda: table([1]), table.state_dict, table.export_rows:
         with mode():
@@ -340,7 +340,7 @@ def test_writing_to_a_state_dict_warns_unless_it_is_then_loaded(mode):
         memory = weakref.ref(rows.untyped_storage())
         del rows
         assert memory() is None
-        with pytest.warns(RuntimeWarning, match="is a copy"):
+        with pytest.raises(gq.InvalidArgumentError, match="is a copy"):
             use()
     state = table.state_dict()
     state["weight"] *= 3

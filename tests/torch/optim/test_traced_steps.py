@@ -96,3 +96,19 @@ def test_trace_of_a_training_step_trains_a_sparsified_table(way, monkeypatch):
     else:
         with gqt.enable(quiet=True):
             torch.testing.assert_close(train(lambda table: table, torch.optim), expected)
+
+
+def test_trace_of_adam_follows_the_ids_of_a_sparse_gradient():
+    table = torch.nn.Embedding(10, 2, sparse=True)
+    optimizer = gqt.optim.Adam(table.parameters())
+
+    def step(ids):
+        optimizer.zero_grad()
+        table(ids).sum().backward()
+        optimizer.step()
+
+    step(torch.tensor([0]))
+    traced, before = make_fx(step)(torch.tensor([5])), table.weight[7].clone()
+    with torch.no_grad():
+        traced(torch.tensor([7]))
+    assert (table.weight[7] < before).all()

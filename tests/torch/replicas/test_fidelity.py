@@ -190,11 +190,10 @@ def test_write_through_a_view_or_by_an_optimizer_is_rejected(start):
     assert replica.double()(IDS).dtype == torch.float64  # The conversion is allowed, because it changes no value.
 
 
-def test_state_that_cannot_be_restored_is_rejected(target, start, caplog):
+def test_state_that_cannot_be_restored_is_rejected(target, start):
     group, params, replica = start(Model())
     best = copy.deepcopy(replica.state_dict())
     assert replica.load_state_dict(best) == ([], [])
-    assert "'emb.weight' is in Parameters and was not restored" in caplog.text
     step(group, params, replica, lambda one: one(IDS))
     for load in replica.load_state_dict, lambda state: replica.load_state_dict(state, assign=True):
         with pytest.raises(gq.InvalidArgumentError, match=LOST):

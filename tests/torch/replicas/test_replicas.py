@@ -281,7 +281,7 @@ def test_replica_has_its_own_buffers_and_the_model_can_load_them():
     for one in replica, alone:
         one(tensor([1, 2, 3]))
     assert model[2].num_batches_tracked == 0
-    assert model.load_state_dict(replica.state_dict(), strict=False) == (["0.weight"], [])
+    assert model.load_state_dict(replica.state_dict(), strict=False) == ([], [])
     assert_same(model, alone)
 
 

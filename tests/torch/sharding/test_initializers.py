@@ -34,3 +34,62 @@ def test_tracing_a_step_of_a_sharded_table_raises():
     with pytest.raises(gq.InvalidArgumentError, match="outside the traced function"):
         make_fx(lambda: optimizer.step())()
     optimizer.step()
+
+
+def initialize(model):
+    nn.init.normal_(model.table.weight, std=0.01)
+    return model
+
+
+def train(ddp):
+    support.train(ddp, gqt.optim.SGD(ddp.parameters(), lr=0.1), [1])
+
+
+@on_ranks
+def test_step_raises_until_an_initializer_on_meta_is_repeated():
+    model = initialize(support.Model(device="meta"))
+    ddp, head = wrap(model), model.head.weight.clone()
+    model.table.weight.data[0] = 0
+    for _ in range(2):
+        with pytest.raises(gq.InvalidArgumentError, match=r"'table\.weight' to have the values of your initializer"):
+            train(ddp)
+    assert torch.equal(model.head.weight, head)
+    initialize(model)
+    train(ddp)
+
+
+@on_ranks
+def test_own_reset_parameters_on_meta_makes_the_step_raise():
+    class Small(nn.Embedding):
+        def reset_parameters(self):
+            self.weight.data.normal_(0, 0.01)
+
+    model = support.Model()
+    model.table = Small(support.ROWS, support.DIM, device="meta", dtype=torch.float64)
+    with pytest.raises(gq.InvalidArgumentError, match="values of your initializer"):
+        train(wrap(model))
+
+
+@pytest.mark.parametrize("way", ["checkpoint", "gathered", "assignment", "scaling"])
+@on_ranks
+def test_table_that_is_filled_after_wrapping_trains(way, tmp_path):
+    model = initialize(support.Model(device="meta"))
+    ddp = wrap(model)
+    if way == "checkpoint":
+        gqt.save_checkpoint(tmp_path, wrap())
+        gqt.load_checkpoint(tmp_path, ddp)
+    elif way == "gathered":
+        with ddp.gathered():
+            initialize(model)
+    elif way == "assignment":
+        model.table.weight.data[torch.arange(support.ROWS)] = 0.5
+    else:
+        model.table.weight.data.mul_(0.01)
+    train(ddp)
+
+
+@on_ranks
+def test_stack_on_meta_trains_with_its_default_values():
+    for kind in gqt.StackedEmbedding, gqt.StackedEmbeddingBag:
+        ddp = wrap(kind([5, 6], 4, padding_idx=0, device="meta"))
+        gqt.optim.SGD(ddp.parameters(), lr=0.1).step()

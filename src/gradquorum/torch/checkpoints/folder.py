@@ -33,7 +33,6 @@ from gradquorum.torch.checkpoints.ranks import Ranks
 from gradquorum.torch.checkpoints.tables import LocalTable
 from gradquorum.torch.checkpoints.trees import Decoder, Encoder
 from gradquorum.torch.modules import Usage, check_model, survey
-from gradquorum.torch.pool.ray.lost import metadata_only
 from gradquorum.torch.sharding.shard import FixedShard
 from gradquorum.torch.sharding.weight import ShardedTable
 from gradquorum.torch.tensors import check_optimizers
@@ -41,6 +40,7 @@ from gradquorum.torch.weights.base import MemberWeight
 from gradquorum.torch.weights.keyed import KeyedWeight, is_keyed
 from gradquorum.torch.weights.ray import RayTable
 from gradquorum.torch.weights.remote import AbstractRemoteTable
+from gradquorum.torch.weights.state_dicts import metadata_only
 
 
 def save_checkpoint(

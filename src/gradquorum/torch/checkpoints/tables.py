@@ -154,6 +154,7 @@ class LocalTable:
         """Link a keyed table to its optimizer's new state dict, or tell autograd that an ordinary weight changed."""
         if isinstance(self._rows, KeyedWeight):
             self._rows.own.set_state_owner(self._state())
+            self._rows.own.note_load()
         else:
             torch.autograd.graph.increment_version(self._rows)
 

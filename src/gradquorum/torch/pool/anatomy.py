@@ -17,6 +17,7 @@ from gradquorum.pool.mirror.anatomy import Anatomy, Kind
 from gradquorum.pool.pickling import PicklingRules
 from gradquorum.torch import _compat
 from gradquorum.torch.pool.pickling import bytes_of
+from gradquorum.torch.weights.copies import is_expired, make_guard
 
 
 def is_dense(value: object) -> bool:
@@ -70,9 +71,13 @@ class TorchAnatomy(Anatomy):
             return _version(thing)
 
     def _bytes_of(self, array: object) -> NDArray[np.uint8]:
+        if is_expired(array):  # It was a plain tensor when it was first read.
+            return np.empty(0, np.uint8)
         return np.asarray(bytes_of(array)) if isinstance(array, Tensor) else super()._bytes_of(array)
 
     def content_of(self, thing: object) -> object:
+        if is_expired(thing):
+            return thing.what, False
         if isinstance(thing, Tensor):
             return thing.detach(), thing.requires_grad and thing.is_leaf
         return super().content_of(thing)
@@ -81,7 +86,10 @@ class TorchAnatomy(Anatomy):
         if not isinstance(copy, Tensor):
             super().overwrite(copy, content)
             return
-        values, requires_grad = cast(tuple[Tensor, bool], content)
+        values, requires_grad = cast(tuple[Tensor | str, bool], content)
+        if isinstance(values, str):  # The tensor has expired, and this is its description.
+            make_guard(copy, values)
+            return
         # Set `.data` instead of calling `copy_`: the shape may differ, and the old memory may be read-only.
         copy.requires_grad_(False).data = values
         copy.requires_grad_(requires_grad)

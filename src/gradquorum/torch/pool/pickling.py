@@ -14,6 +14,7 @@ from gradquorum.core.inputs.frameworks import with_memory
 from gradquorum.torch import _compat
 from gradquorum.torch.pool.captures import ForeignTensorError
 from gradquorum.torch.pool.compiled import load_script, reduce_compiled
+from gradquorum.torch.weights.copies import reduce_expired
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
 _NUMPY_DTYPES = frozenset({torch.float32, torch.float64, torch.int64, torch.int32, torch.uint8, torch.bool})
@@ -33,7 +34,7 @@ def by_value(thing: Any) -> Any:
             return _sparse, (thing._indices(), thing._values(), tuple(thing.shape), thing.is_coalesced())
         if thing.layout is torch.strided:
             return _dense, (PickleBuffer(bytes_of(thing)), thing.dtype, tuple(thing.shape))
-    return thing.detach().__reduce_ex__(5) if thing.requires_grad else NotImplemented
+    return thing.detach().__reduce_ex__(5) if thing.requires_grad else reduce_expired(thing)
 
 
 def bytes_of(tensor: Any) -> Any:

@@ -6,7 +6,6 @@ as in one process. The model keeps only a placeholder.
 The modules are listed from the lowest layer up.
 
 channel.py     the collectives, and the check that all ranks run the same one
-leftovers.py   the copies that a program keeps from `gathered`
 shard.py       this rank's rows of one table
 routing.py     sorts ids by owner
 reading.py     lookups, for all tables of a wrapper

@@ -27,6 +27,7 @@ from gradquorum.torch.sharding.writes import patch_initializers
 from gradquorum.torch.weights.base import memory_of
 from gradquorum.torch.weights.copies import Copies, checksum
 from gradquorum.torch.weights.keyed import KeyedWeight, checksum_of
+from gradquorum.torch.weights.meta import has_lost_initializer
 from gradquorum.torch.weights.optimizer_check import watch_optimizers
 from gradquorum.torch.weights.sparsified import SparsifiedWeight, make_plain
 from gradquorum.torch.weights.state_dicts import SaveGuard
@@ -67,6 +68,8 @@ def distribute(tables: Sequence[Usage], process_group: dist.ProcessGroup) -> Sha
             rows = [row for one in usage.embeddings for row in getattr(one, "padding_rows", [one.padding_idx])]
             padding = np.array([row for row in rows if row is not None], np.int64)
             shard.assign(padding, torch.zeros(len(padding), 1, device="cpu"))
+            if has_lost_initializer(usage.weight, usage.embeddings):
+                shard.expect_initializer()
         else:
             shard.scatter()
         with group.reader.copies[shard].leaving(shard.weight):

@@ -21,8 +21,8 @@ from gradquorum.tables.settings import TableSpec
 from gradquorum.tables.share import Share, Slots, slices
 from gradquorum.torch.report import ledger
 from gradquorum.torch.sharding.channel import Channel, Ints
-from gradquorum.torch.sharding.leftovers import Leftovers
 from gradquorum.torch.tensors import as_array, as_sparse, with_huge_pages
+from gradquorum.torch.weights.copies import Copies
 from gradquorum.torch.weights.gradients import KeyedGradient, TableGradient
 from gradquorum.torch.weights.keyed import OPTIMIZERS, KeyedWeight
 from gradquorum.torch.weights.meta import lost_initializer_error, sample_ids
@@ -49,7 +49,7 @@ class AbstractShard(ABC):
         is_sparse: whether the table's gradient would be sparse in one process.
         max_rows: an upper bound on the number of rows.
         last_step: the number of gradient exchanges before the latest update. It is equal on all ranks between steps.
-        leftovers: what the program may have kept from `gathered` since the latest update.
+        leftovers: the optimizer states that the program may have kept from `gathered` since the latest update.
     """
 
     spec: TableSpec
@@ -64,7 +64,7 @@ class AbstractShard(ABC):
         self._weight = weakref.ref(weight)
         self.share = Share(channel.rank, channel.size)
         self.channel = channel
-        self.leftovers: list[Leftovers] = []
+        self.leftovers: list[Copies] = []
 
     @property
     def weight(self) -> Tensor:
@@ -257,7 +257,9 @@ class KeyedShard(AbstractShard):
         state = self.local.own.state_dict()
         per_id = {key: column for key, column in per_row_entries(state).items() if key != "init"}
         whole = ModuleTable.of(self.spec, self.local.own.table.keying)
-        whole.load_state_dict(state | self._concatenated(per_id))
+        # The clocks differ if only some ranks have finished the last step.
+        columns = self._concatenated(per_id | {"clock": state["clock"][None]})
+        whole.load_state_dict(state | columns | {"clock": columns["clock"].max()})
         whole.removed = []
         return KeyedWeight(whole)
 

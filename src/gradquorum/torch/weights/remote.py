@@ -59,8 +59,8 @@ class AbstractRemoteTable(AbstractTableWeight):
                 return weight
         return cls._call(weight, function, args, kwargs)
 
-    def check_may_be_left_out(self, what: str) -> NoReturn:
-        """Raise, so that no checkpoint omits the values."""
+    def check_is_readable(self, what: str) -> NoReturn:
+        """Raise, because the whole table must be gathered first."""
         self.raise_no_values(what)
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> NoReturn:

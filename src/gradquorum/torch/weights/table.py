@@ -89,8 +89,8 @@ class AbstractTableWeight(MemberWeight):
         """Return the error for a function that needs the table's values."""
         raise NotImplementedError
 
-    def check_may_be_left_out(self, what: str) -> None:
-        """Do nothing. `state_dict` and `load_state_dict` call this before skipping the table; a subclass may raise."""
+    def check_is_readable(self, what: str) -> None:
+        """Do nothing. `state_dict` and `load_state_dict` call this first; a subclass may raise."""
 
     def check_ids(self, ids: Any) -> NDArray[np.int64]:
         """Validate ids of any shape against the table, and return a copy."""

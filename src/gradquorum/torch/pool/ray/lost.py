@@ -16,7 +16,6 @@ from gradquorum.core.errors import InvalidArgumentError, UnavailableError
 from gradquorum.torch.weights.keyed import KeyedWeight
 from gradquorum.torch.weights.ray import RayTable
 from gradquorum.torch.weights.state_dicts import SaveGuard
-from gradquorum.torch.weights.state_dicts import metadata_only as metadata_only
 
 
 def guard_module(name: str, module: nn.Module) -> None:

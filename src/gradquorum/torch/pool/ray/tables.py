@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 
 from gradquorum.api.groups import AccumulatorGroup
 from gradquorum.api.internal import tables_of
@@ -40,6 +41,7 @@ from gradquorum.torch.steps.kinds import columns_of, group_of, num_updates_of, s
 from gradquorum.torch.tensors import DTYPES
 from gradquorum.torch.weights.copies import Copies
 from gradquorum.torch.weights.keyed import KeyedWeight, checksum_of, copies_of, is_keyed
+from gradquorum.torch.weights.meta import has_lost_initializer, lost_initializer_error, sample_ids
 from gradquorum.torch.weights.module_table import ModuleTable
 from gradquorum.torch.weights.optimizer_check import check_optimizer
 from gradquorum.torch.weights.ray import RayTable, hooks_error, reporting_deaths
@@ -112,7 +114,9 @@ def _check_table(usage: Usage, optimizers: Sequence[torch.optim.Optimizer]) -> M
             f"optimizer=, with one optimizer or a list of all of them; {DENSE_HINT}"
         )
     optimizer, rule = (owners[0][0], row_optimizer(name, *owners[0])) if owners else (None, SGD())
-    padding_ids = [module.padding_idx for module in modules if module.padding_idx is not None]
+    # A stack of tables has a padding row for each table.
+    rows = [row for module in modules for row in getattr(module, "padding_rows", [module.padding_idx])]
+    padding_ids = [row for row in rows if row is not None]
     # While a keyed table is in the chief, `weight.own` (a `ModuleTable`) holds its ids, rows and optimizer state.
     keying = weight.own.table.keying if isinstance(weight, KeyedWeight) else None
     if keying is not None and optimizer is not None:
@@ -157,6 +161,9 @@ class RayTables:
             for name in random_inits:
                 if ids := tables[name].padding_ids:
                     self.params.assign(name, ids, np.zeros((len(ids), tables[name].weight.shape[1]), specs[name].dtype))
+            # A sample of each table that the program still has to initialize or load.
+            lost = [name for name in random_inits if has_lost_initializer(self.weights[name], tables[name].modules)]
+            self._drawn_rows = {name: self._sample(name) for name in lost}
             self._scatter(list(tables))
             self.round.store.on_change = functools.partial(_expire, self._copies)
             for optimizer in {table.optimizer for table in tables.values()} - {None}:
@@ -296,11 +303,18 @@ class RayTables:
 
     def _step(self, optimizer: Any, *_: Any) -> None:
         """Have the shards update an optimizer's tables. This hook runs before `optimizer.step()`."""
+        for name in list(self._drawn_rows):
+            if np.array_equal(self._drawn_rows[name], self._sample(name)):
+                raise lost_initializer_error(name, "write its rows with pool.parameters.assign before the loop")
+            del self._drawn_rows[name]
         own = [name for name in self._on_shards() if self._tables[name].optimizer is optimizer]
         groups = {name: group_of(optimizer, self.weights[name]) for name in own}
         # The update may have to wait for another optimizer, but the program sees it from now on.
         _expire(self._copies, [name for name in own if self._copies[name] and self.weights[name].grad is not None])
         self.round.step({name: row_optimizer(name, optimizer, group) for name, group in groups.items() if group})
+
+    def _sample(self, name: str) -> NDArray[np.generic]:
+        return self.params.lookup({name: sample_ids(self.weights[name].shape[0])})[name]
 
     def _check_state_is_here(self, optimizer: Any, *_: Any) -> None:
         for name in self._on_shards():

@@ -1,0 +1,45 @@
+"""A table on ``meta`` starts as the program initialized it, or training raises."""
+
+import numpy as np
+import pytest
+
+import gradquorum as gq
+from gradquorum.ray import Target
+
+torch = pytest.importorskip("torch")
+gqt = pytest.importorskip("gradquorum.torch")
+pytestmark = pytest.mark.ray
+
+
+@pytest.fixture(autouse=True)
+def pooled(ray_pool):
+    with ray_pool.used():
+        yield
+
+
+def total(model, ids):
+    return model(ids).sum()
+
+
+def test_step_raises_until_an_initializer_on_meta_is_repeated():
+    model = torch.nn.Embedding(20, 3, device="meta")
+    torch.nn.init.normal_(model.weight, std=0.01)
+    optimizer = torch.optim.SGD(model.parameters(), 0.5)
+    with gqt.WorkerPool(model, 0, batches_per_step=1, target=Target(2), optimizer=optimizer) as pool:
+
+        def train():
+            for _ in pool.backward(total, [torch.tensor([1])]):
+                optimizer.step()
+
+        with pytest.raises(gq.InvalidArgumentError, match="values of your initializer"):
+            train()
+        pool.parameters.assign("weight", np.arange(20), np.zeros((20, 3), np.float32))
+        train()
+        assert model(torch.tensor([0, 1]))[:, 0].tolist() == [0, -0.5]
+
+
+def test_each_table_of_a_stack_gets_its_own_padding_row():
+    stack = gqt.StackedEmbedding([5, 6, 7], 4, padding_idx=[1, None, -1], device="meta")
+    optimizer = torch.optim.SGD(stack.parameters(), 0.5)
+    with gqt.WorkerPool(stack, 0, batches_per_step=1, target=Target(2), optimizer=optimizer) as pool, pool.gathered():
+        assert (stack.weight == 0).all(1).nonzero().ravel().tolist() == [1, 17]
