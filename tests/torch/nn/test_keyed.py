@@ -499,3 +499,16 @@ def test_export_since_a_clock_from_before_a_load_has_the_changed_rows(how, num_s
 @pytest.mark.linux
 def test_export_since_a_clock_that_the_table_has_not_reached_has_all_rows():
     assert gqt.KeyedEmbedding.from_pretrained([7], [[1.0]]).export_rows(since=5).ids.tolist() == [7]
+
+
+@pytest.mark.linux
+def test_export_since_a_clock_from_before_load_parameters_has_all_rows():
+    table = gqt.KeyedEmbedding(1, init=None)
+    group, params = gqt.make_parameters(table, gq.optim.SGD(1.0))
+    for id_ in 1, 2, 2:
+        group.apply({"weight": ([id_], [[1.0]])}, params.step)
+        params.update(1)
+    train_on(table, [1], [1])
+    since = table.export_rows().clock
+    gqt.load_parameters(table, params)
+    assert table.export_rows(since).ids.tolist() == [1, 2]

@@ -18,8 +18,8 @@ from typing import NamedTuple, cast
 
 import numpy as np
 
+from gradquorum.core.engine.checksums import checksum
 from gradquorum.pool import generators
-from gradquorum.pool.checksums import checksum
 from gradquorum.pool.installed import is_user_source
 from gradquorum.pool.pickling import ChiefOnly, Packer, PicklingRules, is_importable
 from gradquorum.pool.unsent import Unsent
@@ -240,7 +240,7 @@ class Anatomy:
         return summary
 
     def _bytes_of(self, array: object) -> np.ndarray:
-        return cast(np.ndarray, array).ravel("K").view(np.uint8)
+        return cast(np.ndarray, array)
 
     @contextlib.contextmanager
     def reading_once(self) -> Iterator[None]:

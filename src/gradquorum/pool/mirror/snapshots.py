@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Container, Sized
 
 from gradquorum.core.engine import hash_references
-from gradquorum.pool.checksums import SMALL_BYTES
+from gradquorum.core.engine.checksums import SMALL_BYTES
 from gradquorum.pool.generators import is_own_generator
 from gradquorum.pool.mirror.anatomy import SCALARS, Anatomy, Kind, items_in, without_scalars
 from gradquorum.pool.variables import holds

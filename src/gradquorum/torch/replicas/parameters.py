@@ -20,6 +20,7 @@ from gradquorum.tables.initializers import Initializer, Normal
 from gradquorum.tables.optimizers import RowOptimizer
 from gradquorum.tables.settings import InitWithRows, Keying
 from gradquorum.torch.modules import EMBEDDINGS, check_model, sparse_spec, survey
+from gradquorum.torch.nn.keyed import AbstractKeyedEmbedding, note_load
 from gradquorum.torch.tensors import DTYPES, check_parameters
 from gradquorum.torch.weights.keyed import KeyedWeight, is_keyed
 from gradquorum.torch.weights.table import TableWeight, check_params
@@ -160,7 +161,11 @@ def load_parameters(model: torch.nn.Module, params: Parameters) -> None:
         Call this while no update is running. Otherwise the members may come from different steps.
     """
     named = _ordinary_parameters(model)
-    for name, member in match_members(named, params).items():
+    members = match_members(named, params)
+    for module in model.modules():
+        if isinstance(module, AbstractKeyedEmbedding):
+            note_load(module)
+    for name, member in members.items():
         parameter = named[name]
         if isinstance(parameter, KeyedWeight):
             parameter.own.fill(params.export_rows(member))

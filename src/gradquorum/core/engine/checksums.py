@@ -18,8 +18,9 @@ _BLOCK_ROWS = 63
 """The rows that are summed at a time. They stay in the CPU's cache for their second sum."""
 
 
-def checksum(content: NDArray[np.uint8], start: int = 0) -> int:
-    """Return the checksum of a vector of bytes. `start` is the checksum of any earlier data."""
+def checksum(array: NDArray[np.generic], start: int = 0) -> int:
+    """Return a 32-bit checksum of an array's bytes, in their order in memory. `start` is that of any earlier data."""
+    content = array.ravel("K").view(np.uint8)
     if len(content) <= SMALL_BYTES:
         return zlib.crc32(content.data, start)
     # View the data as a grid of 8-byte words, and checksum only its row and column sums. That is several times faster
