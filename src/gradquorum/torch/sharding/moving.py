@@ -12,6 +12,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from gradquorum.core.engine.checksums import checksum
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.system.signals import HeldSignals
 from gradquorum.tables.initializers import Normal
@@ -25,7 +26,7 @@ from gradquorum.torch.sharding.shard import AbstractShard, FixedShard, KeyedShar
 from gradquorum.torch.sharding.weight import ShardedTable
 from gradquorum.torch.sharding.writes import patch_initializers
 from gradquorum.torch.weights.base import memory_of
-from gradquorum.torch.weights.copies import Copies, checksum
+from gradquorum.torch.weights.copies import Copies
 from gradquorum.torch.weights.keyed import KeyedWeight, checksum_of
 from gradquorum.torch.weights.meta import has_lost_initializer
 from gradquorum.torch.weights.optimizer_check import watch_optimizers
