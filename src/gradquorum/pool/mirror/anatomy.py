@@ -137,7 +137,8 @@ def items_in(container: object) -> list[object]:
     items = [*dict.keys(container), *dict.values(container)] if isinstance(container, dict) else []
     for kind in list, set, collections.deque:
         if isinstance(container, kind):
-            items = list(kind.__iter__(container))  # A subclass's own `__iter__` may compute other items.
+            # A subclass's own `__iter__` may compute other items.
+            items = list(kind.__iter__(container))  # type: ignore[arg-type]
     if type(container) not in _PLAIN_CONTAINERS and (attributes := getattr(container, "__dict__", None)):
         items.append(attributes)
     return items
