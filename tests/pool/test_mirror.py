@@ -1,11 +1,13 @@
 """Each step sees what the loop's body has changed in anything that the function reaches."""
 
 import collections
+import dataclasses
 import functools
 import os
 import pickle
 import random
 import signal
+import tempfile
 import types
 import weakref
 
@@ -73,6 +75,14 @@ PROGRAMS = {  # Each defines `read()`, and `change(value)`.
         "class C: pass\nc = C(); c.w1 = [1]\ndef read(i=1): return getattr(c, f'w{i}')[0]\ndef change(v): c.w1[0] = v"
     ),
     "slots": "class C: __slots__ = ('x',)\nc = C(); c.x = 1\ndef read(): return c.x\ndef change(v): c.x = v",
+    "frozen slots": (
+        "import dataclasses\n@dataclasses.dataclass(slots=True, frozen=True)\nclass C: x: list\n"
+        "c = C([1])\ndef read(): return c.x[0]\ndef change(v): c.x[0] = v"
+    ),
+    "many tiny arrays": (
+        "import numpy as np\na = [np.ones(3) for _ in range(999)]\n"
+        "def read(): return a[-1][1]\ndef change(v): a[-1][1] = v"
+    ),
     "getstate": (
         "class C:\n def __getstate__(self): return {'x': self.x}\n"
         "c = C(); c.x = 1\ndef read(): return c.x\ndef change(v): c.x = c.other = v"
@@ -176,11 +186,72 @@ def test_changed_scalar_does_not_resend_the_large_values_beside_it(pool, sent):
     assert sum(size > 2000 for size in sent) <= 1
 
 
+def test_changed_slot_does_not_resend_the_array_beside_it(pool, sent):
+    @dataclasses.dataclass(slots=True)
+    class Options:
+        scale: int
+        weights: np.ndarray
+
+    options = Options(1, np.ones(1 << 20))
+    check_follows(pool, lambda: options.scale * options.weights[0], lambda value: setattr(options, "scale", value), 8)
+    assert sum(size > 100_000 for size in sent) <= 2
+
+
+def test_alternating_functions_need_only_two_new_jobs(pool, script):
+    main = script("a, b = 1, 2\ndef first(): return a\ndef second(): return b\nf = first\ndef read(): return f()")
+    jobs = set()
+    for outputs in steps(pool, main.read, 9):
+        assert outputs == [main.read()] * 2
+        main.f = main.second if main.f is main.first else main.first
+        jobs.add(pool.workers._chief.dispatcher._job)
+    assert len(jobs) == 3
+
+
+def test_many_tiny_arrays_are_not_read_one_by_one(pool, monkeypatch):
+    histories, calls = [np.ones(3) for _ in range(5000)], []
+    checksum = anatomy.checksum
+    monkeypatch.setattr(anatomy, "checksum", lambda content: calls.append(1) or checksum(content))
+    list(steps(pool, lambda: len(histories)))
+    assert len(calls) < 500
+
+
+class Delegating:
+    def __init__(self, inner):
+        self.inner = inner
+
+    def __getattr__(self, name):
+        return getattr(self.inner, name)
+
+
+class Unloadable:
+    def __reduce__(self):
+        return int, ("not a number",)
+
+
+def test_objects_that_cannot_be_copied_are_harmless_until_a_worker_uses_them(pool, tmp_path):
+    state = types.SimpleNamespace(value=1, others={})
+    with tempfile.NamedTemporaryFile(dir=tmp_path) as file:
+
+        def change(value):
+            state.others.update(file=file, write=file.write, proxy=Delegating([value]))
+            state.value = value
+
+        check_follows(pool, lambda: state.value, change)
+        state.value = 1
+        check_follows(pool, lambda: (state.value, state.others["proxy"].count(state.value)), change)
+        assert os.path.exists(file.name)
+
+
+def test_assigned_value_that_fails_to_unpickle_is_harmless_until_a_worker_uses_it(pool):
+    state = types.SimpleNamespace(value=1)
+    check_follows(pool, lambda: state.value, lambda value: vars(state).update(value=value, broken=Unloadable()))
+
+
 def test_constant_is_read_once_per_step_and_only_if_the_code_mentions_it(pool, monkeypatch):
     trainer, sizes = Trainer(), []
     trainer.features = trainer.options["weights"]
     checksum = anatomy.checksum
-    monkeypatch.setattr(anatomy, "checksum", lambda content: sizes.append(len(content)) or checksum(content))
+    monkeypatch.setattr(anatomy, "checksum", lambda content: sizes.append(content.nbytes) or checksum(content))
     for number, _ in enumerate(steps(pool, trainer.loss)):
         assert number == 0 or sizes == [trainer.features.nbytes]
         sizes.clear()
@@ -258,6 +329,7 @@ GENERATORS = {
     "legacy": "import numpy as np\ng = np.random.RandomState(0)\ndef draw(): return g.standard_normal()",
     "Python": "import random\ng = random.Random(0)\ndef draw(): return g.random()",
     "method": "import numpy as np\nf = np.random.default_rng(0).random\ndef draw(): return f()",
+    "spawning": "import numpy as np\ng = np.random.default_rng(0)\ndef draw(): return g.spawn(1)[0].random()",
     "in a long list": "import random\ngs = [0] * 999 + [random.Random(0)]\ndef draw(): return gs[-1].random()",
     "in slots": (
         "import random\nclass C: __slots__ = ('g',)\nc = C(); c.g = random.Random(0)\ndef draw(): return c.g.random()"

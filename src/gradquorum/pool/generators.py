@@ -67,9 +67,14 @@ def _draw(generator: Generator) -> int:
     return int(sys.modules["torch"].randint(2**53, (), generator=generator, device=generator.device))
 
 
+def _initialize(bits: np.random.BitGenerator, sequence: object) -> None:
+    """Seed a bit generator in place. Unlike setting its state, this also seeds the children that it spawns."""
+    bits.__init__(sequence)  # type: ignore[misc]
+
+
 def _seed(generator: Generator, sequence: np.random.SeedSequence) -> None:
     if isinstance(generator, np.random.Generator):
-        generator.bit_generator.state = type(generator.bit_generator)(sequence).state
+        _initialize(generator.bit_generator, sequence)
     elif isinstance(generator, np.random.RandomState):
         kind = getattr(np.random, generator.get_state(legacy=False)["bit_generator"])
         generator.set_state(np.random.RandomState(kind(sequence)).get_state(legacy=False))
@@ -104,5 +109,7 @@ def seeding(seed: tuple[int, ...], own: Iterable[tuple[Generator, int]], *, rest
         random.seed(for_random)
         for generator, copy in own:
             stack.callback(set_state, generator, state_of(generator))
+            if isinstance(generator, np.random.Generator):
+                stack.callback(_initialize, generator.bit_generator, generator.bit_generator.seed_seq)
             _seed(generator, np.random.SeedSequence([*seed, _draw(generator), copy]))
         yield

@@ -224,10 +224,12 @@ class _Work(AbstractWork[PoolStep]):
     def __init__(self, round_: _Round, gradient_of: Callable[[Any], Any], is_inline: bool) -> None:
         self._round, self._gradient_of, self._is_inline = round_, gradient_of, is_inline
         self._anatomy = Anatomy(PLAIN)
-        self._pack_job()
+        self._pack_job(())
 
-    def _pack_job(self) -> None:
-        self._mirror = ChiefMirror(self._gradient_of, "gradient_of", self._anatomy, is_inline=self._is_inline)
+    def _pack_job(self, late_code: Iterable[object]) -> None:
+        self._mirror = ChiefMirror(
+            self._gradient_of, "gradient_of", self._anatomy, is_inline=self._is_inline, late_code=late_code
+        )
         layout = self._mirror.layout()
         if self._is_inline:  # There are no workers. Skip pickling, so that the parameters need not be shareable.
             self.job = Parcel(_Job(self._round.group, layout, is_inline=True))
@@ -251,7 +253,7 @@ class _Work(AbstractWork[PoolStep]):
             with self._anatomy.reading_once():
                 self._mirror.update()
                 if self._mirror.is_outdated:
-                    self._pack_job()
+                    self._pack_job(self._mirror.late_code)
         return self._round.begin()
 
     def parcels(self, wanted: set[Hashable]) -> Mapping[Hashable, Parcel]:

@@ -9,7 +9,9 @@ from __future__ import annotations
 import contextlib
 import csv
 import functools
+import sys
 import sysconfig
+import types
 from pathlib import Path
 
 _SITES = "/site-packages/", "/dist-packages/"
@@ -29,6 +31,17 @@ def is_user_source(file: str | None) -> bool:
         return False
     path = Path(file)
     return not any(path.relative_to(folder).as_posix() in _installed_in(folder) for folder in path.parents)
+
+
+def is_users(definition: object) -> bool:
+    """Return whether a function, class or module is from the user's own code, rather than from a library."""
+    if isinstance(definition, types.FunctionType):
+        space = definition.__globals__
+    elif isinstance(definition, type):
+        space = getattr(sys.modules.get(definition.__module__), "__dict__", {})
+    else:
+        space = vars(definition)
+    return space.get("__name__") == "__main__" or is_user_source(space.get("__file__"))
 
 
 @functools.cache

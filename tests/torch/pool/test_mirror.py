@@ -106,8 +106,29 @@ def test_averaged_teacher_is_current(pool):
         for parameter in teacher.parameters():
             parameter.data.lerp_(torch.tensor(float(value)), 0.5)
 
-    teacher = nn.Sequential(nn.Linear(1, 1)).requires_grad_(False)
+    teacher = nn.Sequential(nn.Linear(1, 1))
     check_follows(pool, Model(), lambda _: (teacher(torch.ones(1)).item(), teacher[0].training), change)
+
+
+def test_later_batch_that_trains_a_teacher_raises(pool):
+    def loss_of(top, number):
+        return top.m.bias.sum() + (teacher.bias.sum() if number == 7 else 0)
+
+    teacher = nn.Linear(1, 1)
+    pool.holder.add_module("m", Model())
+    with pytest.raises(gq.InvalidArgumentError, match=r"teacher\.bias: .* trains only the model's parameters"):
+        list(pool.backward(loss_of, range(8), timeout=TIMEOUT))
+
+
+def test_many_tiny_tensors_are_current(pool):
+    def change(value):
+        if value % 2:
+            tensors[-1].data = torch.tensor([value])
+        else:
+            tensors[-1].data.fill_(value)
+
+    tensors = [torch.ones(1, dtype=torch.int64) for _ in range(999)]
+    check_follows(pool, Model(), lambda _: tensors[-1].item(), change)
 
 
 def test_variable_of_a_hook_is_current(pool):
@@ -145,7 +166,7 @@ def test_chief_reads_a_constant_once_per_step_and_skips_what_no_code_mentions(po
 
     def recording(work):
         with monkeypatch.context() as patch:
-            patch.setattr(anatomy, "checksum", lambda content: sizes.append(len(content)) or checksum(content))
+            patch.setattr(anatomy, "checksum", lambda content: sizes.append(content.nbytes) or checksum(content))
             return begin(work)
 
     monkeypatch.setattr(Backward, "begin", recording)

@@ -432,7 +432,11 @@ OUTSIDE = nn.Linear(1, 1)
         ),
         (lambda model, _: 0.5, 0, "one element, .* got float"),
         (lambda model, ids: model(ids).detach(), BATCHES[0], "got one that does not require grad"),
-        (lambda model, ids: model(ids) * OUTSIDE.bias, 0, r"loss_of: .*OUTSIDE.weight: .* trains only .*ModuleDict"),
+        (
+            lambda model, ids: model(ids) * OUTSIDE.bias,
+            BATCHES[0],
+            r"loss_of: .*OUTSIDE.bias: .* trains only .*ModuleDict",
+        ),
         (
             lambda model, _: __import__("tests.torch.pool.plain_loop", fromlist=["_"]).torch.nn.Linear(1, 1).bias.sum(),
             0,

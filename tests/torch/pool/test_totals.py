@@ -1,6 +1,7 @@
 """A running total on the model raises, because a pool would miss batches. Other state that grows keeps working."""
 
 import copy
+import types
 
 import numpy as np
 import pytest
@@ -66,6 +67,22 @@ def test_running_total_raises_and_the_failed_step_changes_nothing(kind, num_work
             torch.testing.assert_close((model.kept, model.state_dict(), pool.step), before, rtol=0, atol=0)
 
 
+@pytest.mark.parametrize("is_reset", [False, True])
+def test_count_in_a_record_raises_even_if_the_body_resets_it(is_reset):
+    def loss_of(model, ids):
+        model.kept.count += len(ids)
+        return model(ids).square().mean()
+
+    model = make_model(types.SimpleNamespace(count=0))
+    with (
+        gq.torch.WorkerPool(model, 0, batches_per_step=4) as pool,
+        pytest.raises(gq.InvalidArgumentError, match="adds to kept, a running total"),
+    ):
+        for _ in pool.backward(loss_of, BATCHES):
+            if is_reset:
+                model.kept.count = 0
+
+
 def test_running_total_is_right_with_one_batch_per_step():
     model = make_model(torch.tensor(0))
     with gq.torch.WorkerPool(model, 0, batches_per_step=1) as pool:
@@ -89,6 +106,7 @@ RIGHT = {
     "queue": (torch.zeros(400, 4), lambda model, ids, rows: enqueue(model, rows.abs(), True)),
     "short queue": (torch.zeros(12, 4), lambda model, ids, rows: enqueue(model, rows, True)),
     "queue with an unbounded position": (torch.zeros(32, 4), lambda model, ids, rows: enqueue(model, rows, False)),
+    "ring whose size divides the position": (torch.zeros(8, 4), lambda model, ids, rows: enqueue(model, rows, False)),
     "bank by id": (torch.zeros(160, 4), lambda model, ids, rows: model.kept.index_copy_(0, ids, rows.abs().float())),
     "mask": (torch.zeros(160), lambda model, ids, rows: model.kept.index_fill_(0, ids, 1)),
     "moving average": (torch.tensor(0.0), lambda model, ids, rows: model.kept.mul_(0.9999).add_(0.0001)),

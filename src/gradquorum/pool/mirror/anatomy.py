@@ -10,7 +10,6 @@ import functools
 import gc
 import io
 import operator
-import sys
 import types
 import typing
 from collections.abc import Callable, Collection, Hashable, Iterator
@@ -20,8 +19,8 @@ import numpy as np
 
 from gradquorum.core.engine.checksums import checksum
 from gradquorum.pool import generators
-from gradquorum.pool.installed import is_user_source
-from gradquorum.pool.pickling import ChiefOnly, Packer, PicklingRules, is_importable
+from gradquorum.pool.installed import is_users
+from gradquorum.pool.pickling import ChiefOnly, Packer, PicklingRules, is_importable, is_resource
 from gradquorum.pool.unsent import Unsent
 from gradquorum.pool.variables import digest_of
 from gradquorum.tables.shared import SharedTable
@@ -108,8 +107,26 @@ class Link(NamedTuple):
 
 
 def variable(owner: object, name: str) -> object:
-    """Return an attribute from an object's own `__dict__`, without running any code of its class."""
-    return vars(owner)[name]
+    """Return an object's own attribute, without running any code of its class."""
+    return object.__getattribute__(owner, name) if name in slots_of(type(owner)) else vars(owner)[name]
+
+
+def slots_of(cls: type) -> list[str]:
+    """Return the names of a class's slots, including inherited ones."""
+    with_slots = [vars(base) for base in cls.__mro__ if vars(base).get("__slots__")]
+    return [name for space in with_slots for name, one in space.items() if type(one) is types.MemberDescriptorType]
+
+
+def attributes_of(instance: object) -> tuple[dict[str, object], list[object]]:
+    """Return a copy of an instance's attributes, and the containers that hold them, for `hash_references`."""
+    containers: list[object] = [vars(instance)] if type(instance).__dictoffset__ else []
+    attributes = vars(instance).copy() if containers else {}
+    if hasattr(type(instance), "__slots__") and (slots := slots_of(type(instance))):
+        containers.append(instance)
+        for name in slots:
+            with contextlib.suppress(AttributeError):
+                attributes[name] = object.__getattribute__(instance, name)
+    return attributes, containers
 
 
 def without_scalars(things: Collection[object]) -> list[object]:
@@ -117,17 +134,6 @@ def without_scalars(things: Collection[object]) -> list[object]:
     if SCALARS.issuperset(map(type, things)):
         return []
     return [thing for thing in things if type(thing) not in SCALARS]
-
-
-def is_users(definition: object) -> bool:
-    """Return whether a function, class or module is from the user's own code, rather than from a library."""
-    if isinstance(definition, types.FunctionType):
-        space = definition.__globals__
-    elif isinstance(definition, type):
-        space = getattr(sys.modules.get(definition.__module__), "__dict__", {})
-    else:
-        space = vars(definition)
-    return space.get("__name__") == "__main__" or is_user_source(space.get("__file__"))
 
 
 def items_in(container: object) -> list[object]:
@@ -194,6 +200,8 @@ class Anatomy:
             or str(cls.__module__).split(".")[0] in _CONSTANT_PACKAGES
         ):
             return Kind.CONSTANT
+        if is_resource(cls):
+            return Kind.CONSTANT
         return Kind.INSTANCE if _is_pickled_as_attributes(cls) else Kind.OPAQUE
 
     def _kind_of_array(self, array: object) -> Kind:
@@ -230,6 +238,15 @@ class Anatomy:
     def num_bytes(self, array: object) -> int:
         """Return the size of an array's elements."""
         return cast(np.ndarray, array).nbytes
+
+    def memory_of(self, array: object) -> memoryview | None:
+        """Return a live view of an array's bytes, or None if they are not contiguous."""
+        assert isinstance(array, np.ndarray)
+        return array.reshape(-1).view(np.uint8).data if array.flags.c_contiguous else None
+
+    def addresses_of(self, arrays: list[object]) -> object:
+        """Return a value that differs after one of the arrays has got other memory. NumPy's arrays never do."""
+        return None
 
     def summary(self, thing: object, kind: Kind) -> object:
         """Return a value that differs after any change. This reads the whole object."""
@@ -311,10 +328,10 @@ def _wrapped_names(wrapper: object) -> tuple[str, ...]:
 
 
 def _is_pickled_as_attributes(cls: type) -> bool:
-    """Return whether the attributes in `__dict__` are all that pickle copies of an instance."""
+    """Return whether the attributes are all that pickle copies of an instance."""
     if cls is types.SimpleNamespace:
         return True
-    if not cls.__dictoffset__ or cls in Packer.dispatch_table or any(vars(one).get("__slots__") for one in cls.__mro__):
+    if not (cls.__dictoffset__ or slots_of(cls)) or cls in Packer.dispatch_table:
         return False
     defined = {name for base in cls.__mro__[:-1] for name in vars(base)}
     if defined & {"__reduce__", "__reduce_ex__"}:

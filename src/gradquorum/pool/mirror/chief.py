@@ -21,7 +21,8 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import cast
 
 from gradquorum.pool.generators import is_own_generator
-from gradquorum.pool.mirror.anatomy import SCALARS, Anatomy, Kind, Link, is_users, variable
+from gradquorum.pool.installed import is_users
+from gradquorum.pool.mirror.anatomy import SCALARS, Anatomy, Kind, Link, attributes_of, variable
 from gradquorum.pool.mirror.packing import ChangePacker
 from gradquorum.pool.mirror.reach import Reach, variables_of_class
 from gradquorum.pool.mirror.snapshots import Items, Snapshot, is_same
@@ -66,11 +67,19 @@ class ChiefMirror:
 
     Attributes:
         parcels: the latest change of each entry that has changed.
-        is_outdated: whether a change has brought in new code. The workers then need a new job.
+        is_outdated: whether the workers need a new job, for example because a change has brought in new code.
+        late_code: the functions, classes and modules that changes have brought in, for the next job's mirror.
     """
 
     def __init__(
-        self, function: object, what: str, anatomy: Anatomy, *, is_inline: bool, instances: Iterable[object] = ()
+        self,
+        function: object,
+        what: str,
+        anatomy: Anatomy,
+        *,
+        is_inline: bool,
+        instances: Iterable[object] = (),
+        late_code: Iterable[object] = (),
     ) -> None:
         """Record the state of all that `function` can reach.
 
@@ -80,10 +89,12 @@ class ChiefMirror:
             anatomy: takes the objects apart.
             is_inline: whether the worker runs in this process.
             instances: objects of the job that the function also gets, and whose attributes the caller sends itself.
+            late_code: the last mirror's. A loop that alternates between two functions then needs only two new jobs.
         """
         self._anatomy = anatomy
         self._is_inline = is_inline
-        self._reach = Reach(anatomy, [function], instances)
+        self.late_code = list(late_code)
+        self._reach = Reach(anatomy, [function, *self.late_code], instances)
         self.parcels: dict[Hashable, Parcel] = {}
         self.is_outdated = False
         self._numbers: dict[int, tuple[int, object]] = {}
@@ -101,6 +112,7 @@ class ChiefMirror:
         self._layout.roots[self._number(root)] = root
         self._add_node(root, what)
         self._attached[None] = {id(root)}
+        self._layout.roots[self._number(self.late_code)] = list(self.late_code)  # This sends their global variables.
         self._add_definitions()
         self._open_nodes()
 
@@ -200,13 +212,14 @@ class ChiefMirror:
     def _variables(self, node: _Node) -> Mapping[str, object]:
         """Return the variables of a node that are entries, and remember all its variables in `node.variables`."""
         owner = node.thing
-        space = owner if isinstance(owner, dict) else vars(owner)
-        if isinstance(owner, type):
-            [space] = gc.get_referents(space)  # This is the dict behind the class's read-only view.
+        if not node.is_root:
+            attributes, containers = attributes_of(owner)
+            node.variables = Items(containers, attributes)
+            return attributes
+        # A class has only a read-only view of its dict.
+        [space] = [owner] if isinstance(owner, dict) else gc.get_referents(vars(owner))
         variables = space.copy()
         node.variables = Items([space], variables)
-        if not node.is_root:
-            return variables
         variables = variables_of_class(owner) if isinstance(owner, type) else variables
         return {name: value for name, value in variables.items() if self._reach.is_read(owner, name)}
 
@@ -316,7 +329,8 @@ class ChiefMirror:
     def _pack(self, value: object, what: str, reduce: Reducer, references: Mapping[int, int]) -> bytes:
         packer = ChangePacker(self._anatomy.rules.known, self._reach, references, stays_here=self._is_inline)
         content = packer.pack(value, what, reduce)
-        self.is_outdated |= packer.has_new_code
+        self.late_code += packer.new_code
+        self.is_outdated |= bool(packer.new_code)
         return content
 
 

@@ -6,7 +6,7 @@ import types
 from collections.abc import Mapping
 
 from gradquorum.pool.generators import is_own_generator
-from gradquorum.pool.mirror.anatomy import is_users
+from gradquorum.pool.installed import is_users
 from gradquorum.pool.mirror.reach import Reach, code_key
 from gradquorum.pool.pickling import Known, Reducer
 from gradquorum.pool.variables import VariablePacker
@@ -16,7 +16,7 @@ class ChangePacker(VariablePacker):
     """Pickles a value, and then a list of the user's random generators in it.
 
     Attributes:
-        has_new_code: whether the value holds a function, class or module of the user's that is not in the job's reach.
+        new_code: the user's functions, classes and modules in the value that are not in the job's reach.
     """
 
     def __init__(self, known: Known, reach: Reach, references: Mapping[int, int], *, stays_here: bool) -> None:
@@ -25,7 +25,7 @@ class ChangePacker(VariablePacker):
         super().__init__(None, known, stays_here=stays_here)
         self._reach = reach
         self._generators: list[object] = []
-        self.has_new_code = False
+        self.new_code: list[object] = []
 
     def pack(self, value: object, what: str, reduce: Reducer) -> bytes:
         """Return the message for a value. `what` names the value in errors."""
@@ -38,11 +38,16 @@ class ChangePacker(VariablePacker):
     def _reduction(self, thing: object) -> object:
         if is_own_generator(thing):
             self._generators.append(thing)
-        elif isinstance(thing, types.FunctionType) and is_users(thing):
-            self.has_new_code |= code_key(thing) not in self._reach.functions
-        elif isinstance(thing, type | types.ModuleType) and is_users(thing):
-            self.has_new_code |= id(thing) not in self._reach.definitions
+        elif self._is_new_code(thing):
+            self.new_code.append(thing)
         return super()._reduction(thing)
+
+    def _is_new_code(self, thing: object) -> bool:
+        if isinstance(thing, types.FunctionType):
+            return is_users(thing) and code_key(thing) not in self._reach.functions
+        return (
+            isinstance(thing, type | types.ModuleType) and is_users(thing) and id(thing) not in self._reach.definitions
+        )
 
     def _globals_in_worker(self, function: types.FunctionType) -> object | None:
         if (imported := super()._globals_in_worker(function)) is not None:

@@ -17,7 +17,8 @@ import types
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-from gradquorum.pool.mirror.anatomy import SCALARS, Anatomy, Kind, is_users, items_in, without_scalars
+from gradquorum.pool.installed import is_users
+from gradquorum.pool.mirror.anatomy import SCALARS, Anatomy, Kind, attributes_of, items_in, without_scalars
 from gradquorum.pool.script import is_internal
 from gradquorum.pool.sources import users_modules
 from gradquorum.pool.variables import members_of, pickled_parts
@@ -174,7 +175,7 @@ class Reach:
                     self._add_function(thing)
                 self._pending.extend(self._anatomy.wrapped(thing))
             case Kind.INSTANCE:
-                self._add_variables(thing, vars(thing))
+                self._add_variables(thing, attributes_of(thing)[0])
             case Kind.CONTAINER:
                 self._pending += without_scalars(items_in(thing))
             case Kind.OPAQUE:

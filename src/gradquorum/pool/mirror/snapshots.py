@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+import collections
 from collections.abc import Callable, Collection, Container, Sized
 
+import numpy as np
+
 from gradquorum.core.engine import hash_references
-from gradquorum.core.engine.checksums import SMALL_BYTES
+from gradquorum.core.engine.checksums import SMALL_BYTES, checksum
 from gradquorum.pool.generators import is_own_generator
-from gradquorum.pool.mirror.anatomy import SCALARS, Anatomy, Kind, items_in, without_scalars
+from gradquorum.pool.mirror.anatomy import SCALARS, Anatomy, Kind, attributes_of, items_in, without_scalars
 from gradquorum.pool.variables import holds
 
 _QUICK_ITEMS = 1 << 15
 """A quick check compares at most this many items of containers."""
 _QUICK_ARRAYS = 64
 """A quick check looks at no more than this many arrays, and reads only the small ones."""
+_TINY_BYTES = 1 << 14
+_JOINED_ARRAYS = 4096
+"""Tiny arrays are copied into one buffer, this many at a time, and get one checksum."""
 
 
 class Items:
@@ -33,6 +39,35 @@ class Items:
     def have_changed(self) -> bool:
         """Return whether a container has gained, lost, moved or replaced an item."""
         return hash_references(self._containers) != self._hash
+
+
+class _TinyArrays:
+    """Reads many tiny arrays, such as one for each user, without running Python code for each."""
+
+    __slots__ = ("_anatomy", "_arrays", "_contents")
+
+    def __init__(self, anatomy: Anatomy) -> None:
+        self._anatomy = anatomy
+        self._arrays: list[object] = []
+        self._contents: list[memoryview] = []
+
+    def add(self, array: object) -> bool:
+        """Add an array, and return True, if it is tiny and contiguous."""
+        if self._anatomy.num_bytes(array) > _TINY_BYTES or (content := self._anatomy.memory_of(array)) is None:
+            return False
+        self._arrays.append(array)
+        self._contents.append(content)
+        return True
+
+    def summary(self) -> object:
+        """Return a value that differs after a write to any of the arrays, or None if there are none."""
+        if not self._arrays:
+            return None
+        total = 0
+        for start in range(0, len(self._contents), _JOINED_ARRAYS):
+            joined = b"".join(self._contents[start : start + _JOINED_ARRAYS])
+            total = checksum(np.frombuffer(joined, np.uint8), total)
+        return total, self._anatomy.addresses_of(self._arrays)
 
 
 class Snapshot:
@@ -72,6 +107,7 @@ class Snapshot:
         self._headers: list[tuple[object, object]] = []
         self._quick_summaries: list[tuple[object, Kind, object]] = []
         self._slow_summaries: list[tuple[object, Kind, object]] = []
+        self._tiny_arrays = _TinyArrays(anatomy)
         self._num_quick_items = 0
         self._mutable: set[int] = set()
         seen = {id(value)} if opens_value else set()
@@ -89,7 +125,8 @@ class Snapshot:
             level = following
         self._quick_items = Items(self._quick_containers, self._kept)
         self._slow_items = Items(self._slow_containers, self._kept)
-        self.is_large = bool(self._slow_items or self._slow_summaries)
+        self._tiny_summary = self._tiny_arrays.summary()
+        self.is_large = bool(self._slow_items or self._slow_summaries or self._tiny_summary)
 
     def _open(self, thing: object, is_read: Callable[[object, str], bool]) -> Collection[object]:
         """Record the state of one object, and return the objects that it refers to."""
@@ -98,30 +135,35 @@ class Snapshot:
             return self._anatomy.wrapped(thing)
         self._mutable.add(id(thing))
         if kind is Kind.CONTAINER:
-            return self._add_container(thing)
+            items = items_in(thing)
+            self._add_container(thing, items)
+            return items
         if kind is Kind.INSTANCE:
-            self._add_container(vars(thing))
-            return [value for name, value in vars(thing).copy().items() if is_read(thing, name)]
+            attributes, containers = attributes_of(thing)
+            for container in containers:
+                self._add_container(container, items_in(attributes))
+            return [value for name, value in attributes.items() if is_read(thing, name)]
         if kind in (Kind.ARRAY, Kind.GENERATOR, Kind.OPAQUE):
             self._add_summary(thing, kind)
         return ()
 
-    def _add_container(self, container: object) -> list[object]:
-        items = items_in(container)
+    def _add_container(self, container: object, items: list[object]) -> None:
         self._kept += items
         if self._num_quick_items + len(items) < _QUICK_ITEMS:
             self._num_quick_items += 1 + len(items)
             self._quick_containers.append(container)
         else:
             self._slow_containers.append(container)
-            if isinstance(container, Sized) and len(self._lengths) < _QUICK_ARRAYS:
+            if isinstance(container, list | dict | set | collections.deque) and len(self._lengths) < _QUICK_ARRAYS:
                 self._lengths.append((container, len(container)))
-        return items
 
     def _add_summary(self, thing: object, kind: Kind) -> None:
+        is_quick = len(self._headers) + len(self._quick_summaries) < _QUICK_ARRAYS
+        if not is_quick and kind is Kind.ARRAY and self._tiny_arrays.add(thing):
+            return
         header = self._anatomy.header(thing)
         summaries = self._slow_summaries
-        if len(self._headers) + len(self._quick_summaries) < _QUICK_ARRAYS:
+        if is_quick:
             if kind is Kind.ARRAY and self._anatomy.num_bytes(thing) <= SMALL_BYTES:
                 summaries = self._quick_summaries
             else:
@@ -141,7 +183,11 @@ class Snapshot:
         """Return whether anything has changed. This reads the whole value."""
         if self.has_changed_quickly():
             return True
-        return self.is_large and (self._slow_items.have_changed() or self._differ(self._slow_summaries))
+        return self.is_large and (
+            self._slow_items.have_changed()
+            or self._differ(self._slow_summaries)
+            or self._tiny_arrays.summary() != self._tiny_summary
+        )
 
     def has_changed_quickly(self) -> bool:
         """Return whether a check that takes little time, whatever the value's size, finds a change."""

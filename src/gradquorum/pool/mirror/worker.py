@@ -10,9 +10,9 @@ from collections.abc import Callable, Container, Hashable, Iterable, Sequence
 from typing import NamedTuple, cast
 
 from gradquorum.pool.generators import Generator, is_own_generator
-from gradquorum.pool.mirror.anatomy import Anatomy, Link
+from gradquorum.pool.mirror.anatomy import Anatomy, Link, attributes_of, slots_of
 from gradquorum.pool.pickling import unpack
-from gradquorum.pool.unsent import Unsent
+from gradquorum.pool.unsent import Unsent, unpicklable
 
 
 class _Absent(enum.Enum):
@@ -103,7 +103,12 @@ class WorkerMirror:
 
     def receive(self, place: Place, content: bytes) -> list[int]:
         """Apply one change, and return the `id` of each object that it has changed."""
-        value = self.load(place, content)
+        try:
+            value = self.load(place, content)
+        except Exception as error:
+            if place.variable is None:
+                raise
+            value = Unsent(unpicklable(place.variable, error))
         copies = [copy for copy in self._copies.get(place.number, ()) if id(copy) not in self._layout.originals]
         for copy in copies:
             if place.variable is None:
@@ -115,7 +120,12 @@ class WorkerMirror:
 
 def _assign(owner: object, name: str, value: object) -> None:
     """Set a variable of an instance, a class or a dict of global variables."""
-    if not isinstance(owner, type):
+    if name in slots_of(type(owner)):
+        if value is not ABSENT:
+            object.__setattr__(owner, name, value)
+        elif name in attributes_of(owner)[0]:
+            object.__delattr__(owner, name)
+    elif not isinstance(owner, type):
         variables = owner if isinstance(owner, dict) else vars(owner)
         if value is ABSENT:
             variables.pop(name, None)

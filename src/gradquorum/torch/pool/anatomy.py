@@ -70,6 +70,14 @@ class TorchAnatomy(Anatomy):
         with _compat.unguarded():
             return _version(thing)
 
+    def memory_of(self, array: object) -> memoryview | None:
+        if not isinstance(array, Tensor):
+            return super().memory_of(array)
+        return bytes_of(array).data if array.is_contiguous() and not (array.is_conj() or array.is_neg()) else None
+
+    def addresses_of(self, arrays: list[object]) -> object:
+        return [array.data_ptr() for array in arrays if type(array) is Tensor or type(array) is nn.Parameter]
+
     def _bytes_of(self, array: object) -> NDArray[np.uint8]:
         if is_expired(array):  # It was a plain tensor when it was first read.
             return np.empty(0, np.uint8)

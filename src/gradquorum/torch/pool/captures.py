@@ -30,7 +30,7 @@ def foreign_tensor(what: str, tensor: Any) -> InvalidArgumentError:
     return InvalidArgumentError(
         f"{what}: a tensor of shape {list(tensor.shape)} {kind}, but a pool trains only the model's parameters. "
         "Make it part of the model, for example with torch.nn.ModuleDict({'model': model, 'other': other}), "
-        "or detach it"
+        "or detach it. For a teacher, call it under torch.no_grad(), or call its requires_grad_(False)"
     )
 
 

@@ -11,6 +11,7 @@ import torch
 from torch.nn.utils.parametrize import is_parametrized
 
 from gradquorum.core.inputs.frameworks import with_memory
+from gradquorum.pool.pickling import set_attributes
 from gradquorum.torch import _compat
 from gradquorum.torch.pool.captures import ForeignTensorError
 from gradquorum.torch.pool.compiled import load_script, reduce_compiled
@@ -69,11 +70,6 @@ def as_state(thing: Any) -> Any:
     if type(thing) is weakref.ref:  # Recurrent layers hold weak references to their weights.
         return _reference, (thing(),)
     return as_input(thing)
-
-
-def set_attributes(thing: Any, attributes: dict[str, Any]) -> None:
-    """Set the attributes of an unpickled object, bypassing its `__setstate__`."""
-    vars(thing).update(attributes)
 
 
 def _nothing() -> None:

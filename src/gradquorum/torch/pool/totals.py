@@ -22,6 +22,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.torch.pool.anatomy import is_record
 from gradquorum.torch.pool.state import Change, Key, ModelState
 
 _RISES = 2
@@ -61,9 +62,10 @@ class Totals:
         name = min(self._suspects, key=self._suspects.__getitem__)  # A count is the likeliest total.
         del self._suspects[name]
         for key in state.values():
-            if state.name_of(key) == name and _amount(value := state.get(key)):
+            if state.name_of(key) == name and _amount(value := state.get(key)) is not None:
                 self._shifted = key
-                self._offset = math.ceil(max(float(np.abs(one).max(initial=0)) for one in _arrays_in(value)))
+                largest = max((float(np.abs(one).max(initial=0)) for one in _arrays_in(value)), default=0)
+                self._offset = math.ceil(largest) + 1  # The size of a ring buffer may divide the count itself.
                 return key, _plus(value, self._offset)
         return None
 
@@ -117,7 +119,7 @@ class Totals:
 def _total_error(name: str) -> InvalidArgumentError:
     return InvalidArgumentError(
         f"loss_of adds to {name}, a running total, but the pool keeps only the change made by the first batch of each "
-        f"step. {_CURE}"
+        f"step. {_CURE}. To count steps, add to it in the loop's body"
     )
 
 
@@ -141,8 +143,13 @@ def _is_numeric(value: object) -> bool:
     return type(value) is float or (type(value) is int and abs(value) < 2**63)
 
 
+def _fields_or_self(value: object) -> object:
+    return vars(value) if is_record(value) else value
+
+
 def _arrays_in(value: object) -> Iterator[NDArray[np.generic]]:
     """Yield the numbers in a value, or in the items of a container."""
+    value = _fields_or_self(value)
     items: Iterable[object] = [value]
     if isinstance(value, dict):
         items = value.values()
@@ -161,6 +168,7 @@ def _size(value: object) -> int:
 
 def _amount(value: object) -> float | None:
     """Return a finite number that grows when something is added to `value`, or None if there is no such number."""
+    value = _fields_or_self(value)
     if not all(map(_is_numeric, value.values() if isinstance(value, dict) else [value])):
         return None
     with np.errstate(all="ignore"):
@@ -170,6 +178,10 @@ def _amount(value: object) -> float | None:
 
 def _plus(value: object, offset: int) -> object:
     """Return a copy of a value that has an `_amount`, with `offset` added to each number."""
+    if is_record(value):
+        record = copy.copy(value)
+        vars(record).update({name: _plus(item, offset) for name, item in vars(value).items()})
+        return record
     if isinstance(value, dict):
         result = copy.copy(value)
         for name, item in value.items():

@@ -87,8 +87,14 @@ class Job(AbstractJob):
     submitted. If `loss_of` returns ``(loss, output)``, the result also holds `output`.
     """
 
-    def __init__(self, model: Model, layout: Layout, link: AbstractLink, num_threads: int | None) -> None:
-        """Set up the worker's model. `num_threads` is None if the job runs in the chief's process."""
+    def __init__(
+        self, model: Model, layout: Layout, others: list[torch.Tensor], link: AbstractLink, num_threads: int | None
+    ) -> None:
+        """Set up the worker's model.
+
+        `others` are the job's parameters outside the model. `num_threads` is None if the job runs in the chief.
+        """
+        self._others = others
         self._model, self._link, self._is_inline = model, link, num_threads is None
         for module in model.modules.values():
             # Make each sparse `EmbeddingBag` produce coalesced gradients. The pool would have to coalesce them anyway.
@@ -150,7 +156,7 @@ class Job(AbstractJob):
         after = self._identities()
         if after != before:
             raise write_error(next(name for name in (*before, *after) if before.get(name) != after.get(name)))
-        if self._is_first:
+        if self._is_first or any(one.grad is not None for one in self._others):
             self._check_leaves(loss)
             self._is_first = False
         gradients = {name: one.grad for name, one in parameters.items() if one.grad is not None}

@@ -13,7 +13,7 @@ from gradquorum.core.errors import InvalidArgumentError, no_memory
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
 from gradquorum.core.system.cores import num_cores
 from gradquorum.core.system.pages import Bytes
-from gradquorum.pool.pickling import decode
+from gradquorum.pool.pickling import decode, set_attributes
 from gradquorum.pool.worker import Parcel, Task
 from gradquorum.torch.modules import sparse_spec, sparse_tables
 from gradquorum.torch.pool.local.deferred import SharedDeferredUpdates, WorkerDeferredUpdates, workers_weight
@@ -22,7 +22,6 @@ from gradquorum.torch.pool.local.memory import Address, geometry_of, shared_tens
 from gradquorum.torch.pool.local.slots import Slots
 from gradquorum.torch.pool.local.storages import SharedStorages
 from gradquorum.torch.pool.local.sums import SharedSums
-from gradquorum.torch.pool.pickling import set_attributes
 from gradquorum.torch.pool.placement import AbstractLink, AbstractPlacement, write_error
 from gradquorum.torch.weights.gradients import TableGradient, has_rows
 from gradquorum.torch.weights.keyed import KeyedWeight
