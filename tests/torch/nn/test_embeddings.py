@@ -116,8 +116,8 @@ def test_weight_exposes_metadata_but_rejects_computation(params):
         with pytest.raises(gq.InvalidArgumentError, match="whose table is in Parameters"):
             use()
     assert not module.requires_grad_(False)(tensor([[1]])).requires_grad
-    assert not module.state_dict()
-    assert module.load_state_dict({"weight": tensor(TABLE)}, strict=False) == ([], ["weight"])
+    assert torch.equal(module.state_dict()["weight"], tensor(TABLE))
+    assert module.load_state_dict({"weight": tensor(TABLE)}) == ([], [])
 
 
 BAD = {

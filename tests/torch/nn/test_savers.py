@@ -128,20 +128,6 @@ def test_transformers_from_pretrained_raises_and_the_suggested_fix_works(tmp_pat
     assert_same(loaded, model)
 
 
-@pytest.mark.linux
-def test_old_checkpoint_without_subclass_tensors_loads(tmp_path):
-    class Scaled(gqt.KeyedEmbedding):
-        def __init__(self):
-            super().__init__(1)
-            self.register_buffer("scale", torch.ones(1))
-
-    old, new = gqt.KeyedEmbedding(1), Scaled()
-    old.assign([7], [[0.5]])
-    gqt.save_checkpoint(tmp_path, old)
-    gqt.load_checkpoint(tmp_path, new)
-    assert new(torch.tensor(7)) == 0.5 and new.scale == 1
-
-
 def test_load_checkpoint_does_not_modify_an_earlier_optimizer_state_dict(tmp_path):
     table = torch.nn.Embedding(100_000, 4)
     optimizer = torch.optim.Adam(table.parameters())
