@@ -50,6 +50,28 @@ def test_state_dict_from_before_the_sharding_raises_once_the_table_has_changed(k
         keeping.saved(kept)
 
 
+@pytest.mark.parametrize("way", ["nothing", "itself", "detached"])
+@support.on_ranks
+def test_pretrained_vectors_stay_the_programs_own(way):
+    weight = torch.arange(6.0 * keeping.ROWS).view(-1, 3)
+    expected, variables = weight.clone(), {"weight": weight[: keeping.ROWS]}
+    for _ in range(2):
+        table = torch.nn.Embedding.from_pretrained(variables["weight"], freeze=False)
+        model = torch.nn.Sequential(table, torch.nn.Linear(3, 1))
+        kept = None if way == "nothing" else keeping.WAYS_TO_KEEP[way](model.state_dict())
+        wrapper, step = wrap(model)
+        with wrapper.gathered():
+            pass
+        weight += 1
+        expected += 1
+        step(keeping.IDS)
+        with wrapper.gathered():
+            assert weight.equal(expected) and variables["weight"].equal(expected[: keeping.ROWS])
+        if kept:
+            with rejects("outdated"):
+                keeping.saved(kept)
+
+
 @support.on_ranks
 def test_writes_to_a_sharded_table_and_to_its_copy_are_not_lost_in_silence():
     model = keeping.make_model("dense")

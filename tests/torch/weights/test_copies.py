@@ -2,6 +2,9 @@
 
 import copy
 import gc
+import pickle
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
 import numpy as np
@@ -73,6 +76,80 @@ def test_state_dict_that_a_profiler_holds_raises_too():
         step()
     with outdated():
         keeping.saved(best)
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(keeping.saved, best).result()
+
+
+READS = {
+    "save": keeping.saved,
+    "pickle": lambda state: pickle.loads(pickle.dumps(state)),
+    "deepcopy": copy.deepcopy,
+    "clone": lambda state: {key: value.detach().cpu().clone() for key, value in state.items()},
+    "numpy": lambda state: {key: torch.tensor(value.numpy()) for key, value in state.items()},
+}
+
+
+@pytest.mark.parametrize("read", READS)
+def test_background_save_works_although_a_step_overtakes_it(read):
+    model, step = start()
+    state, snapshot = model[0].state_dict(), copy.deepcopy(model[0].state_dict())
+    step()
+    with ThreadPoolExecutor(1) as thread:
+        keeping.assert_same(thread.submit(READS[read], state).result(), snapshot)
+    with outdated():
+        READS[read](state)
+
+
+def test_step_waits_for_a_thread_that_is_copying_the_tensor():
+    model, step = start()
+    has_begun, may_finish = threading.Event(), threading.Event()
+
+    class PausingMemo(dict):
+        def __contains__(self, key):  # `Tensor.__deepcopy__` calls this after its first check of the class.
+            has_begun.set()
+            return not may_finish.wait(60)
+
+    rows = model.state_dict()["0.weight"]
+    expected = rows.clone()
+    with ThreadPoolExecutor(1) as thread, mock.patch("time.sleep", lambda _: may_finish.set()):
+        copying = thread.submit(copy.deepcopy, rows, PausingMemo())
+        try:
+            assert has_begun.wait(60)
+            step()
+        finally:
+            may_finish.set()
+    assert copying.result().equal(expected)
+    with outdated():
+        rows.sum()
+
+
+def test_state_dict_raises_after_training_in_a_thread():
+    model, step = start()
+    best = model.state_dict()
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(step).result()
+    with outdated():
+        keeping.saved(best)
+
+
+@pytest.mark.parametrize("view", [lambda value: value.detach().cpu(), lambda value: value.numpy()])
+def test_recent_views_need_no_search_of_all_objects(view):
+    model, step = start()
+    step()
+    gc.collect()
+    _kept = {key: view(value) for key, value in model.state_dict().items()}
+    with mock.patch.object(gc, "get_objects", wraps=gc.get_objects) as search:
+        step()
+    assert all(call.args in ((0,), (1,)) for call in search.call_args_list)
+
+
+def test_old_view_raises_too():
+    model, step = start()
+    view = model.state_dict()["0.weight"].detach()
+    gc.collect()
+    step()
+    with outdated():
+        view.sum()
 
 
 def test_state_dict_without_views_needs_no_search():

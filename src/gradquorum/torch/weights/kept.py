@@ -81,7 +81,7 @@ def _make_alias(tensor: Tensor) -> Tensor | None:
     """Make a plain tensor an `Alias`, and return its predecessor. Return None if the tensor is in use."""
     content = Alias(tensor)
     vars(content).update(vars(tensor))
-    if _compat.num_holders(tensor) > 1 or _is_any_thread_copying() or not become(tensor, content, tensor.grad):
+    if _compat.num_holders(tensor) > 1 or is_any_thread_copying() or not become(tensor, content, tensor.grad):
         return None
     return content
 
@@ -96,8 +96,8 @@ def unwatch_kept_tensors() -> None:
                     record.predecessor = None
 
 
-def _is_any_thread_copying() -> bool:
-    """Return whether another thread is copying or pickling a tensor, for example to save a checkpoint."""
+def is_any_thread_copying(tensor: Tensor | None = None) -> bool:
+    """Return whether another thread is copying or pickling `tensor`, or any tensor, for example for a checkpoint."""
     if threading.active_count() == 1:
         return False
     collects = gc.isenabled()
@@ -105,7 +105,8 @@ def _is_any_thread_copying() -> bool:
         gc.disable()  # Python 3.11 can deadlock if it collects garbage while it lists the frames.
         stacks = sys._current_frames()  # noqa: SLF001, TID251
         del stacks[threading.get_ident()]  # This frame would form a cycle, which keeps the callers' tensors alive.
-        return any(frame.f_code in _COPIERS for top in stacks.values() for frame, _ in traceback.walk_stack(top))
+        copiers = [one for top in stacks.values() for one, _ in traceback.walk_stack(top) if one.f_code in _COPIERS]
+        return any(tensor is None or frame.f_locals.get("self") is tensor for frame in copiers)
     finally:
         if collects:
             gc.enable()

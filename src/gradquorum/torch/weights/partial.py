@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 import hashlib
+import threading
 from collections.abc import Sequence
 from typing import Any, NamedTuple, NoReturn, Protocol, Self, SupportsIndex
 
@@ -49,6 +51,18 @@ class InMemory(NamedTuple):
         pass
 
 
+class Outdated(NamedTuple):
+    """The values of an expired copy, and the thread that changed its table."""
+
+    values: Tensor
+    trainer: threading.Thread
+
+    def is_readable(self) -> bool:
+        """Return whether this thread works beside the training, and so may have got the copy while it was current."""
+        reader = threading.current_thread()
+        return reader is not self.trainer and (self.trainer.is_alive() or reader is not threading.main_thread())
+
+
 class PartialTensor(Tensor):
     """Stands for rows that are not indexed by id. Elementwise operations work, and all others raise.
 
@@ -56,11 +70,13 @@ class PartialTensor(Tensor):
         source: where the rows are. It is None if they are gone.
         what: describes the tensor and the remedy, for errors.
         has_all_rows: whether no other rank has rows, so that reductions work too.
+        outdated: if this is an expired copy, what a background thread reads instead.
     """
 
     source: Source | None
     what: str
     has_all_rows: bool
+    outdated: Outdated | None = None
 
     __torch_function__ = _compat.no_torch_function
 
@@ -82,9 +98,15 @@ class PartialTensor(Tensor):
     def _source_for(self, use: str) -> Source:
         return self.reject(use) if self.source is None else self.source
 
+    def for_this_thread(self) -> Tensor:
+        """Return an expired copy's values if this thread may read them, or else the guard itself."""
+        return self.outdated.values if self.outdated and self.outdated.is_readable() else self
+
     def alias(self, what: str, *, has_all_rows: bool) -> Self:
         """Return another guard for the same rows."""
-        return type(self)(self, self.source, what, has_all_rows=has_all_rows)
+        other = type(self)(self, self.source, what, has_all_rows=has_all_rows)
+        other.outdated = self.outdated
+        return other
 
     @property
     def data(self) -> Tensor:
@@ -107,6 +129,9 @@ class PartialTensor(Tensor):
         name, kwargs = name_of(operator), kwargs or {}
         tensors = find(Tensor, (*args, *kwargs.values()))
         first: PartialTensor = find(cls, tensors)[0]
+        if first.for_this_thread() is not first:
+            args, kwargs = replaced(cls, cls.for_this_thread, (args, kwargs))
+            return operator(*args, **kwargs)
         if name in ("detach", "alias"):
             return first.alias(first.what, has_all_rows=first.has_all_rows)
         if name in _COLLECTIVES and first.has_all_rows and len(tensors) == 1:
@@ -158,6 +183,8 @@ class PartialTensor(Tensor):
         return work
 
     def _memory(self, use: str) -> Tensor:
+        if (values := self.for_this_thread()) is not self:
+            return values
         return self.rows(use) if self.numel() else torch.empty(self.shape, dtype=self.dtype, device=self.device)
 
     def share_memory_(self) -> Self:
@@ -173,7 +200,7 @@ class PartialTensor(Tensor):
         return self._memory("untyped_storage").untyped_storage()
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
-        if not self.has_all_rows:
+        if not self.has_all_rows and self.for_this_thread() is self:
             self.reject("pickling")
         return self._memory("pickling").__reduce_ex__(protocol)
 
@@ -199,5 +226,10 @@ def _common_ids(use: str, operands: Sequence[PartialTensor]) -> Tensor | None:
     return ids
 
 
+def _read_memory(guard: PartialTensor, use: str, /, *args: object, **kwargs: object) -> object:
+    values = guard.for_this_thread()
+    return guard.reject(use) if values is guard else getattr(values, use)(*args, **kwargs)
+
+
 for _name in READ_MEMORY:  # These methods bypass `__torch_dispatch__`.
-    setattr(PartialTensor, _name, lambda self, *_, use=_name, **__: self.reject(use))
+    setattr(PartialTensor, _name, functools.partialmethod(_read_memory, _name))

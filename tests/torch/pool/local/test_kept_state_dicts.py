@@ -50,6 +50,16 @@ def test_earlier_state_dict_follows_during_and_after_pools(is_sparsified, num_wo
     keeping.assert_same(keeping.saved(kept), twin.state_dict())
 
 
+def test_pretrained_vectors_follow_as_in_pytorch():
+    vectors = torch.randn(2 * keeping.ROWS, 3)
+    rest = vectors[keeping.ROWS :].clone()
+    for _ in range(2):
+        model = torch.nn.Embedding.from_pretrained(vectors[: keeping.ROWS], freeze=False)
+        with gqt.WorkerPool(model, 0, batches_per_step=1) as pool:
+            keeping.pools_stepper(pool, gqt.optim.SGD(model.parameters(), 0.1))(keeping.IDS)
+        assert vectors.equal(torch.cat([model.weight, rest]))
+
+
 def test_array_from_before_the_pool_stays_readable():
     model = torch.nn.Embedding(1 << 16, 16)
     array = model.weight.detach().numpy()

@@ -65,6 +65,22 @@ def test_state_dict_raises_once_the_shards_have_changed_the_table(kind, tmp_path
         keeping.assert_same(kept, model.state_dict())
 
 
+@pytest.mark.parametrize("keeps_state_dict", [False, True])
+def test_pretrained_vectors_stay_the_programs_own(keeps_state_dict):
+    vectors = torch.randn(keeping.ROWS, 3)
+    expected = vectors + 1
+    model = torch.nn.Sequential(torch.nn.Embedding.from_pretrained(vectors, freeze=False, sparse=True))
+    kept = model.state_dict() if keeps_state_dict else None
+    pool, _ = start(model)
+    with pool:
+        vectors += 1
+    assert vectors.equal(expected) and (model[0].weight + 1).equal(expected)
+    if kept:
+        keeping.stepper(model, gqt.optim.SGD(model.parameters(), 0.1))(keeping.IDS)
+        keeping.assert_same(kept, model.state_dict())
+        assert vectors.equal(expected)
+
+
 @pytest.mark.parametrize("kind", KINDS)
 def test_write_that_misses_the_shards_raises(kind):
     model = keeping.make_model(kind)
@@ -108,7 +124,7 @@ def test_closing_keeps_unsaved_rows_that_do_not_fit_on_the_shards(kind, tmp_path
             pool.close()
         gqt.save_checkpoint(tmp_path, model)
     assert model[0].weight.is_meta
-    for save in model.state_dict, lambda: copy.deepcopy(model):
+    for save in model.state_dict, copy.deepcopy(model).state_dict, lambda: keeping.saved(model):
         with pytest.raises(gq.InvalidArgumentError, match=tmp_path.name):
             save()
     with start(model)[0]:

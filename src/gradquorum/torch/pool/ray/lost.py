@@ -6,7 +6,9 @@ an empty keyed table. A table that was created on ``meta`` may return there, and
 
 from __future__ import annotations
 
+import copy
 import functools
+from collections.abc import Callable
 
 import torch
 from torch import Tensor, nn
@@ -67,6 +69,15 @@ def guard_released(name: str, module: nn.Module, folder: str | None) -> None:
         f"model: {name}: expected a table with rows, got one on the meta device, because its pool has closed; "
         f"{where}. Call state_dict inside `with pool.gathered():`, or load a checkpoint into a new model or pool",
     )
-    module.register_state_dict_pre_hook(
-        SaveGuard(lambda: isinstance(one := module.weight, Tensor) and one.is_meta, error)
-    )
+    module.register_state_dict_pre_hook(_MetaGuard(module, error))
+
+
+class _MetaGuard(SaveGuard):
+    """Guards a module while its table is on ``meta``. A deep copy of the module gets its own guard."""
+
+    def __init__(self, module: nn.Module, error: Callable[[], Exception]) -> None:
+        super().__init__(lambda: isinstance(one := module.weight, Tensor) and one.is_meta, error)
+        self._module = module
+
+    def __deepcopy__(self, memo: dict[int, object]) -> _MetaGuard:
+        return _MetaGuard(copy.deepcopy(self._module, memo), self._error)
