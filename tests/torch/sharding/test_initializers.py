@@ -1,5 +1,7 @@
 """An initializer of a sharded table takes effect, or training raises."""
 
+import copy
+
 import pytest
 
 import gradquorum as gq
@@ -55,6 +57,37 @@ def test_step_raises_until_an_initializer_on_meta_is_repeated():
             train(ddp)
     assert torch.equal(model.head.weight, head)
     initialize(model)
+    train(ddp)
+
+
+@on_ranks
+def test_step_raises_while_most_rows_lack_the_initializer():
+    model = initialize(support.Model(device="meta"))
+    ddp = wrap(model)
+    model.table.weight.data[: support.ROWS // 3] = 0.01
+    with pytest.raises(gq.InvalidArgumentError, match="To keep the standard normal values"):
+        train(ddp)
+    model.table.weight.data[: support.ROWS * 3 // 4] = 0.01
+    train(ddp)
+
+
+@on_ranks
+def test_step_raises_for_a_copy_of_a_table_on_meta():
+    ddp = wrap(model := copy.deepcopy(initialize(support.Model(device="meta"))))
+    with pytest.raises(gq.InvalidArgumentError, match="written or copied on the meta device"):
+        train(ddp)
+    model.table.reset_parameters()
+    model.bag.reset_parameters()
+    train(ddp)
+
+
+@on_ranks
+def test_checkpoint_whose_rows_equal_the_drawn_ones_counts_as_an_initializer(tmp_path):
+    torch.manual_seed(0)
+    gqt.save_checkpoint(tmp_path, wrap(support.Model(device="meta")))
+    torch.manual_seed(0)
+    ddp = wrap(initialize(support.Model(device="meta")))
+    gqt.load_checkpoint(tmp_path, ddp)
     train(ddp)
 
 

@@ -220,6 +220,8 @@ def _load(folder: str, model: nn.Module, optimizers: list[Optimizer], ranks: Ran
             ranks.check()  # If a hook has raised on another rank, this one restores its backup too.
         for weight in on_ranks:
             weight.group.note_step(weight.shard)
+            if isinstance(weight.shard, FixedShard):  # The loaded rows count even if most equal the drawn ones.
+                weight.shard.drawn_rows = None
         for table in local.values():
             table.finish_load()
     return extra

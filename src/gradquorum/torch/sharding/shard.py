@@ -25,7 +25,7 @@ from gradquorum.torch.tensors import as_array, as_sparse, with_huge_pages
 from gradquorum.torch.weights.copies import Copies
 from gradquorum.torch.weights.gradients import KeyedGradient, TableGradient
 from gradquorum.torch.weights.keyed import OPTIMIZERS, KeyedWeight
-from gradquorum.torch.weights.meta import lost_initializer_error, sample_ids
+from gradquorum.torch.weights.meta import excess_of_unchanged, lost_initializer_error, sample_ids
 from gradquorum.torch.weights.module_table import ModuleTable, remove_from_state
 from gradquorum.torch.weights.row_operations import Rows
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
@@ -153,10 +153,10 @@ class FixedShard(AbstractShard):
         self.drawn_rows = self.local.read_rows(sample_ids(self.max_rows))
 
     def check_initialized(self) -> None:
-        """Raise if no rank's rows have changed since `expect_initializer`. This is a collective."""
+        """Raise if most of the table is unchanged since `expect_initializer`. This is a collective."""
         assert self.drawn_rows is not None
-        is_unchanged = np.array_equal(self.drawn_rows, self.local.read_rows(sample_ids(self.max_rows)))
-        if self.channel.announce(f"the first step of {self.name}", flags=int(is_unchanged)).flags.all():
+        excess = excess_of_unchanged(self.drawn_rows, self.local.read_rows(sample_ids(self.max_rows)))
+        if self.channel.announce(f"the first step of {self.name}", flags=excess).flags.sum() > 0:
             raise lost_initializer_error(self.name, "initialize it on all ranks after wrapping the model")
         self.drawn_rows = None
 

@@ -31,11 +31,38 @@ def test_step_raises_until_an_initializer_on_meta_is_repeated():
             for _ in pool.backward(total, [torch.tensor([1])]):
                 optimizer.step()
 
+        pool.parameters.assign("weight", [0], np.zeros((1, 3), np.float32))
         with pytest.raises(gq.InvalidArgumentError, match="values of your initializer"):
             train()
         pool.parameters.assign("weight", np.arange(20), np.zeros((20, 3), np.float32))
         train()
         assert model(torch.tensor([0, 1]))[:, 0].tolist() == [0, -0.5]
+
+
+def test_reopened_pool_expects_an_initializer_or_a_checkpoint_only_after_a_write_on_meta(tmp_path):
+    model = torch.nn.Embedding(20, 3, padding_idx=0, device="meta")
+    optimizer = torch.optim.SGD(model.parameters(), 0.5)
+
+    def open_pool():
+        return gqt.WorkerPool(model, 0, batches_per_step=1, target=Target(2), optimizer=optimizer, seed=0)
+
+    def train(pool):
+        for _ in pool.backward(total, [torch.tensor([1])]):
+            optimizer.step()
+
+    with open_pool():
+        pass
+    with open_pool() as pool:
+        train(pool)
+        gqt.save_checkpoint(tmp_path, model, optimizer)
+    torch.nn.init.normal_(model.weight, std=0.01)
+    with open_pool():
+        pass
+    with open_pool() as pool:
+        with pytest.raises(gq.InvalidArgumentError, match="values of your initializer"):
+            train(pool)
+        gqt.load_checkpoint(tmp_path, model, optimizer)  # Most of its rows are those that this pool has drawn.
+        train(pool)
 
 
 def test_each_table_of_a_stack_gets_its_own_padding_row():

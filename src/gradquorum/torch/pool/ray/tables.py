@@ -41,7 +41,13 @@ from gradquorum.torch.steps.kinds import columns_of, group_of, num_updates_of, s
 from gradquorum.torch.tensors import DTYPES
 from gradquorum.torch.weights.copies import Copies
 from gradquorum.torch.weights.keyed import KeyedWeight, checksum_of, copies_of, is_keyed
-from gradquorum.torch.weights.meta import has_lost_initializer, lost_initializer_error, sample_ids
+from gradquorum.torch.weights.meta import (
+    excess_of_unchanged,
+    has_lost_initializer,
+    lost_initializer_error,
+    new_on_meta,
+    sample_ids,
+)
 from gradquorum.torch.weights.module_table import ModuleTable
 from gradquorum.torch.weights.optimizer_check import check_optimizer
 from gradquorum.torch.weights.ray import RayTable, hooks_error, reporting_deaths
@@ -290,8 +296,10 @@ class RayTables:
             empty: torch.Tensor
             if own := self._new_keyed(name, table.keying):
                 empty = KeyedWeight(own, is_meta=True)
-            else:
+            elif name in self._drawn_rows:  # The next pool must expect an initializer too, as it does for any copy.
                 empty = torch.nn.Parameter(torch.empty(table.weight.shape, dtype=table.weight.dtype, device="meta"))
+            else:
+                empty = new_on_meta(table.weight, table.modules[0])
             _replace_weight(table, empty, table.kind, table.meta_state)
             for module in table.modules:
                 guard_released(name, module, self.round.store.saved_in)
@@ -304,7 +312,8 @@ class RayTables:
     def _step(self, optimizer: Any, *_: Any) -> None:
         """Have the shards update an optimizer's tables. This hook runs before `optimizer.step()`."""
         for name in list(self._drawn_rows):
-            if np.array_equal(self._drawn_rows[name], self._sample(name)):
+            is_loaded = self.round.store.num_loads > 0  # Most rows of a checkpoint may equal those of the same seed.
+            if not is_loaded and excess_of_unchanged(self._drawn_rows[name], self._sample(name)) > 0:
                 raise lost_initializer_error(name, "write its rows with pool.parameters.assign before the loop")
             del self._drawn_rows[name]
         own = [name for name in self._on_shards() if self._tables[name].optimizer is optimizer]
