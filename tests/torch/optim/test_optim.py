@@ -213,12 +213,26 @@ def test_sparse_adam_that_was_given_a_weight_decay_applies_the_groups(given, in_
     assert torch.equal(ours, expected)
 
 
-def test_sparse_adam_takes_the_weight_decay_of_a_loaded_state():
+def test_sparse_adam_takes_the_weight_decay_of_a_loaded_state_or_raises():
     ours, expected = table_with_gradient(), table_with_gradient()
-    loaded, saved = optim.SparseAdam([ours]), optim.SparseAdam([expected], weight_decay=0.5)
-    loaded.load_state_dict(saved.state_dict())
+    saved, without = optim.SparseAdam([expected], weight_decay=0.5), optim.SparseAdam([ours])
+    state = saved.state_dict()
+    # `torch.distributed.checkpoint` needs the same keys in every state, and these are those of all releases.
+    for one in state, without.state_dict():
+        assert one["param_groups"][0].keys() == {"params", "lr", "betas", "eps", "maximize", "weight_decay"}
+    with pytest.raises(gq.InvalidArgumentError, match="pass weight_decay=0 to the constructor"):
+        without.load_state_dict(state)
+    assert without.param_groups[0]["weight_decay"] == 0
+    loaded = optim.SparseAdam([ours], weight_decay=0)
+    loaded.load_state_dict(state)
     loaded.step(), saved.step()
     assert torch.equal(ours, expected)
+
+
+def test_sparse_adam_gives_an_added_group_a_weight_decay_for_loggers():
+    optimizer = optim.SparseAdam([table_with_gradient()])
+    optimizer.add_param_group({"params": [table_with_gradient()]})
+    assert [group["weight_decay"] for group in optimizer.param_groups] == [0, 0]
 
 
 @pytest.mark.parametrize(

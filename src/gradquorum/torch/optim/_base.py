@@ -90,8 +90,11 @@ class FusedOptimizer(_Base):
         stepper.sort_new_states()
 
     def _effective(self, groups: list[Group]) -> list[Group]:
-        """Return the groups with the options that the step must use."""
+        """Return the groups with the options that the step must use. A `state_dict` has these too."""
         return groups
+
+    def _check_loaded_groups(self, groups: list[Group]) -> None:
+        """Raise if the step would ignore an option that the saved optimizer may have used."""
 
     # Saving and loading. The next two methods do their work in hooks, so that the user's post-hooks see the result.
 
@@ -101,6 +104,7 @@ class FusedOptimizer(_Base):
         def complete(_: Any, saved: dict[str, Any]) -> None:
             for parameter, key in self._keys_in(saved):
                 saved["state"][key] = self._saved_state(parameter, saved["state"][key])
+            saved["param_groups"] = self._effective(saved["param_groups"])
 
         with self.register_state_dict_post_hook(complete, prepend=True):
             return super().state_dict()
@@ -112,8 +116,8 @@ class FusedOptimizer(_Base):
         the dtype of the stored rows, and the per-row sums of our `RowWiseAdagrad` optimizer get at least float32.
 
         Raises:
-            InvalidArgumentError: a keyed table's state is corrupt, or belongs to a different optimizer. Nothing has
-                changed.
+            InvalidArgumentError: a keyed table's state is corrupt, or belongs to a different optimizer. Or the state
+                has a `weight_decay` that this `SparseAdam` would ignore. Nothing has changed.
         """
         loaded: dict[str, Any] = {}
 
@@ -121,6 +125,7 @@ class FusedOptimizer(_Base):
             loaded.update(final)
             if _group_sizes(final["param_groups"]) != _group_sizes(self.param_groups):
                 return final  # PyTorch raises its own error.
+            self._check_loaded_groups(final["param_groups"])
             self._check_keyed_states(final)
             return {**final, "state": self._states_to_cast(final)}
 
