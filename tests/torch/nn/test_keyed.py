@@ -497,6 +497,21 @@ def test_export_since_a_clock_from_before_a_load_has_the_changed_rows(how, num_s
 
 
 @pytest.mark.linux
+def test_deep_copies_continue_the_incremental_exports_until_a_load():
+    table = gqt.KeyedEmbedding(1)
+    optimizer = gqt.optim.SGD(table.parameters(), lr=1)
+    since = None
+    for id_ in range(3):
+        optimizer.zero_grad()
+        table(torch.tensor([id_])).sum().backward()
+        optimizer.step()
+        news = copy.deepcopy(table).export_rows(since)
+        assert news.ids.tolist() == [0, 1, 2][max(id_ - 1, 0) : id_ + 1]  # It includes the update at `since`.
+        since = news.clock
+    table.load_state_dict(copy.deepcopy(table.state_dict()))
+    assert copy.deepcopy(table).export_rows(since).ids.tolist() == [0, 1, 2]
+
+
 def test_export_since_a_clock_that_the_table_has_not_reached_has_all_rows():
     assert gqt.KeyedEmbedding.from_pretrained([7], [[1.0]]).export_rows(since=5).ids.tolist() == [7]
 
