@@ -41,7 +41,7 @@ def sample_ids(num_rows: int) -> NDArray[np.int64]:
 def excess_of_unchanged(drawn: NDArray[np.generic], current: NDArray[np.generic]) -> int:
     """Return how many more of the drawn values are unchanged than changed. The zeros of padding rows do not count."""
     are_unchanged = np.equal(drawn, current)[drawn.nonzero()]
-    return 2 * int(are_unchanged.sum()) - are_unchanged.size
+    return int(2 * are_unchanged.sum() - are_unchanged.size)
 
 
 def lost_initializer_error(name: str, remedy: str) -> InvalidArgumentError:
