@@ -72,13 +72,10 @@ def test_step_raises_while_most_rows_lack_the_initializer():
 
 
 @on_ranks
-def test_step_raises_for_a_copy_of_a_table_on_meta():
-    ddp = wrap(model := copy.deepcopy(initialize(support.Model(device="meta"))))
-    with pytest.raises(gq.InvalidArgumentError, match="written or copied on the meta device"):
-        train(ddp)
-    model.table.reset_parameters()
-    model.bag.reset_parameters()
-    train(ddp)
+def test_copy_of_a_table_on_meta_trains_from_standard_normal_values():
+    model = copy.deepcopy(support.Model(device="meta"))
+    train(wrap(model))
+    assert 0.5 < model.table(torch.arange(support.ROWS)).std() < 2
 
 
 @on_ranks

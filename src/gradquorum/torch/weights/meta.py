@@ -18,13 +18,13 @@ def has_lost_initializer(weight: Tensor, modules: Sequence[nn.Module]) -> bool:
     """Return whether a table on ``meta`` may have been written by anything but PyTorch's constructors.
 
     The only trace of a write is the version counter. A write through ``.data`` leaves none, nor does `trunc_normal_`.
-    A copy starts a new count, so nothing tells whether its original was initialized.
+    A copy starts a new count, so its original's initializer is missed too.
     """
     for module in modules:
         kind = nn.EmbeddingBag if isinstance(module, nn.EmbeddingBag) else nn.Embedding
         if getattr(type(module), "reset_parameters", None) is not kind.reset_parameters:
             return True
-    return all(_compat.version_of(weight) != _compat.version_of(new_on_meta(weight, one)) for one in modules)
+    return all(_compat.version_of(weight) > _compat.version_of(new_on_meta(weight, one)) for one in modules)
 
 
 def new_on_meta(weight: Tensor, module: nn.Module) -> Tensor:
@@ -48,7 +48,7 @@ def lost_initializer_error(name: str, remedy: str) -> InvalidArgumentError:
     """Return the error for training a table whose initializer may have been lost."""
     return InvalidArgumentError(
         f"step: expected {name!r} to have the values of your initializer, got mostly standard normal ones. The table "
-        f"was written or copied on the meta device, where PyTorch discards values; {remedy}, or load a checkpoint. To "
-        'keep the standard normal values, create the table with device="meta", and remove any initializer, write or '
-        "copy of it there, including reset_parameters and the zeroing of a padding row. Nothing has changed"
+        f"was written on the meta device, where PyTorch discards values; {remedy}, or load a checkpoint. To "
+        "keep the standard normal values, remove any write to the table on the meta device, including "
+        "reset_parameters and the zeroing of a padding row. Nothing has changed"
     )
