@@ -320,7 +320,7 @@ class ChiefMirror:
             self._references.pop(key, None)
 
     def pack(self, key: Hashable, value: object, what: str, reduce: Reducer) -> bytes:
-        """Pickle the new value of an attribute of one of the `instances` in full, for `WorkerMirror.load`."""
+        """Pickle the new value of an attribute of one of the `instances` in full, for `WorkerMirror.unpack`."""
         if self._attached.pop(key, None):
             self._has_lost_nodes = True
         roots = {key: number for key, number in self._references.items() if self._nodes[key].is_root}

@@ -87,7 +87,7 @@ class WorkerMirror:
         """Return the user's random generators, for `generators.seeding`."""
         return self._generators + [(one, 0) for some in self._sent_generators.values() for one in some]
 
-    def load(self, key: Hashable, content: bytes) -> object:
+    def unpack(self, key: Hashable, content: bytes) -> object:
         """Return the value in a result of `ChiefMirror.pack`. It replaces the last value with this key."""
         assert self._copies  # Find the copies before the first change, while the links still hold.
         value, self._sent_generators[key] = unpack(content, self._anatomy.rules.known, self._copy_of)
@@ -104,7 +104,7 @@ class WorkerMirror:
     def receive(self, place: Place, content: bytes) -> list[int]:
         """Apply one change, and return the `id` of each object that it has changed."""
         try:
-            value = self.load(place, content)
+            value = self.unpack(place, content)
         except Exception as error:
             if place.variable is None:
                 raise

@@ -120,7 +120,7 @@ class Job(AbstractJob):
         elif isinstance(key, Place):
             self._state.accept_holders(self._mirror.receive(key, content))
         else:
-            value = cast(Change, self._mirror.load(key, content))
+            value = cast(Change, self._mirror.unpack(key, content))
             # If the chief modified a buffer or attribute in place, do the same here, because `loss_of` may hold its own
             # reference to the object. `first` is the object that the model held when the job began.
             first = self._state.first.get(key) if value.is_in_place else None
