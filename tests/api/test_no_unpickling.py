@@ -83,7 +83,7 @@ def test_only_the_pool_can_unpickle():
     imports = re.compile(rf"pool(\.| import .*)({'|'.join(Path(name).stem for name in PICKLING_FILES)})\b")
     del sources["api/legacy_names.py"]  # It only lists where modules have moved.
     users = {name.rpartition("/")[0] for name, source in sources.items() if imports.search(source)}
-    assert users == {"pool", "torch/pool", "torch/pool/local", "torch/pool/ray"}
+    assert users == {"pool", "pool/mirror", "torch/pool", "torch/pool/local", "torch/pool/ray"}
 
 
 @pytest.mark.parametrize(
