@@ -25,7 +25,6 @@ CHANGED_DEFAULTS = {
     },
     ("gradquorum", "WorkerPool"): {"seed=0": "seed=None"},
     ("gradquorum.torch", "WorkerPool"): {"seed=0": "seed=None"},
-    ("gradquorum.torch.optim", "SparseAdam"): {"weight_decay=0": "weight_decay=None"},
 }
 """The defaults that were changed on purpose. The changelog has the upgrade step for each."""
 MODULES = [

@@ -204,7 +204,7 @@ def test_sparse_adam_ignores_a_groups_weight_decay_as_pytorch_does(strided, capl
     assert not caplog.messages
 
 
-@pytest.mark.parametrize(("given", "in_group"), [(0, 0.5), (0.1, 0.5), (0, None), (0.1, None), (None, 0)])
+@pytest.mark.parametrize(("given", "in_group"), [(0, 0.5), (0.1, 0.5), (0, None), (0.1, None)])
 def test_sparse_adam_that_was_given_a_weight_decay_applies_the_groups(given, in_group):
     ours, expected = table_with_gradient(), table_with_gradient()
     optimizer = optim.SparseAdam([{"params": [ours], "weight_decay": in_group}], weight_decay=given)

@@ -7,6 +7,7 @@ import math
 import weakref
 from collections.abc import Iterable, Mapping, Sequence
 
+import torch
 from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
@@ -110,8 +111,8 @@ def _norm_of_gradient(parameter: Tensor) -> float:
     gradient = parameter.grad
     if gradient is None:
         return 0.0
-    if type(gradient) is Tensor:
+    if type(gradient) is not Tensor:
+        return float(gradient.norm())
+    with torch.inference_mode():  # The values of a sparse tensor from this mode can be read only in it.
         gradient = gradient.detach()
-        if gradient.is_sparse:
-            gradient = gradient.coalesce().values()
-    return float(gradient.norm())
+        return float((gradient.coalesce().values() if gradient.is_sparse else gradient).norm())

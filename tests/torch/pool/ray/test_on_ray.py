@@ -114,7 +114,7 @@ def test_pytorch_geometric_model_trains_as_in_one_process(ray_cluster):
 
     plain, (model, optimizer) = make(), make()
     expected = train(*plain, PlainLoop(plain[0], 2))
-    with gqt.WorkerPool(model, 1, batches_per_step=2, target="ray", optimizer=optimizer) as pool:
+    with gqt.WorkerPool(model, 1, batches_per_step=2, seed=0, target="ray", optimizer=optimizer) as pool:
         assert train(model, optimizer, pool) == expected
         # The chief does not wait for an update to finish, so the worker must receive the update's stamp.
         name = pool.parameters._store._client.shared_name

@@ -296,10 +296,10 @@ class RayTables:
             empty: torch.Tensor
             if own := self._new_keyed(name, table.keying):
                 empty = KeyedWeight(own, is_meta=True)
-            elif name in self._drawn_rows:  # The next pool must expect an initializer too, as it does for any copy.
-                empty = torch.nn.Parameter(torch.empty(table.weight.shape, dtype=table.weight.dtype, device="meta"))
             else:
                 empty = new_on_meta(table.weight, table.modules[0])
+                if name in self._drawn_rows:  # A write on `meta` makes the next pool expect an initializer too.
+                    torch.nn.init.zeros_(empty)
             _replace_weight(table, empty, table.kind, table.meta_state)
             for module in table.modules:
                 guard_released(name, module, self.round.store.saved_in)
