@@ -78,6 +78,14 @@ def test_copy_of_a_table_on_meta_trains_from_standard_normal_values():
     assert 0.5 < model.table(torch.arange(support.ROWS)).std() < 2
 
 
+def assert_trains(ddp):
+    with ddp.gathered():
+        before = ddp.module.table.weight.detach().clone()
+    train(ddp)
+    with ddp.gathered():
+        assert not torch.equal(ddp.module.table.weight, before)
+
+
 @on_ranks
 def test_checkpoint_whose_rows_equal_the_drawn_ones_counts_as_an_initializer(tmp_path):
     torch.manual_seed(0)
@@ -85,7 +93,7 @@ def test_checkpoint_whose_rows_equal_the_drawn_ones_counts_as_an_initializer(tmp
     torch.manual_seed(0)
     ddp = wrap(initialize(support.Model(device="meta")))
     gqt.load_checkpoint(tmp_path, ddp)
-    train(ddp)
+    assert_trains(ddp)
 
 
 @on_ranks
@@ -115,7 +123,7 @@ def test_table_that_is_filled_after_wrapping_trains(way, tmp_path):
         model.table.weight.data[torch.arange(support.ROWS)] = 0.5
     else:
         model.table.weight.data.mul_(0.01)
-    train(ddp)
+    assert_trains(ddp)
 
 
 @on_ranks
@@ -123,3 +131,5 @@ def test_stack_on_meta_trains_with_its_default_values():
     for kind in gqt.StackedEmbedding, gqt.StackedEmbeddingBag:
         ddp = wrap(kind([5, 6], 4, padding_idx=0, device="meta"))
         gqt.optim.SGD(ddp.parameters(), lr=0.1).step()
+        with ddp.gathered():
+            assert (ddp.module.weight == 0).all(1).nonzero().ravel().tolist() == [0, 5]

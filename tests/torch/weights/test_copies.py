@@ -155,8 +155,9 @@ def test_old_view_raises_too():
 def test_state_dict_without_views_needs_no_search():
     model, step = start()
     _kept = model.state_dict()
-    with mock.patch.object(gc, "get_objects", side_effect=AssertionError):
+    with mock.patch.object(gc, "get_objects", wraps=gc.get_objects) as search:
         step()
+    search.assert_not_called()
 
 
 def test_tied_tables_load_their_own_state_dict():
@@ -200,3 +201,6 @@ def test_write_that_changes_nothing_is_accepted():
     for value in model.state_dict().values():
         value.copy_(value.clone())
     step()
+    untouched, its_step = start()
+    its_step()
+    torch.testing.assert_close(model.state_dict(), untouched.state_dict(), rtol=0, atol=0)
