@@ -20,6 +20,7 @@ from gradquorum.core.inputs.plain import PlainGradient
 from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.inputs.validation import CheckedGradient
 from gradquorum.core.rounds.pacing import StepWait
+from gradquorum.core.rounds.quorum import Quorum
 from gradquorum.core.rounds.records import ApplyOptions, Merged, Snapshot
 from gradquorum.core.rounds.stalls import expire
 from gradquorum.core.rounds.state import AccumulatorState
@@ -154,7 +155,7 @@ class LocalTarget(AbstractTarget):
     # - `state.deliver` completes a take, and makes the accumulator forget the gradients. So call no function between
     #   `deliver` and `return`, because Ctrl-C can interrupt a call.
 
-    def take(self, num_required: int, timeout: float | None, exact: bool, build: Callable[[Merged], T]) -> T:
+    def take(self, num_required: Quorum, timeout: float | None, exact: bool, build: Callable[[Merged], T]) -> T:
         host, state = self._host, self._host.state
         # Forked children and pending `take_async` calls are rare. Test for them inline, because two extra function
         # calls would slow down small takes.

@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradquorum.core.errors import InvalidArgumentError, ResourceExhaustedError
+from gradquorum.core.rounds.quorum import Quorum
 from gradquorum.tables.settings import Init, InitialRows
 from gradquorum.tables.table_set import Wanted
 from gradquorum.tables.view import AbstractReader, Rows
@@ -74,7 +75,7 @@ class AbstractStore(ABC):
         """Call `read`, which uses `reader`, while no update can change the tables."""
 
     @abstractmethod
-    def update(self, num_required: int, timeout: float | None) -> Update:
+    def update(self, num_required: Quorum, timeout: float | None) -> Update:
         """Wait for `num_required` gradients, update the tables with them, and publish the next step.
 
         If the gradient must be clipped but is not finite, only publish the step, and return a `SkippedUpdate`.

@@ -1,6 +1,6 @@
 """The accumulator's workers, and how many more gradients they can add.
 
-`AccumulatorState` uses this module to fail a take if the live workers can no longer reach its quorum.
+`AccumulatorState` uses this module to resolve a take's quorum, and to fail the take if the live workers cannot reach it.
 """
 
 from __future__ import annotations
@@ -10,8 +10,9 @@ from collections import OrderedDict
 from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 
-from gradquorum.core.errors import UnavailableError, one_line
+from gradquorum.core.errors import InvalidArgumentError, UnavailableError, one_line
 from gradquorum.core.rounds.log import Log
+from gradquorum.core.rounds.quorum import Quorum
 from gradquorum.core.values.text import in_digits
 
 Worker = int | str
@@ -57,14 +58,14 @@ class Membership:
         self._departed: OrderedDict[Worker, None] = OrderedDict()
         self.num_live = 0
         self.num_left = 0
-        """The number of workers that have left. While it is 0, every quorum up to `max_quorum` can be reached."""
+        """The number of workers that have left. While it is 0, every valid quorum can be reached."""
         self._version = 0
         """A counter that increases with every change."""
         self._reasons: OrderedDict[Worker, str] = OrderedDict()
         """The reason why each worker left, if a reason was given, as one short line."""
         self._expected = expected_workers
         self._max_per_worker = max_per_worker
-        self.max_quorum = (
+        self._max_quorum = (
             None if expected_workers is None or max_per_worker is None else expected_workers * max_per_worker
         )
         """The most gradients that one step can collect, or None if there is no bound. It is constant."""
@@ -132,6 +133,28 @@ class Membership:
         workers += _first(NUM_NAMED - len(workers), self._departed, without=workers)
         return Sample({worker: self._reasons.get(worker) for worker in workers}, self.num_left)
 
+    def smallest_size(self, quorum: Quorum) -> int:
+        """Return the fewest gradients that can ever satisfy a quorum. Raise if no round can be that large."""
+        most = self._max_quorum
+        if isinstance(quorum, int):
+            if most is not None and quorum > most:
+                raise InvalidArgumentError(
+                    f"num_required: expected at most expected_workers x max_per_worker = {most}, got {quorum}"
+                )
+            return quorum
+        if most is None:
+            raise InvalidArgumentError(f"num_required: {str(quorum)!r} needs expected_workers and max_per_worker")
+        return 1
+
+    def resolve(self, quorum: Quorum, log: Log) -> int:
+        """Return how many gradients in `log` satisfy a quorum with the current workers."""
+        if isinstance(quorum, int):
+            return quorum
+        assert self._expected is not None and self._max_per_worker is not None
+        num_awaited = max(self._expected - len(self._live), 0)  # These have not joined yet.
+        possible = self._max_per_worker * (self.num_live + num_awaited) + self._num_from_departed(log)
+        return max(min(possible, self._max_per_worker * self._expected) - quorum.spare, 1)
+
     def unreachable_error(self, num_required: int, num_possible: int, num_arrived: int) -> UnavailableError:
         """Return the error of a take whose quorum the live workers cannot reach."""
         return UnavailableError(
@@ -153,12 +176,16 @@ class Membership:
         """
         if self._max_per_worker is None or self._expected is None or len(self._live) < self._expected:
             return None
+        return self._max_per_worker * self.num_live + self._num_from_departed(log)
+
+    def _num_from_departed(self, log: Log) -> int:
+        """Return how many gradients in `log` are from workers that have left."""
         while log.num_from_departed is None:
             version, accepted = self._version, log.by_worker.copy()
             count = sum(number for worker, number in accepted.items() if not self._live.get(worker))
             if version == self._version:  # A signal handler or finalizer may have changed the workers meanwhile.
                 log.num_from_departed = count
-        return self._max_per_worker * self.num_live + log.num_from_departed
+        return log.num_from_departed
 
 
 def _first(number: int, workers: Iterable[Worker], *, without: Collection[Worker]) -> list[Worker]:

@@ -74,7 +74,7 @@ def overview(view: View) -> Overview:
         step=view.step,
         published_step=view.published_step,
         num_gradients=view.num_gradients,
-        num_required=view.takes[0].num_required if view.takes else None,
+        num_required=view.takes[0].needed if view.takes else None,
         num_stale=view.num_stale,
         num_stale_ever=view.num_stale_ever,
         num_taken_ever=view.num_taken_ever,

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from gradquorum.core.errors import DeadlineExceededError
 from gradquorum.core.rounds.membership import NUM_NAMED, Sample, Worker
 from gradquorum.core.rounds.monitoring import Stall
+from gradquorum.core.rounds.quorum import Quorum
 from gradquorum.core.rounds.records import WaitStats
 from gradquorum.core.rounds.state import AccumulatorState
 from gradquorum.core.rounds.waiters import Ticket
@@ -27,7 +28,7 @@ _DROPPED = {
 
 def expire(state: AccumulatorState, ticket: Ticket) -> None:
     """Fail a take that has timed out, unless it has already been served or failed."""
-    stall, need = state.stall(), ticket.num_required
+    stall, need = state.stall(), ticket.needed
     stats = stall.stats
     error = DeadlineExceededError(
         f"take: {describe_progress(stats, need)}{explain(stall, ticket)}",
@@ -39,7 +40,7 @@ def expire(state: AccumulatorState, ticket: Ticket) -> None:
     state.withdraw(ticket, error)
 
 
-def describe_progress(stats: WaitStats, num_required: int) -> str:
+def describe_progress(stats: WaitStats, num_required: Quorum) -> str:
     """Return the counts with which every explanation begins."""
     return (
         f"have {stats.have}, need {num_required} at step {stats.step}; {stats.num_stale} dropped as stale since the "
@@ -53,7 +54,7 @@ def explain(stall: Stall, ticket: Ticket | None = None) -> str:
     if ApplyStatus.DUPLICATE in stall.num_rejected:  # A retry is legal, so this gets no advice.
         text += f", {stall.num_rejected[ApplyStatus.DUPLICATE]} ignored as duplicates"
     if ticket is not None and (older := list(itertools.takewhile(lambda other: other is not ticket, stall.takes))):
-        text += f"; earlier take_grad calls in the queue: {len(older)} (the oldest needs {older[0].num_required})"
+        text += f"; earlier take_grad calls in the queue: {len(older)} (the oldest needs {older[0].needed})"
     return text + "".join(_CAUSE + cause for cause in _causes(stall))
 
 

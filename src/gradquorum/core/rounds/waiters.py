@@ -15,6 +15,7 @@ from msgspec import Struct, field
 
 from gradquorum.core.errors import CancelledError, GradQuorumError
 from gradquorum.core.rounds.activity import TakeTimes
+from gradquorum.core.rounds.quorum import Quorum
 from gradquorum.core.rounds.records import Batch
 from gradquorum.core.system.clock import monotonic
 from gradquorum.core.system.locks import AnyLock
@@ -81,9 +82,11 @@ class Waiter(Struct, eq=False):
 class Ticket(Waiter, eq=False, kw_only=True):
     """The waiter of one take. Most takes get their gradients at once, so `prepare_to_wait` is called only if needed."""
 
-    num_required: int
+    num_required: Quorum
     exact: bool
-    """Whether to take only `num_required` gradients, even if more have arrived."""
+    """Whether to take only `needed` gradients, even if more have arrived."""
+    needed: int = 1
+    """The quorum as a number. An `AllBut` is resolved once its take is the oldest. Guarded by the state lock."""
     batch: Batch | None = None
     """The gradients that the take will average. Guarded by the state lock until the waiter is woken."""
     called: float = field(default_factory=monotonic)
