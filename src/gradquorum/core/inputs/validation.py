@@ -96,7 +96,7 @@ def without_weighted(members: Iterable[SparseSpec | DenseSpec], gradients: Check
     remain, and the mean would divide by 0 if all weights in the round were 0.
     """
     return [
-        _emptied(part) if spec.reduction_type == "MEAN_BY_WEIGHT" and part.shape_error is None else part
+        _emptied(part) if spec.reduction_type == "MEAN_BY_WEIGHT" else part
         for spec, part in zip(members, gradients, strict=True)
     ]
 
