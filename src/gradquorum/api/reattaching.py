@@ -6,18 +6,17 @@ finds the accumulator by its `shared_name`.
 
 from __future__ import annotations
 
+import functools
 import io
 import sys
 import weakref
 from collections.abc import Callable
-from concurrent.futures import Future
-from typing import Any, Protocol, Self, TypeVar, cast
+from typing import Any, NoReturn, Protocol, Self, TypeVar, cast
 
 from gradquorum.core.errors import GradQuorumError
 from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.system.forks import at_fork
 from gradquorum.targets.factory import open_shared
-from gradquorum.targets.inherited import InheritedTarget
 from gradquorum.targets.interface import AbstractTarget
 from gradquorum.targets.pending import PendingTarget
 
@@ -50,7 +49,9 @@ def reattach_after_fork(handle: Handle) -> None:
 
 def _after_fork() -> None:
     for handle in list(_inheritable.values()):
-        handle._target = InheritedTarget(handle._target, handle._spec)
+        address, shared_name = handle._target.address, handle._target.shared_name
+        reopen = functools.partial(open_shared, address, shared_name, handle._spec, create=False)
+        handle._target = cast(AbstractTarget, PendingTarget(reopen, address, shared_name, inherited=handle._target))
 
 
 at_fork(after_in_child=_after_fork)
@@ -100,11 +101,12 @@ def _reattach_or_fail_later(
         return reattach(kind, spec, shared_name, name, address, authkey)
     except GradQuorumError as error:
         defer_errors_in_multiprocessing(kind, _reduce_for_multiprocessing)  # The task may return the handle.
-        failed: Future[AbstractTarget] = Future()
-        failed.set_exception(error)
-        return kind._attached(
-            spec, shared_name, name, cast(AbstractTarget, PendingTarget(failed, address, shared_name))
-        )
+        failed = PendingTarget(functools.partial(_raise, error), address, shared_name)
+        return kind._attached(spec, shared_name, name, cast(AbstractTarget, failed))
+
+
+def _raise(error: GradQuorumError) -> NoReturn:
+    raise error
 
 
 def defer_errors_in_multiprocessing(kind: type[T], reduce: Callable[[T], tuple[Any, ...]]) -> None:

@@ -1,39 +1,108 @@
-"""A stand-in for the target of an unpickled handle, which reports any failure to attach at the handle's first use."""
+"""A handle that opens its target when it is first used, and raises any failure there.
+
+A forked child must not use an inherited handle on a server, because it would share the parent's connections. If the
+server runs in the parent, the handle would even work on a forked copy of the server. Unpickling needs such a handle
+too, where it must not wait or raise.
+"""
 
 from __future__ import annotations
 
-import concurrent.futures
+import contextlib
+from collections.abc import Callable
 from typing import Any
 
-from gradquorum.core.errors import ClosedError
+from gradquorum.core.errors import ClosedError, UnavailableError
+from gradquorum.core.inputs.plain import PlainGradient
+from gradquorum.core.inputs.validation import CheckedGradient
+from gradquorum.core.rounds.records import ApplyOptions
+from gradquorum.core.system.locks import new_rlock
+from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.targets.interface import AbstractTarget
+
+_CLOSED = "this handle has been closed; make a new accumulator or group to continue"
 
 
 @AbstractTarget.register
 class PendingTarget:
-    """A proxy for a target that is still attaching. Each use waits for the target, and raises if attaching failed."""
+    """A proxy for the target that `open_target` returns. Only the members defined here work without that target.
 
-    is_inheritable = False
-    """Whether a forked child can reconnect.
-
-    This is read during unpickling, so it must not go through `__getattr__`, which would wait with Ray's lock held.
+    Guarded by ``_lock``: ``_target`` and ``_why_closed``.
     """
 
     num_workers_found = 0
-    """This is also read during unpickling. Only a restarted chief needs the number, and it opens its own handle."""
+    """Unpickling reads this, and must not wait. Only a restarted chief needs it, and that opens its own handle."""
 
-    def __init__(self, attached: concurrent.futures.Future[AbstractTarget], address: Any, shared_name: str) -> None:
-        self._attached = attached
+    def __init__(
+        self,
+        open_target: Callable[[], AbstractTarget],
+        address: object,
+        shared_name: str | None,
+        *,
+        inherited: AbstractTarget | None = None,
+    ) -> None:
+        """Make the proxy. In a forked child, `inherited` is the parent's handle that it replaces."""
         self.address = address
         self.shared_name = shared_name
+        self.is_inheritable = inherited is not None
+        self._open_target = open_target
+        self._lock = new_rlock()
+        self._target: AbstractTarget | None = None
+        self._why_closed: str | None = None
+        """The message for later calls, if the handle or its accumulator was closed before the first use."""
+        if inherited is not None:
+            self.engine_name = inherited.engine_name
+        if isinstance(inherited, PendingTarget):  # This process is a grandchild.
+            self._why_closed = inherited._why_closed
+            inherited = inherited._target or inherited._inherited
+        self._inherited: AbstractTarget | None = inherited
+        """The child reads only its `closed` property, which needs no lock or I/O after a fork."""
+
+    def _opened(self) -> AbstractTarget:
+        """Return the target, and open it on first use.
+
+        Raises:
+            ClosedError: this handle or its accumulator has been closed.
+            UnavailableError: the server or the cluster is gone.
+        """
+        with self._lock:
+            if self._target is None:
+                if self._inherited is not None and self._inherited.closed:
+                    self._why_closed = _CLOSED
+                if self._why_closed is not None:
+                    raise ClosedError(self._why_closed)
+                try:
+                    self._target = self._open_target()
+                except ClosedError as error:
+                    self._why_closed = str(error)  # Stay closed even if a new accumulator reuses the name.
+                    raise
+            return self._target
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._attached.result(), name)
+        return getattr(self._opened(), name)
+
+    def apply(self, gradients: CheckedGradient, options: ApplyOptions) -> ApplyReceipt:
+        return self._opened().apply(gradients, options)  # This is faster than `__getattr__`.
+
+    def apply_plain(self, gradient: PlainGradient, options: ApplyOptions) -> ApplyReceipt | None:
+        return None if self._target is None else self._target.apply_plain(gradient, options)
+
+    def leave(self, worker: int | str) -> None:
+        if self._target is not None:
+            self._target.leave(worker)
 
     def close(self, for_all: bool) -> int:
-        return 0 if self._attached.exception() else self._attached.result().close(for_all)
+        with self._lock:
+            if not self.is_inheritable:  # Unpickling has begun to open the target, so there may be a handle to close.
+                with contextlib.suppress(Exception):
+                    self._opened()
+            elif for_all:
+                with contextlib.suppress(ClosedError, UnavailableError):  # The accumulator is already closed.
+                    self._opened()
+            self._why_closed = _CLOSED
+        return 0 if self._target is None else self._target.close(for_all)
 
     @property
     def closed(self) -> bool:
-        error = self._attached.exception()
-        return self._attached.result().closed if error is None else isinstance(error, ClosedError)
+        with contextlib.suppress(Exception):
+            self._opened()
+        return self._why_closed is not None if self._target is None else self._target.closed
