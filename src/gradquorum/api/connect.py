@@ -45,6 +45,7 @@ def connect(
         InvalidArgumentError: `address` is not a path, or `authkey` is invalid.
         UnavailableError: no server is running at `address`, or the key is wrong. The default target is unchanged.
         DeadlineExceededError: the server was still missing after `timeout`.
+        GradQuorumError: the server runs another release of gradquorum. This ends any wait at once.
 
     Threads:
         Call this function once, from any thread, before other threads start.
@@ -89,6 +90,7 @@ def attach(shared_name: str, target: TargetLike | None = None, *, timeout: float
         UnavailableError: no server is running at the address, or the key is wrong. A wrong key ends any wait at once.
         ClosedError: the server is closing.
         DeadlineExceededError: the server or the name was still missing after `timeout`.
+        GradQuorumError: the accumulator is in another release of gradquorum. This ends any wait at once.
 
     Example:
         >>> import gradquorum as gq

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from gradquorum.core.rounds.quorum import Quorum
 from gradquorum.core.rounds.records import WaitStats
 from gradquorum.core.rounds.stalls import describe_progress
 from gradquorum.core.rounds.state import AccumulatorState
@@ -155,7 +156,7 @@ def _resolve(arrived: Any, result: Any, error: BaseException | None) -> None:
         arrived.set_result([result] if error is None else [result, error])
 
 
-def log_waiting(explain: Callable[[], tuple[WaitStats, str]], num_required: int, wait: LongWait) -> None:
+def log_waiting(explain: Callable[[], tuple[WaitStats, str]], num_required: Quorum, wait: LongWait) -> None:
     """Log how long a take has waited, and why.
 
     `explain` returns the result of `ExplainStall`. An error there or in a user's log handler does not end the take.
