@@ -1,1 +1,0 @@
-"""This code against the last release, on real data."""
