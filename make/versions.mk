@@ -54,7 +54,7 @@ SAME_ON_LOWER_BOUNDS := $(addprefix tests/,benchmarks race soak stress systems t
                           dead_servers forks reentrancy)
 
 # CI runs these on the lower bounds, and soak-estimator runs the rest. They cover what we ask of each dependency: NumPy's and
-# ml_dtypes' conversions and arithmetic, msgspec's messages, safetensors, cloudpickle, xxhash, click, rich and Prometheus.
+# ml_dtypes' conversions and arithmetic, msgspec's messages, cloudpickle, xxhash, click, rich and Prometheus.
 LOWER_BOUND_TESTS := $(call test_files,api,string_ids) $(call test_files,cli,demo doctor top) \
                      $(call test_files,contract,argument_types checkpoint_files conversions input_edge_cases keyed \
                        numerical_edge_cases round_contents) \
