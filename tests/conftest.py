@@ -14,6 +14,7 @@ import sys
 import threading
 import warnings
 import weakref
+from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, Phase, settings
@@ -21,18 +22,27 @@ from hypothesis import HealthCheck, Phase, settings
 import gradquorum as gq
 from gradquorum.api import autosave
 from gradquorum.targets.ray.local_cluster import local_cluster
+from gradquorum.targets.ray.options import Target
 from tests.interpreters import RAY, TORCH, disable_fork_servers, preloaded, share_fork_servers
 from tests.support import TARGETS, TIMEOUT, available_engines, servers
 from tests.targets.ray.support import silence_sessions
 
 pytest_plugins = ["pytester", "tests.tiers", "tests.systems.selection"]
 
+GUARANTEE_TESTS = [
+    Path(__file__).parent / "contract",
+    Path(__file__).parent / "targets/ray/test_durability.py",
+    Path(__file__).parent / "targets/ray/test_failures.py",
+    Path(__file__).parent / "targets/ray/test_interrupt.py",
+    Path(__file__).parent / "targets/ray/test_pipelines_shards_and_watch.py",
+]
+"""On Ray, these run on the default target, whose coordinator holds the rows. `--several-shards` repeats them."""
+
 settings.register_profile(
     "quick", max_examples=150, stateful_step_count=40, derandomize=True, deadline=None, print_blob=True,
     phases=[Phase.explicit, Phase.reuse, Phase.generate, Phase.shrink],
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )  # fmt: skip
-settings.register_profile("thorough", settings.get_profile("quick"), max_examples=1000, derandomize=False)
 settings.load_profile("quick")
 
 
@@ -73,10 +83,7 @@ def pytest_addoption(parser):
     parser.addoption("--require-all", action="store_true", help="count a skipped test as failed")
     parser.addoption("--no-fork-server", action="store_true", help="start each program in a new interpreter")
     parser.addoption(
-        "--ray-shards",
-        type=int,
-        default=2,
-        help="the shards of an accumulator on Ray, unless the test chooses; with 1, the coordinator holds the rows",
+        "--several-shards", action="store_true", help="run only Ray's cases of the default target, but on two shards"
     )
 
 
@@ -105,6 +112,19 @@ def pytest_collection():
         return (yield)
     finally:
         gc.enable()
+
+
+def _is_for_default_target(case):
+    from tests.tiers import target_of  # pytest must be the first to import a plugin.
+
+    uses_shards = "ray_shards" in case.fixturenames or target_of(case) == "ray"
+    return uses_shards and any(case.path.is_relative_to(path) for path in GUARANTEE_TESTS)
+
+
+def pytest_collection_modifyitems(config, items):
+    if config.getoption("--several-shards"):
+        config.hook.pytest_deselected(items=[case for case in items if not _is_for_default_target(case)])
+        items[:] = filter(_is_for_default_target, items)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -199,9 +219,12 @@ def ray_pool(ray_cluster):
     return pool.Pool(ray_cluster)
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture
 def ray_shards(request):
-    return request.config.getoption("--ray-shards")
+    """Return the number of shards of an accumulator on Ray, unless the test chooses."""
+    if _is_for_default_target(request.node) and not request.config.getoption("--several-shards"):
+        return Target().num_shards
+    return 2
 
 
 @pytest.fixture(params=TARGETS)

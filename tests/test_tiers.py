@@ -119,7 +119,9 @@ def test_quick_pytorch_files_exist():
 
 def test_later_stages_run_exactly_the_cases_that_the_quick_tier_omits(suite):
     stages = (
-        collect(suite) + collect(suite, "--slow", "-m", "not quick and not ray") + collect(suite, "--slow", "-mray")
+        collect(suite)
+        + collect(suite, "--tier=ci", "-m", "not quick and not ray")
+        + collect(suite, "--tier=ci", "-mray")
     )
     assert sorted(stages) == sorted(collect(suite, "--tier", "ci"))
 
@@ -143,7 +145,7 @@ def test_quick_tier_runs_only_unmarked_tests_of_the_listed_pytorch_files(suite, 
     monkeypatch.setattr(tiers, "QUICK_TORCH_FILES", {file})
     assert collect(suite, "adapter") == ["test_plain"]
     run(suite, "adapter", "-s").stdout.no_fnmatch_line("*imported*")
-    assert collect(suite, "--slow", "-m", "frameworks and not quick") == ["test_slow", "test_library", "test_other"]
+    assert collect(suite, "--tier=ci", "-m", "frameworks and not quick") == ["test_slow", "test_library", "test_other"]
 
 
 @pytest.mark.parametrize(("tier", "expected"), [("quick", 100), ("ci", 100), ("soak", 1000)])

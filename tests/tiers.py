@@ -123,7 +123,6 @@ def missing_from_ci(tiers):
 
 def pytest_addoption(parser):
     parser.addoption("--tier", choices=TIERS, default=QUICK, help="run this tier and the tiers before it")
-    parser.addoption("--slow", action="store_const", dest="tier", const=CI, default=QUICK, help="short for --tier ci")
 
 
 def pytest_ignore_collect(collection_path, config):
