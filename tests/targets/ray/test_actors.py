@@ -144,7 +144,7 @@ def lost(worker, *sequences):
     for sequence in sequences:
         receipt = ApplyReceipt(ApplyStatus.ACCEPTED, 0, 0, 1)
         in_flight.note(ApplyOptions(0, worker, sequence), ApplyReply(receipt, 0, 0, None), 7, 1)
-    in_flight.roll_back(1, Resumed(2, "it died", {}, None, is_durable=False))
+    in_flight.roll_back(1, Resumed(2, "it died", {}, None, is_durable=False, has_parameters=False))
     return in_flight
 
 
@@ -174,7 +174,7 @@ class Sender(apply.Sender):
 def test_pipeline_reports_losses_before_it_submits_newer_gradients():
     client = SimpleNamespace(incarnation=2, in_flight=lost("a", 3, 4), join=lambda worker: None)
     sender = Sender(client)
-    pipeline = SubmittingTarget(sender, client, 4)
+    pipeline = SubmittingTarget(sender, client, 4, control=None)
     first = pipeline.apply((), ApplyOptions(0, "a", 5))
     with pytest.raises(gq.UnavailableError) as caught:
         first.result(30)
@@ -187,7 +187,7 @@ def test_pipeline_reports_losses_before_it_submits_newer_gradients():
 
 def test_ctrl_c_at_any_moment_of_a_submit_leaves_the_pipeline_usable():
     client = SimpleNamespace(incarnation=2, in_flight=InFlight(), join=lambda worker: None)
-    pipeline = SubmittingTarget(Sender(client), client, 1)
+    pipeline = SubmittingTarget(Sender(client), client, 1, control=None)
     entry = 0
     while cut_off(lambda: pipeline.apply((), ApplyOptions(0)), entry):
         assert Call(pipeline.apply, (), ApplyOptions(0)).result().result(TIMEOUT)

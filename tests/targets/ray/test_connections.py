@@ -10,6 +10,7 @@ import gradquorum as gq
 import gradquorum.ray as gqr
 from gradquorum.targets.ray.cluster import was_restarted
 from gradquorum.targets.ray.local_cluster import confined
+from gradquorum.targets.release import this_release
 from tests.interpreters import RAY, run_python
 from tests.support import Call, cut_off, wait_for_waiters, wait_until
 
@@ -138,7 +139,7 @@ def test_finalizer_in_rays_callback_thread_can_leave_and_close(ray_cluster, make
 
     assert live_workers() == ["gone"]
     # The garbage collector may run in any thread. A pending call's callback runs our code in Ray's callback thread.
-    pending = coordinator.keepalive.remote(b"test")
+    pending = coordinator.keepalive.remote(this_release(), b"test")
     pending.future().add_done_callback(finalize)
     coordinator.__ray_call__.remote(lambda self: self._session(b"test").ended.set())
     assert isinstance(take.error(), gq.CancelledError)

@@ -9,6 +9,7 @@ from gradquorum.core.inputs.specs import Options, RoundSpec
 from gradquorum.ray import Target
 from gradquorum.targets.ray.coordinator import actor, recovery
 from gradquorum.targets.ray.coordinator.actor import Coordinator
+from gradquorum.targets.release import this_release
 from tests.support import TIMEOUT
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
@@ -21,7 +22,7 @@ class Deserted(Coordinator):
     """An in-process coordinator whose shards do not respond."""
 
     def __init__(self, lifetime=None):
-        super().__init__("round", SPEC, Target(lifetime=lifetime))
+        super().__init__(this_release(), "round", SPEC, Target(lifetime=lifetime))
         self.recovery._beginning = asyncio.get_running_loop().create_future()
         self.killed = asyncio.Event()
 
@@ -53,7 +54,7 @@ def test_coordinator_exits_with_its_creator_if_the_shards_never_started(lifetime
 
     async def run():
         there, keepalive = Deserted(lifetime), asyncio.get_running_loop().create_future()
-        opening = asyncio.ensure_future(there.open(TOKEN, [keepalive], 0, SPEC))
+        opening = asyncio.ensure_future(there.open(this_release(), TOKEN, [keepalive], 0, SPEC, ()))
         await asyncio.sleep(0)
         keepalive.set_exception(RayError("its owner has died"))
         await asyncio.wait_for(there.killed.wait(), TIMEOUT)
@@ -81,9 +82,11 @@ def test_starting_accumulator_shuts_down_when_the_last_constructor_gives_up():
     async def run():
         there, tokens = Deserted(), (b"first", b"second")
         keepalive = asyncio.get_running_loop().create_future()
-        opening = [asyncio.ensure_future(there.open(token, [keepalive], 0, SPEC)) for token in tokens]
+        opening = [
+            asyncio.ensure_future(there.open(this_release(), token, [keepalive], 0, SPEC, ())) for token in tokens
+        ]
         await asyncio.sleep(0)
-        assert [(await there.abandon(token, 0)).is_ending for token in tokens] == [False, True]
+        assert [(await there.abandon(this_release(), token, 0)).is_ending for token in tokens] == [False, True]
         for call in opening:
             call.cancel()
 

@@ -40,7 +40,7 @@ def client(ray):
     method = SimpleNamespace(remote=lambda *_: ray.init())
     client = object.__new__(session.Client)
     client.coordinator = SimpleNamespace(withdraw=method, deliver=method, close=method)
-    client._ray, client._is_in_task, client._keepalive = ray, True, None
+    client._ray, client._is_in_task, client._keepalive = ray, True, object()
     client.token, client.incarnation = b"me", 1
     return client
 
@@ -92,13 +92,13 @@ def test_calls_after_a_shutdown_do_not_start_ray(client):
 def test_constructor_starts_no_threads_while_it_retries_a_dead_coordinator(ray, monkeypatch):
     calls, started = [], []
 
-    def remote(*_):
+    def remote(*_, **__):
         calls.append(Future())
         calls[-1].set_exception(ray.exceptions.ActorUnavailableError("restarting", None))
         return SimpleNamespace(future=lambda answer=calls[-1]: answer)
 
     method = SimpleNamespace(remote=remote)
-    coordinator = SimpleNamespace(_actor_id=b"1", keepalive=method, open=method, abandon=method)
+    coordinator = SimpleNamespace(_actor_id=b"1", __ray_call__=method, abandon=method)
     context = SimpleNamespace(
         get_job_id=str, get_node_id=str, namespace="mine", worker=SimpleNamespace(mode=ray.WORKER_MODE)
     )

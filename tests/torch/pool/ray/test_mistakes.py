@@ -30,6 +30,17 @@ def test_zero_grad_before_each_optimizer_step_raises(set_to_none):
             optimizer.step()
 
 
+def test_table_gradient_of_the_wrong_shape_raises_in_the_worker(monkeypatch):
+    monkeypatch.setattr("gradquorum.torch.pool.ray.placement.as_slices", lambda grad: ([1], torch.ones(1, 3)))
+    model = nn.Embedding(25, 2, sparse=True)
+    with pytest.raises(gq.InvalidArgumentError) as expected:
+        gq.AccumulatorGroup({"weight": gq.SparseSpec("float32", (25, 2))}).apply({"weight": ([1], torch.ones(1, 3))})
+    with gq.torch.WorkerPool(model, 0, target="ray", optimizer=torch.optim.SGD(model.parameters())) as pool:
+        with pytest.raises(gq.InvalidArgumentError) as caught:
+            next(pool.backward(lambda model, ids: model(ids).sum(), BATCHES))
+        assert str(caught.value) == str(expected.value)
+
+
 def test_rehearsal_of_a_growing_value_leaves_no_trace_on_the_shards():
     def loss_of(model, ids):
         if model.keeps_largest:

@@ -8,9 +8,11 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections import deque
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from gradquorum.core.errors import ClosedError, GradQuorumError, UnavailableError
+from gradquorum.core.host.control import Operation
 from gradquorum.core.inputs.plain import PlainGradient
 from gradquorum.core.inputs.validation import CheckedGradient
 from gradquorum.core.rounds.records import ApplyOptions
@@ -52,7 +54,11 @@ class SubmittingTarget:
     Guarded by ``_changed``: ``_waiting``, ``_num_in_flight`` and ``_closed``.
     """
 
-    def __init__(self, sender: Sender, client: Client, max_in_flight: int) -> None:
+    def __init__(
+        self, sender: Sender, client: Client, max_in_flight: int, control: Callable[[Operation[object]], object]
+    ) -> None:
+        self.control = control
+        """Runs an operation at once, without queuing it. The accumulator needs that to word a shape error."""
         self._sender = sender
         self._client = client
         self._max_in_flight = max_in_flight

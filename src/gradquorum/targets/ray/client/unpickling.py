@@ -49,4 +49,4 @@ def attach_unpickled(attach: Callable[[], AbstractTarget], address: Any, shared_
     Daemon(run, "attach").start()
     if ended.wait_for(attached.done, _WAIT_SECONDS):
         return attached.result()
-    return PendingTarget(attached, address, shared_name)
+    return PendingTarget(attached.result, address, shared_name)

@@ -9,7 +9,7 @@ from typing import Any, cast
 import torch
 
 from gradquorum.api.groups import AccumulatorGroup
-from gradquorum.api.internal import members_of, target_of
+from gradquorum.api.internal import members_of, raise_shape_error, target_of
 from gradquorum.api.parameters import Parameters
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.slices import check_group
@@ -212,5 +212,7 @@ class _Link(AbstractLink):
             # Pass `task.slot`, the batch's index within the step, as the worker id. The group sums gradients in order
             # of worker id, so they are summed in batch order, no matter which worker computed them.
             options = ApplyOptions(task.local_step, task.slot, sequence=None, weight=1.0, zero_copy=False, timeout=None)
-            self._queued.append((check_group(members_of(self._group), slices), options))
+            checked = check_group(members_of(self._group), slices)
+            raise_shape_error(self._group, checked, task.local_step)
+            self._queued.append((checked, options))
         return reached
