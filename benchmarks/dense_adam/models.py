@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from benchmarks.dense_adam.benchmark import CURVE
-from examples.wordnet import WORDNET, read_kinds
+from examples.wordnet_data import WORDNET, read_kinds
 
 NOUNS = 82_115
 

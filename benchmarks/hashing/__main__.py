@@ -9,6 +9,7 @@ from pathlib import Path
 import torch
 from torch import Tensor, nn
 
+sys.path.append(str(Path(__file__).parents[2] / "examples"))  # The example imports its reader from its own folder.
 from examples import wordnet
 
 SEEDS = range(3)

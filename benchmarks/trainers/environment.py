@@ -33,14 +33,9 @@ def prepare() -> None:
     _link_gradquorum()
 
 
-def packages_of(folder: Path) -> Path:
-    """Return the site-packages of a virtual environment."""
-    return Path(sysconfig.get_path("purelib", "venv", {"base": folder}))
-
-
 def _link_gradquorum() -> None:
     """Symlink the installed gradquorum, editable or not. This avoids a second build, which could become outdated."""
-    packages = packages_of(FOLDER)
+    packages = Path(sysconfig.get_path("purelib", "venv", {"base": FOLDER}))
     for link in packages.glob("*gradquorum*"):
         link.unlink()
     for path in Path(importlib.metadata.distribution("gradquorum").locate_file("")).glob("*gradquorum*"):
