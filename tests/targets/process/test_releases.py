@@ -85,6 +85,7 @@ def test_handle_still_closes_after_another_release_has_replaced_its_server(tmp_p
     with gq.Server(tmp_path / "replaced") as first:
         acc = gq.SparseConditionalAccumulator("float32", (5, 1), target=first.address)
     with gq.Server(tmp_path / "replaced"):
+        monkeypatch.setattr(session, "this_release", lambda: "98.0")
         monkeypatch.setattr(connection, "this_release", lambda: "99.0")
         assert run_thread(acc.close).result() == 0  # A new thread needs a new connection.
     assert acc.closed
