@@ -6,14 +6,13 @@ import contextlib
 import errno
 import importlib
 import os
-import secrets
-import shutil
 import stat
+import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
 from gradquorum.cli.demo.model import Floats
-from gradquorum.core.system.files import replace, sync_file
+from gradquorum.core.checkpoint.files import replacing
 
 _COMPRESSIONS = {".gz": "gzip", ".bz2": "bz2", ".xz": "lzma"}  # gensim detects the compression by these suffixes.
 
@@ -28,37 +27,25 @@ def check_writable(path: Path) -> None:
         if not stat.S_ISREG(path.stat().st_mode):  # A device or a pipe must not be replaced.
             raise OSError(errno.EINVAL, "It is a folder" if path.is_dir() else "It is not a regular file")
         os.close(os.open(path, os.O_WRONLY))
-    temporary = _temporary_beside(path.resolve())
-    temporary.touch(exist_ok=False)
-    temporary.unlink()
+    tempfile.TemporaryFile(dir=path.resolve().parent).close()
 
 
 def write_vectors(path: Path, words: Sequence[str], vectors: Floats) -> None:
     """Write a UTF-8 file: a header line with the number of words and the vector size, then one line per word.
 
-    The file is replaced atomically, and keeps its permissions. A symbolic link is followed.
+    The file is replaced atomically, and gains no permissions. A symbolic link is followed.
 
     Raises:
         OSError: the file could not be written. An existing file is left unchanged.
     """
     module = _COMPRESSIONS.get(path.suffix)
-    target = path.resolve()
-    temporary = _temporary_beside(target)
-    try:
-        with temporary.open("xb") as file:
-            with contextlib.suppress(FileNotFoundError):
-                shutil.copymode(target, temporary)
-            with importlib.import_module(module).open(file, "wb") if module else contextlib.nullcontext(file) as out:
-                out.write(f"{len(words)} {vectors.shape[1]}\n".encode())
-                for word, row in zip(words, vectors, strict=True):
-                    # Nine significant digits round-trip every float32.
-                    numbers = " ".join(f"{number:.9g}" for number in row.tolist())
-                    out.write(f"{word} {numbers}\n".encode())
-            sync_file(file)
-        replace(temporary, target)
-    finally:
-        temporary.unlink(missing_ok=True)
-
-
-def _temporary_beside(path: Path) -> Path:
-    return path.with_name(f".{secrets.token_hex(8)}.gradquorum.tmp")
+    mode = stat.S_IMODE(path.stat().st_mode) if path.exists() else 0o666
+    with (
+        replacing(str(path.resolve()), mode=mode, suffix=".gradquorum.tmp") as file,
+        importlib.import_module(module).open(file, "wb") if module else contextlib.nullcontext(file) as out,
+    ):
+        out.write(f"{len(words)} {vectors.shape[1]}\n".encode())
+        for word, row in zip(words, vectors, strict=True):
+            # Nine significant digits round-trip every float32.
+            numbers = " ".join(f"{number:.9g}" for number in row.tolist())
+            out.write(f"{word} {numbers}\n".encode())
