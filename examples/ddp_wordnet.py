@@ -1,6 +1,7 @@
 """Train the model of plain_wordnet.py with PyTorch's DistributedDataParallel, on one machine.
 
 `make compare RANKS=2` runs this program twice, as docs/ddp.md explains.
+The program needs plain_wordnet.py and wordnet_data.py.
 """
 
 import argparse
@@ -12,9 +13,10 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
-from plain_wordnet import BATCH_SIZE, HELD_OUT, WORDNET, Model, check_data, read_pairs
+from plain_wordnet import BATCH_SIZE, HELD_OUT, Model, read_pairs
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
+from wordnet_data import WORDNET, read_kinds
 
 
 def margins(model: nn.Module, pairs: Tensor, num_nouns: int) -> Tensor:
@@ -57,9 +59,9 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=400, help="number of steps (default: %(default)s)")
     parser.add_argument("--ranks", type=int, default=2, help="number of processes (default: %(default)s)")
     args = parser.parse_args()
-    check_data(parser, args.data)
     if args.ranks < 1:
         parser.error(f"--ranks: expected 1 or more, got {args.ranks}")
+    read_kinds(args.data)  # Report a bad file once, and not in every rank.
 
     # The ranks find each other through a file, and listen only on the loopback interface.
     os.environ["GLOO_SOCKET_IFNAME"] = "lo0" if sys.platform == "darwin" else "lo"

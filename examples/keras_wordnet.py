@@ -3,7 +3,8 @@
     python examples/keras_wordnet.py [--plain]
 
 The model reads a noun's definition, and predicts its category, such as animal or food.
-docs/keras.md describes the optimizers. The data's license is at the top of its file:
+docs/keras.md describes the optimizers. The program needs wordnet_data.py.
+The data's license is at the top of its file:
 WordNet 3.0 Copyright 2006 by Princeton University. All rights reserved.
 """
 
@@ -16,11 +17,10 @@ from pathlib import Path
 
 import keras
 import numpy as np
+from wordnet_data import WORDNET, read_nouns
 
 from gradquorum.keras import optimizers
 
-WORDNET = Path("/usr/share/wordnet/data.noun")
-NOUN = re.compile(r"^\d{8} (\d\d) n .*?\| (.*)", re.MULTILINE)  # The groups are the category and the definition.
 ROWS, DIM, WORDS, CATEGORIES = 500_000, 32, 8, 26
 BATCH_SIZE = 256
 
@@ -32,13 +32,12 @@ def ids_of(definition):
     return [zlib.crc32(text.encode()) % ROWS for text in (*words, *bigrams)]
 
 
-def read_nouns(path):
-    """Return the ids and the category of each noun, shuffled. Both are empty unless the file has nouns."""
-    text = path.read_text(encoding="utf-8", errors="replace") if path.is_file() else ""
-    nouns = NOUN.findall(text)
+def read_examples(path):
+    """Return the ids and the category of each noun, shuffled."""
+    nouns = read_nouns(path)
     np.random.default_rng(0).shuffle(nouns)
-    ids = [ids_of(definition) for _, definition in nouns]
-    categories = [int(category) - 3 for category, _ in nouns]  # WordNet numbers the nouns' categories from 3.
+    ids = [ids_of(noun.definition) for noun in nouns]
+    categories = [noun.category - 3 for noun in nouns]  # WordNet numbers the nouns' categories from 3.
     return np.array(ids), np.array(categories)
 
 
@@ -48,10 +47,10 @@ def main():
     parser.add_argument("--epochs", type=int, default=3, help="number of epochs (default: %(default)s)")
     parser.add_argument("--plain", action="store_true", help="use Keras's own optimizers, which takes minutes")
     args = parser.parse_args()
-    ids, categories = read_nouns(args.data)
+    ids, categories = read_examples(args.data)
     held_out = len(ids) // 10
     if not held_out:
-        parser.error(f"--data needs WordNet's data.noun, got {args.data}; `apt-get install wordnet-base` installs it")
+        parser.error(f"--data: expected 10 or more nouns, got {len(ids)} in {args.data}")
 
     keras.utils.set_random_seed(0)
     model = keras.Sequential(

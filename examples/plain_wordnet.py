@@ -1,36 +1,25 @@
 """Learn the is-a relation between WordNet nouns, in an ordinary PyTorch program with two embedding tables.
 
-docs/tutorial.md explains this program. The data's license is at the top of its file:
+docs/tutorial.md explains this program, which needs wordnet_data.py. The data's license is at the top of its file:
 WordNet 3.0 Copyright 2006 by Princeton University. All rights reserved.
 """
 
 import argparse
-import functools
-import re
 import time
 from pathlib import Path
 
 import torch
 from torch import Tensor, nn
+from wordnet_data import WORDNET, read_kinds
 
-WORDNET = Path("/usr/share/wordnet/data.noun")
 DIM, BATCH_SIZE, HELD_OUT = 32, 1024, 37_000
 
 
 def read_pairs(path: Path) -> Tensor:
     """Pair each noun with all of its kinds: a dog is a canine, and therefore also a mammal and an animal."""
-    parents = {}
-    for line in path.read_text(encoding="utf-8").splitlines():
-        if line.strip() and not line.startswith(" "):  # The license text is indented.
-            noun, *fields = line.partition("|")[0].split()
-            parents[noun] = [fields[i + 1] for i, field in enumerate(fields) if field in ("@", "@i")]
-    ids = {noun: i for i, noun in enumerate(parents)}
-
-    @functools.cache
-    def kinds_of(noun: str) -> set[int]:
-        return {kind for parent in parents[noun] for kind in (ids[parent], *kinds_of(parent))}
-
-    return torch.tensor([(ids[noun], kind) for noun in parents for kind in sorted(kinds_of(noun))])
+    kinds_of = read_kinds(path)
+    ids = {noun: i for i, noun in enumerate(kinds_of)}
+    return torch.tensor([(ids[noun], i) for noun in ids for i in sorted(ids[kind] for kind in kinds_of[noun])])
 
 
 class Model(nn.Module):
@@ -55,20 +44,11 @@ def margins(model: Model, pairs: Tensor) -> Tensor:
     return true - random
 
 
-def check_data(parser: argparse.ArgumentParser, path: Path) -> None:
-    """Exit with advice unless the path is WordNet's file of nouns, whose lines start like "00001740 03 n"."""
-    if not path.exists():
-        parser.error(f"{path} is missing: run `apt-get install wordnet-base`, or give your data.noun as --data")
-    if not path.is_file() or not re.search(rb"^\d+ \d+ n ", path.read_bytes(), re.MULTILINE):
-        parser.error(f"--data: expected WordNet's file data.noun, got {path}")
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--data", type=Path, default=WORDNET, help="WordNet's data.noun (default: %(default)s)")
     parser.add_argument("--steps", type=int, default=800, help="number of steps (default: %(default)s)")
     args = parser.parse_args()
-    check_data(parser, args.data)
 
     torch.manual_seed(0)
     pairs = read_pairs(args.data)

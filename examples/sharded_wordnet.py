@@ -1,6 +1,7 @@
 """Train the model of plain_wordnet.py with its tables sharded over the ranks, as docs/ddp.md explains.
 
 With --checkpoint, a later run with more --steps resumes the training, on any number of ranks.
+The program needs plain_wordnet.py and wordnet_data.py.
 """
 
 import argparse
@@ -12,8 +13,9 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
-from plain_wordnet import BATCH_SIZE, HELD_OUT, WORDNET, Model, check_data, margins, read_pairs
+from plain_wordnet import BATCH_SIZE, HELD_OUT, Model, margins, read_pairs
 from torch import Tensor, nn
+from wordnet_data import WORDNET, read_kinds
 
 from gradquorum.torch import DistributedDataParallel, fetch, load_checkpoint, optim, save_checkpoint
 
@@ -76,9 +78,9 @@ def main() -> None:
     parser.add_argument("--ranks", type=int, default=2, help="number of processes (default: %(default)s)")
     parser.add_argument("--checkpoint", type=Path, help="a folder to resume from and to save to")
     args = parser.parse_args()
-    check_data(parser, args.data)
     if args.ranks < 1:
         parser.error(f"--ranks: expected 1 or more, got {args.ranks}")
+    read_kinds(args.data)  # Report a bad file once, and not in every rank.
 
     # The ranks find each other through a file, and listen only on the loopback interface.
     os.environ["GLOO_SOCKET_IFNAME"] = "lo0" if sys.platform == "darwin" else "lo"

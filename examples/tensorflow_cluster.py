@@ -8,7 +8,7 @@ training continues if you kill worker 1 or 2.
 TensorFlow's servers listen on all network interfaces, and run any graph that they are sent. So the prefix
 `tests/only-loopback` runs the example without a network, on Linux. On a trusted network, pass --allow-network instead.
 
-The data comes from Debian's package wordnet-base. The license is at the top of the data file:
+wordnet_data.py reads the data, from Debian's package wordnet-base. The license is at the top of the data file:
 WordNet 3.0 Copyright 2006 by Princeton University. All rights reserved.
 """
 
@@ -22,8 +22,8 @@ from pathlib import Path
 
 import numpy as np
 import tensorflow.compat.v1 as tf
+from wordnet_data import WORDNET, read_nouns
 
-WORDNET = Path("/usr/share/wordnet/data.noun")
 NUM_SERVERS, NUM_WORKERS = 2, 3
 DIM, BATCH_SIZE, HELD_OUT = 16, 4096, 20_000
 IDLE_TUNNELS = {"erspan0", "gre0", "gretap0", "ip6_vti0", "ip6gre0", "ip6tnl0", "ip_vti0", "sit0", "tunl0"}
@@ -35,12 +35,9 @@ Cluster = dict[str, list[str]]
 def read_pairs(path: Path) -> np.ndarray:
     """Return shuffled pairs of ids: a noun's category, such as animals, and a word of the noun's definition."""
     ids, pairs = {}, []
-    for line in path.read_text(encoding="utf-8").splitlines():
-        if not line.strip() or line.startswith(" "):  # The license text is indented.
-            continue
-        head, _, definition = line.partition("|")
-        category = ids.setdefault(head.split()[1], len(ids))
-        pairs += [(category, ids.setdefault(word, len(ids))) for word in re.findall("[a-z]{4,}", definition)]
+    for noun in read_nouns(path):
+        category = ids.setdefault(noun.category, len(ids))
+        pairs += [(category, ids.setdefault(word, len(ids))) for word in re.findall("[a-z]{4,}", noun.definition)]
     return np.random.default_rng(0).permutation(pairs)
 
 
@@ -112,11 +109,9 @@ def main() -> None:
             f"TensorFlow's servers would listen on {', '.join(sorted(interfaces))}, and run any graph that they are "
             "sent. Run this command under tests/only-loopback, or pass --allow-network if you trust the network"
         )
-    if not WORDNET.exists():
-        parser.error(f"{WORDNET} is missing; install it with: apt install wordnet-base")
+    pairs = read_pairs(WORDNET)
     tf.disable_eager_execution()
     tf.logging.set_verbosity("ERROR")
-    pairs = read_pairs(WORDNET)
     cluster = free_cluster()
 
     context = multiprocessing.get_context("fork")  # forking is safe, because TensorFlow has not run anything yet

@@ -4,45 +4,26 @@
     python examples/wordnet.py CHECKPOINT [--workers 2] [--ray local]
     python examples/wordnet.py CHECKPOINT --ask dog.02084071 animal.00015388 plant.00017222
 
-docs/tutorial.md explains this program. The data's license is at the top of its file:
+docs/tutorial.md explains this program, which needs wordnet_data.py. The data's license is at the top of its file:
 WordNet 3.0 Copyright 2006 by Princeton University. All rights reserved.
 """
 
 import argparse
 import contextlib
-import functools
-import re
 from pathlib import Path
 from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
 from tqdm import tqdm
+from wordnet_data import WORDNET, read_kinds
 
 import gradquorum as gq
 from gradquorum.ray import local_cluster
 
-WORDNET = Path("/usr/share/wordnet/data.noun")
 DIM, EPOCHS, HELD_OUT = 16, 3, 37_000
 PAIRS_PER_STEP, BATCHES_PER_STEP = 4096, 4
 BATCH_SIZE = PAIRS_PER_STEP // BATCHES_PER_STEP
-
-
-def read_kinds(path: Path) -> dict[str, set[str]]:
-    """Map each noun to all of its kinds: a dog is a canine, and therefore also a mammal and an animal."""
-    names, parents = {}, {}
-    for line in path.read_text(encoding="utf-8").splitlines():
-        if not line.strip() or line.startswith(" "):  # The license text is indented.
-            continue
-        number, _, _, _, word, *rest = line.partition("|")[0].split()
-        names[number] = f"{word}.{number}"
-        parents[number] = [rest[i + 1] for i, field in enumerate(rest) if field in ("@", "@i")]
-
-    @functools.cache
-    def kinds_of(number: str) -> set[str]:
-        return {kind for parent in parents[number] for kind in (names[parent], *kinds_of(parent))}
-
-    return {name: kinds_of(number) for number, name in names.items()}
 
 
 def ids_of(strings: list) -> Tensor:
@@ -169,14 +150,6 @@ def ray_cluster(address: str, num_workers: int) -> contextlib.AbstractContextMan
     return local_cluster(num_cpus=num_workers) if address == "local" else ray.init(address)
 
 
-def check_data(parser: argparse.ArgumentParser, path: Path) -> None:
-    """Exit with advice unless the path is WordNet's file of nouns, whose lines start like "00001740 03 n"."""
-    if not path.exists():
-        parser.error(f"{path} is missing: run `apt-get install wordnet-base`, or give your data.noun as --data")
-    if not path.is_file() or not re.search(rb"^\d+ \d+ n ", path.read_bytes(), re.MULTILINE):
-        parser.error(f"--data: expected WordNet's file data.noun, got {path}")
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("checkpoint", type=Path, nargs="?", help="file to save and resume; omit it for a plain loop")
@@ -196,7 +169,6 @@ def main() -> None:
         ask(args.checkpoint, *args.ask)
         return
 
-    check_data(parser, args.data)
     torch.manual_seed(0)
     data = split(read_kinds(args.data))
     if args.checkpoint is None:

@@ -1,7 +1,6 @@
 """The TensorFlow examples work as documented, and the manual's learning rate table matches a measurement."""
 
 import re
-import runpy
 import socket
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -11,6 +10,7 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
+from tests.examples import import_example
 from tests.interpreters import TENSORFLOW, run_python
 from tests.manual import block
 from tests.tensorflow.learning_rate import table_row
@@ -40,22 +40,22 @@ def test_keras_replicas_example_exits_if_its_update_raises(tmp_path):
 
 
 @pytest.mark.usefixtures("tf")
-def test_cluster_example_skips_blank_lines(tmp_path):
-    read_pairs = runpy.run_path(str(ROOT / "examples" / "tensorflow_cluster.py"))["read_pairs"]
+def test_cluster_example_pairs_a_category_with_the_words_of_a_definition(tmp_path):
+    read_pairs = import_example("tensorflow_cluster").read_pairs
     (path := tmp_path / "data.noun").write_text("00001740 03 n 01 entity 0 000 | thing\n\n")
     assert read_pairs(path).tolist() == [[0, 1]]
 
 
 @pytest.mark.usefixtures("tf")
-@pytest.mark.parametrize(("flags", "error"), [([], "would listen on eth0"), (["--allow-network"], "absent is missing")])
+@pytest.mark.parametrize(("flags", "error"), [([], "would listen on eth0"), (["--allow-network"], "absent: expected")])
 def test_cluster_example_asks_before_it_listens_on_a_network(monkeypatch, capsys, tmp_path, flags, error):
-    main = runpy.run_path(str(ROOT / "examples" / "tensorflow_cluster.py"))["main"]
-    monkeypatch.setitem(main.__globals__, "WORDNET", tmp_path / "absent")  # This ends the run before any server starts.
+    example = import_example("tensorflow_cluster")
+    monkeypatch.setattr(example, "WORDNET", tmp_path / "absent")  # This ends the run before any server starts.
     monkeypatch.setattr(socket, "if_nameindex", lambda: [(1, "lo"), (2, "eth0")])
     monkeypatch.setattr(sys, "argv", ["tensorflow_cluster.py", *flags])
-    with pytest.raises(SystemExit):
-        main()
-    assert error in capsys.readouterr().err
+    with pytest.raises(SystemExit) as raised:
+        example.main()
+    assert error in capsys.readouterr().err + str(raised.value)
 
 
 @pytest.mark.usefixtures("tf")

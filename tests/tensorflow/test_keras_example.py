@@ -1,11 +1,11 @@
 """examples/keras_wordnet.py and the manual's `train_step` train the same models as Keras alone."""
 
-import importlib
 import re
 
 import numpy as np
 import pytest
 
+from tests.examples import import_example
 from tests.manual import block
 
 pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
@@ -20,7 +20,7 @@ def keras(tf):
 
 @pytest.fixture(scope="module")
 def example(keras):
-    return importlib.import_module("examples.keras_wordnet")
+    return import_example("keras_wordnet")
 
 
 @pytest.fixture
@@ -55,19 +55,16 @@ def test_example_learns_the_same_with_either_optimizer(keras, example, run, monk
 def test_example_reads_every_noun_of_wordnet(example):
     if not example.WORDNET.exists():
         pytest.skip("needs wordnet-base")
-    ids, categories = example.read_nouns(example.WORDNET)
+    ids, categories = example.read_examples(example.WORDNET)
     assert ids.shape == (82_115, 2 * example.WORDS)
     assert set(categories) == set(range(example.CATEGORIES))
 
 
-@pytest.mark.parametrize("name", ["missing", ".", "index.noun", "data.verb", "binary"])
-def test_example_asks_for_data_noun_when_given_another_path(run, tmp_path, capsys, name):
-    (tmp_path / "index.noun").write_text(LICENSE + 20 * "dog n 1 1 @ 1 0 02084071\n")
-    (tmp_path / "data.verb").write_text(LICENSE + 20 * "00001740 29 v 01 breathe 0 000 | draw air\n")
-    (tmp_path / "binary").write_bytes(bytes(range(256)))
+def test_example_needs_enough_nouns_to_hold_some_out(run, tmp_path, capsys):
+    (path := tmp_path / "data.noun").write_text(LICENSE + "00001740 03 n 01 entity 0 000 | thing\n")
     with pytest.raises(SystemExit, match="2"):
-        run(f"--data={tmp_path / name}")
-    assert "--data needs WordNet's data.noun" in capsys.readouterr().err
+        run(f"--data={path}")
+    assert "expected 10 or more nouns, got 1" in capsys.readouterr().err
 
 
 @pytest.mark.usefixtures("gqtf")

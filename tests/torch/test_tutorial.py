@@ -15,12 +15,13 @@ import pytest
 import gradquorum as gq
 from gradquorum.launcher.notes import HUGE_PAGES_SUFFIX
 from gradquorum.targets.ray.local_cluster import confined
+from tests.examples import import_example
 from tests.interpreters import TORCH, run_python
 from tests.manual import sides_of
 
 torch = pytest.importorskip("torch")
 pytest.importorskip("tqdm")
-wordnet = pytest.importorskip("examples.wordnet")
+wordnet = import_example("wordnet")
 hashing = pytest.importorskip("benchmarks.hashing.__main__")
 exporting = pytest.importorskip("tests.torch.exporting")
 pytestmark = [
@@ -201,6 +202,7 @@ def test_frozen_model_has_the_same_auc_in_onnx_runtime_without_gradquorum(begin,
 def test_training_resumed_on_ray_matches_one_machine(ray_cluster, begin, trained, folder):
     """Train only a short fourth epoch, because a full training run takes minutes on Ray."""
     code = EXAMPLE.read_text(encoding="utf-8").replace("range(scheduler.last_epoch + 1, EPOCHS + 1)", "[4]")
+    shutil.copy(EXAMPLE.with_name("wordnet_data.py"), folder)
     (short := folder / "short.py").write_text(code.replace(".split(BATCH_SIZE)", ".split(BATCH_SIZE)[:20]"))
     for name in "here.pt", "ray.pt":
         shutil.copy(folder / "build/first.pt", folder / name)
@@ -229,7 +231,6 @@ def test_hashed_tables_have_the_documented_sizes_collisions_and_auc(begin, train
 @pytest.mark.parametrize(
     ("arguments", "advice"),
     [
-        ("build/none.pt --data none", "install wordnet-base"),
         ("build/none.pt --ask dog animal", "train first"),
         ("build/none.pt --ask dog", "at least one kind"),
         ("--workers 2", "need a checkpoint"),
@@ -244,21 +245,9 @@ def test_program_error_says_what_is_missing(arguments, advice, tmp_path, monkeyp
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.parametrize("name", ["", "index.noun", "data.verb"])
+@pytest.mark.parametrize("name", ["", "none", "index.noun", "data.verb"])
 @pytest.mark.parametrize("program", ["wordnet", "plain_wordnet", "ddp_wordnet", "sharded_wordnet"])
-def test_programs_say_which_of_wordnets_files_they_need(program, name, monkeypatch, capsys):
-    monkeypatch.syspath_prepend(EXAMPLE.parent)
+def test_programs_say_which_of_wordnets_files_they_need(program, name, monkeypatch):
     monkeypatch.setattr(sys, "argv", [program, "--data", str(wordnet.WORDNET.parent / name)])
-    with pytest.raises(SystemExit):
+    with pytest.raises(SystemExit, match=r"expected WordNet's file data\.noun"):
         runpy.run_path(str(EXAMPLE.with_stem(program)), run_name="__main__")
-    assert "--data: expected WordNet's file data.noun" in capsys.readouterr().err
-
-
-@pytest.mark.parametrize(("program", "reader"), [(EXAMPLE, "read_kinds"), (PLAIN_EXAMPLE, "read_pairs")])
-def test_programs_skip_blank_lines(program, reader, tmp_path):
-    read, path = runpy.run_path(str(program))[reader], tmp_path / "data.noun"
-    nouns = "1 03 n 01 animal 0 000 | a being\n2 03 n 01 dog 0 001 @ 1 n 0000 | a pet\n"
-    path.write_text(nouns)
-    expected = repr(read(path))
-    path.write_text(nouns + "\n\t\n")
-    assert repr(read(path)) == expected

@@ -5,15 +5,16 @@ the last finalizers run. The programs therefore keep their objects at module lev
 """
 
 import re
+import shutil
 
 import pytest
 
+from examples.wordnet_data import WORDNET
 from tests.interpreters import ROOT, python_path, run_python
 from tests.manual import block, blocks_of, sides_of
 
 pytest.importorskip("torch")
 pytest.importorskip("dill")
-WORDNET = pytest.importorskip("examples.wordnet").WORDNET
 
 START = """
 import torch
@@ -124,5 +125,6 @@ def test_command_of_the_readme_prints_only_the_result_and_the_report(run):
 @pytest.mark.soak_only  # CI runs the shorter program "in a pool".
 def test_tutorial_prints_only_its_epochs(run, tmp_path):
     program = (ROOT / "examples/wordnet.py").read_text(encoding="utf-8")
+    shutil.copy(ROOT / "examples/wordnet_data.py", tmp_path)
     (tmp_path / "wordnet.py").write_text(program.replace("EPOCHS, HELD_OUT = 16, 3,", "EPOCHS, HELD_OUT = 16, 1,"))
     assert re.fullmatch(r"epoch 1: held-out AUC [\d.]+\n", run("wordnet.py", "model.pt", "--workers=1"))
