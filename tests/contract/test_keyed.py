@@ -332,12 +332,11 @@ def check_memory_running_out(make, tmp_path, action):
                 break
             except gq.ResourceExhaustedError as error:
                 assert "nothing has changed" in str(error) and content(params) == before
+                assert params._group.num_accumulated() + params._group.num_undelivered == 1
             num_failures += 1
             assert num_failures < 20
         assert num_failures >= 3
         for one in params, expected:  # Another update exposes the counts and the optimizer state.
-            if action == "assign":
-                one.update(1, timeout=TIMEOUT)
             apply(one, ids), one.update(1, timeout=TIMEOUT)
         assert content(params) == content(expected)
 

@@ -173,5 +173,5 @@ def test_repr_shows_the_quorum_and_the_worker_step(make):
     acc = make_acc(make, 3)
     sync = gq.SyncReplicas(acc, "all-1", num_workers=3, update=ignore)
     assert repr(sync).startswith("<SyncReplicas 'all-1' of 3 on <")
-    assert repr(sync.worker(2)) == "<ReplicaWorker 2: step 0>"
+    assert repr(sync.worker(2)) == "<SparseWorker 2: step 0, sequence 0>"
     assert sync.group is acc

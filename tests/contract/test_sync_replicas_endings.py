@@ -357,7 +357,7 @@ def test_round_interrupted_by_ctrl_c_goes_to_the_next_run_or_is_logged_as_droppe
         published.append(acc.published_step)
 
     def interrupt(frame, event, _):  # Raise on function entry, as a signal handler does.
-        if event == "call" and frame.f_code.co_name == "__exit__" and frame.f_back.f_code.co_name == "_wait":
+        if event == "call" and frame.f_code.co_name == "_pass_taken":
             sys.setprofile(None)
             raise KeyboardInterrupt
 

@@ -320,7 +320,7 @@ def test_unbounded_run_returns_its_round_count_when_too_few_workers_remain(make,
         assert acc.num_accumulated() == 1
         with pytest.raises(gq.UnavailableError, match="left: 0, 1"):
             sync.run(1, timeout=TIMEOUT)
-    assert "run: ended after 1 rounds: num_required=2: 1 of 3 workers live, 2 gradients needed" in caplog.text
+    assert "run: ended after 1 rounds: take: 1 workers live, 2 gradients needed" in caplog.text
 
 
 @pytest.mark.parametrize("rule", ["all", "all-1", "all-2"])
@@ -329,7 +329,7 @@ def test_bounded_run_raises_when_all_workers_have_left(make, rule):
     with gq.SyncReplicas(acc, rule, num_workers=3, update=ignore) as sync:
         for index in range(3):
             sync.worker(index).leave()
-        words = f"^num_required='{rule}': 0 of 3 workers live, 1 gradients needed .0 are here.; left: 0, 1, 2$"
+        words = "^take: 0 workers live, 1 gradients needed, but at most 0 are possible .0 have arrived.; left: 0, 1, 2$"
         with pytest.raises(gq.UnavailableError, match=words) as caught:
             sync.run(1, timeout=TIMEOUT)
     assert (caught.value.live, caught.value.needed, caught.value.left) == (0, 1, (0, 1, 2))

@@ -8,8 +8,8 @@ import tracemalloc
 import pytest
 
 import gradquorum as gq
-from gradquorum.core.host.control import MostGradients
 from gradquorum.core.rounds.state import AccumulatorState
+from tests.support import round_of
 
 
 def lines_run(call):
@@ -160,4 +160,5 @@ def test_largest_possible_quorum_is_correct_after_random_operations(seed):
             acc.discard()
             acc.load_state_dict(state)
         assert acc.num_workers == len(workers)
-        assert acc._target.control(MostGradients()) == sum(2 if w in workers else accepted[w] for w in range(4))
+        state = round_of(acc)
+        assert state._membership.max_gradients(state._open) == sum(2 if w in workers else accepted[w] for w in range(4))

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from gradquorum.api.loops import LoopWorker
+from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.specs import DenseSpec, RoundSpec, SparseSpec
 from gradquorum.core.values.receipts import ApplyReceipt
 
@@ -21,6 +22,15 @@ class AbstractReceiver:
     """The dtypes, shapes and options of the accumulator or group."""
     _member: SparseSpec | DenseSpec | None = None
     """The dtype and shape of an accumulator's single table. It is None for a group and for a group's workers."""
+
+    def _offer(self, gradient: object, options: Mapping[str, object]) -> ApplyReceipt:
+        """Apply a gradient that is given as one object."""
+        if self._member is not None and isinstance(gradient, Mapping):
+            raise InvalidArgumentError(
+                "accumulator: a mapping of gradients requires a group or a group's worker, got "
+                f"{type(self).__name__}; pass the gradient itself"
+            )
+        return self._receive(gradient, **options)
 
     @abstractmethod
     def _receive(self, gradient: Any, /, **options: Any) -> ApplyReceipt:

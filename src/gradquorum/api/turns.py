@@ -1,7 +1,7 @@
 """Tracks a worker's current *turn*, the period in which the worker computes one gradient.
 
-`training/worker.py` starts and ends the turns, as part of `SyncReplicas`. `torch/weights/dense.py` fetches a model's
-dense parameters once per turn, and reuses them until `turn.token` changes.
+A worker of `SyncReplicas` has a turn from its `begin` to its apply. `torch/weights/dense.py` fetches a model's dense
+parameters once per turn, and reuses them until `turn.token` changes.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from gradquorum.api.groups import AccumulatorGroup
-from gradquorum.api.internal import apply_quietly, spec_of, target_of
+from gradquorum.api.internal import apply_quietly, mark_pooled, spec_of, target_of
 from gradquorum.core.errors import GradQuorumError, InvalidArgumentError
 from gradquorum.core.values.receipts import ApplyStatus
 from gradquorum.pool.loop import AbstractPool, AbstractWork, Chief, Steps
@@ -188,6 +188,7 @@ class _Round:
 
     def __init__(self, group: AccumulatorGroup, chief: Chief) -> None:
         self.group, self._chief = group, chief
+        mark_pooled(group)
         self._last = group.global_step - 1
         """The `local_step` of the most recent step."""
         self._highest = self._last

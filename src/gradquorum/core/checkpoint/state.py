@@ -134,6 +134,18 @@ def _logs(log: Any, deferred: Any, undelivered: Sequence[Any]) -> Iterator[tuple
         yield f"undelivered.{i}", batch
 
 
+def has_rows(state: Mapping[str, NDArray[np.generic]], member: int, ids: NDArray[np.int64] | None) -> bool:
+    """Return whether the current round has a gradient for one of a member's `ids`, or for any row if that is None."""
+    for i, contribution in enumerate(header_of(state).log):
+        indices = state.get(f"log.{i}.{member}.indices")
+        if indices is None:  # The member is dense, and `forms` tells whether the gradient omits it.
+            if contribution.forms[member] is not None:
+                return True
+        elif indices.size if ids is None else np.isin(indices, ids).any():
+            return True
+    return False
+
+
 def _grouped(state: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
     """Group the arrays by contribution and member: ``"log.3.0.rows"`` becomes ``result["log.3.0"]["rows"]``."""
     grouped: dict[str, dict[str, Any]] = {}

@@ -1,6 +1,6 @@
 """The accumulator's workers, and how many more gradients they can add.
 
-`AccumulatorState` uses this module to resolve a take's quorum, and to fail the take if the live workers cannot reach it.
+`AccumulatorState` uses this module to resolve a take's quorum, and to fail a take that cannot reach it.
 """
 
 from __future__ import annotations

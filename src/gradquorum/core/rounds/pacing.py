@@ -18,7 +18,8 @@ from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
 REPEAT_SECONDS = 0.5
 """How long a round must lack a worker's gradient before the worker repeats a step, for example after `discard`.
 
-The delay lets a rollback finish: `load_state_dict` raises if a gradient has arrived since the `discard`.
+The delay lets a rollback finish: `load_state_dict` raises if a gradient has arrived since the `discard`. After an edit
+of `Parameters`, it keeps the workers from wasting a batch on each of several edits. The chief's next take ends it.
 """
 
 ANY_STEP = -MAX_STEP - 1
@@ -74,14 +75,16 @@ class StepWait:
         published = state.publication.step
         # A published step that is ahead of the global step predates a rollback, and does not announce an update.
         is_ready = self.step <= published <= state.step
+        edited_at = state.rollbacks.edited_at
+        pause = max(min(edited_at + REPEAT_SECONDS, self.deadline.at) - monotonic(), 0.0) if edited_at else 0.0
         if is_ready and self.step != ANY_STEP and state.max_per_worker is None:  # No gradient can be refused.
-            return 0.0
+            return pause
         is_ready = is_ready or self.step == ANY_STEP
         if not (is_ready or published >= state.step) or not state.has_room_for(self._worker):
             self._needed_at = math.inf
             return math.inf
-        if is_ready:
-            return 0.0
+        if is_ready or state.rollbacks.must_repeat(self._worker):
+            return pause
         now = monotonic()
         self._needed_at = min(self._needed_at, now)
         return max(min(self._needed_at + REPEAT_SECONDS, self.deadline.at) - now, 0.0)

@@ -1,4 +1,4 @@
-"""Tells which gradients were computed from parameters that a rollback has since replaced."""
+"""Tells which gradients were computed from parameters that a rollback or an edit has since replaced."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ class Rollbacks:
     when it reads the step, so we know which workers have not read it since.
     """
 
-    __slots__ = ("latest_undone", "outdated", "readers")
+    __slots__ = ("edited_at", "latest_undone", "outdated", "readers")
 
     def __init__(self) -> None:
         self.latest_undone: float = -math.inf
@@ -23,12 +23,14 @@ class Rollbacks:
         """The live workers that begin their steps through a handle."""
         self.outdated: dict[Worker | None, float] = {}
         """The workers that have neither read the step nor applied a gradient since, each with its latest valid step."""
+        self.edited_at = 0.0
+        """The time of the latest edit of the parameters, or 0 once the chief has begun a take."""
 
     def lowered(self, step: int, latest_undone: int) -> Rollbacks:
         """Return the record for after the global step is lowered to `step`, so that a commit can swap it in."""
         after = Rollbacks()
         after.latest_undone = max(self.latest_undone, latest_undone)
-        after.readers = self.readers
+        after.readers, after.edited_at = self.readers, self.edited_at
         after.outdated = {worker: min(step, self.outdated.get(worker, step)) for worker in self.readers.copy()}
         return after
 
@@ -36,9 +38,13 @@ class Rollbacks:
         """Return whether a worker has read `local_step` before a rollback undid it."""
         return local_step is not None and local_step > self.outdated.get(worker, math.inf)
 
-    def outdate(self, worker: Worker) -> None:
-        """Treat whatever step a worker has read as undone."""
-        self.outdated[worker] = -math.inf
+    def outdate_readers(self) -> None:
+        """Treat whatever step each worker has read as undone."""
+        self.outdated = dict.fromkeys(self.readers, -math.inf)
+
+    def must_repeat(self, worker: Worker) -> bool:
+        """Return whether a worker has not begun a step since the parameters were edited."""
+        return self.outdated.get(worker) == -math.inf
 
     def note_read(self, worker: Worker) -> None:
         """Record that a worker begins a step."""

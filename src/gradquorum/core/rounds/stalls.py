@@ -58,11 +58,6 @@ def explain(stall: Stall, ticket: Ticket | None = None) -> str:
     return text + "".join(_CAUSE + cause for cause in _causes(stall))
 
 
-def explanation_in(error: DeadlineExceededError) -> str:
-    """Return the result of `explain` from a take's timeout, which may come from another process."""
-    return str(error).partition(" since the round began")[2]
-
-
 def name_some(workers: Sequence[Worker]) -> str:
     """List the first few workers, and count the others."""
     return Sample(dict.fromkeys(workers[:NUM_NAMED]), len(workers)).describe()
