@@ -1,6 +1,7 @@
 """The cost of a round is linear in the number of workers. The tests count executed Python lines instead of time."""
 
 import collections
+import gc
 import random
 import sys
 import tracemalloc
@@ -20,6 +21,7 @@ def lines_run(call):
         count += 1
         return trace
 
+    gc.collect()  # The finalizers of earlier garbage would count too.
     before = sys.gettrace()
     sys.settrace(trace)
     try:
