@@ -30,7 +30,8 @@ def test_zero_grad_before_each_optimizer_step_raises(set_to_none):
             optimizer.step()
 
 
-def test_table_gradient_of_the_wrong_shape_raises_in_the_worker(monkeypatch):
+def test_table_gradient_of_the_wrong_shape_raises_before_it_is_sent(monkeypatch):
+    monkeypatch.setattr("gradquorum.targets.ray.client.apply.Sender.prepare", lambda *_: pytest.fail("it was sent"))
     monkeypatch.setattr("gradquorum.torch.pool.ray.placement.as_slices", lambda grad: ([1], torch.ones(1, 3)))
     model = nn.Embedding(25, 2, sparse=True)
     with pytest.raises(gq.InvalidArgumentError) as expected:

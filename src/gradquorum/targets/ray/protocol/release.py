@@ -10,6 +10,7 @@ so the answer also holds for the shards, and after a restart.
 
 from __future__ import annotations
 
+import importlib
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -22,9 +23,7 @@ if TYPE_CHECKING:
 
 def _question() -> Callable[[object], str]:
     def release(actor: object) -> str:
-        import gradquorum
-
-        return gradquorum.__version__
+        return str(importlib.import_module("gradquorum").__version__)
 
     return release
 

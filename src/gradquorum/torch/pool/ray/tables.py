@@ -17,7 +17,7 @@ import torch
 from numpy.typing import NDArray
 
 from gradquorum.api.groups import AccumulatorGroup
-from gradquorum.api.internal import tables_of
+from gradquorum.api.internal import mark_pooled, tables_of
 from gradquorum.api.parameters import Parameters
 from gradquorum.core.errors import (
     ClosedError,
@@ -158,6 +158,7 @@ class RayTables:
         keyings = {name: table.keying for name, table in tables.items() if table.keying}
         with contextlib.ExitStack() as stack:
             self.group = AccumulatorGroup(specs, target=target, order="worker", max_per_worker=1)
+            mark_pooled(self.group)
             stack.callback(self.group.close, for_all=True)
             rules = {name: table.rule for name, table in tables.items()}
             self.params = stack.enter_context(
