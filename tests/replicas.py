@@ -2,6 +2,8 @@
 
 import numpy as np
 
+from tests.support import TIMEOUT
+
 
 def ignore(gradient):
     """Do nothing. Tests pass this as the update function."""
@@ -18,7 +20,12 @@ def one(index, value=1.0):
     return [index], np.float32([[value]])
 
 
+def begin_and_apply(*workers):
+    for worker in workers:
+        assert worker.begin(timeout=TIMEOUT) is not None
+        assert worker.apply(one(worker.name))
+
+
 def apply_and_leave(sync, index):
     with sync.worker(index) as worker:
-        worker.begin()
-        assert worker.apply(one(index))
+        begin_and_apply(worker)

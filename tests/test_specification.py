@@ -325,7 +325,9 @@ def test_take_indexed_slices_grad_returns_the_mean_and_advances_the_step(acc):
     """`take_indexed_slices_grad` differs only in the type of its result."""
     accept(acc, [3, 1], [1.0, 2.0])
     slices = acc.take_indexed_slices_grad(1, timeout=0)
+    assert isinstance(slices, gq.IndexedSlices)
     np.testing.assert_array_equal(slices.indices, [1, 3])
     np.testing.assert_array_equal(slices.values, column(2, 1))
     np.testing.assert_array_equal(slices.dense_shape, [5, 1])
     assert acc.global_step == 1
+    assert gq.IndexedSlices(column(1), [0]).dense_shape is None

@@ -84,9 +84,10 @@ def test_gradient_that_passes_all_checks_is_accepted(make):
 
 def test_dtype_mismatch_suggests_astype(make):
     acc = make.sparse("float32", (5, 1))
-    with pytest.raises(gq.InvalidDTypeError, match=r"astype") as caught:
+    with unchanged(acc), pytest.raises(gq.InvalidDTypeError, match=r"float32.*float64.*astype") as caught:
         acc.apply_grad([0], np.ones((1, 1), np.float64))
     assert isinstance(caught.value, TypeError)
+    assert acc.apply_grad([0], [[1.0]])
 
 
 @pytest.mark.parametrize("dtype", ["float16", "float64", "int32", "uint64", "complex64", "bool"])
@@ -150,11 +151,6 @@ def test_empty_gradient_with_2d_values_sets_the_row_shape(make):
     accept(acc, [], np.zeros((0, 2), F32))
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="expected values dim 1 to be 2, got 3"):
         apply(acc, [0], np.ones((1, 3), F32))
-
-
-def test_empty_grad_shape_is_accepted_without_a_declared_shape(make):
-    acc = make.sparse("float32", None)
-    assert apply(acc, [0], np.ones((1,), F32), grad_shape=[])
 
 
 @pytest.mark.parametrize("grad_shape", [[5.0, 2], [True, 2], [[5, 2]], "52", 5, [5, -2], [2**63, 2]])

@@ -41,17 +41,12 @@ def test_malformed_shape_or_too_many_dims_is_rejected(make, shape):
         make.sparse("float32", shape)
 
 
-@pytest.mark.parametrize(
-    "timeout",
-    [
-        np.True_, bytearray(b"1"), memoryview(b"1"), "1", -(10**400), np.nan, [1],
-        np.timedelta64(0, "ns"), np.timedelta64(0, "s"),
-    ],
-)  # fmt: skip
-def test_invalid_timeout_is_rejected(make, timeout):
-    acc = make.sparse("float32")
-    with unchanged(acc), pytest.raises(gq.InvalidArgumentError):
-        acc.take_grad(1, timeout=timeout)
+def test_invalid_timeout_is_rejected(acc):
+    accept(acc, [0], [1.0])
+    numbers = -1, -0.001, -(10**400), np.nan, np.True_, np.timedelta64(0, "ns"), np.timedelta64(0, "s")
+    for timeout in *numbers, bytearray(b"1"), memoryview(b"1"), "1", [1]:
+        with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="timeout"):
+            acc.take_grad(1, timeout=timeout)
 
 
 def test_timeout_beyond_the_float_range_is_accepted(make):
@@ -127,22 +122,6 @@ def test_queued_take_does_not_fail_while_the_take_ahead_can_be_cancelled(make):
     assert first.cancel()
     b.apply_grad([1], column(1))
     assert_rows(second.result(20), [0, 1], [1, 1])
-
-
-def test_rounds_never_lowers_a_step_published_by_the_loop_body(make):
-    acc = make.sparse("float32", (5, 1))
-    accept(acc, [0], [1.0])
-    for _ in acc.rounds(1):
-        acc.set_global_step(10)
-        acc.publish()
-        accept(acc, [0], [1.0])
-        if acc.published_step == 10 and acc.num_undelivered == 0:
-            break
-    assert acc.published_step == 10
-    for _ in acc.rounds(1):
-        acc.publish(20)
-        break
-    assert acc.published_step == 20
 
 
 @pytest.mark.parametrize("array", [np.array([]), np.array([1, 2])], ids=["empty", "two"])

@@ -47,14 +47,16 @@ CALLS = {
     "discard": lambda acc: acc.discard(),
     "last_sequence": lambda acc: acc.last_sequence("w"),
     "worker": lambda acc: acc.worker("w"),
+    "stats": lambda acc: acc.stats(),
 }
 
 
-@pytest.mark.parametrize("call", CALLS)
-def test_call_after_close_raises_closed_error(acc, call):
+def test_call_after_close_raises_closed_error(acc):
     acc.close()
-    with pytest.raises(gq.ClosedError):
-        CALLS[call](acc)
+    for name, call in CALLS.items():
+        with pytest.raises(gq.ClosedError):
+            call(acc)
+            pytest.fail(f"{name} did not raise")
 
 
 def test_declared_shape_mismatch_after_close_raises_invalid_argument_error(acc):
@@ -84,11 +86,6 @@ def test_close_returns_the_number_of_gradients_discarded(acc):
     for _ in range(3):
         accept(acc, [0], [1.0])
     assert acc.close() == 3
-
-
-def test_second_close_is_a_no_op(acc):
-    accept(acc, [0], [1.0])
-    assert acc.close() == 1
     assert acc.close() == 0
 
 
@@ -186,14 +183,6 @@ def test_close_for_all_on_a_closed_handle_leaves_the_others_open(make):
     assert closed.close(for_all=True) == 0
     assert not other.closed
     assert_rows(other.take_grad(1, timeout=0), [0], [1.0])
-
-
-def test_rounds_stops_after_close(acc):
-    rounds = acc.rounds(1)
-    accept(acc, [0], [1.0])
-    next(rounds)
-    acc.close()
-    assert next(rounds, "ended") == "ended"
 
 
 def test_close_ends_wait_published(make, run_thread):

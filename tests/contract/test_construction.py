@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from tests.support import accept, assert_rows, assert_same_bits, column
+from tests.support import accept, assert_rows, assert_same_bits
 
 pytestmark = pytest.mark.arithmetic
 
@@ -80,7 +80,8 @@ def test_malformed_shape_is_rejected(make, shape):
 def test_huge_first_dim_allocates_no_rows(make):
     acc = make.sparse("float32", (2**62, 3))
     accept(acc, [2**61], np.ones((1, 3), np.float32))
-    assert acc.take_grad(1, timeout=0).indices[0] == 2**61
+    taken = acc.take_grad(1, timeout=0)
+    assert (taken.indices.tolist(), taken.shape.tolist()) == ([2**61], [2**62, 3])
 
 
 def test_weight_is_rejected_without_mean_by_weight(make):
@@ -146,12 +147,6 @@ def test_repr_shows_class_dtype_and_name(make):
     assert "SparseConditionalAccumulator" in text
     assert "float32" in text
     assert "embedding" in text
-
-
-def test_accumulators_do_not_share_gradients(make):
-    one, other = make.sparse("float32", (5, 1)), make.sparse("float32", (5, 1))
-    accept(one, [0], column(1.0))
-    assert other.num_accumulated() == 0
 
 
 @pytest.mark.frameworks

@@ -4,18 +4,19 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from tests.support import accept, assert_rows, assert_same_bits, column, unchanged
+from tests.support import assert_rows, assert_same_bits, column, unchanged
 
 pytestmark = pytest.mark.arithmetic
 
 INTEGERS = ["int8", "int16", "int32", "int64", "uint8", "uint16", "uint32", "uint64", ">i4", ">u8"]
 
 
-@pytest.mark.parametrize("dtype", [*INTEGERS, np.dtype("i8").newbyteorder("<")])
-def test_indices_of_any_integer_width_give_the_same_result(make, dtype):
-    acc = make.sparse("float32", (90, 1))
-    acc.apply_grad(np.array([77, 3], dtype), column(1, 2))
-    assert_rows(acc.take_grad(1, timeout=0), [3, 77], [2, 1])
+def test_indices_of_any_integer_width_give_the_same_result(make):
+    for shape in (90, 1), None:
+        acc = make.sparse("float32", shape)
+        for dtype in [*INTEGERS, np.dtype("i8").newbyteorder("<")]:
+            acc.apply_grad(np.array([77, 3], dtype), column(1, 2), local_step=None)
+            assert_rows(acc.take_grad(1, timeout=0), [3, 77], [2, 1])
 
 
 @pytest.mark.parametrize(
@@ -32,7 +33,7 @@ def test_indices_as_sequences_and_strided_arrays_are_accepted(make, indices):
     [
         np.array([3.0]), [3.7], np.array([True]), [True], ["3"], np.array(["3"]), [None],
         np.array([2**63], np.uint64), [2**63], [2**64], np.array([1 + 0j]), np.zeros(0, np.float32), ...,
-        np.array([3], object),
+        np.array([3.0], np.float32), np.array([3.7]), np.array([3], object),
     ],
     ids=repr,
 )  # fmt: skip
@@ -74,10 +75,11 @@ def test_uint64_indices_within_int64_are_accepted(make):
 @pytest.mark.parametrize("values", [np.zeros((0,), np.float32), np.zeros((0, 1), np.float32), []])
 def test_empty_index_list_gives_an_empty_gradient(make, values):
     acc = make.sparse("float32", (5, 1))
-    assert acc.apply_grad([], values)
+    assert acc.apply_grad([], values).num_accumulated == 1
     taken = acc.take_grad(1, timeout=0)
     assert taken.indices.shape == (0,)
     assert taken.values.shape == (0, 1)
+    assert (taken.shape.tolist(), taken.num_gradients) == ([5, 1], 1)
 
 
 @pytest.mark.parametrize("step", [0, np.int8(0), np.uint64(0), np.array(0), np.array(0, np.int16), None])
@@ -156,17 +158,15 @@ FORMS = {
 
 
 @pytest.mark.parametrize("copy", [True, False])
-@pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("indices", [[0, 2, 3], [3, 0, 2], [2, 0, 2]])
-def test_values_in_any_memory_layout_give_correct_results(make, form, indices, copy):
+def test_values_in_any_memory_layout_give_correct_results(make, indices, copy):
     values = np.arange(12, dtype=np.float32).reshape(3, 4) + 1
     expected = np.zeros((5, 4), np.float32)
     np.add.at(expected, indices, values)
     acc = make.sparse("float32", (5, 4))
-    acc.apply_grad(indices, FORMS[form](values), copy=copy)
-    taken = acc.take_grad(1, timeout=0)
-    np.testing.assert_array_equal(taken.values, expected[np.unique(indices)])
-    assert taken.values.dtype == np.dtype("float32")
+    for form in FORMS.values():
+        acc.apply_grad(indices, form(values), local_step=None, copy=copy)
+        assert_same_bits(acc.take_grad(1, timeout=0).values, expected[np.unique(indices)])
 
 
 @pytest.mark.parametrize("copy", [True, False])
@@ -215,17 +215,6 @@ def test_framework_tensors_with_a_wrong_dtype_are_rejected(make, wrap):
         acc.apply_grad([1], wrap(np.ones((1, 1))))
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError):
         acc.apply_grad(wrap(np.array([3.7])), column(1))
-
-
-def test_indexed_slices_has_the_fields_of_tensorflow(make):
-    acc = make.sparse("float32", (5, 1))
-    accept(acc, [2], [4])
-    taken = acc.take_indexed_slices_grad(1, timeout=0)
-    assert isinstance(taken, gq.IndexedSlices)
-    np.testing.assert_array_equal(taken.indices, [2])
-    np.testing.assert_array_equal(taken.values, [[4]])
-    np.testing.assert_array_equal(taken.dense_shape, [5, 1])
-    assert gq.IndexedSlices(column(1), [0]).dense_shape is None
 
 
 @pytest.mark.parametrize("bad", [None, 3, column(1), "slices"], ids=repr)

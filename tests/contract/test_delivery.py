@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from tests.support import TIMEOUT, GatedMerges, accept, apply, assert_rows, failing_merges, only_local, unchanged
+from tests.support import TIMEOUT, GatedMerges, accept, apply, assert_rows, failing_merges, only_local
 
 
 def _lose_one_delivery(acc, engine, values=(1.0, 3.0), error=MemoryError):
@@ -17,17 +17,15 @@ def _lose_one_delivery(acc, engine, values=(1.0, 3.0), error=MemoryError):
         acc.take_grad(len(values), timeout=0)
 
 
-def test_take_raises_memory_error_when_the_merge_runs_out_of_memory(acc, engine):
-    accept(acc, [0], [1.0])
-    with failing_merges(engine), pytest.raises(MemoryError):
-        acc.take_grad(1, timeout=0)
-
-
 @only_local("in a server only a lack of memory cuts a merge off")
 @pytest.mark.parametrize("error", [MemoryError, KeyboardInterrupt, SystemExit, RuntimeError])
 def test_interrupted_merge_advances_the_step_and_keeps_the_round(acc, engine, error):
     _lose_one_delivery(acc, engine, error=error)
     assert (acc.global_step, acc.num_accumulated(), acc.num_undelivered) == (1, 0, 1)
+    accept(acc, [0], [9.0])
+    assert_rows(acc.take_grad(1, timeout=0), [0], [2.0])
+    assert acc.global_step == 1
+    assert_rows(acc.take_grad(1, timeout=0), [0], [9.0])
 
 
 def test_next_take_gets_only_the_undelivered_round_and_keeps_the_step(acc, engine):
@@ -180,11 +178,3 @@ def test_dense_take_interrupted_during_the_merge_keeps_the_round(make, engine):
         acc.take_grad(1, timeout=0)
     assert acc.num_undelivered == 1
     np.testing.assert_array_equal(acc.take_grad(9, timeout=0), [1, 2])
-
-
-def test_timed_out_or_cancelled_take_changes_nothing(acc):
-    accept(acc, [0], [1.0])
-    with unchanged(acc), pytest.raises(gq.DeadlineExceededError):
-        acc.take_grad(2, timeout=0.01)
-    with unchanged(acc):
-        assert acc.submit_take(2).cancel()

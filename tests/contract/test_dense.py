@@ -24,13 +24,9 @@ def acc(make):
 def test_dense_mean_divides_by_the_number_of_gradients(acc):
     add(acc, np.full((2, 3), 1, np.float32), np.full((2, 3), 2, np.float32), np.full((2, 3), 6, np.float32))
     taken = acc.take_grad(2, timeout=0)
+    assert type(taken) is np.ndarray
     assert_same_bits(taken, np.full((2, 3), 3, np.float32))
     assert (acc.num_accumulated(), acc.global_step) == (0, 1)
-
-
-def test_dense_take_returns_an_array(acc):
-    add(acc, np.ones((2, 3), np.float32))
-    assert type(acc.take_grad(1, timeout=0)) is np.ndarray
 
 
 @pytest.mark.parametrize(

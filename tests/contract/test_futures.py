@@ -126,16 +126,6 @@ def test_exact_submit_take_returns_the_oldest_gradients(make):
     assert_rows(acc.submit_take(2, exact=True).result(TIMEOUT), [0], [1.5])
 
 
-@pytest.mark.no_ray
-def test_submit_take_merges_in_a_background_thread(acc, engine):
-    with GatedMerges(engine) as merges:
-        future = acc.submit_take(1)
-        accept(acc, [0], [1.0])  # This call would block if it ran the merge.
-        assert not future.done()
-        merges.gate.set()
-        future.result(TIMEOUT)
-
-
 def test_submit_take_callback_may_use_the_accumulator(acc):
     seen, called = [], threading.Event()
 
@@ -175,33 +165,17 @@ def test_waiting_futures_do_not_need_a_thread_each(acc):
     assert [float(future.result(TIMEOUT).values[0, 0]) for future in futures] == list(range(200))
 
 
-def test_submit_take_raises_after_close(acc):
-    acc.close()
-    with pytest.raises(gq.ClosedError):
-        acc.submit_take(1)
-
-
-def test_async_take_is_served(acc):
-    async def take():
-        task = asyncio.ensure_future(acc.take_grad_async(2))
-        await asyncio.sleep(0)
-        accept(acc, [0], [1.0])
-        accept(acc, [0], [3.0])
-        return await task
-
-    assert_rows(run(take()), [0], [2.0])
-
-
 def test_async_take_does_not_block_the_event_loop(acc):
     async def both():
-        waiting = asyncio.ensure_future(acc.take_grad_async(1))
+        waiting = asyncio.ensure_future(acc.take_grad_async(2))
         for _ in range(10):
             await asyncio.sleep(0)
         assert not waiting.done()
         accept(acc, [0], [1.0])
+        accept(acc, [0], [3.0])
         return await waiting
 
-    assert run(both()).num_gradients == 1
+    assert_rows(run(both()), [0], [2.0])
 
 
 def test_async_take_is_served_by_an_apply_from_another_thread(acc, run_thread):

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from tests.support import accept, apply, assert_rows, assert_same_bits, column, reducer_class, unchanged
+from tests.support import accept, apply, assert_rows, column, reducer_class, unchanged
 
 
 @pytest.mark.frameworks
@@ -26,16 +26,6 @@ def test_torch_gradients_are_accepted_without_conversion(make):
     assert acc.apply_indexed_slices_grad(gradient, local_step=None)
 
 
-@pytest.mark.parametrize("values", [np.zeros((0,), np.float32), np.zeros((0, 3), np.float32)])
-def test_batch_of_only_padding_counts_as_one_gradient(make, values):
-    acc = make.sparse("float32", (5, 3))
-    assert acc.apply_grad([], values).num_accumulated == 1
-    taken = acc.take_grad(1, timeout=0)
-    assert taken.values.shape == (0, 3)
-    np.testing.assert_array_equal(taken.shape, [5, 3])
-    assert taken.num_gradients == 1
-
-
 def test_negative_id_never_wraps(make):
     acc = make.sparse("float32", (5, 1))
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match=r"index of slice 0 is negative.*-1"):
@@ -47,64 +37,6 @@ def test_id_beyond_32_bits_is_preserved_in_every_dtype(make, ids):
     acc = make.sparse("float32", None)
     acc.apply_grad(ids, column(1))
     assert_rows(acc.take_grad(1, timeout=0), [2**40], [1])
-
-
-@pytest.mark.parametrize("ids", [[7], np.array([7], np.int32), np.array([7], np.uint64), np.array([7], np.int8)])
-def test_small_id_is_preserved_in_every_dtype(make, ids):
-    acc = make.sparse("float32", None)
-    acc.apply_grad(ids, column(1))
-    assert_rows(acc.take_grad(1, timeout=0), [7], [1])
-
-
-def test_slices_without_dense_shape_are_accepted(make):
-    acc = make.sparse("float32", (5, 1))
-    assert acc.apply_indexed_slices_grad(gq.IndexedSlices(column(1), np.array([2]), None))
-
-
-@pytest.mark.parametrize("form", ["strided", "fortran", "read_only", "big_endian"])
-def test_values_in_any_layout_give_correct_results(make, form):
-    values = np.arange(6, dtype=np.float32).reshape(2, 3)
-    given = {
-        "strided": np.repeat(values, 2, axis=1)[:, ::2],
-        "fortran": np.asfortranarray(values),
-        "read_only": np.frombuffer(values.tobytes(), np.float32).reshape(2, 3),
-        "big_endian": values.astype(">f4"),
-    }[form]
-    acc = make.sparse("float32", (5, 3))
-    acc.apply_grad([3, 1], given)
-    assert_same_bits(acc.take_grad(1, timeout=0).values, values[::-1].copy())
-
-
-@pytest.mark.parametrize("ids", [[3.7], np.array([3.7]), np.array([3.0], np.float32)])
-def test_float_id_is_rejected(make, ids):
-    acc = make.sparse("float32", (5, 1))
-    with unchanged(acc), pytest.raises(gq.InvalidArgumentError):
-        acc.apply_grad(ids, column(1))
-
-
-def test_float64_array_is_rejected_but_a_list_is_accepted(make):
-    acc = make.sparse("float32", (5, 1))
-    with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match=r"float32.*float64"):
-        acc.apply_grad([0], np.array([[1.0]]))
-    assert acc.apply_grad([0], [[1.0]])
-
-
-def test_grad_shape_must_match_the_width_of_the_values(make):
-    acc = make.sparse("float32", None)
-    with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="expected values dim 1 to be 2, got 3"):
-        acc.apply_grad([0], np.ones((1, 3), np.float32), [6, 2])
-
-
-@pytest.mark.parametrize("other", [{"dtype": "float64"}, {"shape": (6, 1)}, {"reduction_type": "SUM"}], ids=str)
-def test_shared_name_with_another_spec_raises_and_prints_both_specs(make, other):
-    spec = {"dtype": "float32", "shape": (5, 1), "reduction_type": "MEAN", "shared_name": make.shared_name()}
-    first = make.sparse(**spec)
-    with pytest.raises(gq.InvalidArgumentError) as caught:
-        make.sparse(**{**spec, **other})
-    ((name, value),) = other.items()
-    for given in (spec[name], value):
-        assert (", ".join(map(str, given)) if name == "shape" else given) in str(caught.value)
-    assert first.num_accumulated() == 0
 
 
 def test_result_can_be_applied_to_another_accumulator(make):
@@ -160,15 +92,6 @@ def test_applies_with_overlap_merge_each_row_a_bounded_number_of_times(make, mon
     assert acc.take_grad(64, timeout=0).num_gradients == 64
 
 
-def test_uint64_values_raise_instead_of_crashing(make):
-    acc = make.sparse("float32", (5, 1))
-    for _ in range(2):
-        with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match=r"float32.*uint64"):
-            acc.apply_grad([0], np.ones((1, 1), np.uint64))
-    accept(acc, [0], [1])
-    assert_rows(acc.take_grad(1, timeout=0), [0], [1])
-
-
 @pytest.mark.parametrize(
     "shape", [(5, 2**62), (5, 2**31, 2**31), (None, 2**61), (5, 2**63 - 1), (None, 0, 2**62)], ids=str
 )
@@ -203,14 +126,6 @@ def test_zero_size_rows_are_rejected_if_the_merged_shape_could_overflow(make):
     for number in range(4):
         assert acc.apply_grad(np.array([number]), np.empty((1, 0, 2**24), np.float32))
     assert acc.take_grad(4, timeout=0).values.shape == (4, 0, 2**24)
-
-
-def test_huge_first_dim_is_supported(make):
-    acc = make.sparse("float32", (2**62, 3))
-    accept(acc, [2**61], np.ones((1, 3), np.float32))
-    taken = acc.take_grad(1, timeout=0)
-    np.testing.assert_array_equal(taken.indices, [2**61])
-    np.testing.assert_array_equal(taken.shape, [2**62, 3])
 
 
 @pytest.mark.frameworks

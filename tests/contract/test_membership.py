@@ -34,14 +34,16 @@ def test_num_required_equal_to_the_total_worker_limit_is_accepted(make):
 
 
 def test_apply_beyond_max_per_worker_is_rejected_and_changes_nothing(acc):
+    future = acc.submit_take(2)
     accept(acc, [0], [1.0], worker="a")
     with unchanged(acc):
         receipt = apply(acc, [0], [9.0], worker="a")
     assert receipt.status is gq.ApplyStatus.REFUSED
     assert not receipt
     assert receipt.num_accumulated == 1
+    assert not future.done()
     accept(acc, [0], [3.0], worker="b")
-    assert_rows(acc.take_grad(2, timeout=0), [0], [2.0])
+    assert_rows(future.result(TIMEOUT), [0], [2.0])
 
 
 def test_max_per_worker_counts_per_round(acc):

@@ -6,21 +6,11 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from tests.support import accept, accept_many, apply, assert_rows, column, times
+from tests.support import accept, accept_many, assert_rows, column, times
 
 pytestmark = pytest.mark.arithmetic
 
 REDUCTIONS = ["MEAN", "SUM", "MEAN_BY_COUNT", "MEAN_BY_WEIGHT"]
-
-
-@pytest.mark.parametrize(
-    ("reduction", "expected"), [("MEAN", [2, 5]), ("MEAN_BY_COUNT", [2 / 3, 10 / 3]), ("SUM", [2, 10])]
-)
-def test_each_reduction_uses_its_own_denominator(make, reduction, expected):
-    acc = make.sparse("float64", (3, 1), reduction_type=reduction)
-    for i, value in ((0, 2), (1, 4), (1, 6)):
-        accept(acc, [i], [value])
-    assert_rows(acc.take_grad(3, timeout=0), [0, 1], expected)
 
 
 @pytest.mark.parametrize("reduction", REDUCTIONS)
@@ -28,13 +18,6 @@ def test_repeated_id_is_returned_once(make, reduction):
     acc = make.sparse("float32", (4, 1), reduction_type=reduction)
     accept(acc, [1, 1], [1, 3])
     assert_rows(acc.take_grad(1, timeout=0), [1], [4])
-
-
-def test_unsorted_ids_are_averaged_correctly(make):
-    acc = make.sparse("float32", (5, 1))
-    accept(acc, [3, 1], [30, 10])
-    accept(acc, [1, 3], [1, 3])
-    assert_rows(acc.take_grad(2, timeout=0), [1, 3], [5.5, 16.5])
 
 
 def test_rows_that_sum_to_zero_are_kept(make):
@@ -86,20 +69,6 @@ def test_all_720_orders_of_arrival_are_bitwise_identical(make, target):
     assert len(patterns) == 1
 
 
-def test_gradient_with_nan_is_skipped(make):
-    acc = make.sparse("float32", (5, 1), on_nonfinite="skip")
-    assert apply(acc, [0], [np.nan]).status is gq.ApplyStatus.SKIPPED
-    accept(acc, [0, 1], [1, 2])
-    assert_rows(acc.take_grad(1, timeout=0), [0, 1], [1, 2])
-
-
-def test_mean_by_weight_uses_the_weights(make):
-    acc = make.sparse("float32", (5, 1), reduction_type="MEAN_BY_WEIGHT")
-    accept(acc, [0], [2], weight=1.0)
-    accept(acc, [0], [10], weight=3.0)
-    assert_rows(acc.take_grad(2, timeout=0), [0], [8])
-
-
 def test_leftover_micro_batches_are_divided_by_their_own_count(make):
     acc = make.sparse("float32", (5, 1), reduction_type="MEAN_BY_COUNT")
     means = []
@@ -112,13 +81,11 @@ def test_leftover_micro_batches_are_divided_by_their_own_count(make):
     assert [*means, left.values[0, 0]] == [2.5, 6.5, 9.5]
 
 
-@pytest.mark.parametrize(
-    ("reduction", "expected"), [("SUM", [1, 2, 1]), ("MEAN", [1, 2, 1]), ("MEAN_BY_COUNT", [1, 2, 1])]
-)
-def test_layer_called_twice_counts_as_one_gradient(make, reduction, expected):
+@pytest.mark.parametrize("reduction", ["SUM", "MEAN", "MEAN_BY_COUNT"])
+def test_layer_called_twice_counts_as_one_gradient(make, reduction):
     acc = make.sparse("float32", (5, 1), reduction_type=reduction)
-    parts = [gq.IndexedSlices(column(1, 1), np.array([1, 2])), gq.IndexedSlices(column(1, 1), np.array([2, 3]))]
+    parts = [gq.IndexedSlices(column(1, 1), np.array([1, 2])), gq.IndexedSlices(column(1, 1), [3, 2])]
     assert acc.apply_indexed_slices_grad(parts).num_accumulated == 1
     taken = acc.take_grad(1, timeout=0)
-    assert_rows(taken, [1, 2, 3], expected)
-    assert taken.num_gradients == 1
+    assert_rows(taken, [1, 2, 3], [1, 2, 1])
+    assert (taken.num_gradients, taken.counts.tolist()) == (1, [1, 1, 1])

@@ -35,6 +35,7 @@ def test_queued_exact_takes_are_served_in_order(make):
     assert acc.num_accumulated() == 1
     accept(acc, [0], [3.0])
     assert takes[0].result(TIMEOUT).num_gradients == 2
+    assert_rows(takes[0].result(), [0], [2.0])
     accept(acc, [0], [5.0])
     accept(acc, [0], [6.0])
     assert [take.result(TIMEOUT).values[0, 0] for take in takes[1:]] == [5.0, 6.0]

@@ -41,7 +41,7 @@ def test_apply_status_has_the_documented_members():
 
 def test_apply_with_local_step_none_means_the_current_step(acc):
     for _ in range(3):
-        apply(acc, [0], [1.0], local_step=None)
+        assert apply(acc, [0], [1.0], local_step=None)
         acc.take_grad(1, timeout=0)
     assert acc.global_step == 3
 
@@ -210,18 +210,6 @@ def test_apply_without_a_sequence_keeps_the_earlier_sequences(acc):
     accept(acc, [0], [1.0], worker="a")
     assert acc.last_sequence("a") == 7
     assert apply(acc, [0], [1.0], worker="a", sequence=7).status is ApplyStatus.DUPLICATE
-
-
-def test_parts_of_one_apply_are_summed_and_count_once(acc):
-    parts = [
-        gq.IndexedSlices(np.ones((2, 1), np.float32), [1, 2]),
-        gq.IndexedSlices(np.ones((2, 1), np.float32), [3, 2]),
-    ]
-    assert acc.apply_indexed_slices_grad(parts)
-    taken = acc.take_grad(1, timeout=0)
-    assert_rows(taken, [1, 2, 3], [1, 2, 1])
-    assert taken.num_gradients == 1
-    np.testing.assert_array_equal(taken.counts, [1, 1, 1])
 
 
 def test_apply_with_one_invalid_part_changes_nothing(acc):

@@ -82,12 +82,6 @@ def test_stats_are_an_immutable_picklable_snapshot(acc):
         stats.workers["b"] = stats.workers["a"]
 
 
-def test_stats_raise_after_close(acc):
-    acc.close()
-    with pytest.raises(gq.ClosedError):
-        acc.stats()
-
-
 def test_stats_and_report_are_available_after_sync_replicas_closes(make, tmp_path):
     acc = make.sparse("float32", (5, 1), expected_workers=1, max_per_worker=1)
     with gq.SyncReplicas(acc, 1, num_workers=1, update=lambda gradient: None) as sync:

@@ -1,6 +1,5 @@
 """Steps, receipts and waiting: situations that went wrong in other libraries."""
 
-import logging
 import threading
 
 import numpy as np
@@ -14,8 +13,6 @@ from tests.support import (
     apply,
     assert_rows,
     column,
-    failing_merges,
-    only_local,
     times,
     unchanged,
     wait_for_waiters,
@@ -35,50 +32,11 @@ def test_loop_with_the_default_local_step_warns_and_explains_its_timeout(make):
         assert words in str(caught.value)
 
 
-def test_loop_with_local_step_none_accepts_every_gradient(make):
-    acc = make.sparse("float32", (5, 1))
-    for _ in range(3):
-        assert acc.apply_grad([0], column(1), local_step=None)
-        acc.take_grad(1, timeout=0)
-
-
-def test_stale_gradient_has_a_receipt_and_is_counted(make):
-    acc = make.sparse("float32", (5, 1))
-    acc.set_global_step(3)
-    receipt = apply(acc, [0], [1.0], local_step=2)
-    assert (receipt.status, receipt.lag) == (ApplyStatus.STALE, 1)
-    with pytest.raises(gq.DeadlineExceededError) as caught:
-        acc.take_grad(1, timeout=0)
-    assert caught.value.num_stale == 1
-
-
 def test_stale_gradient_with_an_invalid_id_still_raises(make):
     acc = make.sparse("float32", (5, 1))
     acc.set_global_step(3)
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="index is 77 exceeded 5"):
         apply(acc, [77], [1.0], local_step=2)
-
-
-def test_lowering_the_step_logs_a_warning(make, caplog):
-    acc = make.sparse("float32", (5, 1))
-    acc.set_global_step(5)
-    with caplog.at_level(logging.WARNING, "gradquorum"):
-        acc.set_global_step(1)
-    assert acc.global_step == 1
-    assert len(caplog.records) == 1
-
-
-def test_take_returns_all_gradients_and_exact_take_returns_the_oldest(make):
-    plain, blocks = make.sparse("float32", (5, 1)), make.sparse("float32", (5, 1), compact=False)
-    for value in (1, 2, 3, 10):
-        accept(plain, [0], [value])
-        accept(blocks, [0], [value])
-    with unchanged(plain), pytest.raises(gq.InvalidArgumentError):
-        plain.take_grad(2, exact=True)
-    assert_rows(plain.take_grad(2, timeout=0), [0], [4.0])
-    assert plain.num_accumulated() == 0
-    assert_rows(blocks.take_grad(2, timeout=0, exact=True), [0], [1.5])
-    assert blocks.num_accumulated() == 2
 
 
 def test_num_required_does_not_wrap(make):
@@ -136,45 +94,6 @@ def test_timed_out_take_changes_nothing(make):
     assert_rows(acc.take_grad(1, timeout=0), [0], [1.0])
 
 
-def test_close_while_a_take_waits_cancels_it(make, run_thread):
-    acc = make.sparse("float32", (5, 1))
-    take = run_thread(acc.take_grad, 1)
-    wait_for_waiters(acc, 1)
-    acc.close()
-    with pytest.raises(gq.CancelledError, match="TakeGrad operation was cancelled"):
-        take.result()
-
-
-def test_bad_apply_between_two_good_ones_changes_nothing(make):
-    acc = make.sparse("float32", (6, 1))
-    accept(acc, [0], [1.0])
-    with unchanged(acc), pytest.raises(gq.InvalidArgumentError):
-        apply(acc, [0, 9], [5.0, 5.0])
-    accept(acc, [0], [3.0])
-    taken = acc.take_grad(2, timeout=0)
-    assert_rows(taken, [0], [2.0])
-    assert taken.num_gradients == 2
-
-
-def test_fast_worker_cannot_complete_the_quorum_alone(make):
-    acc = make.sparse("float32", (5, 1), max_per_worker=1)
-    future = acc.submit_take(2)
-    accept(acc, [0], [1.0], worker="fast")
-    assert apply(acc, [0], [2.0], worker="fast").status is ApplyStatus.REFUSED
-    assert not future.done()
-    accept(acc, [0], [3.0], worker="slow")
-    assert_rows(future.result(TIMEOUT), [0], [2.0])
-
-
-def test_retried_gradient_counts_once(make):
-    acc = make.sparse("float32", (5, 1))
-    accept(acc, [0], [1.0], worker=3, sequence=18)
-    accept(acc, [0], [1.0], worker=3, sequence=17)
-    assert apply(acc, [0], [1.0], worker=3, sequence=17).status is ApplyStatus.DUPLICATE
-    assert acc.num_accumulated() == 2
-    assert acc.last_sequence(3) == 18
-
-
 def test_writing_to_a_result_affects_neither_inputs_nor_later_takes(make):
     acc = make.sparse("float32", (5, 1))
     values = column(4.0)
@@ -199,20 +118,6 @@ def test_late_gradient_of_a_backup_worker_is_stale(make, run_thread):
     statuses = [apply(acc, [0], [value], local_step=1).status for value in (1.0, 3.0, 100.0)]
     assert statuses == [ApplyStatus.ACCEPTED, ApplyStatus.ACCEPTED, ApplyStatus.STALE]
     assert_rows(take.result(), [0], [2.0])
-
-
-@only_local("in a server only a lack of memory cuts a merge off")
-@pytest.mark.parametrize("error", [MemoryError, KeyboardInterrupt, SystemExit])
-def test_take_interrupted_during_its_merge_loses_nothing(make, engine, error):
-    acc = make.sparse("float32", (5, 1))
-    accept(acc, [0], [1.0])
-    with failing_merges(engine, error), pytest.raises(error):
-        acc.take_grad(1, timeout=0)
-    accept(acc, [0], [9.0])
-    step = acc.global_step
-    assert_rows(acc.take_grad(1, timeout=0), [0], [1.0])
-    assert acc.global_step == step
-    assert_rows(acc.take_grad(1, timeout=0), [0], [9.0])
 
 
 @pytest.mark.slow

@@ -69,12 +69,6 @@ def test_publish_rejects_an_invalid_step(acc, step):
         acc.publish(step)
 
 
-def test_take_does_not_publish(acc):
-    accept(acc, [0], [1.0])
-    acc.take_grad(1, timeout=0)
-    assert (acc.published_step, acc.global_step) == (0, 1)
-
-
 def test_wait_published_returns_at_once_for_a_published_step(acc):
     acc.publish(3)
     assert acc.wait_published(2, timeout=0) == 3
@@ -201,6 +195,7 @@ def test_rounds_raises_at_the_deadline_of_each_take(acc):
 def test_gradient_for_the_published_step_is_stale_until_the_next_publish(acc):
     accept(acc, [0], [1.0])
     acc.take_grad(1, timeout=0)  # The chief has not updated the parameters yet.
+    assert (acc.published_step, acc.global_step) == (0, 1)
     assert apply(acc, [0], [1.0], local_step=acc.published_step - 1).status is gq.ApplyStatus.STALE
     with pytest.warns(gq.StaleGradientWarning):
         assert acc.apply_grad([0], column(1), local_step=acc.published_step).status is gq.ApplyStatus.STALE

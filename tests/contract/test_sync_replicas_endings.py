@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from tests.replicas import apply_and_leave, ignore, make_acc, one
+from tests.replicas import apply_and_leave, begin_and_apply, ignore, make_acc, one
 from tests.support import TIMEOUT, wait_for_waiters, wait_until
 
 # Failures
@@ -42,8 +42,7 @@ def test_worker_exception_is_raised_after_the_current_update(make):
     acc = make_acc(make, 2)
     with gq.SyncReplicas(acc, 1, num_workers=2, update=taken.append) as sync:
         worker = sync.worker(0)
-        worker.begin()
-        worker.apply(one(0))
+        begin_and_apply(worker)
 
         def fail():
             with sync.worker(1):
@@ -59,8 +58,7 @@ def test_worker_exception_is_raised_after_the_current_update(make):
             sync.run(1, timeout=TIMEOUT)
         assert len(taken) == 1
         assert acc.published_step == 1
-        worker.begin(timeout=TIMEOUT)
-        worker.apply(one(0))
+        begin_and_apply(worker)
         sync._update._function = taken.append
         assert sync.run(1, timeout=TIMEOUT) == 1  # The exception is raised only once.
 
@@ -126,8 +124,7 @@ def test_run_logs_when_the_last_backup_worker_has_left(make, monkeypatch, caplog
         backup = sync.worker(1)
         with sync.worker(0) as worker:
             for step in range(4):
-                worker.begin()
-                assert worker.apply(one(0))
+                begin_and_apply(worker)
                 sync.run(1)
                 if step == 1:
                     assert caplog.text == ""
@@ -142,21 +139,16 @@ def test_run_timeout_reports_have_need_and_missing_workers(make):
     acc = make_acc(make, 4)
     with gq.SyncReplicas(acc, 3, num_workers=4, update=ignore) as sync:
         workers = [sync.worker(index) for index in range(3)]
-        for worker in workers:
-            worker.begin()
-            worker.apply(one(worker.name))
+        begin_and_apply(*workers)
         sync.run(1, timeout=TIMEOUT)
-        workers[0].begin()
-        workers[0].apply(one(0))
+        begin_and_apply(workers[0])
         with pytest.raises(gq.DeadlineExceededError) as caught:
             sync.run(1, timeout=0.01)
         error = pickle.loads(pickle.dumps(caught.value))
         assert (error.have, error.need, error.step, error.num_stale, error.missing) == (1, 3, 1, 0, (1, 2, 3))
         assert "have 1, need 3 (3 of 4) at step 1 after 0.01 s; 3 workers live" in str(error)
         assert "not heard from since that step was published: 1, 2, 3;" in str(error)
-        for worker in workers[1:]:
-            worker.begin()
-            worker.apply(one(worker.name))
+        begin_and_apply(*workers[1:])
         assert sync.run(1, timeout=0) == 1  # The timeout changed nothing.
 
 
@@ -186,8 +178,7 @@ def test_chief_logs_the_missing_workers_after_a_long_wait(make, monkeypatch, cap
 def test_worker_logs_a_long_wait_for_the_chief(make, monkeypatch, caplog):
     monkeypatch.setattr("gradquorum.targets.futures.FIRST_LOG_SECONDS", 0.0)
     with gq.SyncReplicas(make_acc(make, 1), 1, num_workers=1, update=ignore) as sync, sync.worker(0) as worker:
-        worker.begin()
-        assert worker.apply(one(0))
+        begin_and_apply(worker)
         with pytest.raises(gq.DeadlineExceededError):
             worker.begin(timeout=0.3)
     lines = [record.getMessage() for record in caplog.records if "for step 1: the chief" in record.getMessage()]
@@ -248,8 +239,7 @@ def test_run_returns_normally_when_update_closes_training(make):
 
     sync = gq.SyncReplicas(make_acc(make, 1), 1, num_workers=1, update=update)
     worker = sync.worker(0)
-    worker.begin()
-    assert worker.apply(one(0))
+    begin_and_apply(worker)
     assert sync.run(5, timeout=TIMEOUT) == 1
 
 
@@ -267,22 +257,6 @@ def test_begin_after_leave_raises(make):
     with pytest.raises(gq.ClosedError, match="worker 0 has left"), sync.worker(0) as worker:
         worker.leave()
         worker.begin()
-
-
-def test_workers_wait_for_the_next_run(make, run_thread):
-    acc = make_acc(make, 2)
-
-    def work(sync, index):
-        with sync.worker(index) as worker:
-            for _ in worker:
-                worker.apply(one(index))
-
-    with gq.SyncReplicas(acc, 2, num_workers=2, update=ignore) as sync:
-        calls = [run_thread(work, sync, index) for index in range(2)]
-        assert [sync.run(number, timeout=TIMEOUT) for number in (2, 0, 3)] == [2, 0, 3]
-        assert acc.published_step == 5
-    for call in calls:
-        call.result()
 
 
 def test_interrupted_round_is_applied_before_its_step_is_published(make, monkeypatch):

@@ -5,7 +5,7 @@ import contextlib
 import pytest
 
 import gradquorum as gq
-from tests.replicas import apply_and_leave, ignore, make_acc, one
+from tests.replicas import apply_and_leave, begin_and_apply, ignore, make_acc, one
 from tests.support import TIMEOUT
 
 pytestmark = pytest.mark.usefixtures("look_often")
@@ -14,11 +14,6 @@ pytestmark = pytest.mark.usefixtures("look_often")
 @pytest.fixture
 def look_often(monkeypatch):
     monkeypatch.setattr("gradquorum.core.rounds.pacing.REPEAT_SECONDS", 0.02)
-
-
-def begin_and_apply(worker):
-    assert worker.begin(timeout=TIMEOUT) is not None
-    assert worker.apply(one(worker.name))
 
 
 def lower(acc, older):
@@ -56,7 +51,8 @@ def test_training_continues_from_the_step_that_was_set(make, run_thread, go_back
         calls = [run_thread(work, sync, index) for index in range(2)]
         assert sync.run(2, timeout=TIMEOUT) == 2
         older = acc.state_dict()
-        assert sync.run(3, timeout=TIMEOUT) == 3
+        assert [sync.run(number, timeout=TIMEOUT) for number in (0, 3)] == [0, 3]
+        assert acc.published_step == 5
         go_back(acc, older)
         first = acc.global_step
         assert sync.run(4, timeout=TIMEOUT) == 4
@@ -102,11 +98,9 @@ def test_chief_names_the_missing_workers_after_a_rollback(make):
     with gq.SyncReplicas(acc, 2, num_workers=2, update=ignore) as sync:
         workers = [sync.worker(index) for index in range(2)]
         for _ in range(3):
-            for worker in workers:
-                begin_and_apply(worker)
+            begin_and_apply(*workers)
             sync.run(1, timeout=TIMEOUT)
-        for worker in workers:
-            begin_and_apply(worker)
+        begin_and_apply(*workers)
         lower(acc, None)
         begin_and_apply(workers[1])
         with pytest.raises(gq.DeadlineExceededError, match="published: 0;") as caught:

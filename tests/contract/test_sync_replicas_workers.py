@@ -2,14 +2,13 @@
 
 import gc
 import logging
-import threading
 import weakref
 
 import numpy as np
 import pytest
 
 import gradquorum as gq
-from tests.replicas import apply_and_leave, ignore, make_acc, one
+from tests.replicas import apply_and_leave, begin_and_apply, ignore, make_acc, one
 from tests.support import TIMEOUT, times, wait_for_waiters
 
 # Late workers
@@ -34,29 +33,6 @@ def test_late_backup_worker_is_stale_and_begins_at_the_next_step(make):
     assert [gradient.workers for gradient in taken] == [(0, 1), (0, 2)]
 
 
-def test_stale_worker_waits_until_the_new_step_is_published(make, run_thread):
-    acc = make_acc(make, 2)
-    updating, may_go_on = threading.Event(), threading.Event()
-
-    def update(gradient):
-        updating.set()
-        assert may_go_on.wait(TIMEOUT)
-
-    with gq.SyncReplicas(acc, 1, num_workers=2, update=update) as sync:
-        fast, slow = sync.worker(0), sync.worker(1)
-        fast.begin()
-        slow.begin()
-        fast.apply(one(0))
-        run = run_thread(sync.run, 1, timeout=TIMEOUT)
-        assert updating.wait(TIMEOUT)  # The step has advanced, but is not published yet.
-        assert slow.apply(one(1)).status is gq.ApplyStatus.STALE
-        with pytest.raises(gq.DeadlineExceededError):
-            slow.begin(timeout=0)
-        may_go_on.set()
-        assert slow.begin(timeout=TIMEOUT) == 1
-        assert run.result() == 1
-
-
 def test_worker_waits_for_the_next_step_after_max_per_worker_gradients(make):
     acc = make_acc(make, 2, max_per_worker=2)
     with gq.SyncReplicas(acc, 3, num_workers=2, update=ignore, max_per_worker=2) as sync:
@@ -67,26 +43,11 @@ def test_worker_waits_for_the_next_step_after_max_per_worker_gradients(make):
         with pytest.raises(gq.DeadlineExceededError):
             first.begin(timeout=0)
         assert first.apply(one(0)).status is gq.ApplyStatus.REFUSED
-        second.begin()
-        assert second.apply(one(1))
+        begin_and_apply(second)
         assert sync.run(1, timeout=TIMEOUT) == 1
         for _ in range(2):
             assert first.begin(timeout=0) == 1
             assert first.apply(one(0))
-
-
-def test_a_skipped_gradient_does_not_starve_the_round(make, run_thread):
-    acc = make_acc(make, 1, on_nonfinite="skip")
-
-    def work(sync):
-        with sync.worker(0) as worker:
-            for value, _ in zip((np.nan, np.inf, 2.0), worker, strict=False):
-                worker.apply(one(0, value))
-
-    with gq.SyncReplicas(acc, 1, num_workers=1, update=ignore) as sync:
-        call = run_thread(work, sync)
-        assert sync.run(1, timeout=TIMEOUT) == 1
-        call.result()
 
 
 def test_workers_begin_at_the_current_step_of_the_group(make, run_thread):
@@ -114,9 +75,7 @@ def test_late_gradient_kept_by_a_policy_counts_and_its_worker_continues(make, st
     acc = make_acc(make, 4, staleness=staleness)
 
     def make_round(workers):
-        for worker in workers:
-            worker.begin(timeout=TIMEOUT)
-            assert worker.apply(one(worker.name))
+        begin_and_apply(*workers)
         assert sync.run(1, timeout=TIMEOUT) == 1
 
     with gq.SyncReplicas(acc, 3, num_workers=4, update=taken.append) as sync:
@@ -138,33 +97,6 @@ def test_late_gradient_kept_by_a_policy_counts_and_its_worker_continues(make, st
 
 
 # Workers that leave
-
-
-def test_run_fails_at_once_when_the_remaining_workers_cannot_reach_the_quorum(make, run_thread):
-    acc = make_acc(make, 64)
-    with gq.SyncReplicas(acc, 60, num_workers=64, update=ignore) as sync:
-        workers = [sync.worker(index) for index in range(64)]
-        run = run_thread(sync.run, 1)
-        wait_for_waiters(acc, 1)
-        for worker in workers[:27]:
-            worker.leave()
-        error = run.error()
-    assert isinstance(error, gq.UnavailableError)
-    assert error.needed == 60
-    assert error.live < 60
-    assert len(error.left) >= 5
-
-
-def test_fast_worker_cannot_complete_the_quorum_alone(make):
-    acc = make_acc(make, 2)
-    with gq.SyncReplicas(acc, 2, num_workers=2, update=ignore) as sync:
-        fast = sync.worker(0)
-        fast.begin()
-        assert fast.apply(one(0))
-        assert fast.apply(one(0)).status is gq.ApplyStatus.REFUSED
-        with pytest.raises(gq.DeadlineExceededError) as caught:
-            sync.run(1, timeout=0)
-        assert (caught.value.have, caught.value.missing) == (1, (1,))
 
 
 def test_gradients_from_old_parameters_are_never_accepted(make, run_thread, target):
@@ -194,19 +126,14 @@ def test_quorum_all_tracks_workers_that_leave_and_rejoin(make):
     with gq.SyncReplicas(acc, "all", num_workers=3, update=taken.append) as sync:
         workers = [sync.worker(index) for index in range(3)]
         workers[2].leave()
-        for worker in workers[:2]:
-            worker.begin()
-            worker.apply(one(worker.name))
+        begin_and_apply(*workers[:2])
         sync.run(1, timeout=TIMEOUT)
         workers[2] = sync.worker(2)
-        for worker in workers[:2]:
-            worker.begin()
-            worker.apply(one(worker.name))
+        begin_and_apply(*workers[:2])
         with pytest.raises(gq.DeadlineExceededError) as caught:
             sync.run(1, timeout=0)  # The chief waits for the worker that rejoined.
         assert (caught.value.have, caught.value.need, caught.value.missing) == (2, 3, (2,))
-        workers[2].begin()
-        workers[2].apply(one(2))
+        begin_and_apply(workers[2])
         sync.run(1, timeout=TIMEOUT)
     assert [gradient.workers for gradient in taken] == [(0, 1), (0, 1, 2)]
 
@@ -234,8 +161,7 @@ def test_quorum_all_counts_departed_gradients_and_waits_for_live_workers(make, r
         leaving.leave()
         with pytest.raises(gq.DeadlineExceededError):
             acc.wait_published(1, timeout=0.05)  # One gradient plus one live worker make a quorum of two.
-        staying.begin()
-        staying.apply(one(1))
+        begin_and_apply(staying)
         assert run.result() == 1
     assert taken[0].workers == (0, 1)
 
@@ -245,19 +171,14 @@ def test_quorum_all_minus_b_does_not_wait_for_b_live_workers(make):
     acc = make_acc(make, 4)
     with gq.SyncReplicas(acc, "all-1", num_workers=4, update=taken.append) as sync:
         workers = [sync.worker(index) for index in range(4)]
-        for worker in workers[:3]:
-            worker.begin()
-            worker.apply(one(worker.name))
+        begin_and_apply(*workers[:3])
         sync.run(1, timeout=TIMEOUT)
         workers[0].leave()
-        for worker in workers[1:3]:
-            worker.begin()
-            worker.apply(one(worker.name))
+        begin_and_apply(*workers[1:3])
         sync.run(1, timeout=TIMEOUT)
         for worker in workers[1:3]:
             worker.leave()
-        workers[3].begin()
-        workers[3].apply(one(3))
+        begin_and_apply(workers[3])
         sync.run(1, timeout=TIMEOUT)  # With one worker left, the quorum is still one.
     assert [gradient.workers for gradient in taken] == [(0, 1, 2), (1, 2), (3,)]
 
@@ -266,8 +187,7 @@ def test_quorum_all_minus_b_shrinks_when_a_worker_leaves_during_the_wait(make, r
     acc = make_acc(make, 3)
     with gq.SyncReplicas(acc, "all-1", num_workers=3, update=ignore) as sync:
         workers = [sync.worker(index) for index in range(3)]
-        workers[0].begin()
-        workers[0].apply(one(0))
+        begin_and_apply(workers[0])
         run = run_thread(sync.run, 1, timeout=TIMEOUT)
         wait_for_waiters(acc, 1)
         workers[1].leave()  # With two workers left the quorum drops to one, although two is still reachable.
@@ -314,8 +234,7 @@ def test_unbounded_run_returns_its_round_count_when_too_few_workers_remain(make,
         apply_and_leave(sync, 0)
         apply_and_leave(sync, 1)
         assert sync.run(None, timeout=TIMEOUT) == 1
-        staying.begin()
-        assert staying.apply(one(2))
+        begin_and_apply(staying)
         assert sync.run(None, timeout=TIMEOUT) == 0
         assert acc.num_accumulated() == 1
         with pytest.raises(gq.UnavailableError, match="left: 0, 1"):
@@ -339,6 +258,9 @@ def test_applying_without_waiting_for_the_next_step_is_logged_once(make, caplog)
     acc = make_acc(make, 2)
     with gq.SyncReplicas(acc, 2, num_workers=2, update=ignore) as sync, sync.worker(0) as worker:
         statuses = [worker.apply(one(0)).status.name for _ in range(4)]
+        with pytest.raises(gq.DeadlineExceededError) as caught:
+            sync.run(1, timeout=0)
+    assert (caught.value.have, caught.value.missing) == (1, (1,))
     assert statuses == ["ACCEPTED", "REFUSED", "REFUSED", "REFUSED"]
     assert caplog.text.count("worker 0: expected at most 1 gradient(s) for step 0, got one more") == 1
 

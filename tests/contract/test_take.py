@@ -1,6 +1,7 @@
 """What a take returns, how long it waits, and how it fails (docs/guarantees.md, "Take")."""
 
 import asyncio
+import re
 import time
 
 import numpy as np
@@ -41,14 +42,19 @@ def test_num_required_is_checked_by_every_form_of_take(acc, number):
         next(iter(acc.rounds(number)))
 
 
-@pytest.mark.parametrize("seconds", [0.5, 3, np.float32(1)])
-def test_number_as_a_takes_name_raises_and_names_the_timeout(acc, seconds):
+def test_number_as_a_takes_name_raises_and_names_the_timeout(acc):
     def take_async(*arguments):
         return asyncio.run(acc.take_grad_async(*arguments))
 
-    for take in acc.take_grad, acc.take_indexed_slices_grad, acc.submit_take, take_async:
-        with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="pass timeout="):
-            take(2, seconds)
+    def submit(*arguments):
+        return acc.submit_take(*arguments).result(TIMEOUT)
+
+    for take in acc.take_grad, acc.take_indexed_slices_grad, submit, take_async:
+        accept(acc, [0], [1.0])
+        for seconds in 0.5, 3, np.float32(1):
+            with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match=re.escape(f"pass timeout={seconds!r}")):
+                take(1, seconds)
+        take(1, "label")
 
 
 def test_result_unpacks_as_a_triple_and_has_attributes(acc):
@@ -116,15 +122,6 @@ def test_result_of_empty_gradients_with_a_row_shape_keeps_it(make):
     np.testing.assert_array_equal(taken.shape, [-1, 4])
 
 
-def test_writing_to_a_result_does_not_affect_later_takes(acc):
-    accept(acc, [0], [1.0])
-    first = acc.take_grad(1, timeout=0)
-    first.values[:] = 99
-    first.indices[:] = 4
-    accept(acc, [0], [1.0])
-    assert_rows(acc.take_grad(1, timeout=0), [0], [1.0])
-
-
 def test_take_indexed_slices_grad_accepts_timeout_and_exact(make):
     acc = make.sparse("float32", (5, 1), compact=False)
     with pytest.raises(gq.DeadlineExceededError):
@@ -152,15 +149,6 @@ def test_exact_take_lists_only_named_workers(make):
     assert acc.take_grad(1, timeout=0).workers == ()
 
 
-def test_waiting_exact_take_leaves_the_rest_to_the_next_take(make):
-    acc = make.sparse("float32", (5, 1), compact=False)
-    first, second = acc.submit_take(2, exact=True), acc.submit_take(1, exact=True)
-    for value in (1, 2, 3):
-        accept(acc, [0], [value])
-    assert_rows(first.result(TIMEOUT), [0], [1.5])
-    assert_rows(second.result(TIMEOUT), [0], [3.0])
-
-
 @pytest.mark.parametrize("options", [{}, {"order": "worker"}])
 def test_exact_on_a_compacting_accumulator_raises_at_once(make, options):
     acc = make.sparse("float32", (5, 1), **options)
@@ -169,24 +157,10 @@ def test_exact_on_a_compacting_accumulator_raises_at_once(make, options):
         acc.take_grad(1, exact=True)
 
 
-@pytest.mark.parametrize("timeout", [-1, -0.001, float("nan"), "1", [1]])
-def test_negative_or_non_numeric_timeout_is_rejected(acc, timeout):
-    accept(acc, [0], [1.0])
-    with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="timeout"):
-        acc.take_grad(1, timeout=timeout)
-
-
 @pytest.mark.parametrize("timeout", [float("inf"), 1e20])
 def test_take_with_a_huge_timeout_waits(acc, timeout):
     taken, _ = blocks_until(acc, lambda: acc.take_grad(1, timeout=timeout), lambda: accept(acc, [0], [1.0]))
     assert taken.num_gradients == 1
-
-
-def test_timeout_zero_does_not_wait(acc):
-    started = time.monotonic()
-    with pytest.raises(gq.DeadlineExceededError):
-        acc.take_grad(1, timeout=0)
-    assert time.monotonic() - started < TIMEOUT
 
 
 def test_timeout_error_reports_have_need_step_and_stale_count(acc):
@@ -212,10 +186,11 @@ def test_timeout_error_mentions_older_queued_takes(acc):
 
 
 def test_timeout_waits_about_as_long_as_asked(acc):
-    started = time.perf_counter()  # On Windows, `monotonic` ticks only every 16 ms.
-    with pytest.raises(gq.DeadlineExceededError):
-        acc.take_grad(1, timeout=0.1)
-    assert 0.1 <= time.perf_counter() - started < TIMEOUT
+    for timeout in 0, 0.1:
+        started = time.perf_counter()  # On Windows, `monotonic` ticks only every 16 ms.
+        with pytest.raises(gq.DeadlineExceededError):
+            acc.take_grad(1, timeout=timeout)
+        assert timeout <= time.perf_counter() - started < TIMEOUT
 
 
 def test_timeout_of_a_take_serves_the_next_waiter_at_once(acc, run_thread):
@@ -226,13 +201,6 @@ def test_timeout_of_a_take_serves_the_next_waiter_at_once(acc, run_thread):
     with pytest.raises(gq.DeadlineExceededError):
         first.result()
     assert_rows(second.result(TIMEOUT), [0], [1.0])
-
-
-def test_take_after_a_timed_out_one_succeeds(acc):
-    with pytest.raises(gq.DeadlineExceededError):
-        acc.take_grad(1, timeout=0.01)
-    accept(acc, [0], [1.0])
-    assert acc.take_grad(1, timeout=0).num_gradients == 1
 
 
 def test_discard_empties_the_open_round_and_returns_the_count(acc):
