@@ -36,6 +36,14 @@ TIMEOUT = 60.0
 TEXT = " ".join(f"word{i:02d}" for i in (50 * np.random.default_rng(0).random(3000) ** 2).astype(int))
 """A corpus that `gradquorum demo` can learn from, because some words are more frequent than others."""
 
+INVALID_GRADIENTS = [
+    ([77], [[1.0]], "exceeded limits of shape; index is 77 exceeded 5"),
+    ([[1]], [[1.0]], "Input indices should be vector"),
+    ([1, 2], [[1.0]], "Expected 2 non-empty input values, got 1"),
+    ([1], [[1.0, 2.0]], "expected values dim 1 to be 1, got 2"),
+]
+"""Ids and rows that an accumulator of shape `[5, 1]` rejects, and the words of its error."""
+
 STRICT_PYTHON = [
     sys.executable,
     "-W",

@@ -91,8 +91,7 @@ def test_reduction_type_default_is_mean(make):
     assert make.dense().reduction_type == "MEAN"
 
 
-def test_mean_divides_each_row_by_the_gradients_that_touched_it(make):
-    acc = make.sparse("float32", (5, 1))
+def test_mean_divides_each_row_by_the_gradients_that_touched_it(acc):
     accept(acc, [0, 1], [2.0, 4.0])
     accept(acc, [1], [8.0])
     taken = acc.take_grad(2, timeout=0)
@@ -138,9 +137,8 @@ class Slices:
 
 @pytest.mark.parametrize("kind", [Slices, gq.IndexedSlices])
 @pytest.mark.parametrize("dense_shape", [None, [5, 1], np.array([5, 1])])
-def test_indexed_slices_are_applied_with_or_without_dense_shape(make, kind, dense_shape):
+def test_indexed_slices_are_applied_with_or_without_dense_shape(acc, kind, dense_shape):
     """`apply_indexed_slices_grad` takes the ids, the rows and the table's shape as one object."""
-    acc = make.sparse("float32", (5, 1))
     assert acc.apply_indexed_slices_grad(kind(column(10, 30), np.array([1, 3]), dense_shape))
     assert_rows(acc.take_grad(1, timeout=0), [1, 3], [10, 30])
 
@@ -172,9 +170,8 @@ def test_gradient_for_the_current_or_a_future_step_is_accepted(acc, local_step):
 # --- Shape checks: a gradient that fails one raises, and changes nothing ----------------------------------------------
 
 
-def test_values_without_ids_are_rejected(make):
+def test_values_without_ids_are_rejected(acc):
     """Each row needs an id."""
-    acc = make.sparse("float32", (5, 1))
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="Expected 0 non-empty input values, got 2"):
         acc.apply_grad([], column(1, 2))
 
@@ -223,8 +220,7 @@ def test_grad_shape_is_compared_in_each_known_dim(make):
         apply(acc, [0], np.ones((1, 2, 3), np.float32), grad_shape=[7, -1, 4])
 
 
-def test_indexed_slices_with_a_wrong_dense_shape_are_rejected(make):
-    acc = make.sparse("float32", (5, 1))
+def test_indexed_slices_with_a_wrong_dense_shape_are_rejected(acc):
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="expected shape dim 0 to be 5, got 6"):
         acc.apply_indexed_slices_grad(gq.IndexedSlices(column(10), [1], [6, 1]))
 

@@ -178,13 +178,6 @@ def test_stale_gradient_need_not_match_the_row_shape_of_the_round(make):
     assert apply(acc, [0], np.ones((1, 3), F32), local_step=2).status is gq.ApplyStatus.STALE
 
 
-def test_stale_gradient_must_match_the_declared_shape(make):
-    acc = make.sparse("float32", (5, 2))
-    acc.set_global_step(3)
-    with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="expected values dim 1 to be 2, got 3"):
-        apply(acc, [0], np.ones((1, 3), F32), local_step=2)
-
-
 def test_values_and_grad_shape_are_compared_in_their_common_dims(make):
     acc = make.sparse("float32", None)
     words = "Shape mismatch: expected values dim 2 to be 5, got 3"

@@ -185,8 +185,7 @@ def test_close_for_all_on_a_closed_handle_leaves_the_others_open(make):
     assert_rows(other.take_grad(1, timeout=0), [0], [1.0])
 
 
-def test_close_ends_wait_published(make, run_thread):
-    acc = make.sparse("float32", (5, 1))
+def test_close_ends_wait_published(acc, run_thread):
     waiting = run_thread(acc.wait_published, 5)
     acc.close()
     with pytest.raises((gq.CancelledError, gq.ClosedError)):

@@ -84,8 +84,7 @@ def test_huge_first_dim_allocates_no_rows(make):
     assert (taken.indices.tolist(), taken.shape.tolist()) == ([2**61], [2**62, 3])
 
 
-def test_weight_is_rejected_without_mean_by_weight(make):
-    acc = make.sparse("float32", (5, 1))
+def test_weight_is_rejected_without_mean_by_weight(acc):
     with pytest.raises(gq.InvalidArgumentError, match="weight"):
         acc.apply_grad([0], [[1.0]], weight=2.0)
     assert acc.num_accumulated() == 0

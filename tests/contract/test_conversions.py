@@ -22,8 +22,7 @@ def test_indices_of_any_integer_width_give_the_same_result(make):
 @pytest.mark.parametrize(
     "indices", [[3, 1], (3, 1), range(3, 0, -2), [np.int32(3), np.int64(1)], np.array([0, 3, 0, 1])[1::2]]
 )
-def test_indices_as_sequences_and_strided_arrays_are_accepted(make, indices):
-    acc = make.sparse("float32", (5, 1))
+def test_indices_as_sequences_and_strided_arrays_are_accepted(acc, indices):
     acc.apply_grad(indices, column(30, 10))
     assert_rows(acc.take_grad(1, timeout=0), [1, 3], [10, 30])
 
@@ -73,8 +72,7 @@ def test_uint64_indices_within_int64_are_accepted(make):
 
 
 @pytest.mark.parametrize("values", [np.zeros((0,), np.float32), np.zeros((0, 1), np.float32), []])
-def test_empty_index_list_gives_an_empty_gradient(make, values):
-    acc = make.sparse("float32", (5, 1))
+def test_empty_index_list_gives_an_empty_gradient(acc, values):
     assert acc.apply_grad([], values).num_accumulated == 1
     taken = acc.take_grad(1, timeout=0)
     assert taken.indices.shape == (0,)
@@ -83,16 +81,14 @@ def test_empty_index_list_gives_an_empty_gradient(make, values):
 
 
 @pytest.mark.parametrize("step", [0, np.int8(0), np.uint64(0), np.array(0), np.array(0, np.int16), None])
-def test_local_step_of_any_integer_width_is_accepted(make, step):
-    acc = make.sparse("float32", (5, 1))
+def test_local_step_of_any_integer_width_is_accepted(acc, step):
     assert acc.apply_grad([0], column(1), local_step=step)
 
 
 @pytest.mark.parametrize(
     "step", [0.0, True, "0", np.array(0.0), np.float32(0), np.bool_(True), np.uint64(2**63), 2**63]
 )
-def test_non_int64_local_step_is_rejected(make, step):
-    acc = make.sparse("float32", (5, 1))
+def test_non_int64_local_step_is_rejected(acc, step):
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="local_step"):
         acc.apply_grad([0], column(1), local_step=step)
 
@@ -107,8 +103,7 @@ def test_non_scalar_local_step_is_rejected(make, step):
 
 
 @pytest.mark.parametrize("values", [[[1.5], [2]], ((1.5,), (2,)), [np.array([1.5]), [2]]])
-def test_value_lists_are_converted_to_the_dtype(make, values):
-    acc = make.sparse("float32", (5, 1))
+def test_value_lists_are_converted_to_the_dtype(acc, values):
     acc.apply_grad([0, 1], values)
     taken = acc.take_grad(1, timeout=0)
     assert_rows(taken, [0, 1], [1.5, 2])
@@ -218,8 +213,7 @@ def test_framework_tensors_with_a_wrong_dtype_are_rejected(make, wrap):
 
 
 @pytest.mark.parametrize("bad", [None, 3, column(1), "slices"], ids=repr)
-def test_apply_indexed_slices_grad_rejects_other_types(make, bad):
-    acc = make.sparse("float32", (5, 1))
+def test_apply_indexed_slices_grad_rejects_other_types(acc, bad):
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError):
         acc.apply_indexed_slices_grad(bad)
 

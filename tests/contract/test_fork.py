@@ -6,6 +6,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+
 SCRIPT = """
 import os, sys
 import gradquorum as gq
@@ -97,7 +99,6 @@ with contextlib.ExitStack() as stack:
 """
 
 
-@pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 @pytest.mark.parametrize(
     "house", ["local", *(pytest.param(one, marks=pytest.mark.linux) for one in ("hosted", "process"))]
 )
@@ -109,14 +110,12 @@ def test_forked_child_exiting_inside_with_blocks_keeps_its_status_and_closes_not
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 def test_forked_child_can_drop_inherited_takes_while_the_lock_is_held():
     command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", ENDS_WHILE_LOCKED]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert done.stdout.split() == ["0", "True"], done.stderr
 
 
-@pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 def test_local_accumulator_in_a_forked_child_raises_and_the_parent_continues(engine):
     # The script forks on purpose while the library's threads run, which causes a DeprecationWarning.
     command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", SCRIPT, engine]

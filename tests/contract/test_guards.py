@@ -24,8 +24,7 @@ BAD = [np.nan, np.inf, -np.inf]
 
 
 @pytest.mark.parametrize("bad", BAD)
-def test_nonfinite_values_are_kept_by_default(make, bad):
-    acc = make.sparse("float32", (5, 1))
+def test_nonfinite_values_are_kept_by_default(acc, bad):
     accept(acc, [0], [bad])
     np.testing.assert_array_equal(acc.take_grad(1, timeout=0).values, [[bad]])
 

@@ -26,8 +26,7 @@ def test_torch_gradients_are_accepted_without_conversion(make):
     assert acc.apply_indexed_slices_grad(gradient, local_step=None)
 
 
-def test_negative_id_never_wraps(make):
-    acc = make.sparse("float32", (5, 1))
+def test_negative_id_never_wraps(acc):
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match=r"index of slice 0 is negative.*-1"):
         apply(acc, [-1, 2], [1, 2])
 

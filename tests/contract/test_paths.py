@@ -99,6 +99,7 @@ def test_server_reads_its_folder_like_any_other_path(tmp_path):
         gq.Server(checkpoint="gs://bucket/run")
     gq.Server(checkpoint="~/run").close()
     assert (os.listdir(), os.listdir(tmp_path / "home")) == ([], ["run"])
+    assert (tmp_path / "home" / "run").is_dir()
 
 
 def test_ray_target_reads_its_folder_like_any_other_path(tmp_path):

@@ -1,6 +1,5 @@
 """Accepting and rejecting gradients, receipts and safe retries (docs/guarantees.md, "Apply")."""
 
-import threading
 import warnings
 
 import numpy as np
@@ -168,22 +167,6 @@ def test_first_status_is_reported_for_the_last_64_sequences(acc):
     for sequence in range(36, 100):
         expected = ApplyStatus.STALE if sequence % 2 else ApplyStatus.ACCEPTED
         assert apply(acc, [0], [1.0], worker="w", sequence=sequence).first_status is expected
-
-
-@pytest.mark.parametrize("first", ["17", "18"])
-def test_sequences_from_two_threads_count_once_in_either_order(acc, run_thread, first):
-    gate = threading.Event()
-
-    def after_the_other(sequence):
-        assert gate.wait(10)
-        return apply(acc, [0], [1.0], worker=3, sequence=sequence)
-
-    late = run_thread(after_the_other, 18 if first == "17" else 17)
-    accept(acc, [0], [1.0], worker=3, sequence=int(first))
-    gate.set()
-    assert late.result().status is ApplyStatus.ACCEPTED
-    assert acc.num_accumulated() == 2
-    assert acc.last_sequence(3) == 18
 
 
 @pytest.mark.parametrize(

@@ -169,8 +169,7 @@ def test_nan_and_infinities_propagate_without_a_warning(make):
     np.testing.assert_array_equal(acc.take_grad(3, timeout=0).values[:, 0], [np.nan, np.nan, -np.inf, np.inf])
 
 
-def test_duplicate_ids_in_one_gradient_are_summed_and_count_once(make):
-    acc = make.sparse("float32", (5, 1))
+def test_duplicate_ids_in_one_gradient_are_summed_and_count_once(acc):
     accept(acc, [4, 1, 4, 4], [1, 5, 2, 3])
     accept(acc, [4], [10])
     taken = acc.take_grad(2, timeout=0)

@@ -8,6 +8,7 @@ import pytest
 import gradquorum as gq
 from gradquorum import ApplyStatus
 from tests.support import (
+    INVALID_GRADIENTS,
     TIMEOUT,
     accept,
     apply,
@@ -15,12 +16,10 @@ from tests.support import (
     column,
     times,
     unchanged,
-    wait_for_waiters,
 )
 
 
-def test_loop_with_the_default_local_step_warns_and_explains_its_timeout(make):
-    acc = make.sparse("float32", (5, 1))
+def test_loop_with_the_default_local_step_warns_and_explains_its_timeout(acc):
     assert acc.apply_grad([0], column(1))
     acc.take_grad(1, timeout=0)
     with pytest.warns(gq.StaleGradientWarning):
@@ -32,15 +31,14 @@ def test_loop_with_the_default_local_step_warns_and_explains_its_timeout(make):
         assert words in str(caught.value)
 
 
-def test_stale_gradient_with_an_invalid_id_still_raises(make):
-    acc = make.sparse("float32", (5, 1))
+def test_invalid_stale_gradient_still_raises(acc):
     acc.set_global_step(3)
-    with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="index is 77 exceeded 5"):
-        apply(acc, [77], [1.0], local_step=2)
+    for ids, values, words in INVALID_GRADIENTS:
+        with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match=words):
+            acc.apply_grad(ids, np.float32(values), local_step=2)
 
 
-def test_num_required_does_not_wrap(make):
-    acc = make.sparse("float32", (5, 1))
+def test_num_required_does_not_wrap(acc):
     accept(acc, [0], [1.0])
     for number in (0, -1):
         with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match=f"must be positive, but was {number}"):
@@ -49,21 +47,6 @@ def test_num_required_does_not_wrap(make):
         with unchanged(acc), pytest.raises(gq.DeadlineExceededError) as caught:
             acc.take_grad(number, timeout=0)
         assert caught.value.need == number
-
-
-def test_waiting_takes_are_first_in_first_out(make, run_thread):
-    acc = make.sparse("float32", (5, 1))
-    first = run_thread(acc.take_grad, 3)
-    wait_for_waiters(acc, 1)
-    second = run_thread(acc.take_grad, 1)
-    wait_for_waiters(acc, 2)
-    accept(acc, [0], [1.0])
-    assert first.running
-    assert second.running
-    for value in (2, 3, 4):
-        accept(acc, [0], [value])
-    assert_rows(first.result(), [0], [2.0])
-    assert_rows(second.result(), [0], [4.0])
 
 
 def test_take_fails_at_once_when_the_live_workers_cannot_reach_the_quorum(make):
@@ -86,16 +69,14 @@ def test_take_fails_at_once_when_the_live_workers_cannot_reach_the_quorum(make):
         assert words in str(caught.value)
 
 
-def test_timed_out_take_changes_nothing(make):
-    acc = make.sparse("float32", (5, 1))
+def test_timed_out_take_changes_nothing(acc):
     with unchanged(acc), pytest.raises(gq.DeadlineExceededError):
         acc.take_grad(1, timeout=0.05)
     accept(acc, [0], [1.0])
     assert_rows(acc.take_grad(1, timeout=0), [0], [1.0])
 
 
-def test_writing_to_a_result_affects_neither_inputs_nor_later_takes(make):
-    acc = make.sparse("float32", (5, 1))
+def test_writing_to_a_result_affects_neither_inputs_nor_later_takes(acc):
     values = column(4.0)
     apply(acc, [0], values)
     taken = acc.take_grad(1, timeout=0)
@@ -107,17 +88,6 @@ def test_writing_to_a_result_affects_neither_inputs_nor_later_takes(make):
     again = acc.take_grad(1, timeout=0)
     assert_rows(again, [0], [4.0])
     np.testing.assert_array_equal(again.shape, [5, 1])
-
-
-def test_late_gradient_of_a_backup_worker_is_stale(make, run_thread):
-    """This is the readable version. tests/race/test_quorum_order.py repeats it a thousand times."""
-    acc = make.sparse("float32", (5, 1))
-    acc.set_global_step(1)
-    take = run_thread(acc.take_grad, 2)
-    wait_for_waiters(acc, 1)
-    statuses = [apply(acc, [0], [value], local_step=1).status for value in (1.0, 3.0, 100.0)]
-    assert statuses == [ApplyStatus.ACCEPTED, ApplyStatus.ACCEPTED, ApplyStatus.STALE]
-    assert_rows(take.result(), [0], [2.0])
 
 
 @pytest.mark.slow

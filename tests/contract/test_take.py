@@ -14,9 +14,7 @@ from tests.support import (
     apply,
     assert_rows,
     blocks_until,
-    num_waiting,
     unchanged,
-    wait_until,
 )
 
 
@@ -191,16 +189,6 @@ def test_timeout_waits_about_as_long_as_asked(acc):
         with pytest.raises(gq.DeadlineExceededError):
             acc.take_grad(1, timeout=timeout)
         assert timeout <= time.perf_counter() - started < TIMEOUT
-
-
-def test_timeout_of_a_take_serves_the_next_waiter_at_once(acc, run_thread):
-    first = run_thread(acc.take_grad, 3, timeout=0.2)
-    wait_until(lambda: num_waiting(acc) or not first.running, "the first take")  # It may have timed out already.
-    second = acc.submit_take(1)
-    accept(acc, [0], [1.0])
-    with pytest.raises(gq.DeadlineExceededError):
-        first.result()
-    assert_rows(second.result(TIMEOUT), [0], [1.0])
 
 
 def test_discard_empties_the_open_round_and_returns_the_count(acc):

@@ -98,8 +98,7 @@ def test_borrowed_array_is_kept_through_a_failed_merge(acc, engine):
     assert receipt.released
 
 
-def test_borrowed_array_is_released_by_discard_and_close(make):
-    acc = make.sparse("float32", (5, 1))
+def test_borrowed_array_is_released_by_discard_and_close(acc):
     receipt = accept(acc, [0], [1.0], copy=False)
     acc.discard()
     assert receipt.released

@@ -9,7 +9,6 @@ from tests.support import Call, only_local, unchanged, wait_for_waiters
 jax = pytest.importorskip("jax")
 jnp = pytest.importorskip("jax.numpy")
 gqj = pytest.importorskip("gradquorum.jax")
-pytestmark = pytest.mark.frameworks
 
 IDS = np.array([7, 1, 7], np.int32)
 ROWS = np.arange(1, 7, dtype=np.float32).reshape(3, 2)

@@ -13,7 +13,6 @@ from tests.support import only_local, unchanged
 jax = pytest.importorskip("jax")
 jnp = pytest.importorskip("jax.numpy")
 sparse = pytest.importorskip("jax.experimental.sparse")
-pytestmark = pytest.mark.frameworks
 
 IDS = np.array([7, 1, 7])
 ROWS = np.arange(1, 7, dtype=np.float32).reshape(3, 2)

@@ -10,7 +10,6 @@ jax = pytest.importorskip("jax")
 jnp = pytest.importorskip("jax.numpy")
 optax = pytest.importorskip("optax")
 gqj = pytest.importorskip("gradquorum.jax")
-pytestmark = pytest.mark.frameworks
 
 BATCHES = [[7, 1, 7], [2, 7, 9], [1, 1, 1], [0, 9, 9]]
 modes = pytest.mark.parametrize("jit", [False, True], ids=["eager", "jit"])

@@ -10,7 +10,6 @@ jnp = pytest.importorskip("jax.numpy")
 optax = pytest.importorskip("optax")
 gqj = pytest.importorskip("gradquorum.jax")
 tracing = pytest.importorskip("gradquorum.jax.tracing")
-pytestmark = pytest.mark.frameworks
 
 modes = pytest.mark.parametrize("jit", [False, True], ids=["eager", "jit"])
 PARAMS = {"table": np.ones((10, 1), np.float32)}

@@ -11,7 +11,6 @@ import gradquorum as gq
 jax = pytest.importorskip("jax")
 optax = pytest.importorskip("optax")
 gqj = pytest.importorskip("gradquorum.jax")
-pytestmark = pytest.mark.frameworks
 
 REJECTED = gq.InvalidArgumentError, jax.errors.JaxRuntimeError
 PARAM = np.float32(0)

@@ -14,7 +14,7 @@ These cases are left out, because the libraries differ on purpose or TensorFlow 
 - a `grad_shape` that contradicts the values or ids when no shape is declared, which TensorFlow ignores;
 - non-scalar values in a dense accumulator of shape `()`, which TensorFlow rejects.
 
-`test_live_tensorflow.py` shows these differences side by side, except for those that crash the process.
+`tests/tensorflow/test_differences.py` and `test_live_tensorflow.py` show these differences side by side.
 """
 
 import numpy as np

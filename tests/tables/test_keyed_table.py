@@ -15,6 +15,8 @@ from gradquorum.tables import key_index, sweep
 from tests.support import STRICT_PYTHON
 from tests.tables.churning import INIT, check_lookup, churn, make, num_bytes, update
 
+pytestmark = pytest.mark.linux
+
 
 def run(program):
     command = [*STRICT_PYTHON, "-W", "ignore:This process", "-m", "tests.tables.churning", program]
@@ -26,20 +28,17 @@ def small_steps(monkeypatch):
     monkeypatch.setattr(growing, "_STEP_BYTES", 1 << 14)
 
 
-@pytest.mark.linux
 @pytest.mark.slow
 def test_100_readers_see_no_wrong_row_and_killing_them_does_not_block_the_writer():
     run("killed_readers")
 
 
-@pytest.mark.linux
 @pytest.mark.slow
 @pytest.mark.skipif("LD_PRELOAD" in os.environ, reason="AddressSanitizer needs the whole address space")
 def test_table_grows_until_it_fills_the_address_space():
     run("limited_address_space")
 
 
-@pytest.mark.linux
 @pytest.mark.parametrize("kernel", ["find_keys", "gather_rows"])
 def test_lookup_overlapping_sweeps_never_returns_another_ids_row(engine, monkeypatch, kernel):
     table, kind = make(evict_after=3, engine=engine), type(get_engine(engine))
@@ -56,7 +55,6 @@ def test_lookup_overlapping_sweeps_never_returns_another_ids_row(engine, monkeyp
     assert table.clock == 40
 
 
-@pytest.mark.linux
 def test_reused_slot_has_a_fresh_row_and_fresh_state(engine):
     table = make(evict_after=1, engine=engine)
     for number in range(20):
@@ -65,7 +63,6 @@ def test_reused_slot_has_a_fresh_row_and_fresh_state(engine):
     assert table._index.slots.end < 5000
 
 
-@pytest.mark.linux
 @pytest.mark.parametrize("admit_after", [1, pytest.param(2, marks=pytest.mark.slow)])
 def test_memory_stays_flat_when_ids_never_come_back(small_steps, admit_after):
     table, sizes = make(admit_after=admit_after, evict_after=10), []
@@ -75,7 +72,6 @@ def test_memory_stays_flat_when_ids_never_come_back(small_steps, admit_after):
     assert max(sizes) <= 1.05 * sizes[0]
 
 
-@pytest.mark.linux
 def test_memory_stays_flat_when_the_same_ids_expire_and_come_back(small_steps):
     table = make(evict_after=1)
     for number in range(100):
@@ -83,7 +79,6 @@ def test_memory_stays_flat_when_the_same_ids_expire_and_come_back(small_steps):
     assert table._index.slots.end < 5000
 
 
-@pytest.mark.linux
 @pytest.mark.slow
 def test_id_pending_admission_costs_at_most_48_bytes(small_steps):
     table = make(admit_after=2)
@@ -93,7 +88,6 @@ def test_id_pending_admission_costs_at_most_48_bytes(small_steps):
         assert num_bytes(table) <= 48 * 1000 * table.clock
 
 
-@pytest.mark.linux
 def test_assigning_to_existing_ids_allocates_no_memory(small_steps):
     table, ids = make(16), np.arange(5000)
     table.assign(ids, np.ones((5000, 16)))
@@ -102,7 +96,6 @@ def test_assigning_to_existing_ids_allocates_no_memory(small_steps):
     assert num_bytes(table) == before
 
 
-@pytest.mark.linux
 def test_table_is_not_swept_before_any_id_can_have_expired():
     tables = make(evict_after=100), make()
     for table in tables:
@@ -110,7 +103,6 @@ def test_table_is_not_swept_before_any_id_can_have_expired():
     assert tables[0]._index.version == tables[1]._index.version
 
 
-@pytest.mark.linux
 def test_assigning_reserved_rows_in_pieces_allocates_no_memory(small_steps, monkeypatch):
     table, ids = make(evict_after=2), np.arange(20_000) + 10**9
     churn(table, 5)
@@ -121,7 +113,6 @@ def test_assigning_reserved_rows_in_pieces_allocates_no_memory(small_steps, monk
     assert (table.lookup(ids) == 1).all()
 
 
-@pytest.mark.linux
 def test_failed_sweep_leaves_no_stale_cells(monkeypatch):
     table = make()
     churn(table, 1)
@@ -138,7 +129,6 @@ def test_failed_sweep_leaves_no_stale_cells(monkeypatch):
     assert np.count_nonzero(table._index._cells(table._index.version)) == len(table)
 
 
-@pytest.mark.linux
 def test_exceeding_the_index_capacity_raises_resource_exhausted(monkeypatch):
     table = make()
     monkeypatch.setattr(sweep, "_MAX_CELLS", 1024)
@@ -148,7 +138,6 @@ def test_exceeding_the_index_capacity_raises_resource_exhausted(monkeypatch):
     assert (table.clock, len(table)) == (1, 550)
 
 
-@pytest.mark.linux
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 def test_uniform_is_bitwise_identical_to_the_initializer_on_both_engines(engine, dtype):
     init, ids = gq.init.Uniform(-0.05, 0.3), np.array([0, -1, 2**63 - 1, -(2**63), *range(1, 2000)])
@@ -157,7 +146,6 @@ def test_uniform_is_bitwise_identical_to_the_initializer_on_both_engines(engine,
     assert rows.tobytes() == init.draw(5, "emb", ids, 19).astype(dtype).tobytes()
 
 
-@pytest.mark.linux
 def test_releasing_memory_needs_no_address_space(monkeypatch):
     file = growing.GrowingFile()
     (array := file.reserve(0, np.int64, (), 1 << 16)).fill(1)
@@ -166,7 +154,6 @@ def test_releasing_memory_needs_no_address_space(monkeypatch):
     assert os.fstat(file.handle.descriptor).st_blocks * 512 < array.nbytes and not array.any()
 
 
-@pytest.mark.linux
 def test_removed_rows_are_zeroed_and_their_memory_is_reused():
     table = make()
     for number in range(30):
@@ -176,7 +163,6 @@ def test_removed_rows_are_zeroed_and_their_memory_is_reused():
     assert not np.any(table._columns())
 
 
-@pytest.mark.linux
 def test_lookup_overlapping_a_removal_never_returns_another_ids_row(monkeypatch):
     table = make()
     update(table, np.array([1]))
@@ -201,7 +187,6 @@ def gradual(monkeypatch):
         monkeypatch.setattr(module, "PIECE", 32)
 
 
-@pytest.mark.linux
 @pytest.mark.parametrize("evict_after", [None, 200])
 def test_incremental_sweep_moves_a_bounded_number_of_ids_per_update(gradual, monkeypatch, evict_after):
     table, moved = make(evict_after=evict_after), collections.Counter()
@@ -218,7 +203,6 @@ def test_incremental_sweep_moves_a_bounded_number_of_ids_per_update(gradual, mon
     assert len(table) == 16 * (evict_after or 500) + 50 > table._index.slots.end / 1.5
 
 
-@pytest.mark.linux
 @pytest.mark.parametrize(("admit_after", "evict_after"), [(1, None), (1, 60), (2, 90)])
 def test_incremental_sweep_does_not_change_the_results_of_writes(request, admit_after, evict_after):
     def history():
@@ -240,7 +224,6 @@ def test_incremental_sweep_does_not_change_the_results_of_writes(request, admit_
     assert seen == expected and num_during > 10
 
 
-@pytest.mark.linux
 @pytest.mark.parametrize("method", ["_clear", "keep"])
 def test_out_of_memory_in_a_sweep_fails_updates_only_once_the_index_is_full(gradual, monkeypatch, method):
     def failing(*_):
@@ -256,7 +239,6 @@ def test_out_of_memory_in_a_sweep_fails_updates_only_once_the_index_is_full(grad
     assert table.contains(np.arange(16 * table.clock)).all()
 
 
-@pytest.mark.linux
 def test_array_keeps_its_rows_when_remapped_and_shrinks_from_the_end(small_steps):
     file = growing.GrowingFile()
     for length in range(1000, 400_000, 1000):
@@ -267,7 +249,6 @@ def test_array_keeps_its_rows_when_remapped_and_shrinks_from_the_end(small_steps
     assert 0 < array.sum() == file.capacity(0) < length
 
 
-@pytest.mark.linux
 @pytest.mark.parametrize("is_granted", [True, False])
 def test_array_is_allocated_and_keeps_its_rows_with_or_without_huge_pages(monkeypatch, is_granted):
     if not is_granted:

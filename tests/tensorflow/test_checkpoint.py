@@ -12,7 +12,7 @@ import gradquorum as gq
 from gradquorum.api.internal import take_as
 from tests.support import TIMEOUT, wait_for_waiters
 
-pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 STORED = Path(__file__).parents[1] / "released" / "formats" / "2" / "tensorflow"
 """Checkpoints of a `model` with `weight` = 2, and accumulators `sparse` and `dense` as in `filled`. Never change them.

@@ -4,8 +4,6 @@ import pytest
 
 from tests.interpreters import TENSORFLOW, run_python
 
-pytestmark = pytest.mark.frameworks
-
 
 def test_this_tensorflow_has_every_name(gqtf):
     assert [feature.why_unavailable() for feature in gqtf._compat.FEATURES if not feature.is_available] == []

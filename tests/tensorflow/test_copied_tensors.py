@@ -4,7 +4,7 @@ import pytest
 
 import gradquorum as gq
 
-pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 ROUNDS = [1, 2, 3, 4, 5, 6]
 REJECTED = "cannot run under the TensorFlow debugger"

@@ -1,7 +1,6 @@
 """Intentional differences from TensorFlow's classes, as listed in the manual and the docstrings.
 
-Each test runs both implementations. `tests/parity/test_live_tensorflow.py` covers the differences of the core
-accumulators.
+Each test runs both implementations, so that we notice if TensorFlow changes.
 """
 
 import re
@@ -12,10 +11,10 @@ import pytest
 
 import gradquorum as gq
 from tests.interpreters import TENSORFLOW, run_python
+from tests.support import INVALID_GRADIENTS
 from tests.tensorflow.adapters import tensorflows_eager_accumulator
 
 pytestmark = [
-    pytest.mark.frameworks,
     pytest.mark.filterwarnings("ignore::DeprecationWarning"),
     pytest.mark.filterwarnings("ignore::gradquorum.StaleGradientWarning"),
 ]
@@ -72,22 +71,27 @@ def test_unsorted_ids_are_merged_correctly_unlike_in_tensorflow(tf, gqtf, apply_
     assert apply_and_take(gqtf, gradients, 2) == [(1, 5.5), (3, 16.5)]
 
 
-def test_negative_ids_are_rejected_unlike_in_tensorflow(tf, gqtf, apply_and_take):
+@pytest.mark.parametrize("shape", [None, [5, 1]])
+def test_negative_ids_are_rejected_unlike_in_tensorflow(tf, gqtf, apply_and_take, shape):
     gradients = [([-1], [[1.0]])]
-    assert apply_and_take(tf.compat.v1, gradients) == [(-1, 1.0)]
-    assert "index of slice 0 is negative" in str(apply_and_take(gqtf, gradients))
+    assert apply_and_take(tf.compat.v1, gradients, shape=shape) == [(-1, 1.0)]
+    assert "index of slice 0 is negative" in str(apply_and_take(gqtf, gradients, shape=shape))
 
 
-def test_invalid_stale_gradient_is_rejected_unlike_in_tensorflow(tf, gqtf, apply_and_take):
-    gradients = [([1], [[1.0]]), ([77], [[1.0]], {"local_step": -1})]
+@pytest.mark.parametrize(("ids", "values", "words"), INVALID_GRADIENTS)
+def test_invalid_stale_gradient_is_rejected_unlike_in_tensorflow(tf, gqtf, apply_and_take, ids, values, words):
+    gradients = [([1], [[1.0]]), (ids, values, {"local_step": -1})]
     assert apply_and_take(tf.compat.v1, gradients, shape=[5, 1]) == [(1, 1.0)]
-    assert "exceeded limits of shape" in str(apply_and_take(gqtf, gradients, shape=[5, 1]))
+    assert words in str(apply_and_take(gqtf, gradients, shape=[5, 1]))
 
 
 def test_grad_shape_is_validated_even_without_a_declared_shape(tf, gqtf, apply_and_take):
     gradients = [([1], [[1.0]], {"grad_shape": [5, 3]})]
     assert apply_and_take(tf.compat.v1, gradients) == [(1, 1.0)]
     assert "expected values dim 1 to be 3, got 1" in str(apply_and_take(gqtf, gradients))
+    gradients = [([7], [[1.0]], {"grad_shape": [6, 1]})]
+    assert apply_and_take(tf.compat.v1, gradients) == [(7, 1.0)]
+    assert "index is 7 exceeded 6" in str(apply_and_take(gqtf, gradients))
 
 
 def test_unknown_dims_in_grad_shape_are_accepted_unlike_in_tensorflow(tf, gqtf, apply_and_take):
@@ -97,11 +101,12 @@ def test_unknown_dims_in_grad_shape_are_accepted_unlike_in_tensorflow(tf, gqtf, 
     assert apply_and_take(gqtf, gradients, shape=[5, 1]) == [(1, 1.0)]
 
 
-def test_subnormals_are_kept_unlike_in_tensorflow(tf, gqtf, apply_and_take):
-    small = float(np.finfo(np.float32).smallest_normal)
-    gradients = [([1], [[small]]), ([1], [[-small / 2]])]
-    assert apply_and_take(tf.compat.v1, gradients, 2) == [(1, 0.0)]
-    assert apply_and_take(gqtf, gradients, 2) == [(1, small / 4)]
+@pytest.mark.parametrize("dtype", ["float32", "float64"])
+def test_subnormals_are_kept_unlike_in_tensorflow(tf, gqtf, apply_and_take, dtype):
+    small = float(np.finfo(dtype).smallest_normal)
+    gradients = [([1], np.array([[value]], dtype)) for value in (small, -small / 2)]
+    assert apply_and_take(tf.compat.v1, gradients, 2, dtype=tf.as_dtype(dtype)) == [(1, 0.0)]
+    assert apply_and_take(gqtf, gradients, 2, dtype=tf.as_dtype(dtype)) == [(1, small / 4)]
 
 
 def test_float16_sums_do_not_overflow_unlike_in_tensorflow(tf, gqtf, apply_and_take):
@@ -206,6 +211,8 @@ def test_flat_empty_gradient_is_accepted_unlike_in_tensorflow(tf, gqtf, apply_an
     theirs = apply_and_take(tf.compat.v1, gradients, 2, shape=[5, 1])
     assert "expected values rank 2, got 1" in str(theirs)
     assert apply_and_take(gqtf, gradients, 2, shape=[5, 1]) == [(1, 1.0)]
+    assert "expected values rank at least 2, got 1" in str(apply_and_take(tf.compat.v1, gradients[1:], shape=[5, 1]))
+    assert apply_and_take(gqtf, gradients[1:], shape=[5, 1]) == []
 
 
 def test_empty_dense_shape_means_unconstrained_only_in_eager_mode(tf, gqtf, apply_and_take, request):

@@ -10,7 +10,7 @@ from tests.tensorflow.test_sync_replicas import model, monitored, v1  # noqa: F4
 
 # ruff: noqa: F811
 
-pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 
 @pytest.fixture(autouse=True)

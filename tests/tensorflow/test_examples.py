@@ -17,7 +17,7 @@ from tests.tensorflow.learning_rate import table_row
 
 ROOT = Path(__file__).parents[2]
 
-pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 
 def run(name, *arguments):

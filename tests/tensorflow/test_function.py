@@ -9,7 +9,7 @@ import pytest
 import gradquorum as gq
 from tests.support import TIMEOUT, round_of, wait_for_waiters, wait_until
 
-pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 
 @pytest.mark.filterwarnings("ignore::gradquorum.StaleGradientWarning")

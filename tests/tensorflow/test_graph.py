@@ -14,7 +14,6 @@ import gradquorum.core.engine
 from tests.support import TIMEOUT, wait_until
 
 pytestmark = [
-    pytest.mark.frameworks,
     pytest.mark.usefixtures("either_store"),
     pytest.mark.filterwarnings("ignore::DeprecationWarning"),
 ]

@@ -6,7 +6,6 @@ import pytest
 from tests.support import TIMEOUT, wait_until
 
 pytestmark = [
-    pytest.mark.frameworks,
     pytest.mark.usefixtures("either_store"),
     pytest.mark.filterwarnings("ignore::DeprecationWarning"),
 ]

@@ -8,7 +8,7 @@ import pytest
 from tests.examples import import_example
 from tests.manual import block
 
-pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 LICENSE = "  1 This software and database is being provided to you, the LICENSEE, by\n"
 

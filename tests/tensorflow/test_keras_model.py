@@ -8,7 +8,7 @@ import pytest
 import gradquorum as gq
 from tests.tensorflow.test_checkpoint import STORED, logged
 
-pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 
 @pytest.fixture(scope="module")

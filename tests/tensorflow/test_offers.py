@@ -10,8 +10,6 @@ import pytest
 import gradquorum as gq
 from tests.support import TIMEOUT, cut_off, num_waiting, round_of, wait_until
 
-pytestmark = [pytest.mark.frameworks]
-
 
 @pytest.fixture
 def acc(target):

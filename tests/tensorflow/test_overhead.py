@@ -11,7 +11,7 @@ import pytest
 from tests.forms import counted_checks
 from tests.support import wait_until
 
-pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 MODES = ["eager", "function", "session", pytest.param("server", marks=pytest.mark.linux)]
 

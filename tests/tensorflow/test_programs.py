@@ -29,7 +29,6 @@ MODES = (
 
 pytestmark = [
     pytest.mark.linux,
-    pytest.mark.frameworks,
     pytest.mark.timeout(300),
     pytest.mark.filterwarnings("ignore::gradquorum.StaleGradientWarning"),
     pytest.mark.filterwarnings("ignore::DeprecationWarning"),

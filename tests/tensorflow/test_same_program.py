@@ -11,7 +11,6 @@ from tests.support import TIMEOUT, wait_until
 from tests.tensorflow.adapters import classes_on
 
 pytestmark = [
-    pytest.mark.frameworks,
     pytest.mark.filterwarnings("ignore::DeprecationWarning"),
     pytest.mark.filterwarnings("ignore::gradquorum.StaleGradientWarning"),
 ]

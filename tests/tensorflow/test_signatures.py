@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 CLASSES = ["SparseConditionalAccumulator", "ConditionalAccumulator", "ConditionalAccumulatorBase"]
 

@@ -7,7 +7,7 @@ import pytest
 import gradquorum as gq
 from tests.support import wait_for_waiters
 
-pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 
 @pytest.fixture(params=["eager", "function"])

@@ -12,7 +12,7 @@ from tests import manual
 from tests.interpreters import ROOT, TENSORFLOW, environment_with, python_path, run_python
 from tests.namespaces import ONLY_LOOPBACK, require
 
-pytestmark = [pytest.mark.frameworks, pytest.mark.slow, pytest.mark.usefixtures("tf")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("tf")]
 
 JOBS = ("-m", "tests.tensorflow.strategy_jobs")
 

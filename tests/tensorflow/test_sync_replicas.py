@@ -12,7 +12,6 @@ from tests.manual import block
 from tests.support import TIMEOUT, wait_until
 
 pytestmark = [
-    pytest.mark.frameworks,
     pytest.mark.usefixtures("either_store"),
     pytest.mark.filterwarnings("ignore::DeprecationWarning"),
 ]

@@ -13,7 +13,7 @@ import pytest
 import gradquorum as gq
 from tests.support import TIMEOUT, cut_off
 
-pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 GATE = 1
 

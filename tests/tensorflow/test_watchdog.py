@@ -6,8 +6,6 @@ import pytest
 
 from tests.interpreters import TENSORFLOW, run_python
 
-pytestmark = pytest.mark.frameworks
-
 # The two functions have frames of different sizes, so each overwrites the other's frames with other data.
 SAMPLES_WHILE_COLLECTIONS_RELEASE_THE_GIL = """
 import gc, os, threading, time

@@ -8,10 +8,7 @@ from tests.support import TIMEOUT, unchanged
 
 torch = pytest.importorskip("torch")
 gqt = pytest.importorskip("gradquorum.torch")
-pytestmark = [
-    pytest.mark.frameworks,
-    pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled"),
-]
+pytestmark = pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled")
 
 
 def embedding_with_gradient(ids=(7, 1, 7), dtype=torch.float32, sparse=True):
@@ -60,13 +57,13 @@ def test_apply_uses_the_gradient_of_a_sparse_parameter(make, shape):
 
 
 def test_taken_tensor_is_writable_and_empty_for_a_round_without_rows(make):
-    acc = make.sparse("float32", None)
-    acc.apply_grad([], np.empty((0, 2), np.float32))
-    grad = gqt.take_grad(acc, 1, timeout=0)
-    assert grad.shape == (0, 2)
-    assert grad._nnz() == 0
-    gqt.apply_grad(acc, embedding_with_gradient().weight, local_step=None)
-    gqt.take_grad(acc, 1, timeout=0)._values().mul_(2)
+    for declared, shape in (None, (0, 2)), ((10, 2), (10, 2)):
+        acc = make.sparse("float32", declared)
+        acc.apply_grad([], np.empty((0, 2), np.float32))
+        grad = gqt.take_grad(acc, 1, timeout=0)
+        assert (grad.shape, grad.indices().shape, grad.values().shape) == (shape, (1, 0), (0, 2))
+        gqt.apply_grad(acc, embedding_with_gradient().weight, local_step=None)
+        gqt.take_grad(acc, 1, timeout=0)._values().mul_(2)
 
 
 def test_apply_accepts_workers_dense_accumulators_and_groups(make):

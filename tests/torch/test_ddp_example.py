@@ -9,7 +9,7 @@ from tests.interpreters import TORCH, run_python
 from tests.launcher.support import RUN, finish
 from tests.manual import ROOT, block
 
-pytestmark = [pytest.mark.frameworks, pytest.mark.linux]
+pytestmark = pytest.mark.linux
 WORDNET = Path("/usr/share/wordnet/data.noun")
 ONE_RANK = """
 import torch, torch.distributed as dist

@@ -13,7 +13,6 @@ from tests.interpreters import TORCH, run_python
 from tests.manual import block
 from tests.resuming import steps_after_kill
 
-pytestmark = pytest.mark.frameworks
 ROOT = Path(__file__).parents[2]
 
 

@@ -7,10 +7,7 @@ import gradquorum as gq
 from tests.support import only_local, unchanged
 
 torch = pytest.importorskip("torch")
-pytestmark = [
-    pytest.mark.frameworks,
-    pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled"),
-]
+pytestmark = pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled")
 
 IDS = torch.tensor([7, 1, 7])
 MERGED = [1, 7]

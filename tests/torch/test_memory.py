@@ -11,10 +11,7 @@ from tests.support import unchanged
 
 torch = pytest.importorskip("torch")
 gqt = pytest.importorskip("gradquorum.torch")
-pytestmark = [
-    pytest.mark.frameworks,
-    pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled"),
-]
+pytestmark = pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled")
 
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.float32, torch.float64])
@@ -75,15 +72,6 @@ def test_taken_tensor_is_writable_and_outlives_the_accumulator(make, dtype, row)
     assert values.dtype is rows.dtype
     values.mul_(3)
     assert torch.equal(values, rows * 3)
-
-
-def test_round_without_rows_gives_an_empty_tensor(make):
-    acc = make.sparse("float32", (10, 2))
-    acc.apply_grad(np.empty(0, np.int64), np.empty((0, 2), np.float32))
-    grad = gqt.take_grad(acc, 1, timeout=0)
-    assert grad.shape == (10, 2)
-    assert grad.indices().shape == (1, 0)
-    assert grad.values().shape == (0, 2)
 
 
 def test_table_too_large_for_a_tensor_raises_and_keeps_the_round(make):

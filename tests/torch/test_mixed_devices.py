@@ -8,7 +8,7 @@ torch = pytest.importorskip("torch")
 gqt = pytest.importorskip("gradquorum.torch")
 backend = pytest.importorskip("torch._lazy.ts_backend")
 nn = torch.nn
-pytestmark = [pytest.mark.frameworks, pytest.mark.linux]
+pytestmark = pytest.mark.linux
 
 NUM_STEPS = 5
 MAX_NORM = 0.1

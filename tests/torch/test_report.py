@@ -13,7 +13,6 @@ gqt = pytest.importorskip("gradquorum.torch")
 report = pytest.importorskip("gradquorum.torch.report")
 closing = pytest.importorskip("gradquorum.torch.automatic.closing")
 ledger = report.ledger
-pytestmark = pytest.mark.frameworks
 
 
 @pytest.fixture(autouse=True)

@@ -13,7 +13,6 @@ from tests.support import TIMEOUT
 torch = pytest.importorskip("torch")
 gqt = pytest.importorskip("gradquorum.torch")
 pytestmark = [
-    pytest.mark.frameworks,
     pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled"),  # The optimizers trigger it.
 ]
 

@@ -10,10 +10,11 @@ from tests.manual import block
 from tests.resuming import steps_after_kill
 from tests.support import STRICT_PYTHON
 
+pytestmark = pytest.mark.slow
+
 EXAMPLE = Path(__file__).parents[2] / "examples" / "matrix_factorisation.py"
 
 
-@pytest.mark.slow
 def test_accumulator_example_learns_and_drops_late_gradients():
     command = [*STRICT_PYTHON, EXAMPLE.with_name("accumulator.py")]
     done = subprocess.run(command, capture_output=True, text=True, timeout=100)
@@ -23,7 +24,6 @@ def test_accumulator_example_learns_and_drops_late_gradients():
     assert int(re.search(r"stale gradients by worker: \[.*, (\d+)\]", done.stdout)[1]) > 0
 
 
-@pytest.mark.slow
 @pytest.mark.linux
 def test_matrix_factorization_learns_identically_with_one_and_four_workers():
     one, four = (
@@ -37,7 +37,6 @@ def test_matrix_factorization_learns_identically_with_one_and_four_workers():
     assert errors[-1] < 0.2 < errors[0]  # The noise in the data is 0.1.
 
 
-@pytest.mark.slow
 @pytest.mark.linux
 def test_backup_workers_example_learns(tmp_path):
     code = block("backups")
@@ -50,7 +49,6 @@ def test_backup_workers_example_learns(tmp_path):
     assert (done.returncode, done.stdout, done.stderr) == (0, "200 rounds\n", "")
 
 
-@pytest.mark.slow
 @pytest.mark.linux
 def test_backup_workers_example_resumes_after_a_kill(tmp_path):
     (tmp_path / "program.py").write_text(block("backups"))

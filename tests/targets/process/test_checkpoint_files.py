@@ -10,6 +10,7 @@ import stat
 import subprocess
 import sys
 import threading
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -298,14 +299,17 @@ def test_failed_save_has_an_unknown_outcome_and_the_apply_can_be_retried(folder,
             assert_rows(sparse(other).take_grad(1), [0], [1.0])
 
 
-def test_state_dict_works_while_saves_fail(folder, monkeypatch):
+def test_queries_and_state_dict_work_while_saves_fail(folder, monkeypatch, caplog):
     with serving(folder, every=0) as server:
         acc = sparse(server)
         with monkeypatch.context() as patch:
             patch.setattr(checkpoints, "write_checkpoint", fail)
-            with pytest.raises(gq.UnavailableError):
+            with pytest.raises(gq.UnavailableError, match="took effect in memory only"):
                 accept(acc, [0], [1.0])
+            assert (acc.num_accumulated(), acc.global_step, acc.num_workers) == (1, 0, 0)
             state = acc.state_dict()
+        assert "No space left on device" in caplog.text
+        assert_rows(acc.take_grad(1), [0], [1.0])
     restored = gq.SparseConditionalAccumulator("float32", (10, 1))
     restored.load_state_dict(state)
     assert_rows(restored.take_grad(1), [0], [1.0])
@@ -379,11 +383,12 @@ def test_accumulator_stays_open_and_saved_if_removing_its_file_fails(folder, mon
     assert files(folder) == []
 
 
-def test_failed_periodic_save_is_logged_and_retried(folder, monkeypatch, caplog):
+@pytest.mark.parametrize("error", [OSError(28, "No space left on device"), MemoryError()], ids=["disk", "memory"])
+def test_failed_periodic_save_is_logged_and_retried(folder, monkeypatch, caplog, error):
     with caplog.at_level(logging.ERROR, "gradquorum"), serving(folder, every=0.02) as server:
         acc = sparse(server)
         with monkeypatch.context() as patch:
-            patch.setattr(checkpoints, "write_checkpoint", fail)
+            patch.setattr(checkpoints, "write_checkpoint", mock.Mock(side_effect=error))
             accept(acc, [0], [1.0])
             wait_until(lambda: "'emb' could not be saved" in caplog.text, "a line in the log")
         wait_until(lambda: files(folder) == ["emb.safetensors"], "a file")

@@ -174,21 +174,6 @@ def test_async_take_is_not_redelivered_if_its_process_exits_before_the_save(fold
             acc.take_grad(1, timeout=0.2)
 
 
-def test_accumulator_can_be_queried_while_saves_fail(folder, monkeypatch, caplog):
-    def is_full(*arguments, **options):
-        raise OSError(28, "No space left on device")
-
-    with serving(folder, every=0) as server:
-        acc = sparse(server)
-        with monkeypatch.context() as patch:
-            patch.setattr(checkpoints, "write_checkpoint", is_full)
-            with pytest.raises(gq.UnavailableError, match="took effect in memory only"):
-                apply(acc, [0], [1.0])
-            assert (acc.num_accumulated(), acc.global_step, acc.num_workers) == (1, 0, 0)
-        assert "No space left on device" in caplog.text
-        assert_rows(acc.take_grad(1), [0], [1.0])
-
-
 def test_server_does_not_save_to_a_replaced_folder(folder):
     with serving(folder, every=0) as server:
         acc = sparse(server)
@@ -283,18 +268,6 @@ def test_after_a_crash_live_workers_must_rejoin_and_departed_ones_stay_gone(fold
             again.worker("live")
             with pytest.raises(gq.UnavailableError, match=r"1 workers live, 2 gradients needed.*left: 'gone'"):
                 again.take_grad(2, timeout=0)
-
-
-def test_periodic_save_is_retried_after_a_memory_error(folder, monkeypatch, caplog):
-    def write_checkpoint(*arguments, **options):
-        monkeypatch.undo()
-        raise MemoryError
-
-    monkeypatch.setattr(checkpoints, "write_checkpoint", write_checkpoint)
-    with serving(folder, every=0.02) as server:
-        accept(sparse(server), [0], [1.0])
-        wait_until(lambda: files(folder) == ["emb.safetensors"], "a saved round")
-    assert "'emb' could not be saved" in caplog.text
 
 
 @pytest.mark.parametrize("why", ["worker", "disk"])

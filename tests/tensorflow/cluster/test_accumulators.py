@@ -11,7 +11,7 @@ import pytest
 import gradquorum as gq
 from tests.support import TIMEOUT
 
-pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 
 @pytest.fixture

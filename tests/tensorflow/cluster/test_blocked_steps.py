@@ -9,7 +9,7 @@ import pytest
 
 from tests.support import TIMEOUT, wait_until
 
-pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 CALLS = {
     "run": lambda session, train: session.run({"step": train.name}),

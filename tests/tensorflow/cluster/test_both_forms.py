@@ -10,7 +10,7 @@ import pytest
 from tests.interpreters import run_python
 from tests.support import TIMEOUT, wait_until
 
-pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 
 class Program:

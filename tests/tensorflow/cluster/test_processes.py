@@ -7,7 +7,7 @@ import pytest
 
 from tests.tensorflow.cluster.processes import Training, open_launcher
 
-pytestmark = [pytest.mark.linux, pytest.mark.frameworks, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.linux, pytest.mark.timeout(600)]
 
 
 @pytest.fixture(scope="module")

@@ -10,7 +10,7 @@ import pytest
 from tests import manual
 from tests.tensorflow.estimator import estimator_job as job
 
-pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore")]
+pytestmark = pytest.mark.filterwarnings("ignore")
 
 
 @pytest.fixture

@@ -15,7 +15,6 @@ BATCHES, model, loss = factorisation.BATCHES, factorisation.model, factorisation
 gradients, expected, assert_close = factorisation.gradients, factorisation.expected, factorisation.assert_close
 
 pytestmark = [
-    pytest.mark.frameworks,
     pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled"),  # from the optimizers
 ]
 

@@ -10,7 +10,6 @@ import gradquorum as gq
 torch = pytest.importorskip("torch")
 gqt = pytest.importorskip("gradquorum.torch")
 pytestmark = [
-    pytest.mark.frameworks,
     pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled"),  # from the optimizers
 ]
 

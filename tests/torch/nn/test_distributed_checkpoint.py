@@ -9,7 +9,7 @@ gqt = pytest.importorskip("gradquorum.torch")
 dcp = pytest.importorskip("torch.distributed.checkpoint")
 states = pytest.importorskip("torch.distributed.checkpoint.state_dict")
 nn = torch.nn
-pytestmark = [pytest.mark.frameworks, pytest.mark.linux, pytest.mark.filterwarnings("ignore:torch.distributed is")]
+pytestmark = [pytest.mark.linux, pytest.mark.filterwarnings("ignore:torch.distributed is")]
 
 
 def start(table, kind):

@@ -6,7 +6,6 @@ import pytest
 
 torch = pytest.importorskip("torch")
 gqt = pytest.importorskip("gradquorum.torch")
-pytestmark = pytest.mark.frameworks
 
 
 def library(name):

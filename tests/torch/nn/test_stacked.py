@@ -23,7 +23,6 @@ from gradquorum.torch import StackedEmbedding, StackedEmbeddingBag
 from tests.interpreters import TORCH, run_python
 from tests.torch.stacking import Program, Separate
 
-pytestmark = pytest.mark.frameworks
 both_kinds = pytest.mark.parametrize("kind", [StackedEmbedding, StackedEmbeddingBag])
 all_forms = pytest.mark.parametrize("form", ["ids", "matrices", "ragged"])
 # PyTorch 2.6 warns about every constant tensor in an exported module.

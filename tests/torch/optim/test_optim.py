@@ -15,7 +15,7 @@ torch = pytest.importorskip("torch")
 optim = pytest.importorskip("gradquorum.torch.optim")
 abilities = pytest.importorskip("tests.torch.abilities")
 
-pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore:Sparse invariant checks")]
+pytestmark = pytest.mark.filterwarnings("ignore:Sparse invariant checks")
 
 NAMES = ["SGD", "Adagrad", "SparseAdam", "RowWiseAdagrad"]
 

@@ -10,7 +10,6 @@ torch = pytest.importorskip("torch")
 nn = torch.nn
 
 pytestmark = [
-    pytest.mark.frameworks,
     pytest.mark.linux,
     pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled"),
 ]

@@ -14,10 +14,7 @@ torch = pytest.importorskip("torch")
 nn = torch.nn
 from tests.torch.pool.plain_loop import PlainLoop  # noqa: E402
 
-pytestmark = [
-    pytest.mark.frameworks,
-    pytest.mark.linux,
-]
+pytestmark = pytest.mark.linux
 BATCHES = list(torch.randint(30, (NUM_STEPS * BATCHES_PER_STEP, 6), generator=torch.Generator().manual_seed(0)))
 PLACES = [*habits.PLACES, "model"]
 VALUES = habits.VALUES | {

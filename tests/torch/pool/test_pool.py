@@ -28,7 +28,6 @@ nn = torch.nn
 from tests.torch.pool.plain_loop import PlainLoop  # noqa: E402
 
 pytestmark = [
-    pytest.mark.frameworks,
     pytest.mark.usefixtures("by_value"),
     pytest.mark.linux,
     pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled"),

@@ -20,7 +20,6 @@ torch = pytest.importorskip("torch")
 nn = torch.nn
 files = test_program.files
 pytestmark = [
-    pytest.mark.frameworks,
     pytest.mark.usefixtures("by_value"),
     pytest.mark.linux,
 ]

@@ -189,7 +189,6 @@ def workers(libraries):
         yield models, pool
 
 
-@pytest.mark.frameworks
 @pytest.mark.parametrize("name", CASES)
 def test_model_learns_as_in_one_process(workers, name, caplog):
     (models, pool), made = workers, make(name)

@@ -12,7 +12,7 @@ from tests.interpreters import TORCH, run_python
 
 torch = pytest.importorskip("torch")
 gqt = pytest.importorskip("gradquorum.torch")
-pytestmark = [pytest.mark.frameworks, pytest.mark.linux]
+pytestmark = pytest.mark.linux
 
 NUM_STEPS = 30
 

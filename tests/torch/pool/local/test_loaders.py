@@ -18,7 +18,6 @@ nn, data, gqt = torch.nn, torch.utils.data, gq.torch
 
 pytestmark = [
     pytest.mark.usefixtures("preloaded_torch"),
-    pytest.mark.frameworks,
     pytest.mark.linux,
     pytest.mark.filterwarnings("ignore:.*fork", "ignore:Sparse invariant checks are implicitly disabled"),
 ]

@@ -15,7 +15,6 @@ from tests.support import TIMEOUT
 torch = pytest.importorskip("torch")
 
 pytestmark = [
-    pytest.mark.frameworks,
     pytest.mark.linux,
     pytest.mark.skipif("asan" in os.environ.get("LD_PRELOAD", ""), reason="the sanitizer holds freed memory back"),
     pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled"),

@@ -17,7 +17,6 @@ torch = pytest.importorskip("torch")
 
 pytestmark = [
     pytest.mark.usefixtures("preloaded_torch"),
-    pytest.mark.frameworks,
     pytest.mark.linux,
     pytest.mark.filterwarnings("ignore:.*fork", "ignore:Sparse invariant checks are implicitly disabled"),
 ]

@@ -17,7 +17,7 @@ torch = pytest.importorskip("torch")
 from gradquorum.torch.pool.local.slots import Slots  # noqa: E402
 from gradquorum.torch.pool.local.sums import SharedSums  # noqa: E402
 
-pytestmark = [pytest.mark.frameworks, pytest.mark.linux]
+pytestmark = pytest.mark.linux
 
 SPECS = {
     "table": gq.SparseSpec("float32", (50, 3), "SUM"),
