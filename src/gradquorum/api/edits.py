@@ -33,7 +33,7 @@ def drop_older_gradients(group: AccumulatorGroup, call: str, name: str, ids: NDA
     """Drop the gradients that predate an edit of the rows `ids`, or of the whole member if `ids` is None."""
     from gradquorum.core.checkpoint.state import has_rows  # Most programs never need this module.
 
-    if group._has_pool or repeat_step(group):
+    if repeat_step(group) or group._has_pool:
         return
     # Nobody may send these gradients again, so drop them only if they would change the edited rows.
     if group.num_accumulated() and has_rows(group.state_dict(), list(group.members).index(name), ids):
