@@ -266,14 +266,6 @@ def test_bad_gain_is_rejected(gain):
         arrival_report([[1.0]]).suggest_num_required(gain=gain)
 
 
-def test_arrival_methods_raise_after_close(make):
-    acc = make.sparse()
-    acc.close()
-    for call in (acc.observe_arrivals, acc.arrivals, acc.suggest_num_required):
-        with pytest.raises(gq.ClosedError):
-            call()
-
-
 def test_report_prints_as_a_table():
     lines = str(arrival_report([[1.0, 2.0]])).splitlines()
     assert lines[0] == "1 rounds"

@@ -12,6 +12,7 @@ import gradquorum as gq
 from gradquorum import Defer, Weighted
 from gradquorum.core.checkpoint import container
 from gradquorum.core.checkpoint.files import read_checkpoint, write_checkpoint
+from tests.contract.test_checkpoint_consistency import with_header
 from tests.support import accept, available_engines, drain, unchanged
 
 pytest.importorskip("safetensors")
@@ -150,7 +151,7 @@ def test_foreign_file_is_rejected(saved):
 def test_file_of_a_later_format_version_is_rejected(saved):
     path, build = saved
     state = read_checkpoint(path)
-    with_header(state, lambda header: header.update(version=3, news=1))
+    state = with_header(state, lambda header: header.update(version=3, news=1))
     write_checkpoint(path, state)
     with pytest.raises(gq.InvalidArgumentError, match="expected version 1 to 2, got 3"):
         build().load(path)
@@ -181,12 +182,6 @@ def test_file_claiming_huge_sizes_is_rejected_without_allocating(saved):
     path.write_bytes((2**62).to_bytes(8, "little") + b"{}")
     with pytest.raises(gq.InvalidArgumentError):
         build().load(path)
-
-
-def with_header(state, change):
-    header = json.loads(state["header"].tobytes())
-    change(header)
-    state["header"] = np.frombuffer(json.dumps(header).encode(), np.uint8)
 
 
 def _first(header):
@@ -221,7 +216,7 @@ HOSTILE_HEADERS = {
 def test_malicious_header_is_rejected_and_changes_nothing(saved, name):
     path, build = saved
     state = read_checkpoint(path)
-    with_header(state, HOSTILE_HEADERS[name])
+    state = with_header(state, HOSTILE_HEADERS[name])
     acc = build()
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="state"):
         acc.load_state_dict(state)
@@ -271,7 +266,7 @@ def test_dense_gradient_with_more_dims_than_declared_is_rejected(make):
     acc = make.dense(shape=(3,))
     assert acc.apply_grad([1.0, 2.0, 3.0])
     state = {**acc.state_dict(), "log.0.0.total": np.ones(6, np.float32)}
-    with_header(state, lambda header: _first(header).update(forms=[[3, 2]]))
+    state = with_header(state, lambda header: _first(header).update(forms=[[3, 2]]))
     restored = make.dense(shape=(3,))
     with unchanged(restored), pytest.raises(gq.InvalidArgumentError, match="state: expected"):
         restored.load_state_dict(state)

@@ -48,6 +48,9 @@ CALLS = {
     "last_sequence": lambda acc: acc.last_sequence("w"),
     "worker": lambda acc: acc.worker("w"),
     "stats": lambda acc: acc.stats(),
+    "observe_arrivals": lambda acc: acc.observe_arrivals(),
+    "arrivals": lambda acc: acc.arrivals(),
+    "suggest_num_required": lambda acc: acc.suggest_num_required(),
 }
 
 

@@ -40,9 +40,6 @@ def test_invalid_stale_gradient_still_raises(acc):
 
 def test_num_required_does_not_wrap(acc):
     accept(acc, [0], [1.0])
-    for number in (0, -1):
-        with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match=f"must be positive, but was {number}"):
-            acc.take_grad(number)
     for number in (2**31, 2**32 + 1):
         with unchanged(acc), pytest.raises(gq.DeadlineExceededError) as caught:
             acc.take_grad(number, timeout=0)

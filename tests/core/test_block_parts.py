@@ -12,6 +12,7 @@ from gradquorum.core.engine import get_engine
 from gradquorum.core.engine.records import DenseParts, ReducerSpec, SparseParts
 from tests.support import assert_same_bits, available_engines, flushed_subnormals
 
+_native = pytest.importorskip("gradquorum._native", exc_type=ImportError)
 pytestmark = pytest.mark.skipif("native" not in available_engines(), reason="needs both engines")
 
 PAIRS = [
@@ -132,8 +133,6 @@ BAD = {
 
 @pytest.mark.parametrize("name", BAD)
 def test_native_import_rejects_an_invalid_sparse_block(name):
-    from gradquorum import _native
-
     reducer = _native.SparseReducer("float32", "float32", "MEAN", 1)
     reducer.import_block(**GOOD)
     with pytest.raises((ValueError, TypeError)):
@@ -141,8 +140,6 @@ def test_native_import_rejects_an_invalid_sparse_block(name):
 
 
 def test_native_import_validates_its_copy_of_concurrently_modified_ids():
-    from gradquorum import _native
-
     reducer = _native.SparseReducer("float32", "float32", "MEAN", 1)
     ids, rows = np.arange(10**5), np.ones((10**5, 1), np.float32)
     good_and_bad = np.tile([0, 10**9], 10**6)
@@ -165,8 +162,6 @@ def test_native_import_validates_its_copy_of_concurrently_modified_ids():
     "bad", [{"count": 0}, {"count": -1}, {"total": None}, {"total": np.ones((1, 2), np.float32)}], ids=repr
 )
 def test_native_import_rejects_an_invalid_dense_block(bad):
-    from gradquorum import _native
-
     reducer = _native.DenseReducer("float32", "float32", "MEAN", 1)
     good = {"total": np.ones(2, np.float32), "summed": False, "weight": 1.0, "compacted": False, "count": 1}
     reducer.import_block(**good)
@@ -175,8 +170,6 @@ def test_native_import_rejects_an_invalid_dense_block(bad):
 
 
 def test_native_export_rejects_a_block_of_the_wrong_type():
-    from gradquorum import _native
-
     sparse = _native.SparseReducer("float32", "float32", "MEAN", 1)
     dense = _native.DenseReducer("float32", "float32", "MEAN", 1)
     with pytest.raises(TypeError):

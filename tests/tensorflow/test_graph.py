@@ -128,6 +128,7 @@ def test_row_shape_that_differs_from_earlier_gradients_is_rejected(tf, gqtf, in_
             with pytest.raises(tf.errors.InvalidArgumentError, match=words):
                 session.run(apply, {values: np.ones(wrong)})
         assert session.run(take).values.tolist() == [[1.0, 1.0]]
+        assert acc._backend._store.num_held == 0  # The take has freed the gradients that the gate rejected.
 
 
 def test_means_are_correct_with_concurrent_workers(tf, built, run_thread):
@@ -315,21 +316,6 @@ def test_gradients_are_freed_with_their_session(tf, built):
         assert other.run(built.count) == 1
         assert num_held(built) == 1
         assert rows(other.run(built.take, {built.number: 1})) == [(1, 7.0)]
-
-
-def test_gradient_rejected_by_the_gate_is_freed_by_the_next_take(tf, gqtf, in_graph):
-    v1 = tf.compat.v1
-    with in_graph.build():
-        acc = gqtf.SparseConditionalAccumulator(tf.float32)
-        values = v1.placeholder(tf.float32)
-        apply, take = acc.apply_grad([1], values), acc.take_grad(1)
-    in_graph.acc = acc
-    with in_graph.session() as session:
-        session.run(apply, {values: np.ones((1, 2))})
-        with pytest.raises(tf.errors.InvalidArgumentError, match="expected values dim 1 to be 2, got 3"):
-            session.run(apply, {values: np.ones((1, 3))})
-        assert session.run(take).values.tolist() == [[1.0, 1.0]]
-        assert num_held(in_graph) == 0
 
 
 @patches_python

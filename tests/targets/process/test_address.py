@@ -71,7 +71,9 @@ def test_server_leaves_no_folder_if_listen_fails(tmp_path, monkeypatch):
 
 
 def test_error_for_a_missing_server_says_how_to_start_one(tmp_path):
-    with pytest.raises(gq.UnavailableError, match=f"has ended or.*gradquorum serve --address {tmp_path}/server"):
+    with pytest.raises(
+        gq.UnavailableError, match=f"no server.*has ended or.*gradquorum serve --address {tmp_path}/server"
+    ):
         gq.SparseConditionalAccumulator("float32", (5, 1), "emb", target=tmp_path / "server")
 
 
@@ -161,11 +163,17 @@ def test_closing_a_server_keeps_the_files_of_its_replacement(tmp_path):
         assert not any(path.parent.iterdir())
 
 
+def dead_directory(folder=None):
+    """Create the directory that a killed server would leave behind."""
+    directory = Path(tempfile.mkdtemp(prefix="gradquorum-", dir=folder))
+    Path(directory, "server.key").touch()
+    os.utime(Path(directory, "server.key"), (0, 0))
+    return directory
+
+
 def test_new_server_removes_the_temp_dir_of_a_killed_server():
-    directories = [tempfile.mkdtemp(prefix="gradquorum-") for _ in range(2)]
-    for directory in directories:
-        Path(directory, "server.key").touch()
-    os.utime(Path(directories[0], "server.key"), (0, 0))
+    directories = dead_directory(), tempfile.mkdtemp(prefix="gradquorum-")
+    Path(directories[1], "server.key").touch()
     with gq.Server() as server:
         os.utime(server.address + ".key", (0, 0))
         gq.Server().close()
@@ -178,14 +186,6 @@ def test_error_for_a_closed_temporary_server_does_not_suggest_a_restart():
         address = server.address
     with pytest.raises(gq.UnavailableError, match=r"it has ended$"):
         gq.attach("emb", address)
-
-
-def dead_directory(folder=None):
-    """Create the directory that a killed server would leave behind."""
-    directory = Path(tempfile.mkdtemp(prefix="gradquorum-", dir=folder))
-    Path(directory, "server.key").touch()
-    os.utime(Path(directory, "server.key"), (0, 0))
-    return directory
 
 
 def test_cleanup_keeps_user_files_in_a_killed_servers_directory():

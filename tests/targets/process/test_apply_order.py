@@ -144,17 +144,12 @@ def test_too_long_worker_name_is_rejected_without_side_effects(server, num_rows,
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("num_members", [messages.MAX_MEMBERS, messages.MAX_MEMBERS + 1])
-def test_group_with_too_many_members_is_rejected_and_the_session_continues(server, num_members):
-    specs = {f"{number}": gq.DenseSpec("float32", ()) for number in range(num_members)}
+def test_group_may_have_as_many_members_as_the_limit(server):
+    specs = {f"{number}": gq.DenseSpec("float32", ()) for number in range(messages.MAX_MEMBERS)}
     with gq.SparseConditionalAccumulator("float32", target=server.address) as acc:
-        if num_members > messages.MAX_MEMBERS:
-            with pytest.raises(gq.InvalidArgumentError, match=r"at most 4096 members.*several groups"):
-                gq.AccumulatorGroup(specs, "many", target=server.address)
-        else:
-            with gq.AccumulatorGroup(specs, "many", target=server.address) as group:
-                assert group.apply(dict.fromkeys(specs, 1.0))
-                assert len(group.take(1)) == num_members
+        with gq.AccumulatorGroup(specs, "many", target=server.address) as group:
+            assert group.apply(dict.fromkeys(specs, 1.0))
+            assert len(group.take(1)) == messages.MAX_MEMBERS
         assert acc.num_accumulated() == 0
 
 

@@ -18,6 +18,8 @@ from tests.support import TIMEOUT, accept, num_blocked, wait_until
 from tests.targets.process.rows import ROWS, sparse
 from tests.targets.process.running import exit_code, start_connected
 
+LARGE_ROWS = np.ones((20_000, 4), np.float32)
+
 
 def test_server_rejects_gradients_over_max_bytes_and_loses_nothing(tmp_path):
     with gq.Server(tmp_path / "server", max_bytes=100_000) as server:
@@ -113,23 +115,21 @@ def test_apply_fails_at_once_if_waiting_for_pending_takes_cannot_help(tmp_path, 
     monkeypatch.setattr(
         MemoryBudget, "retractable_since", property(lambda _: looks.append(1) or len(looks) // 20 * 1e99)
     )
-    rows = np.ones((20_000, 4), np.float32)
     with gq.Server(tmp_path / "server", max_bytes=300_000) as server:
         acc = sparse(server.address, on_full="block", compact=False)
-        accept(acc, np.arange(6000), rows[:6000])
+        accept(acc, np.arange(6000), LARGE_ROWS[:6000])
         with pytest.raises(error):
-            acc.apply_grad(np.arange(num_rows), rows[:num_rows], local_step=None, timeout=0)
+            acc.apply_grad(np.arange(num_rows), LARGE_ROWS[:num_rows], local_step=None, timeout=0)
     assert looks == []
 
 
 def test_buffered_apply_resumes_after_a_take_on_another_accumulator(tmp_path, run_thread):
-    rows = np.ones((20_000, 4), np.float32)
     with gq.Server(tmp_path / "server", max_bytes=800_000) as server:
         full, empty = (sparse(server.address, shared_name=name, on_full="block") for name in ("full", "empty"))
-        accept(full, np.arange(20_000), rows)
+        accept(full, np.arange(20_000), LARGE_ROWS)
         take = run_thread(empty.take_grad, 1)
         wait_until(lambda: server._service.registry._accumulators["empty"].state._queue, "a waiting take")
-        call = run_thread(empty.apply_grad, np.arange(20_000), rows, timeout=TIMEOUT)
+        call = run_thread(empty.apply_grad, np.arange(20_000), LARGE_ROWS, timeout=TIMEOUT)
         wait_until(lambda: server._service.budget.waiting, "an apply that waits")
         full.take_grad(1)
         assert call.result()
@@ -137,12 +137,11 @@ def test_buffered_apply_resumes_after_a_take_on_another_accumulator(tmp_path, ru
 
 
 def test_accumulator_dropped_in_the_server_process_frees_its_budget(tmp_path):
-    rows = np.ones((20_000, 4), np.float32)
     with gq.Server(tmp_path / "server", max_bytes=800_000) as server:
         acc, dropped = sparse(server.address), sparse(server)
-        accept(dropped, np.arange(20_000), rows)
+        accept(dropped, np.arange(20_000), LARGE_ROWS)
         del dropped
-        accept(acc, np.arange(20_000), rows)
+        accept(acc, np.arange(20_000), LARGE_ROWS)
 
 
 @pytest.mark.parametrize("on_full", ["raise", "block"])
@@ -182,11 +181,10 @@ def test_polling_for_memory_does_not_scale_with_blocked_applies(tmp_path, monkey
 
 @pytest.mark.parametrize("closed", ["handle", "server"])
 def test_close_cancels_an_apply_waiting_for_server_memory(tmp_path, run_thread, closed):
-    rows = np.ones((20_000, 4), np.float32)
     with gq.Server(tmp_path / "server", max_bytes=800_000) as server:
         acc = sparse(server.address, on_full="block")
-        accept(acc, np.arange(20_000), rows)
-        call = run_thread(acc.apply_grad, np.arange(20_000), rows, local_step=None)
+        accept(acc, np.arange(20_000), LARGE_ROWS)
+        call = run_thread(acc.apply_grad, np.arange(20_000), LARGE_ROWS, local_step=None)
         wait_until(lambda: server._service.budget.waiting, "an apply that waits")
         (acc if closed == "handle" else server).close()
         assert isinstance(call.error(), gq.CancelledError)
@@ -215,12 +213,11 @@ def test_apply_interrupted_while_waiting_for_server_memory_never_counts(tmp_path
 
 @pytest.mark.slow
 def test_buffers_cached_by_idle_connections_are_reclaimed_for_a_blocked_apply(tmp_path, run_thread):
-    rows = np.ones((20_000, 4), np.float32)
     with gq.Server(tmp_path / "server", max_bytes=1_200_000) as server:
         acc = sparse(server.address, on_full="block")
 
         def work():
-            return sum(bool(acc.apply_grad(np.arange(20_000), rows, local_step=None)) for _ in range(10))
+            return sum(bool(acc.apply_grad(np.arange(20_000), LARGE_ROWS, local_step=None)) for _ in range(10))
 
         calls = [run_thread(work) for _ in range(4)]
         count = 0
@@ -231,19 +228,18 @@ def test_buffers_cached_by_idle_connections_are_reclaimed_for_a_blocked_apply(tm
 
 @pytest.mark.parametrize("on_full", ["raise", "block"])
 def test_buffer_cached_by_an_idle_worker_does_not_starve_others(tmp_path, on_full):
-    rows = np.ones((20_000, 4), np.float32)
     with gq.Server(tmp_path / "server", max_bytes=1_000_000) as server:
         acc = sparse(server.address, on_full=on_full)
         for size in (20_000, 1):  # The second reply tells the client that the first buffer is free.
-            accept(acc, np.arange(size), rows[:size])
+            accept(acc, np.arange(size), LARGE_ROWS[:size])
             assert acc.take_grad(1).num_gradients == 1
         idle = session.client_of(server.address).check_out()
         assert [len(memory) for memory in idle.free.values()] == [server._service.budget.held_bytes]
-        accept(acc, np.arange(20_000), rows, timeout=TIMEOUT)
+        accept(acc, np.arange(20_000), LARGE_ROWS, timeout=TIMEOUT)
         session.client_of(server.address).check_in(idle)
         assert acc.take_grad(1).num_gradients == 1
-        accept(acc, np.arange(20_000), rows, timeout=TIMEOUT)  # This connection's buffer was reclaimed.
-        np.testing.assert_array_equal(acc.take_grad(1).values, rows)
+        accept(acc, np.arange(20_000), LARGE_ROWS, timeout=TIMEOUT)  # This connection's buffer was reclaimed.
+        np.testing.assert_array_equal(acc.take_grad(1).values, LARGE_ROWS)
 
 
 def test_zero_copy_gradient_needs_no_memory_beyond_its_buffer(tmp_path, monkeypatch):
@@ -323,11 +319,10 @@ def test_apply_succeeds_if_a_take_becomes_final_during_the_budget_check(tmp_path
 
 def test_nonblocking_apply_over_budget_raises_despite_continuous_takes(tmp_path, monkeypatch, run_thread):
     monkeypatch.setattr(MemoryBudget, "retractable_since", property(lambda _: time.monotonic() - 0.1))
-    rows = np.ones((20_000, 4), np.float32)
     with gq.Server(tmp_path / "server", max_bytes=800_000) as server:
         acc = sparse(server.address)
-        accept(acc, np.arange(20_000), rows)
-        assert isinstance(run_thread(acc.apply_grad, np.arange(20_000), rows).error(), gq.ResourceExhaustedError)
+        accept(acc, np.arange(20_000), LARGE_ROWS)
+        assert isinstance(run_thread(acc.apply_grad, np.arange(20_000), LARGE_ROWS).error(), gq.ResourceExhaustedError)
 
 
 def test_apply_succeeds_if_another_apply_disconnects_during_the_budget_check(tmp_path, monkeypatch, run_thread):
@@ -354,10 +349,9 @@ def test_apply_succeeds_if_another_apply_disconnects_during_the_budget_check(tmp
 @pytest.mark.slow
 @pytest.mark.parametrize("on_full", ["raise", "block"])
 def test_load_state_dict_waits_for_the_memory_of_a_recent_take(tmp_path, run_thread, on_full):
-    rows = np.ones((20_000, 4), np.float32)
     with gq.Server(tmp_path / "server", max_bytes=1_000_000) as server:
         acc, other = (sparse(server.address, on_full=on_full) for _ in range(2))
-        accept(acc, np.arange(20_000), rows)
+        accept(acc, np.arange(20_000), LARGE_ROWS)
         state = acc.state_dict()
         acc.take_grad(1)
         run_thread(other.load_state_dict, state).result()
@@ -410,14 +404,13 @@ def test_apply_has_one_timeout_for_the_server_and_accumulator_budgets(monkeypatc
     def wait_until_it_is_late(self, peer, hosted, handle, num_bytes, deadline, options):
         deadline.at = 0.0
 
-    rows = np.ones((20_000, 4), np.float32)
     with gq.Server() as server:
         acc = sparse(server.address, on_full="block", max_bytes=481_000, compact=False, engine="reference")
-        accept(acc, np.arange(20_000), rows)
+        accept(acc, np.arange(20_000), LARGE_ROWS)
         monkeypatch.setattr(MemoryBudget, "wait", wait_until_it_is_late)
         began = time.monotonic()
         with pytest.raises(gq.DeadlineExceededError):
-            acc.apply_grad(np.arange(size), rows[:size], local_step=None, timeout=20.0)
+            acc.apply_grad(np.arange(size), LARGE_ROWS[:size], local_step=None, timeout=20.0)
         assert time.monotonic() - began < 10
 
 

@@ -236,11 +236,6 @@ def test_new_server_at_the_same_address_works_and_old_handles_raise(hosts, name)
     old.close()
 
 
-def test_missing_server_raises_unavailable_error(tmp_path):
-    with pytest.raises(gq.UnavailableError, match="no server"):
-        sparse(str(tmp_path / "nobody"))
-
-
 def test_client_out_of_descriptors_raises_and_its_session_continues(hosts):
     hosts.start()
     with sparse(hosts.address) as acc:

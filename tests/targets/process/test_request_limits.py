@@ -22,8 +22,9 @@ def _session_survives(server):
 def test_large_request_is_refused_before_it_is_sent(server, number, prefix):
     with pytest.raises(
         gq.InvalidArgumentError, match=f"nothing was sent.* {MAX_MEMBERS} members.* {MAX_MESSAGE_BYTES} "
-    ):
+    ) as caught:
         gq.AccumulatorGroup(members(number, prefix), target=server.address)
+    assert "several groups" in str(caught.value).partition(f"at most {MAX_MEMBERS} members")[2]
 
 
 @pytest.mark.slow
