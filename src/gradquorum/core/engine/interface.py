@@ -343,7 +343,7 @@ class AbstractEngine(ABC):
 
     @abstractmethod
     def step_adam(
-        self, step: AdamStep, table: AdamTable, ids: NDArray[np.int64] | None, values: Floats, num_threads: int
+        self, step: AdamStep, table: AdamTable, ids: NDArray[np.int64] | None, values: Floats, num_threads: int, /
     ) -> None:
         """Apply a full Adam update in place to all rows and their moments. The thread count does not affect the result.
 

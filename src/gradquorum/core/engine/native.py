@@ -44,7 +44,7 @@ from gradquorum._native import (
     update_rows,
 )
 from gradquorum.core.dtypes import is_bfloat16, real_dtype
-from gradquorum.core.engine.dense_adam import AdamStep, AdamTable, Backlog, DeferTask, Floats
+from gradquorum.core.engine.dense_adam import AdamTable, Backlog, DeferTask, Floats
 from gradquorum.core.engine.interface import (
     AbstractDenseReducer,
     AbstractEngine,
@@ -226,12 +226,12 @@ class NativeEngine(AbstractEngine):
     tensor_memory = (TensorMemory,)
     coo_memory = staticmethod(coo_memory)  # A Python wrapper would slow down the fast path.
     coo_tensors = staticmethod(coo_tensors)
-
-    def update_batch(self) -> UpdateBatch:
-        return UpdateBatch()
-
-    def adam_batch(self) -> AdamBatch:
-        return AdamBatch()
+    fence = staticmethod(fence)
+    hash_references = staticmethod(hash_references)
+    step_adam = staticmethod(step_adam)
+    trim_memory = staticmethod(trim_memory)
+    update_batch = UpdateBatch
+    adam_batch = AdamBatch
 
     def sparse_reducer(self, spec: ReducerSpec) -> AbstractSparseReducer:
         return _SparseReducer(spec)
@@ -279,11 +279,6 @@ class NativeEngine(AbstractEngine):
             rows = rows.copy()
         return merge_rows(ids, rows, num_threads)
 
-    def step_adam(
-        self, step: AdamStep, table: AdamTable, ids: NDArray[np.int64] | None, values: Floats, num_threads: int
-    ) -> None:
-        step_adam(step, table, ids, values, num_threads)
-
     def defer_adam_many(self, tasks: Sequence[DeferTask], num_threads: int) -> list[bool]:
         return defer_adam_many(tuple(tasks), num_threads)
 
@@ -309,15 +304,6 @@ class NativeEngine(AbstractEngine):
     ) -> None:
         draw_uniform(key, low, span, ids, table, slots)
 
-    def fence(self) -> None:
-        fence()
-
-    def hash_references(self, containers: list[object]) -> int:
-        return hash_references(containers)
-
     def share_openmp_threads(self) -> None:
         if not may_be_forked_child() and adopt_openmp():
             at_fork(before=end_openmp_team)
-
-    def trim_memory(self, min_bytes: int = 0) -> int:
-        return trim_memory(min_bytes)
