@@ -15,8 +15,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from gradquorum.api.groups import AccumulatorGroup
-from gradquorum.api.internal import apply_quietly, mark_pooled, spec_of, target_of
+from gradquorum.api.internal import mark_pooled, spec_of, target_of
 from gradquorum.core.errors import GradQuorumError, InvalidArgumentError
+from gradquorum.core.inputs.slices import check_group
 from gradquorum.core.values.receipts import ApplyStatus
 from gradquorum.pool.loop import AbstractPool, AbstractWork, Chief, Steps
 from gradquorum.pool.mirror.anatomy import Anatomy
@@ -293,16 +294,10 @@ class _Job(AbstractJob):
             raise InvalidArgumentError(
                 f"gradient_of: must return a mapping or a pair (mapping, output); got {type(gradient).__name__}"
             )
-        status = submit(self._group, gradient, task, task.weight)
-        result = status is not ApplyStatus.SKIPPED, output
+        # The batch's slot is the worker's name, so the group rejects a second gradient for the same batch. The public
+        # `apply` would warn about a stale gradient for step 0, as if we had forgotten to pass the step.
+        group = self._group
+        checked = check_group(group._spec.members, gradient)
+        receipt = group._apply(checked, task.local_step, task.slot, None, task.weight, True, None, is_direct=False)
+        result = receipt.status is not ApplyStatus.SKIPPED, output
         return Answer(Packer(stays_here=self._is_inline).add(result, "the output of gradient_of").finish())
-
-
-def submit(group: AccumulatorGroup, gradient: Mapping[str, Any], task: Task, weight: float = 1.0) -> ApplyStatus:
-    """Submit the gradient of one batch, and return the status from its receipt.
-
-    The group accepts one gradient per worker in each step. This function passes `task.slot`, the batch's index within
-    the step, as the worker's name. So the group rejects a second gradient for the same batch. If the step has already
-    finished, the group drops the gradient as stale.
-    """
-    return apply_quietly(group, gradient, task.local_step, task.slot, weight).status
