@@ -18,7 +18,7 @@ class LocalPath(click.Path):
     ) -> str | bytes | os.PathLike[str]:
         """Return the validated path."""
         try:
-            path = check_path("path", value, "a local path")
+            path = check_path(None, value, "a local path")
         except InvalidArgumentError as error:
-            self.fail(str(error).removeprefix("path: "), param, ctx)
+            self.fail(str(error), param, ctx)
         return super().convert(path, param, ctx)

@@ -63,7 +63,7 @@ def write_arrays(
         InvalidArgumentError: the path is invalid, or safetensors cannot represent the data. Nothing was written.
         OSError: the write failed. An existing file is unchanged.
     """
-    target, header = as_file_path(path), make_header(arrays, metadata)
+    target, header = check_path("path", path), make_header(arrays, metadata)
     with replacing(target, mode=mode, suffix=suffix) as file:
         return write_content(file, header, arrays)
 
@@ -129,13 +129,14 @@ def read_linked(path: str | os.PathLike[str]) -> tuple[State, Link | None]:
     link = Link.from_metadata(metadata)
     if link is None:
         return state, None
-    journal = journal_path(as_file_path(path))
+    where = check_path("path", path)
+    journal = journal_path(where)
     try:
         with _reading(journal) as (file, num_bytes):
             return replay(state, read_records(file, num_bytes, link)), link
     except FileNotFoundError as error:
         raise InvalidArgumentError(
-            f"{as_file_path(path)}: the checkpoint is damaged: its journal {journal}, which holds the latest "
+            f"{where}: the checkpoint is damaged: its journal {journal}, which holds the latest "
             "gradients, is missing. Always copy or move both files together"
         ) from DamageError(error)
 
@@ -169,7 +170,7 @@ def _is_format_1(content: Content) -> bool:
 @contextlib.contextmanager
 def _reading(path: str | os.PathLike[str]) -> Iterator[tuple[IO[bytes], int]]:
     """Open a regular file and yield it with its size. Turn a `DamageError` into an error that names the file."""
-    where = as_file_path(path)
+    where = check_path("path", path)
     with open_to_read(where) as file:
         status = os.fstat(file.fileno())
         if not stat.S_ISREG(status.st_mode):
@@ -182,8 +183,3 @@ def _reading(path: str | os.PathLike[str]) -> Iterator[tuple[IO[bytes], int]]:
             ) from error
         except MemoryError as error:
             raise ResourceExhaustedError(f"no memory to read the {status.st_size:,} bytes of {where}") from error
-
-
-def as_file_path(path: object) -> str:
-    """Return the result of `check_path` for an argument named ``path``."""
-    return check_path("path", path)
