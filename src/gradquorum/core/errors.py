@@ -9,20 +9,6 @@ import reprlib
 import sys
 from typing import ClassVar
 
-__all__ = [
-    "CancelledError",
-    "CheckpointError",
-    "ClosedError",
-    "DeadlineExceededError",
-    "GradQuorumError",
-    "InvalidArgumentError",
-    "InvalidDTypeError",
-    "ResourceExhaustedError",
-    "StaleGradientWarning",
-    "UnavailableError",
-    "UnsupportedSystemError",
-]
-
 _MAX_SHOWN = 400
 """The most characters of a value that a message shows."""
 

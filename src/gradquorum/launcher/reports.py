@@ -6,7 +6,6 @@ import atexit
 import functools
 import multiprocessing
 import multiprocessing.util
-import os
 from collections.abc import Callable, Iterator, Sequence
 
 from gradquorum.core.values.text import printable
@@ -23,7 +22,7 @@ def call_at_exit(report: Callable[[], None]) -> None:
     def register_in_child(_: object = None) -> None:
         multiprocessing.util.Finalize(None, report, exitpriority=0)
 
-    if "--quiet" in os.environ.get(notes.OPTIONS_VARIABLE, "").split():
+    if notes.has_option("--quiet"):
         return
     atexit.register(report)
     # A child of `multiprocessing` may skip `atexit` hooks. It runs only the finalizers that it has registered itself.

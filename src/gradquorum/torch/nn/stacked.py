@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.arguments import check_count
 from gradquorum.torch import _compat
+from gradquorum.torch.nn.embeddings import check_mode
 from gradquorum.torch.nn.stacked_ids import Layout, join_bags
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
@@ -306,8 +307,7 @@ class StackedEmbeddingBag(AbstractStack[nn.EmbeddingBag]):
     ) -> None:
         layout = Layout(num_embeddings, padding_idx)
         dim = check_count("embedding_dim", embedding_dim)
-        if mode not in ("sum", "mean", "max"):
-            raise InvalidArgumentError(f"mode: expected 'sum', 'mean' or 'max', got {mode!r}")
+        check_mode(mode)
         # A bag never reads a padding row, so the first one can stand in for all of them.
         padding_row = min(layout.padding_rows, default=None)
         embedding = nn.EmbeddingBag(
