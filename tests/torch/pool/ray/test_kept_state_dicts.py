@@ -43,6 +43,16 @@ def test_random_programs_get_pytorchs_result_or_an_error(kind, seed):
         keeping.run_program(seed, model, twin, kept, step, twins_step, pool.gathered)
 
 
+def test_assign_before_the_optimizers_step_keeps_the_gradient():
+    model = torch.nn.Sequential(torch.nn.Embedding(4, 1, sparse=True))
+    optimizer = gqt.optim.SGD(model.parameters(), 1.0)
+    with gqt.WorkerPool(model, 0, batches_per_step=1, target=Target(1), optimizer=optimizer) as pool:
+        for _ in pool.backward(lambda model, ids: model(ids).sum(), [torch.tensor([1])]):
+            pool.parameters.assign("0.weight", [1], [[10.0]])
+            optimizer.step()
+    assert model[0].weight[1].item() == 9
+
+
 @pytest.mark.parametrize("kind", KINDS)
 def test_state_dict_raises_once_the_shards_have_changed_the_table(kind, tmp_path):
     model = keeping.make_model(kind)
