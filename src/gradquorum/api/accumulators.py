@@ -40,9 +40,9 @@ class ConditionalAccumulatorBase(AbstractAccumulator[R], Generic[R]):
     def __init__(
         self, member: SparseSpec | DenseSpec, shared_name: str | None, name: str, arguments: Mapping[str, Any]
     ) -> None:
-        """Open the accumulator. `arguments` holds the keyword-only arguments of the subclass's constructor."""
+        """Open the accumulator. `arguments` holds the arguments of the subclass's constructor, by name."""
         self._member = member
-        options = Options(**{option: arguments[option] for option in Options._fields})
+        options = Options.among(arguments)
         # A `RoundSpec` describes one or more tensors by name. This accumulator has one tensor, named "".
         super().__init__(RoundSpec(type(self).__name__, {"": member}, options), shared_name, name, arguments["target"])
 
@@ -285,21 +285,7 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase[SparseGradient]):
         num_threads: int | None = None,
         engine: Literal["native", "reference"] | None = None,
     ) -> None:
-        arguments = {
-            "target": target,
-            "order": order,
-            "compact": compact,
-            "accumulate_dtype": accumulate_dtype,
-            "on_nonfinite": on_nonfinite,
-            "expected_workers": expected_workers,
-            "max_per_worker": max_per_worker,
-            "max_bytes": max_bytes,
-            "on_full": on_full,
-            "staleness": staleness,
-            "num_threads": num_threads,
-            "engine": engine,
-        }
-        super().__init__(SparseSpec(dtype, shape, reduction_type), shared_name, name, arguments)
+        super().__init__(SparseSpec(dtype, shape, reduction_type), shared_name, name, locals())
 
     def apply_grad(
         self,
@@ -516,21 +502,7 @@ class ConditionalAccumulator(ConditionalAccumulatorBase[NDArray[Any]]):
         num_threads: int | None = None,
         engine: Literal["native", "reference"] | None = None,
     ) -> None:
-        arguments = {
-            "target": target,
-            "order": order,
-            "compact": compact,
-            "accumulate_dtype": accumulate_dtype,
-            "on_nonfinite": on_nonfinite,
-            "expected_workers": expected_workers,
-            "max_per_worker": max_per_worker,
-            "max_bytes": max_bytes,
-            "on_full": on_full,
-            "staleness": staleness,
-            "num_threads": num_threads,
-            "engine": engine,
-        }
-        super().__init__(DenseSpec(dtype, shape, reduction_type), shared_name, name, arguments)
+        super().__init__(DenseSpec(dtype, shape, reduction_type), shared_name, name, locals())
 
     def apply_grad(
         self,

@@ -83,19 +83,7 @@ class AccumulatorGroup(AbstractAccumulator[GroupGradient]):
         num_threads: int | None = None,
         engine: Literal["native", "reference"] | None = None,
     ) -> None:
-        options = Options(
-            order=order,
-            compact=compact,
-            accumulate_dtype=accumulate_dtype,
-            on_nonfinite=on_nonfinite,
-            expected_workers=expected_workers,
-            max_per_worker=max_per_worker,
-            max_bytes=max_bytes,
-            on_full=on_full,
-            staleness=staleness,
-            num_threads=num_threads,
-            engine=engine,
-        )
+        options = Options.among(locals())
         specs = check_members(members)
         super().__init__(RoundSpec(type(self).__name__, specs, options), shared_name, name, target)
 

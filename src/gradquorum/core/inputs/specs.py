@@ -199,6 +199,11 @@ class Options(_Options):
         self = super().__new__(cls, **options)
         return self._replace(**self._checked())
 
+    @classmethod
+    def among(cls, arguments: Mapping[str, object]) -> Self:
+        """Validate the options among a constructor's arguments."""
+        return cls(**{name: arguments[name] for name in cls._fields})
+
     def __getnewargs_ex__(self) -> tuple[tuple[()], dict[str, Any]]:
         return (), self._asdict()
 
