@@ -7,7 +7,7 @@ import gradquorum as gq
 from gradquorum.core.host import control
 from gradquorum.core.rounds.state import AccumulatorState
 from gradquorum.core.rounds.waiters import Handle
-from gradquorum.targets.codec import from_worker
+from gradquorum.core.values.text import from_worker
 from gradquorum.targets.process.protocol import messages as m
 from gradquorum.targets.process.protocol.control import from_control
 

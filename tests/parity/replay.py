@@ -10,7 +10,7 @@ import re
 import numpy as np
 
 import gradquorum as gq
-from gradquorum.api.internal import member_of
+from gradquorum.api.receiver import member_of
 from gradquorum.core.inputs.validation import check_sparse
 from tests.parity.programs import from_plain, to_plain
 

@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from gradquorum.api.internal import spec_of
 from gradquorum.core.engine.partition import parts_of
 from gradquorum.tables import checkpoint
 from gradquorum.tables import folder as folders
@@ -18,7 +17,7 @@ from gradquorum.tables.table_set import TableSet
 SPREADS = [(1, None), (2, None), (3, None), (8, None), (3, (4, 9)), (3, (-5, 1000))]
 OPTIMIZER = gq.optim.SparseAdam()
 SPEC = TableSpec((13, 2), np.dtype("float32"))
-OPTIONS = spec_of(gq.SparseConditionalAccumulator("float32")).options
+OPTIONS = gq.SparseConditionalAccumulator("float32")._spec.options
 SETTINGS = Settings({"emb": SPEC}, {"emb": OPTIMIZER}, None, None, OPTIONS)
 
 

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 import gradquorum as gq
-from gradquorum.api.internal import take_as
 from tests.support import TIMEOUT, wait_for_waiters
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
@@ -237,7 +236,7 @@ def test_resumed_program_may_count_from_an_earlier_step(kind, save, restore, cap
 def test_round_of_an_interrupted_take_is_restored_once(kind, save, restore):
     acc = filled(kind)
     with pytest.raises(ZeroDivisionError):
-        take_as(acc.accumulator_ref, 2, None, False, lambda _: 1 / 0)
+        acc.accumulator_ref._take_as(2, None, False, lambda _: 1 / 0)
     restore(save(acc=acc), acc=acc)
     assert acc.accumulator_ref.num_undelivered == 1
     assert kind.take(acc, 2) == 3

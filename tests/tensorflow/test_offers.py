@@ -118,7 +118,7 @@ def test_round_of_an_interrupted_take_is_rolled_back(acc, offers):
     assert acc.take_grad(1, timeout=TIMEOUT).values.tolist() == [[6.0]]
 
 
-def test_cancellation_on_an_unresponsive_server_does_not_block_other_runs(watched, monkeypatch):
+def test_cancellation_on_an_unresponsive_server_does_not_block_other_runs(watched):
     from gradquorum.tensorflow.callbacks.run_finalizers import wait_for_finalizers
 
     withdrawing, go_on = threading.Event(), threading.Event()
@@ -129,10 +129,9 @@ def test_cancellation_on_an_unresponsive_server_does_not_block_other_runs(watche
             return go_on.wait(TIMEOUT) and super().cancel()
 
     class Silent:
-        def submit_take_if(self, num_required, accept):
+        def _submit_take_if(self, num_required, accept):
             return Future()
 
-    monkeypatch.setattr("gradquorum.tensorflow.callbacks.pending_takes.submit_take_if", Silent.submit_take_if)
     offers = watched(Silent())
     number, token = begin(offers)
     del token
@@ -201,11 +200,11 @@ def test_invalid_take_leaves_no_pending_entry(acc, offers):
     assert not offers._takes
 
 
-def test_unconfirmed_delivery_is_logged(watched, run_thread, caplog, monkeypatch):
+def test_unconfirmed_delivery_is_logged(watched, run_thread, caplog):
     class Broken:
         """A target whose connection breaks while the round is being delivered."""
 
-        def submit_take_if(self, num_required, accept):
+        def _submit_take_if(self, num_required, accept):
             future = concurrent.futures.Future()
             future.set_running_or_notify_cancel()
 
@@ -216,7 +215,6 @@ def test_unconfirmed_delivery_is_logged(watched, run_thread, caplog, monkeypatch
             self.taking = run_thread(take)
             return future
 
-    monkeypatch.setattr("gradquorum.tensorflow.callbacks.pending_takes.submit_take_if", Broken.submit_take_if)
     broken = Broken()
     offers = watched(broken)
     number, token = begin(offers)

@@ -103,7 +103,7 @@ class Pacer:
         seconds = since + _first_slice(timeout) - monotonic()
         while True:
             try:
-                published = self._target.wait_for_step(self._worker, step, max(seconds, 0.0))
+                published = self._target.wait_published(step, max(seconds, 0.0), self._worker)
             except DeadlineExceededError as error:
                 need = max(step, error.have + 1)  # If `step` is published, the round has no room for the worker.
                 if monotonic() >= end:

@@ -14,7 +14,6 @@ import jax.numpy as jnp
 import numpy as np
 
 from gradquorum.api.groups import AccumulatorGroup
-from gradquorum.api.internal import build_result, take_as
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.arguments import check_choice, check_count
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
@@ -269,10 +268,10 @@ class MultiSteps:
         group = window.form.group
 
         def build(merged: Any) -> T:
-            built = build_result(group, merged)
+            built = group._build(merged)
             return use([narrow_and_pad(name, spec, built[name], size) for name, spec in group.members.items()])
 
-        return take_as(group, 1, 0.0, False, build)  # Take all accumulated gradients, without waiting.
+        return group._take_as(1, 0.0, False, build)  # Take all accumulated gradients, without waiting.
 
     def _step(self, state: MultiStepsState, params: Any, extra: Any) -> tuple[Any, MultiStepsState]:
         """Run the inner transformation on the accumulated gradients. If it raises, the gradients are kept."""

@@ -15,7 +15,6 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from gradquorum.api.groups import AccumulatorGroup
-from gradquorum.api.internal import mark_pooled, spec_of, target_of
 from gradquorum.core.errors import GradQuorumError, InvalidArgumentError
 from gradquorum.core.inputs.slices import check_group
 from gradquorum.core.values.receipts import ApplyStatus
@@ -99,7 +98,7 @@ class WorkerPool(AbstractPool):
         self._chief = Chief(num_workers, batches_per_step, seed, threads_per_worker, _draw_seed)
         _check_group(group, self._chief.is_inline)
         self._round = _Round(group, self._chief)
-        self._chief.start((), target_of(group).keeps_tables, worker_options)
+        self._chief.start((), group._target.keeps_tables, worker_options)
 
     def apply(
         self,
@@ -155,14 +154,14 @@ def _draw_seed() -> int:
 def _check_group(group: Any, is_inline: bool) -> None:
     if not isinstance(group, AccumulatorGroup):
         raise InvalidArgumentError(f"group: expected an AccumulatorGroup, got {type(group).__name__}")
-    options = spec_of(group).options
+    options = group._spec.options
     got = {name: getattr(options, name) for name in ("order", "max_per_worker", "staleness", "expected_workers")}
     if list(got.values()) != ["worker", 1, "strict", None]:
         raise InvalidArgumentError(
             "group: must be created with order='worker' and max_per_worker=1, and without staleness or "
             f"expected_workers, so that each batch is counted once and in a fixed order; got {got}"
         )
-    if target_of(group).address is None and not is_inline:
+    if group._target.address is None and not is_inline:
         raise InvalidArgumentError(
             "group: expected a group that other processes can reach, got a local one; pass a gradquorum.Server as "
             "target= when you create the group"
@@ -189,7 +188,7 @@ class _Round:
 
     def __init__(self, group: AccumulatorGroup, chief: Chief) -> None:
         self.group, self._chief = group, chief
-        mark_pooled(group)
+        group._has_pool = True
         self._last = group.global_step - 1
         """The `local_step` of the most recent step."""
         self._highest = self._last
@@ -237,7 +236,7 @@ class _Work(AbstractWork[PoolStep]):
             self.job = Parcel(_Job(self._round.group, layout, is_inline=True))
             return
         packer = Packer(is_job=True)
-        address = target_of(self._round.group).address
+        address = self._round.group._target.address
         if isinstance(address, str) and (key := known_key(address)):
             # Workers need the server's authentication key, which a pickled group omits.
             packer.add(Call(remember_key, (address, key)), "key")

@@ -1,22 +1,10 @@
-"""Encodes strings, worker names and receipts for messages to and from an accumulator in a server process or on Ray."""
+"""Encodes receipts and holds for messages to and from an accumulator in a server process or on Ray."""
 
 from __future__ import annotations
 
 from gradquorum.core.rounds.records import Hold, Quota
 from gradquorum.core.system.clock import Deadline
 from gradquorum.core.values.receipts import STATUSES, ApplyReceipt
-from gradquorum.core.values.text import from_text, from_worker, to_text, to_worker
-
-__all__ = [
-    "from_text",
-    "from_worker",
-    "pack_hold",
-    "pack_receipt",
-    "to_text",
-    "to_worker",
-    "unpack_hold",
-    "unpack_receipt",
-]
 
 _STATUS_CODES = {status: code for code, status in enumerate(STATUSES)}
 

@@ -265,13 +265,10 @@ class LocalTarget(AbstractTarget):
         _roll_back_orphaned_takes(host)
         return operation.run(host.state, self._handle)
 
-    def wait_published(self, step: int, timeout: float | None) -> int:
-        return self._state.publication.wait(self._handle, step, Deadline(timeout))
-
-    def wait_for_step(self, worker: int | str, step: int, timeout: float | None) -> int:
-        state = self._checked_host().state
-        wait = StepWait(state, worker, step, Deadline(timeout))
-        return state.publication.wait(self._handle, step, wait.deadline, wait.seconds_left)
+    def wait_published(self, step: int, timeout: float | None, worker: int | str | None = None) -> int:
+        state, deadline = self._checked_host().state, Deadline(timeout)
+        seconds_left = None if worker is None else StepWait(state, worker, step, deadline).seconds_left
+        return state.publication.wait(self._handle, step, deadline, seconds_left)
 
     def join(self, worker: int | str) -> bool:
         self._state.join(self._handle, worker)

@@ -17,7 +17,6 @@ from numpy.typing import NDArray
 
 from gradquorum.api.base import AbstractAccumulator
 from gradquorum.api.groups import AccumulatorGroup
-from gradquorum.api.internal import spec_of
 from gradquorum.api.parameters import Parameters, check_updates
 from gradquorum.core.dtypes import as_dtype
 from gradquorum.core.errors import InvalidArgumentError, show
@@ -221,7 +220,7 @@ class _OptaxUpdate(AbstractUpdate):
 
 def _log_cost_of_dense(group: AbstractAccumulator[Any], params: dict[str, Any]) -> None:
     """Warn if the sparse members have large tables, because each step makes several full passes over them."""
-    tables = [params[name] for name, spec in spec_of(group).members.items() if isinstance(spec, SparseSpec)]
+    tables = [params[name] for name, spec in group._spec.members.items() if isinstance(spec, SparseSpec)]
     num_bytes = sum(table.nbytes for table in tables)
     if num_bytes >= _LARGE_TABLE_BYTES:
         _logger.warning(
@@ -270,8 +269,8 @@ def _members_of(group: AbstractAccumulator[Any], params: Any) -> dict[str, Any]:
     elif not isinstance(params, Mapping):
         raise InvalidArgumentError(f"params: expected a mapping of members to parameters, got {type(params).__name__}")
     found = {}
-    params = renamed(params, spec_of(group).members)
-    for name, spec in spec_of(group).members.items():
+    params = renamed(params, group._spec.members)
+    for name, spec in group._spec.members.items():
         if name not in params:
             raise InvalidArgumentError(
                 f"params: expected a parameter named {name!r}, a member of the group; got {sorted(map(str, params))}"

@@ -9,7 +9,7 @@ import pytest
 import gradquorum as gq
 from gradquorum.core.inputs.specs import Options, RoundSpec
 from gradquorum.core.inputs.validation import check_dense, check_sparse
-from gradquorum.targets.codec import from_worker, to_worker
+from gradquorum.core.values.text import from_worker, to_worker
 from gradquorum.targets.process.protocol import messages as m
 from gradquorum.targets.process.protocol.codec import (
     FROM_CLIENT,

@@ -12,7 +12,7 @@ import tensorflow as tf
 from numpy.typing import NDArray
 
 from gradquorum.api.argument_types import TensorLike
-from gradquorum.api.internal import member_of
+from gradquorum.api.receiver import member_of
 from gradquorum.core.inputs.frameworks import view_of
 from gradquorum.core.inputs.specs import SparseSpec
 from gradquorum.core.inputs.validation import check_sparse

@@ -14,7 +14,6 @@ from typing import Any, cast
 import numpy as np
 from numpy.typing import NDArray
 
-from gradquorum.api.internal import build_result, check_take, submit_take_if, target_of
 from gradquorum.core.errors import CancelledError
 from gradquorum.core.system.clock import monotonic
 from gradquorum.core.system.threads import Daemon, SignalSafeEvent
@@ -170,7 +169,7 @@ class PendingTakes:
         self.before_take(num_required)
         token, is_marked = run_token(functools.partial(self._finalize, number))
         take = _Take(functools.partial(self._listener.ended, number), token, is_marked)
-        take.future = submit_take_if(accumulator, num_required, take.offer)
+        take.future = accumulator._submit_take_if(num_required, take.offer)
         self._takes[number] = take
         _open.add(take)
         # The future keeps its callback. If that referred to the take, the cycle would keep the result in memory.
@@ -185,14 +184,14 @@ class PendingTakes:
         """
         accumulator = self.after_cleanup()
         self.before_take(num_required)
-        target = cast(LocalTarget, target_of(accumulator))
-        immediate = target.immediate_take(check_take(accumulator, num_required, False))
+        target = cast(LocalTarget, accumulator._target)
+        immediate = target.immediate_take(accumulator._check_take(num_required, False))
         try:
             merged = immediate.begin()
             if merged is None:
                 immediate.abandon()
                 return None
-            result = build_result(accumulator, merged)
+            result = accumulator._build(merged)
             token, is_marked = run_token(functools.partial(self._resolve, number, immediate))
             take = self._takes[number] = _Take(lambda: None, token, is_marked)
             take.end()

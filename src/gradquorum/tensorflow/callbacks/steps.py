@@ -12,7 +12,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from gradquorum.api.internal import check_take
 from gradquorum.core.errors import StaleGradientWarning, level_of_caller
 from gradquorum.core.inputs.arrays import as_integer
 from gradquorum.core.system.locks import new_lock
@@ -83,7 +82,7 @@ class StepMonitor:
         streak = self._streak
         if streak is None or streak.num_far_behind < 2 or self._has_backup_workers:
             return
-        quorum = check_take(self._acc, num_required, False)
+        quorum = self._acc._check_take(num_required, False)
         is_current = self._acc.global_step == streak.global_step
         if is_current and self._acc.num_accumulated() < quorum <= streak.num_far_behind:
             self._warn(streak)

@@ -13,7 +13,6 @@ from typing import Any
 import tensorflow as tf
 
 from gradquorum.api.argument_types import TensorLike
-from gradquorum.api.internal import build_result, take_as, target_of
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.rounds.records import Merged
 from gradquorum.targets.local import LocalTarget
@@ -37,10 +36,10 @@ class EagerBackend(AbstractBackend):
         self.reference = accumulator
         self._acc = accumulator
         self._sparse = sparse
-        is_local = isinstance(target_of(accumulator), LocalTarget)
+        is_local = isinstance(accumulator._target, LocalTarget)
         self._operations = OperationsBackend(accumulator, FunctionWait(is_local=is_local), sparse=sparse, dtype=dtype)
         # A server saves its own state. Otherwise a worker that restores its model would rewind all the other workers.
-        if target_of(accumulator).address is None:
+        if accumulator._target.address is None:
             self.checkpoint_state = CheckpointState(accumulator, self._operations.steps.restored)
             self._operations.set_check(functools.partial(changed_models.check_restores, self.checkpoint_state))
 
@@ -59,7 +58,8 @@ class EagerBackend(AbstractBackend):
             with tensorflow_errors():
                 accumulator, number = self._operations.after_cleanup(), plain(num_required)
                 self._operations.before_take(number)
-                return take_as(accumulator, number, None, False, self._as_tensors)
+                tensors: Sequence[tf.Tensor] = accumulator._take_as(number, None, False, self._as_tensors)
+                return tensors
         result = self._traced().take(num_required, name)
         if self._sparse:
             set_static_shapes(result, tf.TensorShape(self._acc.shape))
@@ -67,7 +67,7 @@ class EagerBackend(AbstractBackend):
 
     def _as_tensors(self, merged: Merged) -> list[tf.Tensor]:
         """Convert the mean or sum of the gradients to tensors."""
-        return [as_tensor(array) for array in as_list(build_result(self._acc, merged))]
+        return [as_tensor(array) for array in as_list(self._acc._build(merged))]
 
     def num_accumulated(self, name: str) -> tf.Tensor:
         if not tf.executing_eagerly():

@@ -20,7 +20,6 @@ import numpy as np
 import tensorflow as tf
 from numpy.typing import ArrayLike, NDArray
 
-from gradquorum.api.internal import spec_of, target_of
 from gradquorum.core.checkpoint.container import DamageError, make_header, read_content, write_content
 from gradquorum.core.checkpoint.header import HEADER, header_of, to_json
 from gradquorum.core.checkpoint.spec import to_saved
@@ -76,7 +75,7 @@ class CheckpointState(_compat.Trackable):  # type: ignore[misc]
 
     @property
     def _target(self) -> LocalTarget:
-        return cast(LocalTarget, target_of(self._acc))
+        return cast(LocalTarget, self._acc._target)
 
     @property
     def is_closed(self) -> bool:
@@ -120,7 +119,7 @@ class CheckpointState(_compat.Trackable):  # type: ignore[misc]
             state = read_content(io.BytesIO(content.data), content.size).arrays
             if not _num_gradients(state) and not self.num_pending():  # A step alone suits any accumulator.
                 header = header_of(state)
-                header.spec = to_saved(spec_of(self._acc))
+                header.spec = to_saved(self._acc._spec)
                 state[HEADER] = np.frombuffer(to_json(header), np.uint8)
             return self._target.decode_state(state), _num_gradients(state)
         except (DamageError, InvalidArgumentError) as error:

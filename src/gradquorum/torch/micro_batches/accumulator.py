@@ -10,7 +10,6 @@ from typing import Any, Literal, Protocol, SupportsFloat
 import torch
 
 from gradquorum.api.groups import AccumulatorGroup
-from gradquorum.api.internal import target_of
 from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
 from gradquorum.core.inputs.arguments import check_count
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
@@ -126,7 +125,7 @@ class MicroBatchAccumulator:
             if size:
                 members[_sparse(i)] = sparse_spec(self._parameters[i], dtype, reduction_type)
         self._group = AccumulatorGroup(members, name="micro_batches", target="local", on_nonfinite=on_nonfinite)
-        target = target_of(self._group)
+        target = self._group._target
         assert isinstance(target, LocalTarget)
         self._target = target
         self._target.low_memory(GROWTH)

@@ -12,8 +12,8 @@ from typing import TypeGuard
 
 import torch
 
-from gradquorum.api.internal import current_worker, has_chief_here
 from gradquorum.api.loops import LoopWorker
+from gradquorum.api.receiver import current_worker
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.system.mappings import is_in_shared_mapping
 from gradquorum.torch import _compat
@@ -63,7 +63,7 @@ class _Probe:
         if self._num_steps < MAX_UNCHANGED_STEPS:
             return True
         # A thread may share its memory with a chief that is not updating yet.
-        if not has_chief_here(worker) and all(sample.is_frozen() for sample in self._samples):
+        if not worker._has_chief_here() and all(sample.is_frozen() for sample in self._samples):
             raise InvalidArgumentError(
                 "grad: expected parameters that follow the chief's updates, but this worker's are not shared, and "
                 f"{MAX_UNCHANGED_STEPS} steps have changed none of them. Call model.share_memory() before you start "

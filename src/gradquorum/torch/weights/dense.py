@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch.compiler import is_compiling
 
-from gradquorum.api.parameters import Parameters, num_assigns
+from gradquorum.api.parameters import Parameters
 from gradquorum.api.turns import turn
 from gradquorum.torch import _compat
 from gradquorum.torch._compat import unguarded
@@ -53,7 +53,7 @@ class DenseLayers:
 
     def make_current(self, members: Iterable[str]) -> None:
         """Look up the given members, unless their values are held."""
-        if self.is_held or (turn.token is not None and self._turn == (turn.token, num_assigns(self.params))):
+        if self.is_held or (turn.token is not None and self._turn == (turn.token, self.params._num_assigns)):
             return
         wanted = dict.fromkeys(members if turn.token is None else self.weights)
         if wanted:
@@ -75,7 +75,7 @@ class DenseLayers:
                 if member in self._submitted:  # Make autograd reject a graph that used the previous step's values.
                     self._submitted.remove(member)
                     torch.autograd.graph.increment_version(weight)
-        self._turn = turn.token, num_assigns(self.params)
+        self._turn = turn.token, self.params._num_assigns
 
     @not_compiled
     def hold(self) -> None:

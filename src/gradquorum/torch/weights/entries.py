@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from gradquorum.api.parameters import Parameters, num_assigns
+from gradquorum.api.parameters import Parameters
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.tables.settings import Keying
 from gradquorum.torch import _compat
@@ -46,7 +46,7 @@ class _Source:
         self._version = self._read_version()
 
     def _read_version(self) -> tuple[int, int]:
-        return self.params.step, num_assigns(self.params)
+        return self.params.step, self.params._num_assigns
 
     def read(self) -> Tensor:
         """Return a copy of the current values."""

@@ -11,7 +11,6 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from gradquorum.api.internal import tables_of
 from gradquorum.api.parameters import Parameters
 from gradquorum.core.engine import get_engine
 from gradquorum.core.engine.records import IdGroups
@@ -327,4 +326,4 @@ def check_params(params: Any) -> dict[str, TableSpec]:
     """Validate `params`, and return the shape and dtype of each of its members, by name."""
     if not isinstance(params, Parameters):
         raise InvalidArgumentError(f"params: expected gradquorum.Parameters, got {type(params).__name__}")
-    return tables_of(params)
+    return params._tables

@@ -19,7 +19,7 @@ import msgspec
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.host.control import OPERATIONS, Operation
 from gradquorum.core.rounds.membership import Worker
-from gradquorum.targets.codec import to_worker
+from gradquorum.core.values.text import to_worker
 from gradquorum.targets.process.protocol import messages as m
 
 T = TypeVar("T")

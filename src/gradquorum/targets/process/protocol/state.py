@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from gradquorum.core.engine.partition import aligned
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.targets.codec import from_text, to_text
+from gradquorum.core.values.text import from_text, to_text
 from gradquorum.targets.process.protocol import messages as m
 from gradquorum.targets.process.protocol.layout import num_bytes_of, write_file
 

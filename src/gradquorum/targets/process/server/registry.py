@@ -22,7 +22,7 @@ from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.background import background
 from gradquorum.core.system.cores import num_cores
 from gradquorum.core.system.locks import new_rlock
-from gradquorum.targets.codec import from_worker
+from gradquorum.core.values.text import from_worker
 from gradquorum.targets.interface import PRIVATE
 from gradquorum.targets.leases import LeaseTable
 from gradquorum.targets.local import LocalTarget

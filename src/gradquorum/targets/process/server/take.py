@@ -17,7 +17,7 @@ from gradquorum.core.rounds.records import Merged
 from gradquorum.core.rounds.stalls import expire
 from gradquorum.core.rounds.waiters import Handle, Ticket
 from gradquorum.core.system.clock import Deadline, monotonic
-from gradquorum.targets.codec import to_worker
+from gradquorum.core.values.text import to_worker
 from gradquorum.targets.futures import reclaim_abandoned
 from gradquorum.targets.process.protocol.channel import BrokenChannel, Channel
 from gradquorum.targets.process.protocol.codec import FROM_CLIENT, encode

@@ -9,8 +9,8 @@ from typing import Any, cast
 import torch
 
 from gradquorum.api.groups import AccumulatorGroup
-from gradquorum.api.internal import members_of, raise_shape_error, target_of
 from gradquorum.api.parameters import Parameters
+from gradquorum.api.receiver import members_of
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.slices import check_group
 from gradquorum.core.inputs.validation import CheckedGradient
@@ -175,7 +175,7 @@ class _Link(AbstractLink):
 
     def receive(self, key: Any, content: bytes) -> None:
         if key == _STAMP and self._group is not None:
-            see_stamp(cast(RayTarget, target_of(self._group)).client.shared_name, decode(content))
+            see_stamp(cast(RayTarget, self._group._target).client.shared_name, decode(content))
         else:
             self._bundles[key].write(content)
 
@@ -186,7 +186,7 @@ class _Link(AbstractLink):
             yield
             if self._group is not None:
                 with reporting_deaths():
-                    cast(RayTarget, target_of(self._group)).apply_together(self._queued)
+                    cast(RayTarget, self._group._target).apply_together(self._queued)
         finally:
             self._batches = []
             self._queued = []
@@ -213,6 +213,6 @@ class _Link(AbstractLink):
             # of worker id, so they are summed in batch order, no matter which worker computed them.
             options = ApplyOptions(task.local_step, task.slot, sequence=None, weight=1.0, zero_copy=False, timeout=None)
             checked = check_group(members_of(self._group), slices)
-            raise_shape_error(self._group, checked, task.local_step)
+            self._group._raise_shape_error(checked, task.local_step)
             self._queued.append((checked, options))
         return reached

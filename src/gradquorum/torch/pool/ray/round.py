@@ -6,7 +6,6 @@ from collections.abc import Iterable, Mapping
 from typing import Any, cast
 
 from gradquorum.api.groups import AccumulatorGroup
-from gradquorum.api.internal import target_of
 from gradquorum.api.parameters import Parameters, store_of
 from gradquorum.core.host.control import RollBack
 from gradquorum.tables.optimizers import RowOptimizer
@@ -134,7 +133,7 @@ class TableRound:
         self._reset()
         if not self._is_empty:
             self._step += 1
-            target_of(self._group).control(RollBack(self._step))  # Drop all gradients, and set the step.
+            self._group._target.control(RollBack(self._step))  # Drop all gradients, and set the step.
         self._is_empty = False
         return self._step
 

@@ -17,7 +17,6 @@ import torch
 from numpy.typing import NDArray
 
 from gradquorum.api.groups import AccumulatorGroup
-from gradquorum.api.internal import mark_pooled, tables_of
 from gradquorum.api.parameters import Parameters
 from gradquorum.core.errors import (
     ClosedError,
@@ -158,7 +157,7 @@ class RayTables:
         keyings = {name: table.keying for name, table in tables.items() if table.keying}
         with contextlib.ExitStack() as stack:
             self.group = AccumulatorGroup(specs, target=target, order="worker", max_per_worker=1)
-            mark_pooled(self.group)
+            self.group._has_pool = True
             stack.callback(self.group.close, for_all=True)
             rules = {name: table.rule for name, table in tables.items()}
             self.params = stack.enter_context(
@@ -260,7 +259,7 @@ class RayTables:
 
     def _check_fit(self, names: list[str]) -> None:
         """Raise if gathering these tables would exhaust memory. Without this check, Linux would kill the process."""
-        needed, specs = 0, tables_of(self.params)
+        needed, specs = 0, self.params._tables
         for name in names:
             width = sum(TableLayout(specs[name], self._tables[name].rule).widths.values())
             row_bytes = width * specs[name].dtype.itemsize + (_KEY_BYTES if specs[name].is_keyed else 0)
@@ -342,7 +341,7 @@ class RayTables:
     @torch.inference_mode(False)
     def _scatter(self, names: list[str]) -> None:
         """Move tables to the shards. The chief releases its copies only after all tables have been written."""
-        specs, contents = tables_of(self.params), dict[str, Any]()
+        specs, contents = self.params._tables, dict[str, Any]()
         for name in names:
             table, spec = self._tables[name], specs[name]
             _check_no_hooks(name, table.weight)
@@ -394,13 +393,13 @@ class RayTables:
         """Return an empty `ModuleTable` for a keyed table, or else None. `clock` is the table's number of updates."""
         if keying is None:
             return None
-        own = ModuleTable.of(tables_of(self.params)[name], keying, clock)
+        own = ModuleTable.of(self.params._tables[name], keying, clock)
         own.table.reset_state(self._tables[name].rule)
         return own
 
     def _new_columns(self, name: str, value: float) -> Part:
         """Allocate a table's columns in the chief, filled with `value`."""
-        spec = tables_of(self.params)[name]
+        spec = self.params._tables[name]
         widths = TableLayout(spec, self._tables[name].rule).widths
         dtype = DTYPES[spec.dtype]
         num_rows = max(spec.shape[0], 0)  # This is 0 for a keyed table, whose `ModuleTable` holds the columns.
