@@ -6,7 +6,7 @@ from gradquorum.core.checkpoint import state
 from gradquorum.core.engine import available_engines
 from gradquorum.core.errors import ResourceExhaustedError, no_memory
 from gradquorum.core.host.host import AccumulatorHost
-from gradquorum.core.inputs.specs import Options, RoundSpec, SparseSpec
+from gradquorum.core.inputs.specs import AccumulatorSpec, Options, SparseSpec
 from gradquorum.core.rounds.records import Batch
 
 
@@ -18,7 +18,7 @@ def test_memory_error_always_gives_a_reason(monkeypatch, error, reason):
     assert str(no_memory(error)) == f"no memory to keep the gradient: {reason}; nothing has changed"
 
     options = Options(engine=available_engines()[0])
-    host = AccumulatorHost(RoundSpec("SparseConditionalAccumulator", {"": SparseSpec("float32")}, options))
+    host = AccumulatorHost(AccumulatorSpec("SparseConditionalAccumulator", {"": SparseSpec("float32")}, options))
     handle = host.state.open()
     monkeypatch.setattr(state, "encode", fail)
     monkeypatch.setattr(state, "decode", fail)

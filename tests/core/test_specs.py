@@ -6,7 +6,7 @@ import pickle
 import pytest
 
 import gradquorum as gq
-from gradquorum.core.inputs.specs import Options, RoundSpec
+from gradquorum.core.inputs.specs import AccumulatorSpec, Options
 from gradquorum.ray import Target
 
 SPECS = [gq.SparseSpec("float32", (None, 3), "SUM"), gq.DenseSpec("complex64"), gq.SparseSpec("bfloat16", (5,))]
@@ -44,7 +44,7 @@ def test_options_can_be_copied_and_pickled():
 
 
 def test_round_spec_can_be_copied_and_pickled():
-    spec = RoundSpec("AccumulatorGroup", dict(zip("abc", SPECS, strict=True)), Options())
+    spec = AccumulatorSpec("AccumulatorGroup", dict(zip("abc", SPECS, strict=True)), Options())
     for other in travelled(spec):
         assert other == spec
         assert other.describe() == spec.describe()

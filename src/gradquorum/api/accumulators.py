@@ -16,7 +16,7 @@ from gradquorum.api.workers import AbstractWorker, DenseWorker, SparseWorker
 from gradquorum.core.inputs.arguments import check_timeout
 from gradquorum.core.inputs.plain import plain_gradient
 from gradquorum.core.inputs.slices import check_slices, split_slices
-from gradquorum.core.inputs.specs import DenseSpec, Options, Reduction, RoundSpec, SparseSpec
+from gradquorum.core.inputs.specs import AccumulatorSpec, DenseSpec, Options, Reduction, SparseSpec
 from gradquorum.core.inputs.staleness import Staleness
 from gradquorum.core.inputs.validation import check_dense, check_sparse, check_step
 from gradquorum.core.rounds.records import Merged
@@ -43,11 +43,13 @@ class ConditionalAccumulatorBase(AbstractAccumulator[R], Generic[R]):
         """Open the accumulator. `arguments` holds the arguments of the subclass's constructor, by name."""
         self._member = member
         options = Options.among(arguments)
-        # A `RoundSpec` describes one or more tensors by name. This accumulator has one tensor, named "".
-        super().__init__(RoundSpec(type(self).__name__, {"": member}, options), shared_name, name, arguments["target"])
+        # A `AccumulatorSpec` describes one or more tensors by name. This accumulator has one tensor, named "".
+        super().__init__(
+            AccumulatorSpec(type(self).__name__, {"": member}, options), shared_name, name, arguments["target"]
+        )
 
     @classmethod
-    def _attached(cls, spec: RoundSpec, shared_name: str | None, name: str, target: AbstractTarget) -> Self:
+    def _attached(cls, spec: AccumulatorSpec, shared_name: str | None, name: str, target: AbstractTarget) -> Self:
         self = super()._attached(spec, shared_name, name, target)
         self._member = spec.members[""]
         return self

@@ -12,7 +12,7 @@ from gradquorum.api.base import AbstractAccumulator
 from gradquorum.api.workers import GroupWorker
 from gradquorum.core.inputs.arguments import check_timeout
 from gradquorum.core.inputs.slices import check_group, plain_group
-from gradquorum.core.inputs.specs import AbstractSpec, DenseSpec, Options, RoundSpec, SparseSpec, check_members
+from gradquorum.core.inputs.specs import AbstractSpec, AccumulatorSpec, DenseSpec, Options, SparseSpec, check_members
 from gradquorum.core.inputs.staleness import Staleness
 from gradquorum.core.inputs.validation import check_step
 from gradquorum.core.rounds.records import Merged
@@ -85,7 +85,7 @@ class AccumulatorGroup(AbstractAccumulator[GroupGradient]):
     ) -> None:
         options = Options.among(locals())
         specs = check_members(members)
-        super().__init__(RoundSpec(type(self).__name__, specs, options), shared_name, name, target)
+        super().__init__(AccumulatorSpec(type(self).__name__, specs, options), shared_name, name, target)
 
     @property
     def members(self) -> Mapping[str, SparseSpec | DenseSpec]:

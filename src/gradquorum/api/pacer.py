@@ -13,7 +13,7 @@ from gradquorum.core.errors import (
     GradQuorumError,
 )
 from gradquorum.core.host.control import GlobalStep, NumAccepted, PublishedStep
-from gradquorum.core.inputs.specs import RoundSpec
+from gradquorum.core.inputs.specs import AccumulatorSpec
 from gradquorum.core.rounds.pacing import step_after
 from gradquorum.core.rounds.records import Hold, Quota
 from gradquorum.core.rounds.state import MAX_STEP
@@ -36,7 +36,7 @@ class Pacer:
         is_outdated: whether the round may have a gradient of this worker whose receipt was not recorded.
     """
 
-    def __init__(self, target: AbstractTarget, spec: RoundSpec, worker: int | str) -> None:
+    def __init__(self, target: AbstractTarget, spec: AccumulatorSpec, worker: int | str) -> None:
         self._target, self._spec, self._worker = target, spec, worker
         self._quota = Quota()
         self.awaited: int | None = None

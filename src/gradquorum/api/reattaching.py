@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Any, NoReturn, Protocol, Self, TypeVar, cast
 
 from gradquorum.core.errors import GradQuorumError
-from gradquorum.core.inputs.specs import RoundSpec
+from gradquorum.core.inputs.specs import AccumulatorSpec
 from gradquorum.core.system.forks import at_fork
 from gradquorum.targets.factory import open_shared
 from gradquorum.targets.interface import AbstractTarget
@@ -26,12 +26,12 @@ T = TypeVar("T")
 class Handle(Protocol):
     """The attributes that this module needs from a handle."""
 
-    _spec: RoundSpec
+    _spec: AccumulatorSpec
     _name: str
     _target: AbstractTarget
 
     @classmethod
-    def _attached(cls, spec: RoundSpec, shared_name: str | None, name: str, target: AbstractTarget) -> Self: ...
+    def _attached(cls, spec: AccumulatorSpec, shared_name: str | None, name: str, target: AbstractTarget) -> Self: ...
 
 
 # Fork
@@ -77,7 +77,7 @@ def reattach_arguments(handle: Handle) -> tuple[object, ...]:
 
 
 def reattach(
-    kind: type[Handle], spec: RoundSpec, shared_name: str, name: str, address: object, authkey: bytes | None
+    kind: type[Handle], spec: AccumulatorSpec, shared_name: str, name: str, address: object, authkey: bytes | None
 ) -> Handle:
     """Unpickle a handle by attaching to its accumulator. Do not reorder the arguments: stored pickles would break.
 
@@ -95,7 +95,7 @@ def reattach(
 
 
 def _reattach_or_fail_later(
-    kind: type[Handle], spec: RoundSpec, shared_name: str, name: str, address: object, authkey: bytes | None
+    kind: type[Handle], spec: AccumulatorSpec, shared_name: str, name: str, address: object, authkey: bytes | None
 ) -> Handle:
     try:
         return reattach(kind, spec, shared_name, name, address, authkey)

@@ -8,7 +8,7 @@ from typing import Any
 
 from gradquorum.api.loops import LoopWorker
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.core.inputs.specs import DenseSpec, RoundSpec, SparseSpec
+from gradquorum.core.inputs.specs import AccumulatorSpec, DenseSpec, SparseSpec
 from gradquorum.core.values.receipts import ApplyReceipt
 
 
@@ -18,7 +18,7 @@ class AbstractReceiver:
     This class is not an `ABC`, because that would slow down `isinstance`.
     """
 
-    _spec: RoundSpec
+    _spec: AccumulatorSpec
     """The dtypes, shapes and options of the accumulator or group."""
     _member: SparseSpec | DenseSpec | None = None
     """The dtype and shape of an accumulator's single table. It is None for a group and for a group's workers."""

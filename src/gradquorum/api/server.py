@@ -13,7 +13,7 @@ from gradquorum.api.groups import AccumulatorGroup
 from gradquorum.core.errors import InvalidArgumentError, show
 from gradquorum.core.inputs.arguments import check_count
 from gradquorum.core.inputs.paths import check_folder
-from gradquorum.core.inputs.specs import AbstractSpec, EngineName, Reduction, RoundSpec
+from gradquorum.core.inputs.specs import AbstractSpec, AccumulatorSpec, EngineName, Reduction
 from gradquorum.core.inputs.staleness import Staleness
 from gradquorum.core.system.support import require_processes
 from gradquorum.targets.interface import AbstractServer, AbstractTarget
@@ -252,7 +252,7 @@ class Server(AbstractServer):
         """
         return self._service.close()
 
-    def _open(self, spec: RoundSpec | None, shared_name: str) -> AbstractTarget:
+    def _open(self, spec: AccumulatorSpec | None, shared_name: str) -> AbstractTarget:
         """Open an accumulator for this process, bypassing the socket unless this is a forked child."""
         if self._service.is_foreign:
             return open_remote(self.address, shared_name, spec, create=True)

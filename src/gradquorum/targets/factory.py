@@ -6,7 +6,7 @@ import os
 from typing import Any
 
 from gradquorum.core.errors import InvalidArgumentError, show
-from gradquorum.core.inputs.specs import RoundSpec
+from gradquorum.core.inputs.specs import AccumulatorSpec
 from gradquorum.core.system.support import require_processes
 from gradquorum.targets.interface import PRIVATE, AbstractServer, AbstractTarget
 from gradquorum.targets.local import attach_local, open_local
@@ -26,7 +26,7 @@ def is_local(target: object) -> bool:
     return _default is None if target is None else isinstance(target, str) and target == "local"
 
 
-def open_target(spec: RoundSpec, shared_name: str | None, target: object) -> AbstractTarget:
+def open_target(spec: AccumulatorSpec, shared_name: str | None, target: object) -> AbstractTarget:
     """Create an accumulator, or attach to the existing one with the same shared name.
 
     Args:
@@ -47,7 +47,7 @@ def open_target(spec: RoundSpec, shared_name: str | None, target: object) -> Abs
     return opened
 
 
-def attach_target(shared_name: str, target: object) -> tuple[AbstractTarget, RoundSpec]:
+def attach_target(shared_name: str, target: object) -> tuple[AbstractTarget, AccumulatorSpec]:
     """Attach to an existing accumulator by its shared name, and return the handle and the spec.
 
     Raises:
@@ -59,7 +59,7 @@ def attach_target(shared_name: str, target: object) -> tuple[AbstractTarget, Rou
     return opened, opened.spec
 
 
-def open_shared(target: object, shared_name: str | None, spec: RoundSpec | None, *, create: bool = True) -> Any:
+def open_shared(target: object, shared_name: str | None, spec: AccumulatorSpec | None, *, create: bool = True) -> Any:
     """Create an accumulator on a server or on Ray, or attach to the existing one with the same shared name.
 
     If `spec` is None, attach to the existing accumulator whatever its spec. With ``create=False``, only attach, and

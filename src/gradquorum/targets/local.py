@@ -17,7 +17,7 @@ from gradquorum.core.errors import ClosedError, InvalidArgumentError, NoSuchName
 from gradquorum.core.host.control import ExplainStall, Operation
 from gradquorum.core.host.host import AccumulatorHost
 from gradquorum.core.inputs.plain import PlainGradient
-from gradquorum.core.inputs.specs import RoundSpec
+from gradquorum.core.inputs.specs import AccumulatorSpec
 from gradquorum.core.inputs.validation import CheckedGradient
 from gradquorum.core.rounds.pacing import StepWait
 from gradquorum.core.rounds.quorum import Quorum
@@ -52,7 +52,7 @@ def _after_fork() -> None:
 at_fork(after_in_child=_after_fork)
 
 
-def open_local(spec: RoundSpec, shared_name: str | None) -> LocalTarget:
+def open_local(spec: AccumulatorSpec, shared_name: str | None) -> LocalTarget:
     """Create an accumulator in this process, or attach to the existing one with the same shared name.
 
     Raises:
@@ -74,7 +74,7 @@ def open_local(spec: RoundSpec, shared_name: str | None) -> LocalTarget:
         return _attach(host, None)
 
 
-def attach_local(shared_name: str) -> tuple[LocalTarget, RoundSpec]:
+def attach_local(shared_name: str) -> tuple[LocalTarget, AccumulatorSpec]:
     """Attach to an existing accumulator in this process, and return the handle and the spec.
 
     Raises:

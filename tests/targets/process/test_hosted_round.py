@@ -6,7 +6,7 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.core.engine.reference import ReferenceEngine
-from gradquorum.core.inputs.specs import Options, RoundSpec
+from gradquorum.core.inputs.specs import AccumulatorSpec, Options
 from gradquorum.targets.process.server.registry import HostedAccumulator
 
 pytestmark = pytest.mark.linux
@@ -24,7 +24,7 @@ def test_compaction_uses_half_of_the_cores_by_default(monkeypatch, asked, cores,
         return reducer
 
     monkeypatch.setattr(ReferenceEngine, "sparse_reducer", sparse_reducer)
-    spec = RoundSpec("sparse", {"": gq.SparseSpec("float32")}, Options(engine="reference", num_threads=asked))
+    spec = AccumulatorSpec("sparse", {"": gq.SparseSpec("float32")}, Options(engine="reference", num_threads=asked))
     host = HostedAccumulator("name", spec).host
     [compactor], [reducer] = host._compactor._reducers, host._reducers
     assert made[id(reducer)] == asked

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from gradquorum.core.inputs.specs import Options, RoundSpec
+from gradquorum.core.inputs.specs import AccumulatorSpec, Options
 from gradquorum.core.inputs.validation import check_dense, check_sparse
 from gradquorum.core.values.text import from_worker, to_worker
 from gradquorum.targets.process.protocol import messages as m
@@ -78,7 +78,7 @@ def test_spec_round_trips(staleness):
     options = Options(
         accumulate_dtype="float32", expected_workers=2, max_per_worker=3, on_nonfinite="skip", staleness=staleness
     )
-    spec = RoundSpec("AccumulatorGroup", members, options)
+    spec = AccumulatorSpec("AccumulatorGroup", members, options)
     found = from_spec(msgspec.msgpack.decode(encode(to_spec(spec)), type=m.Spec))
     assert (found.kind, found.members, found.options) == (spec.kind, spec.members, spec.options)
     assert found.describe() == spec.describe()

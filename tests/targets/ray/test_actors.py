@@ -12,7 +12,7 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.core.host import control
-from gradquorum.core.inputs.specs import Options, RoundSpec
+from gradquorum.core.inputs.specs import AccumulatorSpec, Options
 from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
 from gradquorum.targets.ray.client import apply, session
@@ -38,7 +38,7 @@ from gradquorum.targets.ray.shard import Shard
 from tests.support import TIMEOUT, Call, cut_off
 from tests.targets.ray.support import stand_in
 
-SPEC = RoundSpec("sparse", {"": gq.SparseSpec("float64", (1000, 1), "SUM")}, Options())
+SPEC = AccumulatorSpec("sparse", {"": gq.SparseSpec("float64", (1000, 1), "SUM")}, Options())
 TOKEN = b"me"
 
 

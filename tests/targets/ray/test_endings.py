@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 import gradquorum as gq
-from gradquorum.core.inputs.specs import Options, RoundSpec
+from gradquorum.core.inputs.specs import AccumulatorSpec, Options
 from gradquorum.ray import Target
 from gradquorum.targets.ray.coordinator import actor, recovery
 from gradquorum.targets.ray.coordinator.actor import Coordinator
@@ -14,7 +14,7 @@ from tests.support import TIMEOUT
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
 
-SPEC = RoundSpec("sparse", {"": gq.SparseSpec("float64", (100, 1), "SUM")}, Options())
+SPEC = AccumulatorSpec("sparse", {"": gq.SparseSpec("float64", (100, 1), "SUM")}, Options())
 TOKEN = b"me"
 
 

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 import gradquorum as gq
-from gradquorum.core.inputs.specs import Options, RoundSpec
+from gradquorum.core.inputs.specs import AccumulatorSpec, Options
 from gradquorum.ray import Target
 from gradquorum.targets.ray import cluster, shutdown
 from gradquorum.targets.ray.client import session
@@ -20,7 +20,7 @@ from tests.support import Call
 
 pytestmark = pytest.mark.frameworks
 
-SPEC = RoundSpec("sparse", {"": gq.SparseSpec("float64", (100, 1), "SUM")}, Options())
+SPEC = AccumulatorSpec("sparse", {"": gq.SparseSpec("float64", (100, 1), "SUM")}, Options())
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from typing import TypeVar
 from gradquorum.core.checkpoint.header import ContributionHeader
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.arrays import MAX_INT64
-from gradquorum.core.inputs.specs import RoundSpec
+from gradquorum.core.inputs.specs import AccumulatorSpec
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.records import Contribution
 
@@ -22,7 +22,7 @@ _MAX_LAG = 2**64 - 1
 V = TypeVar("V")
 
 
-def check_contribution(where: str, header: ContributionHeader, spec: RoundSpec) -> None:
+def check_contribution(where: str, header: ContributionHeader, spec: AccumulatorSpec) -> None:
     """Check that the gradient or merged prefix in `header` is valid for an accumulator with this spec."""
     options, policy = spec.options, spec.policy
     if header.num_gradients != 1:
@@ -44,7 +44,7 @@ def check_contribution(where: str, header: ContributionHeader, spec: RoundSpec) 
         raise InvalidArgumentError(f"state: {where}: {policy!r} cannot weight a gradient with lag {header.lag}")
 
 
-def check_accepted(accepted: Mapping[Worker, int], log: Sequence[Contribution], spec: RoundSpec) -> None:
+def check_accepted(accepted: Mapping[Worker, int], log: Sequence[Contribution], spec: AccumulatorSpec) -> None:
     """Check `accepted`, the number of gradients from each worker, against a log.
 
     A merged prefix does not record its workers. If the log has one, the log gives only a lower bound for each worker.
@@ -79,7 +79,7 @@ def by_name(what: str, pairs: Sequence[tuple[Worker, V]]) -> dict[Worker, V]:
     return result
 
 
-def check_deferred(deferred: Sequence[Contribution], spec: RoundSpec) -> None:
+def check_deferred(deferred: Sequence[Contribution], spec: AccumulatorSpec) -> None:
     """Check the deferred gradients. With ``staleness=Defer()``, a late gradient is deferred to the next round."""
     most = spec.options.max_per_worker
     if deferred and not spec.policy.defers:
@@ -90,7 +90,7 @@ def check_deferred(deferred: Sequence[Contribution], spec: RoundSpec) -> None:
         raise InvalidArgumentError(f"state: expected at most max_per_worker={most} deferred gradients per worker")
 
 
-def check_workers(workers: Sequence[Worker], log: Sequence[Contribution], spec: RoundSpec) -> None:
+def check_workers(workers: Sequence[Worker], log: Sequence[Contribution], spec: AccumulatorSpec) -> None:
     """Check an undelivered round's list of workers against the round's log."""
     named, most = _by_worker(log), spec.options.max_per_worker
     fits = len(set(workers)) == len(workers) and named.keys() <= set(workers)

@@ -1,6 +1,6 @@
 """The accumulator's spec, as a checkpoint stores it. The field names are part of the file format.
 
-In memory, a spec is a `RoundSpec`. Checkpoints store it as a `SavedSpec`. A `SavedSpec` omits default values, so
+In memory, a spec is a `AccumulatorSpec`. Checkpoints store it as a `SavedSpec`. A `SavedSpec` omits default values, so
 adding a new option does not change any stored spec.
 
 *Format 1*, the file format of release 0.1.0, stores the spec as text instead of a `SavedSpec`.
@@ -14,7 +14,7 @@ import msgspec
 import numpy as np
 
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.core.inputs.specs import Options, RoundSpec, SparseSpec
+from gradquorum.core.inputs.specs import AccumulatorSpec, Options, SparseSpec
 from gradquorum.core.inputs.staleness import AbstractStaleness, to_settings
 
 _CHANGE_ONLY_SPEED = ("engine", "num_threads")
@@ -53,7 +53,7 @@ class SavedSpec(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
     options: dict[str, Any] = {}
 
 
-def to_saved(spec: RoundSpec) -> SavedSpec:
+def to_saved(spec: AccumulatorSpec) -> SavedSpec:
     """Convert a spec to its stored form."""
     members = [
         SavedMember(name, isinstance(one, SparseSpec), one.dtype.name, one.shape, one.reduction_type, one.keyed)
@@ -64,7 +64,7 @@ def to_saved(spec: RoundSpec) -> SavedSpec:
     return SavedSpec(spec.kind, members, changed)
 
 
-def check_same(saved: SavedSpec | str, spec: RoundSpec) -> None:
+def check_same(saved: SavedSpec | str, spec: AccumulatorSpec) -> None:
     """Raise unless a stored spec matches the accumulator's spec. In format 1, the stored spec is text.
 
     Raises:

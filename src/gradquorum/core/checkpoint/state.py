@@ -42,13 +42,13 @@ from gradquorum.core.checkpoint.header import (
 from gradquorum.core.checkpoint.spec import check_same, to_saved
 from gradquorum.core.engine.records import DenseParts, SparseParts
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.core.inputs.specs import MAX_BYTES, AbstractSpec, RoundSpec, SparseSpec
+from gradquorum.core.inputs.specs import MAX_BYTES, AbstractSpec, AccumulatorSpec, SparseSpec
 from gradquorum.core.rounds.dedup import Marks, check_marks
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.records import Batch, Contribution, RowShapes, Snapshot, conflict, merged_row_shapes
 
 
-def encode(snapshot: Snapshot, spec: RoundSpec, reducers: Sequence[Any]) -> dict[str, NDArray[Any]]:
+def encode(snapshot: Snapshot, spec: AccumulatorSpec, reducers: Sequence[Any]) -> dict[str, NDArray[Any]]:
     """Serialize a snapshot of an accumulator's state to named arrays, all of which are copies.
 
     Raises:
@@ -85,7 +85,7 @@ def encode(snapshot: Snapshot, spec: RoundSpec, reducers: Sequence[Any]) -> dict
     return arrays
 
 
-def decode(state: Mapping[str, Any], spec: RoundSpec, reducers: Sequence[Any]) -> Snapshot:
+def decode(state: Mapping[str, Any], spec: AccumulatorSpec, reducers: Sequence[Any]) -> Snapshot:
     """Validate the named arrays in `state`, and deserialize them to a snapshot.
 
     `reducers` has one object per member, which converts that member's arrays to the in-memory gradient format.
@@ -162,7 +162,7 @@ def _contribution(
     where: str,
     header: ContributionHeader,
     by_block: dict[str, dict[str, Any]],
-    spec: RoundSpec,
+    spec: AccumulatorSpec,
     reducers: Sequence[Any],
 ) -> Contribution:
     """Decode one contribution, and remove its arrays from `by_block`."""
@@ -208,7 +208,7 @@ def _check_rows(member: AbstractSpec, parts: SparseParts) -> None:
         raise InvalidArgumentError(f"indices: expected ids below {rows}, got {parts.indices[-1]}")
 
 
-def _batch(step: int, workers: tuple[Worker, ...], log: list[Contribution], spec: RoundSpec) -> Batch:
+def _batch(step: int, workers: tuple[Worker, ...], log: list[Contribution], spec: AccumulatorSpec) -> Batch:
     """Validate and build the record of a log that reached its quorum, but that `take_grad` has not returned."""
     if not log:
         raise InvalidArgumentError("state: an undelivered round has no gradients")
@@ -217,7 +217,7 @@ def _batch(step: int, workers: tuple[Worker, ...], log: list[Contribution], spec
     return Batch(log, _row_shapes(log, spec), num_gradients_of(log), num_bytes, step, 0, workers)
 
 
-def _row_shapes(log: Sequence[Contribution], spec: RoundSpec) -> RowShapes:
+def _row_shapes(log: Sequence[Contribution], spec: AccumulatorSpec) -> RowShapes:
     """Return a log's row shapes. Raise unless they agree with each other and with the declared shapes."""
     row_shapes: RowShapes = (None,) * len(spec.members)
     for contribution in log:

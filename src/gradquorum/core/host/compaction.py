@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 from gradquorum.core.engine import trim_memory
 from gradquorum.core.engine.interface import Block, Reducer
-from gradquorum.core.inputs.specs import DenseSpec, RoundSpec
+from gradquorum.core.inputs.specs import AccumulatorSpec, DenseSpec
 from gradquorum.core.rounds.records import CONTRIBUTION_BYTES, Contribution, Prefix
 from gradquorum.core.rounds.state import AccumulatorState
 
@@ -38,7 +38,7 @@ class Compactor:
     Any thread may call the methods. After `__init__`, only `low_memory` changes any attribute.
     """
 
-    def __init__(self, spec: RoundSpec, reducers: Sequence[Reducer], *, merges_late: bool = False) -> None:
+    def __init__(self, spec: AccumulatorSpec, reducers: Sequence[Reducer], *, merges_late: bool = False) -> None:
         """Create a compactor.
 
         Args:

@@ -12,10 +12,10 @@ from gradquorum.core.engine import get_engine
 from gradquorum.core.engine.interface import AbstractEngine, AbstractSparseReducer, Reducer
 from gradquorum.core.engine.records import ReducerSpec
 from gradquorum.core.inputs.arrays import MAX_INT64
-from gradquorum.core.inputs.specs import DenseSpec, RoundSpec, SparseSpec
+from gradquorum.core.inputs.specs import AccumulatorSpec, DenseSpec, SparseSpec
 
 
-def make_reducers(spec: RoundSpec, *, num_threads: int | None = None) -> list[Reducer]:
+def make_reducers(spec: AccumulatorSpec, *, num_threads: int | None = None) -> list[Reducer]:
     """Return a reducer for each member. `num_threads` applies unless the spec sets a thread count."""
     engine, weighs = get_engine(spec.options.engine), spec.policy.weighs
     reducers = spec.reducer_specs()
@@ -36,7 +36,7 @@ def _reducer(engine: AbstractEngine, member: SparseSpec | DenseSpec, spec: Reduc
     return (weighted_sparse_reducer if isinstance(member, SparseSpec) else weighted_dense_reducer)(engine, spec)
 
 
-def make_mergers(spec: RoundSpec, *, num_threads: int | None = None) -> list[AbstractSparseReducer | None]:
+def make_mergers(spec: AccumulatorSpec, *, num_threads: int | None = None) -> list[AbstractSparseReducer | None]:
     """Return a client's reducers, one per member. None means that the member's gradients are sent unchanged.
 
     A dense member gets None. So does a member that accumulates in a wider dtype, such as float16 gradients in float32.
@@ -61,7 +61,7 @@ They are the reducer, the row shape or None for any shape, and the table's numbe
 """
 
 
-def fast_paths(spec: RoundSpec, reducers: Sequence[Reducer | None]) -> list[FastPath]:
+def fast_paths(spec: AccumulatorSpec, reducers: Sequence[Reducer | None]) -> list[FastPath]:
     """Return each member's fast path, or an empty list unless all have one. It needs a reducer in this process."""
     if spec.policy.weighs:  # The fast path cannot give a stale gradient less weight.
         return []

@@ -257,7 +257,7 @@ class _RoundSpec(NamedTuple):
     options: Options
 
 
-class RoundSpec(_RoundSpec):
+class AccumulatorSpec(_RoundSpec):
     """The full configuration of an accumulator or group: its kind, members and options.
 
     Pickles of released versions store this class's name, so it must not change.
@@ -314,7 +314,7 @@ class RoundSpec(_RoundSpec):
         """Return the settings that differ from their defaults, as text."""
         return self._format(self.options.describe(changed_only=True))
 
-    def check_same(self, shared_name: str, other: RoundSpec) -> None:
+    def check_same(self, shared_name: str, other: AccumulatorSpec) -> None:
         """Raise unless `other` matches `self`. `self` is the spec of the existing accumulator named `shared_name`.
 
         Raises:
@@ -344,3 +344,6 @@ class RoundSpec(_RoundSpec):
 def _describe(option: object) -> str:
     """Format an option's value. A dtype is shown by its canonical name."""
     return option.name if isinstance(option, np.dtype) else repr(option)
+
+
+RoundSpec = AccumulatorSpec  # Stored pickles of handles use this name.

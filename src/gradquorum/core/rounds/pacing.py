@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 
-from gradquorum.core.inputs.specs import RoundSpec
+from gradquorum.core.inputs.specs import AccumulatorSpec
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.records import Quota
 from gradquorum.core.rounds.state import MAX_STEP, AccumulatorState
@@ -29,7 +29,7 @@ Receipts cannot tell that, because a deferred gradient, for example, moves into 
 """
 
 
-def step_after(spec: RoundSpec, quota: Quota, receipt: ApplyReceipt) -> tuple[int, Quota]:
+def step_after(spec: AccumulatorSpec, quota: Quota, receipt: ApplyReceipt) -> tuple[int, Quota]:
     """Return the step that a worker must wait for after a receipt, and its new quota."""
     status, step = receipt.status, receipt.step
     following = min(step + 1, MAX_STEP)

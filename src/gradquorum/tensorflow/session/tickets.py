@@ -13,7 +13,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from gradquorum.core.engine import get_engine
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.core.inputs.specs import Options, RoundSpec, SparseSpec
+from gradquorum.core.inputs.specs import AccumulatorSpec, Options, SparseSpec
 from gradquorum.core.inputs.validation import CheckedSparse, check_row_shape, check_sparse
 from gradquorum.core.system.locks import new_lock
 from gradquorum.tensorflow.callbacks.run_finalizers import run_token, wait_for_finalizers
@@ -57,7 +57,7 @@ class TicketStore(AbstractSessionObserver):
     """
 
     def __init__(self, spec: SparseSpec) -> None:
-        round_spec = RoundSpec("SparseConditionalAccumulator", {"": spec}, Options())
+        round_spec = AccumulatorSpec("SparseConditionalAccumulator", {"": spec}, Options())
         self.spec = spec
         self.is_exposed = False
         """Whether the program may set a gate's step without `note_step`."""

@@ -35,7 +35,7 @@ from gradquorum.core.checkpoint.files import HALF_WRITTEN, read_linked, read_spe
 from gradquorum.core.checkpoint.journal import Saved
 from gradquorum.core.errors import GradQuorumError, InvalidArgumentError, ResourceExhaustedError
 from gradquorum.core.host.host import AccumulatorHost
-from gradquorum.core.inputs.specs import RoundSpec
+from gradquorum.core.inputs.specs import AccumulatorSpec
 from gradquorum.core.rounds.records import Prefix, Snapshot
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.file_locks import try_lock, unlock
@@ -166,7 +166,7 @@ class AccumulatorFile:
         """Whether the snapshot is continued by a journal."""
         return self._journal.link is not None
 
-    def spec(self) -> RoundSpec:
+    def spec(self) -> AccumulatorSpec:
         """Return the saved accumulator's spec.
 
         Raises:

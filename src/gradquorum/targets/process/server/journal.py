@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator, Sequence
 from gradquorum.core.checkpoint.journal import Link, State, journal_path, make_record
 from gradquorum.core.engine.interface import Reducer
 from gradquorum.core.host.compaction import Compactor
-from gradquorum.core.inputs.specs import RoundSpec
+from gradquorum.core.inputs.specs import AccumulatorSpec
 from gradquorum.core.rounds.records import Contribution, Prefix
 from gradquorum.core.system.files import sync_folder
 
@@ -118,7 +118,9 @@ class JournalCompactor(Compactor):
     `num_mergeable` receives the step's gradients so far, and returns how many of the oldest may be summed.
     """
 
-    def __init__(self, spec: RoundSpec, reducers: Sequence[Reducer], num_mergeable: Callable[[Prefix], int]) -> None:
+    def __init__(
+        self, spec: AccumulatorSpec, reducers: Sequence[Reducer], num_mergeable: Callable[[Prefix], int]
+    ) -> None:
         super().__init__(spec, reducers, merges_late=True)
         self._num_mergeable = num_mergeable
 

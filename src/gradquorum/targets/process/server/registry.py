@@ -15,7 +15,7 @@ from gradquorum.core.errors import ClosedError, GradQuorumError, NoSuchNameError
 from gradquorum.core.host.compaction import Compactor
 from gradquorum.core.host.host import AccumulatorHost
 from gradquorum.core.host.reducers import make_reducers
-from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
+from gradquorum.core.inputs.specs import AccumulatorSpec, SparseSpec
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.state import AccumulatorState
 from gradquorum.core.rounds.waiters import Handle
@@ -47,7 +47,7 @@ class HostedAccumulator:
     ``leases``.
     """
 
-    def __init__(self, shared_name: str, spec: RoundSpec, file: AccumulatorFile | None = None) -> None:
+    def __init__(self, shared_name: str, spec: AccumulatorSpec, file: AccumulatorFile | None = None) -> None:
         self.shared_name = shared_name
         self.spec = spec
         self.file = file
@@ -177,7 +177,7 @@ class AccumulatorRegistry:
         """Handles that were garbage-collected. `SimpleQueue.put` is reentrant, so finalizers can call it."""
 
     def open(
-        self, shared_name: str, spec: RoundSpec | None, *, create: bool = True
+        self, shared_name: str, spec: AccumulatorSpec | None, *, create: bool = True
     ) -> tuple[HostedAccumulator, Handle]:
         """Return a new handle on the named accumulator. Create the accumulator if it is missing and `create` is set.
 
@@ -205,7 +205,7 @@ class AccumulatorRegistry:
             hosted.handles.add(handle)
             return hosted, handle
 
-    def _new(self, shared_name: str, spec: RoundSpec | None, create: bool) -> HostedAccumulator:
+    def _new(self, shared_name: str, spec: AccumulatorSpec | None, create: bool) -> HostedAccumulator:
         """Create an accumulator. If `restore_all` failed to load its checkpoint, try to load the checkpoint again."""
         file = None if self._checkpoints is None else self._checkpoints.file_of(shared_name)
         is_kept = file is not None and file.exists
@@ -223,7 +223,7 @@ class AccumulatorRegistry:
             )
         return self._hosted(shared_name, spec, file)
 
-    def _hosted(self, shared_name: str, spec: RoundSpec, file: AccumulatorFile | None) -> HostedAccumulator:
+    def _hosted(self, shared_name: str, spec: AccumulatorSpec, file: AccumulatorFile | None) -> HostedAccumulator:
         hosted = HostedAccumulator(shared_name, spec, file)
         hosted.state.holders = self._holders
         if self._holders is not None and hosted.state.held_bytes:  # Its checkpoint had gradients.
@@ -403,7 +403,9 @@ class HostedTarget(LocalTarget):
 
     is_inheritable = True
 
-    def __init__(self, registry: AccumulatorRegistry, shared_name: str, spec: RoundSpec | None, address: str) -> None:
+    def __init__(
+        self, registry: AccumulatorRegistry, shared_name: str, spec: AccumulatorSpec | None, address: str
+    ) -> None:
         hosted, handle = registry.open(shared_name, spec)
         registry.direct[hosted] = hosted.state._lock._is_owned
         super().__init__(hosted.host, handle)

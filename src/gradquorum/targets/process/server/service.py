@@ -17,7 +17,7 @@ import weakref
 from collections.abc import Callable
 from multiprocessing import util
 
-from gradquorum.core.inputs.specs import RoundSpec
+from gradquorum.core.inputs.specs import AccumulatorSpec
 from gradquorum.core.system.background import background
 from gradquorum.core.system.clock import monotonic
 from gradquorum.core.system.cores import unbound
@@ -184,7 +184,7 @@ class Service:
         """Whether `close` has been called."""
         return self.sessions.closed
 
-    def open(self, spec: RoundSpec | None, shared_name: str) -> HostedTarget:
+    def open(self, spec: AccumulatorSpec | None, shared_name: str) -> HostedTarget:
         """Open an accumulator for direct use by this process, without the socket."""
         return HostedTarget(self.registry, shared_name, spec, self.address)
 

@@ -9,13 +9,13 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from gradquorum.core.inputs.specs import DenseSpec, RoundSpec
+from gradquorum.core.inputs.specs import AccumulatorSpec, DenseSpec
 from gradquorum.targets.ray.protocol.pieces import MAX_INLINE_BYTES
 
 _INT64 = np.dtype(np.int64)
 
 
-def holds_rows(spec: RoundSpec, num_shards: int, resources: Mapping[str, object]) -> bool:
+def holds_rows(spec: AccumulatorSpec, num_shards: int, resources: Mapping[str, object]) -> bool:
     """Return whether the coordinator of a new accumulator should hold and merge the gradients, in place of a shard.
 
     That saves a call for each gradient. Large dense gradients gain nothing, and a dense member of unknown shape may be
