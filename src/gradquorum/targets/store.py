@@ -43,7 +43,7 @@ class SkippedUpdate(Update):
     __slots__ = ()
 
 
-class AbstractStore(ABC):
+class AbstractTableStore(ABC):
     """The interface through which a process modifies the tables that it created. All methods are thread-safe."""
 
     reader: AbstractReader
