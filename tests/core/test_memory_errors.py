@@ -7,7 +7,7 @@ from gradquorum.core.engine import available_engines
 from gradquorum.core.errors import ResourceExhaustedError, no_memory
 from gradquorum.core.host.host import AccumulatorHost
 from gradquorum.core.inputs.specs import AccumulatorSpec, Options, SparseSpec
-from gradquorum.core.rounds.records import Batch
+from gradquorum.core.rounds.records import DetachedRound
 
 
 @pytest.mark.parametrize(("error", "reason"), [(MemoryError(), "allocation failed"), (MemoryError("8 GiB"), "8 GiB")])
@@ -28,4 +28,4 @@ def test_memory_error_always_gives_a_reason(monkeypatch, error, reason):
     with pytest.raises(ResourceExhaustedError, match=f"no memory for the state: {reason}$"):
         host.load_state(handle, {})
     with pytest.raises(ResourceExhaustedError, match=f"no memory for the result: {reason}; the round is kept"):
-        host.merge(Batch([], ((1,),), num_gradients=0, num_bytes=0, step=0, serial=0, workers=()))
+        host.merge(DetachedRound([], ((1,),), num_gradients=0, num_bytes=0, step=0, serial=0, workers=()))

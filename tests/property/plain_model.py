@@ -19,7 +19,7 @@ class Gradient:
 
 
 @dataclass(frozen=True)
-class Batch:
+class DetachedRound:
     gradients: tuple
     step: int
 
@@ -112,7 +112,7 @@ class Model:
             (self.deferred if self.is_full(self.open, gradient.worker) else self.open).append(gradient)
 
     def serve(self):
-        """Serve as many of the oldest tickets as possible, and return them with their batches."""
+        """Serve as many of the oldest tickets as possible, and return them with their rounds."""
         served = []
         while self.queue:
             ticket = self.queue[0]
@@ -120,7 +120,7 @@ class Model:
                 served.append((ticket, self.undelivered.pop(0)))
             elif len(self.open) >= ticket.need:
                 end = ticket.need if ticket.exact else len(self.open)
-                served.append((ticket, Batch(tuple(self.open[:end]), self.step)))
+                served.append((ticket, DetachedRound(tuple(self.open[:end]), self.step)))
                 self.begin_round(self.open[end:])
                 self.step += 1
                 self.num_stale = 0

@@ -9,7 +9,7 @@ import pytest
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 import gradquorum as gq
-from tests.property.plain_model import Batch, BelowWindow, Gradient, Model, Ticket
+from tests.property.plain_model import BelowWindow, DetachedRound, Gradient, Model, Ticket
 from tests.support import TIMEOUT, assert_rows, available_engines, failing_merges
 
 pytestmark = pytest.mark.timeout(600)  # Shrinking a failing sequence can take long.
@@ -53,13 +53,13 @@ class Accumulator:
     def submit(self, handle, need, **options):
         return handle.submit_take(need, **options)
 
-    def check(self, result, batch):
-        self._check_rows(result, batch)
-        assert (result.num_gradients, result.step) == (len(batch.gradients), batch.step)
-        assert result.workers == batch.workers()
+    def check(self, result, detached):
+        self._check_rows(result, detached)
+        assert (result.num_gradients, result.step) == (len(detached.gradients), detached.step)
+        assert result.workers == detached.workers()
 
-    def _check_rows(self, result, batch):
-        total, counts = batch.sums()
+    def _check_rows(self, result, detached):
+        total, counts = detached.sums()
         ids = sorted(total)
         assert_rows(result, ids, [total[i] / counts[i] for i in ids])
         np.testing.assert_array_equal(result.counts, [counts[i] for i in ids])
@@ -87,11 +87,11 @@ class Group(Accumulator):
     def take(self, handle, need, **options):
         return handle.take(need, **options)
 
-    def check(self, result, batch):
-        self._check_rows(result["rows"], batch)
-        np.testing.assert_array_equal(result["total"], [batch.total()])
-        assert (result.num_gradients, result.step) == (len(batch.gradients), batch.step)
-        assert result.workers == batch.workers()
+    def check(self, result, detached):
+        self._check_rows(result["rows"], detached)
+        np.testing.assert_array_equal(result["total"], [detached.total()])
+        assert (result.num_gradients, result.step) == (len(detached.gradients), detached.step)
+        assert result.workers == detached.workers()
 
 
 class Machine(RuleBasedStateMachine):
@@ -119,9 +119,9 @@ class Machine(RuleBasedStateMachine):
 
     def serve(self):
         """Check the result of each pending take that the model can now serve."""
-        for ticket, batch in self.model.serve():
-            self.subject.check(ticket.future.result(TIMEOUT), batch)
-            self.delivered += len(batch.gradients)
+        for ticket, detached in self.model.serve():
+            self.subject.check(ticket.future.result(TIMEOUT), detached)
+            self.delivered += len(detached.gradients)
 
     @rule(
         at=st.integers(0, 1), rows=rows, worker=workers, lag=st.sampled_from([None, None, 0, 0, -1, -3, 1]),
@@ -169,8 +169,8 @@ class Machine(RuleBasedStateMachine):
         if not served:
             self.model.queue.remove(ticket)
             return None
-        ((_, batch),) = served
-        return batch
+        ((_, detached),) = served
+        return detached
 
     @rule(at=st.integers(0, 1), need=needs, exact=st.booleans())
     def take(self, at, need, exact):
@@ -179,24 +179,24 @@ class Machine(RuleBasedStateMachine):
                 self.subject.take(self.handles[at], need, exact=True)
             return
         have, num_stale = len(self.model.open), self.model.num_stale
-        batch = self.queued(Ticket(need, exact))
-        if batch is None:
+        detached = self.queued(Ticket(need, exact))
+        if detached is None:
             with pytest.raises(gq.DeadlineExceededError) as caught:
                 self.subject.take(self.handles[at], need, timeout=0, exact=exact)
             error = caught.value
             assert (error.have, error.need, error.step, error.num_stale) == (have, need, self.model.step, num_stale)
         else:
-            self.subject.check(self.subject.take(self.handles[at], need, timeout=0, exact=exact), batch)
-            self.delivered += len(batch.gradients)
+            self.subject.check(self.subject.take(self.handles[at], need, timeout=0, exact=exact), detached)
+            self.delivered += len(detached.gradients)
 
     @precondition(lambda self: not self.model.queue)
     @rule(at=st.integers(0, 1), need=needs, error=st.sampled_from([MemoryError, KeyboardInterrupt]))
     def take_cut_off_in_its_merge(self, at, need, error):
-        batch = self.queued(Ticket(need, False))
-        if batch is not None:
+        detached = self.queued(Ticket(need, False))
+        if detached is not None:
             with failing_merges(self.engine, error), pytest.raises(error):
                 self.subject.take(self.handles[at], need, timeout=0)
-            self.model.undelivered.insert(0, batch)
+            self.model.undelivered.insert(0, detached)
 
     @precondition(lambda self: len(self.model.queue) < 3)
     @rule(at=st.integers(0, 1), need=needs, exact=st.booleans())
@@ -239,7 +239,7 @@ class Machine(RuleBasedStateMachine):
         handles = [restored.open(), restored.open()]
         handles[0].load_state_dict(self.handles[0].state_dict())
         left = sum(handle.close() for handle in self.handles)
-        undelivered = sum(len(batch.gradients) for batch in self.model.undelivered)
+        undelivered = sum(len(detached.gradients) for detached in self.model.undelivered)
         assert left == len(self.model.open) + len(self.model.deferred) + undelivered
         self.subject, self.handles, self.engine = restored, handles, other
         self.model.joined.clear()
@@ -289,6 +289,6 @@ for _kind, _engine in itertools.product([Accumulator, Group], available_engines(
 
 
 def test_model_counts_a_gradient_with_repeated_ids_once():
-    batch = Batch((Gradient(((1, 2), (1, 3))), Gradient(((1, 5),), "w")), 0)
-    assert batch.sums() == ({1: 10}, {1: 2})
-    assert batch.workers() == ("w",)
+    detached = DetachedRound((Gradient(((1, 2), (1, 3))), Gradient(((1, 5),), "w")), 0)
+    assert detached.sums() == ({1: 10}, {1: 2})
+    assert detached.workers() == ("w",)

@@ -105,8 +105,8 @@ class BackgroundTake(Generic[T]):
             background.cancel(self._timer)
         try:
             ticket.raise_error()
-            assert ticket.batch is not None
-            result = build(self._host.merge(ticket.batch))
+            assert ticket.round is not None
+            result = build(self._host.merge(ticket.round))
         except BaseException as error:
             finish(ticket, None, error)
         else:

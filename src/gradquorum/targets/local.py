@@ -164,11 +164,11 @@ class LocalTarget(AbstractTarget):
         ticket = Ticket(self._handle, num_required=num_required, exact=exact)
         try:
             state.enqueue(ticket)
-            if ticket.batch is None:
+            if ticket.round is None:
                 _wait(state, ticket, Deadline(timeout))
                 ticket.raise_error()
-            assert ticket.batch is not None
-            result = build(host.merge(ticket.batch))
+            assert ticket.round is not None
+            result = build(host.merge(ticket.round))
             state.deliver(ticket)
             return result
         except BaseException:
@@ -194,7 +194,7 @@ class LocalTarget(AbstractTarget):
             # If `submit_take` was interrupted before it returned the future, nobody can receive the result.
             if error is None and future.wait_until_handed_out():
                 state.deliver(ticket)
-                ticket.batch = None
+                ticket.round = None
                 future.set_result(result)  # type: ignore[arg-type]
                 return
             state.abandoned.append(ticket)
@@ -249,7 +249,7 @@ class LocalTarget(AbstractTarget):
             result = await outcome_of(merged)
             job.stop()
             state.deliver(ticket)
-            ticket.batch = None
+            ticket.round = None
             return result
         except BaseException:
             if not self._is_foreign:  # In a forked child, the take belongs to the parent.
@@ -320,13 +320,13 @@ class ImmediateTake:
     def begin(self) -> Merged | None:
         """Merge the round in this thread. Return None if an ordinary take would wait, or fail for lack of a round."""
         self._host.state.enqueue_if_ready(self._ticket)
-        batch = self._ticket.batch
-        return None if batch is None else self._host.merge(batch)
+        detached = self._ticket.round
+        return None if detached is None else self._host.merge(detached)
 
     def deliver(self) -> None:
         """Make the accumulator forget the round."""
         self._host.state.deliver(self._ticket)
-        self._ticket.batch = None
+        self._ticket.round = None
 
     def abandon(self) -> None:
         """Keep the round, if there is one, for the next take. Repeating this call is harmless."""

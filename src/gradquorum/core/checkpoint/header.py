@@ -39,7 +39,7 @@ class ContributionHeader(msgspec.Struct, forbid_unknown_fields=True):
     """
 
 
-class BatchHeader(msgspec.Struct, forbid_unknown_fields=True):
+class RoundHeader(msgspec.Struct, forbid_unknown_fields=True):
     """The gradients of a step that reached its quorum, but that no `take_grad` call has returned yet."""
 
     step: Int64
@@ -74,7 +74,7 @@ class Header(msgspec.Struct, forbid_unknown_fields=True):
     """The number of gradients in `log` from each worker."""
     deferred: list[ContributionHeader]
     """The stale gradients that ``staleness=gq.Defer()`` keeps for the next step instead of dropping them."""
-    undelivered: list[BatchHeader]
+    undelivered: list[RoundHeader]
     marks: list[MarksHeader]
     members: list[tuple[Worker, bool]]
     """Each worker that ever joined, and whether it is still live."""

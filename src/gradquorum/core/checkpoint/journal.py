@@ -72,7 +72,7 @@ class Saved(NamedTuple):
     @classmethod
     def of(cls, snapshot: Snapshot, serial: int) -> Saved:
         """Summarize a snapshot. `serial` is the serial number of its open round."""
-        serials = (*(batch.serial for batch in snapshot.undelivered), serial)
+        serials = (*(detached.serial for detached in snapshot.undelivered), serial)
         return cls(serials, len(snapshot.deferred), snapshot._replace(log=[], deferred=(), undelivered=[]))
 
     def num_covered(self, log: Sequence[Contribution]) -> int:

@@ -32,10 +32,10 @@ from gradquorum.core.checkpoint.checks import (
 )
 from gradquorum.core.checkpoint.header import (
     HEADER,
-    BatchHeader,
     ContributionHeader,
     Header,
     MarksHeader,
+    RoundHeader,
     header_of,
     to_json,
 )
@@ -45,7 +45,7 @@ from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.specs import MAX_BYTES, AbstractSpec, AccumulatorSpec, SparseSpec
 from gradquorum.core.rounds.dedup import Marks, check_marks
 from gradquorum.core.rounds.membership import Worker
-from gradquorum.core.rounds.records import Batch, Contribution, RowShapes, Snapshot, conflict, merged_row_shapes
+from gradquorum.core.rounds.records import Contribution, DetachedRound, RowShapes, Snapshot, conflict, merged_row_shapes
 
 
 def encode(snapshot: Snapshot, spec: AccumulatorSpec, reducers: Sequence[Any]) -> dict[str, NDArray[Any]]:
@@ -68,15 +68,15 @@ def encode(snapshot: Snapshot, spec: AccumulatorSpec, reducers: Sequence[Any]) -
         accepted=list(snapshot.accepted.items()),
         deferred=headers(snapshot.deferred),
         undelivered=[
-            BatchHeader(batch.step, tuple(batch.workers), headers(batch.contributions))
-            for batch in snapshot.undelivered
+            RoundHeader(detached.step, tuple(detached.workers), headers(detached.contributions))
+            for detached in snapshot.undelivered
         ],
         # The marks are the sequence numbers of each worker's recent gradients. They identify duplicates.
         marks=[MarksHeader(worker, marks.highest, marks.window) for worker, marks in snapshot.marks.items()],
         members=list(snapshot.workers.items()),  # The file format calls the workers "members".
     )
     arrays = {HEADER: np.frombuffer(to_json(header), np.uint8).copy()}
-    undelivered = [batch.contributions for batch in snapshot.undelivered]
+    undelivered = [detached.contributions for detached in snapshot.undelivered]
     for prefix, log in _logs(snapshot.log, snapshot.deferred, undelivered):
         for i, contribution in enumerate(log):
             for member, (reducer, block) in enumerate(zip(reducers, contribution.blocks, strict=True)):
@@ -97,7 +97,7 @@ def decode(state: Mapping[str, Any], spec: AccumulatorSpec, reducers: Sequence[A
     header = header_of(state)
     check_same(header.spec, spec)
     by_block = _grouped(state)
-    undelivered = [batch.log for batch in header.undelivered]
+    undelivered = [detached.log for detached in header.undelivered]
     logs: dict[str, list[Contribution]] = {}
     for prefix, log in _logs(header.log, header.deferred, undelivered):
         logs[prefix] = [_contribution(f"{prefix}.{i}", one, by_block, spec, reducers) for i, one in enumerate(log)]
@@ -118,8 +118,8 @@ def decode(state: Mapping[str, Any], spec: AccumulatorSpec, reducers: Sequence[A
         accepted,
         deferred,
         [
-            _batch(batch.step, batch.workers, logs[f"undelivered.{i}"], spec)
-            for i, batch in enumerate(header.undelivered)
+            _batch(detached.step, detached.workers, logs[f"undelivered.{i}"], spec)
+            for i, detached in enumerate(header.undelivered)
         ],
         by_name("marks", [(marks.worker, check_marks(Marks(marks.highest, marks.window))) for marks in header.marks]),
         by_name("members", header.members),
@@ -130,8 +130,8 @@ def _logs(log: Any, deferred: Any, undelivered: Sequence[Any]) -> Iterator[tuple
     """Yield each list of contributions with the prefix of its arrays' names."""
     yield "log", log
     yield "deferred", deferred
-    for i, batch in enumerate(undelivered):
-        yield f"undelivered.{i}", batch
+    for i, detached in enumerate(undelivered):
+        yield f"undelivered.{i}", detached
 
 
 def has_rows(state: Mapping[str, NDArray[np.generic]], member: int, ids: NDArray[np.int64] | None) -> bool:
@@ -208,13 +208,13 @@ def _check_rows(member: AbstractSpec, parts: SparseParts) -> None:
         raise InvalidArgumentError(f"indices: expected ids below {rows}, got {parts.indices[-1]}")
 
 
-def _batch(step: int, workers: tuple[Worker, ...], log: list[Contribution], spec: AccumulatorSpec) -> Batch:
+def _batch(step: int, workers: tuple[Worker, ...], log: list[Contribution], spec: AccumulatorSpec) -> DetachedRound:
     """Validate and build the record of a log that reached its quorum, but that `take_grad` has not returned."""
     if not log:
         raise InvalidArgumentError("state: an undelivered round has no gradients")
     check_workers(workers, log, spec)
     num_bytes = sum(contribution.num_bytes for contribution in log)
-    return Batch(log, _row_shapes(log, spec), num_gradients_of(log), num_bytes, step, 0, workers)
+    return DetachedRound(log, _row_shapes(log, spec), num_gradients_of(log), num_bytes, step, 0, workers)
 
 
 def _row_shapes(log: Sequence[Contribution], spec: AccumulatorSpec) -> RowShapes:

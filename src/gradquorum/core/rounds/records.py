@@ -134,14 +134,14 @@ class Contribution(Struct, eq=False, weakref=True):
     vanishes: bool = False
 
 
-class Batch(Struct, eq=False):
+class DetachedRound(Struct, eq=False):
     """A detached round: the gradients for one `take_grad` call. It is immutable, except for `kept`.
 
     Attributes:
         contributions: the gradients, in order of acceptance.
         row_shapes: the row shape of each member.
         num_gradients: the number of gradients.
-        num_bytes: the memory that the batch keeps alive.
+        num_bytes: the memory that the round keeps alive.
         step: the global step before the round was detached.
         serial: a number that increases from round to round. Lower numbers are delivered first.
         workers: the named workers that contributed, each listed once.
@@ -158,7 +158,7 @@ class Batch(Struct, eq=False):
     workers: Collection[int | str]
     kept: dict[int, list[Any]] | None = None
 
-    def with_serial(self, serial: int) -> Batch:
+    def with_serial(self, serial: int) -> DetachedRound:
         """Return a copy with a different position in the order of delivery."""
         return replace(self, serial=serial)
 
@@ -246,7 +246,7 @@ class Snapshot(NamedTuple):
     """The number of gradients in `log` from each named worker."""
     deferred: tuple[Contribution, ...]
     """The stale gradients that ``staleness=gq.Defer()`` keeps for the next round instead of dropping them."""
-    undelivered: list[Batch]
+    undelivered: list[DetachedRound]
     """The rounds that are detached but not delivered, oldest first."""
     marks: dict[int | str, Marks]
     """The sequence numbers recently seen from each worker, which identify duplicate gradients."""

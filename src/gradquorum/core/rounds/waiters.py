@@ -16,7 +16,7 @@ from msgspec import Struct, field
 from gradquorum.core.errors import CancelledError, GradQuorumError
 from gradquorum.core.rounds.activity import TakeTimes
 from gradquorum.core.rounds.quorum import Quorum
-from gradquorum.core.rounds.records import Batch
+from gradquorum.core.rounds.records import DetachedRound
 from gradquorum.core.system.clock import monotonic
 from gradquorum.core.system.locks import AnyLock
 
@@ -87,7 +87,7 @@ class Ticket(Waiter, eq=False, kw_only=True):
     """Whether to take only `needed` gradients, even if more have arrived."""
     needed: int = 1
     """The quorum as a number. An `AllBut` is resolved once its take is the oldest. Guarded by the state lock."""
-    batch: Batch | None = None
+    round: DetachedRound | None = None
     """The gradients that the take will average. Guarded by the state lock until the waiter is woken."""
     called: float = field(default_factory=monotonic)
     """The time at which the take was called."""
@@ -97,7 +97,7 @@ class Ticket(Waiter, eq=False, kw_only=True):
     @property
     def decided(self) -> bool:
         """Whether the take has received its gradients or has failed."""
-        return self.batch is not None or self.error is not None
+        return self.round is not None or self.error is not None
 
 
 def wake_all(queue: deque[Waiter]) -> None:

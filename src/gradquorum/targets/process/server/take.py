@@ -43,7 +43,7 @@ class ServerTake:
         self._hosted: HostedAccumulator | None = None
         """The accumulator that the take reads from."""
         self._ticket: Ticket | None = None
-        """The take's ticket, which is kept until the take is final. Its `batch` is the round."""
+        """The take's ticket, which is kept until the take is final. It has the round."""
         self._number = 0
         """The number that the client gave this take, and passes to `retract`."""
         self.acknowledged = False
@@ -62,8 +62,8 @@ class ServerTake:
     def retractable_bytes(self) -> int:
         """The size of the zero-copy gradients that stay in workers' shared memory in case the take is retracted."""
         ticket = self._ticket if self.acknowledged else None
-        batch = None if ticket is None else ticket.batch
-        return 0 if batch is None else sum(each.num_bytes for each in batch.contributions if each.is_zero_copy)
+        detached = None if ticket is None else ticket.round
+        return 0 if detached is None else sum(each.num_bytes for each in detached.contributions if each.is_zero_copy)
 
     def take(self, hosted: HostedAccumulator, handle: Handle, message: Take) -> tuple[Taken, int | None] | Withdrawn:
         """Wait for a round, and return the reply and the descriptor of its shared memory, if any.
@@ -94,11 +94,11 @@ class ServerTake:
                 self._ticket = None
                 return Withdrawn()
             ticket.raise_error()
-            assert ticket.batch is not None
+            assert ticket.round is not None
             hosted.save()  # Checkpoint before replying, so that a restarted server delivers the same round again.
             if message.announce:
                 self._channel.send(encode(Detached()))  # Tell the client that it is too late to cancel.
-            return self._reply(hosted, hosted.host.merge(ticket.batch))
+            return self._reply(hosted, hosted.host.merge(ticket.round))
         except BaseException:
             self.roll_back()
             raise
@@ -141,7 +141,7 @@ class ServerTake:
         Raises:
             BrokenChannel: no round is awaiting acknowledgment.
         """
-        if not self.in_flight or self._ticket is None or self._hosted is None or self._ticket.batch is None:
+        if not self.in_flight or self._ticket is None or self._hosted is None or self._ticket.round is None:
             raise BrokenChannel("nothing to acknowledge")
         self._hosted.state.deliver(self._ticket)
         self.acknowledged_at, self.acknowledged = monotonic(), True
@@ -166,7 +166,7 @@ class ServerTake:
     def finalize(self) -> None:
         """Make an acknowledged take final, and free its gradients."""
         if self.acknowledged and self._ticket is not None:
-            self._ticket.batch = None
+            self._ticket.round = None
             self._ticket = None
             self.acknowledged = False
 

@@ -107,31 +107,31 @@ class SubmittingTarget:
             with self._changed:
                 if not sent:
                     self._changed.wait_for(lambda: self._closed or bool(self._waiting))
-                batch = list(self._waiting) if len(sent) < _MAX_CALLS else []
-                if batch:
+                taken = list(self._waiting) if len(sent) < _MAX_CALLS else []
+                if taken:
                     self._waiting.clear()
-                if not batch and not sent:
+                if not taken and not sent:
                     return
-            if batch:
-                sent.append(self._send(batch))
+            if taken:
+                sent.append(self._send(taken))
             if sent and (len(sent) == _MAX_CALLS or not self._waiting):
                 self._finish(*sent.popleft())
 
-    def _send(self, batch: list[_Submitted]) -> _Sent:
+    def _send(self, taken: list[_Submitted]) -> _Sent:
         seen, call, put_calls = self._client.incarnation, None, list[Any]()
         # If this call fails, `_finish` sends each gradient separately, so that each gets its own error.
         with contextlib.suppress(Exception):
-            call = self._sender.send_together(seen, [one.prepared for one in batch], put_calls)
-        return batch, seen, call, put_calls
+            call = self._sender.send_together(seen, [one.prepared for one in taken], put_calls)
+        return taken, seen, call, put_calls
 
-    def _finish(self, batch: list[_Submitted], seen: int, call: OfferCall | None, put_calls: list[Any]) -> None:
+    def _finish(self, taken: list[_Submitted], seen: int, call: OfferCall | None, put_calls: list[Any]) -> None:
         """Resolve the futures of a batch. A gradient that got no reply is retried separately."""
         answers: list[Answer] | None = None
         unsaved: UnavailableError | None = None
         if call is not None:
             try:
                 packed = self._client.get(call)
-                answers = [packed] * len(batch) if isinstance(packed, Aborted) else unpack_replies(packed)
+                answers = [packed] * len(taken) if isinstance(packed, Aborted) else unpack_replies(packed)
             except GradQuorumError as error:
                 call = None  # The coordinator replied with an error, so treat the batch as not sent.
                 if isinstance(error, UnavailableError) and not error.outcome_known:
@@ -141,7 +141,7 @@ class SubmittingTarget:
             except Exception:
                 if not self._sender.may_have_arrived(put_calls):
                     call = None
-        for i, one in enumerate(batch):
+        for i, one in enumerate(taken):
             options = one.prepared.options
             try:
                 # The coordinator detects duplicates by their sequence numbers. A gradient without one must not be

@@ -68,7 +68,7 @@ class Binding:
             # A restored accumulator may hold complete rounds that have not updated the tables yet. The tables should be
             # at the step of the oldest such round, or at the accumulator's step if there is no such round.
             undelivered = state.snapshot(own_handle).undelivered
-            if version.step != min((batch.step for batch in undelivered), default=state.step):
+            if version.step != min((taken.step for taken in undelivered), default=state.step):
                 self._roll_back(version.step, state, own_handle, committed)
             state.publish(own_handle, version.step)
 
@@ -89,6 +89,6 @@ class Binding:
         """Return the accumulator to `step`. Mark its gradients as discarded, so that no worker resends them."""
         snapshot, serial = state.snapshot(own_handle), state.serial
         state.roll_back(own_handle, step)
-        detached = [contribution for batch in snapshot.undelivered for contribution in batch.contributions]
+        detached = [contribution for taken in snapshot.undelivered for contribution in taken.contributions]
         committed.commit([*detached, *snapshot.log, *snapshot.deferred], serial, None, is_final=True)
         self.first_serial = state.serial

@@ -173,7 +173,7 @@ class CommittedState:
         A rollback loses the undelivered rounds, so the step to return to is the step of the oldest such round.
         """
         snapshot = host.state.snapshot(own_handle)
-        self._step = min((batch.step for batch in snapshot.undelivered), default=snapshot.step)
+        self._step = min((taken.step for taken in snapshot.undelivered), default=snapshot.step)
         self._published, self._is_live = snapshot.published_step, snapshot.workers
         self.watermark.pop(self.incarnation, None)
         self.watermark[self.incarnation] = host.state.oldest_serial

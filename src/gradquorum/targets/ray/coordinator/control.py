@@ -70,7 +70,7 @@ class ControlHandler:
         # `take_grad` delivers gradients, but an interrupt or a rollback can undo a recent delivery. The gradients of
         # such a provisional delivery still count as undelivered.
         undelivered = self._recovery.committed.provisional_of(worker)
-        rounds = [(batch.serial, batch.contributions) for batch in snapshot.undelivered]
+        rounds = [(taken.serial, taken.contributions) for taken in snapshot.undelivered]
         # `log` holds the gradients of the current round, and `deferred` holds those of the next round.
         for serial, contributions in (*rounds, (state.serial, snapshot.log), (state.serial + 1, snapshot.deferred)):
             undelivered.update({found: serial for who, found in sequences_in(contributions) if who == worker})

@@ -27,7 +27,7 @@ class Take:
 
     def __init__(self, ticket: Ticket, decided: asyncio.Event, deadline: Deadline, incarnation: int) -> None:
         self.ticket = ticket
-        """The take's entry in the accumulator's queue. `ticket.batch` holds the gradients assigned to the take."""
+        """The take's entry in the accumulator's queue. `ticket.round` holds the gradients assigned to the take."""
         self.decided = decided
         """Set when the take gets its gradients, fails, or is canceled or undone."""
         self.deadline = deadline
@@ -74,7 +74,7 @@ class Session:
 
     def forget_take(self, number: int) -> None:
         """Forget a take and release its gradients. The take can then no longer be undone."""
-        self.takes.pop(number).ticket.batch = None
+        self.takes.pop(number).ticket.round = None
 
     def forget_delivered(self) -> list[int]:
         """Forget all takes whose acknowledgment has been answered, and return their numbers."""
