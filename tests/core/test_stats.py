@@ -9,7 +9,7 @@ from gradquorum.api.report import timeline
 from gradquorum.core.rounds import activity
 from gradquorum.core.rounds import state as state_module
 from gradquorum.core.rounds.stalls import expire
-from gradquorum.core.rounds.waiters import Ticket
+from gradquorum.core.rounds.waiters import QueuedTake
 from tests.support import apply, round_of
 
 
@@ -34,9 +34,9 @@ def send(acc, worker, step=None):
 
 
 def enqueue(acc, clock, num_required):
-    ticket = Ticket(acc._target._handle, num_required=num_required, exact=False, called=clock.now)
-    round_of(acc).enqueue(ticket)
-    return ticket
+    take = QueuedTake(acc._target._handle, num_required=num_required, exact=False, called=clock.now)
+    round_of(acc).enqueue(take)
+    return take
 
 
 def test_delay_counts_from_the_publication_of_the_gradients_own_step(acc, clock):
@@ -134,14 +134,14 @@ def test_full_delay_is_reported_for_a_worker_hundreds_of_steps_late(acc, clock):
 
 def test_step_phases_include_earlier_takes_that_timed_out(acc, clock):
     round_ = round_of(acc)
-    ticket = enqueue(acc, clock, 1)
+    take = enqueue(acc, clock, 1)
     clock.now += 1
-    expire(round_, ticket)
-    ticket = enqueue(acc, clock, 1)
+    expire(round_, take)
+    take = enqueue(acc, clock, 1)
     clock.now += 2
     send(acc, "a")
     clock.now += 4
-    round_.deliver(ticket)
+    round_.deliver(take)
     clock.now += 8
     acc.publish()
     stats = acc.stats()
@@ -161,11 +161,11 @@ def test_update_time_includes_work_after_the_publication(acc, clock):
 
 def test_totals_include_takes_evicted_from_the_history(acc, clock):
     for _ in range(600):
-        ticket = enqueue(acc, clock, 1)
+        take = enqueue(acc, clock, 1)
         clock.now += 1
         send(acc, "a")
         clock.now += 2
-        round_of(acc).deliver(ticket)
+        round_of(acc).deliver(take)
         clock.now += 4
         acc.publish()
     stats = acc.stats()
@@ -215,11 +215,11 @@ def test_timeline_shows_the_phases_of_each_worker_and_the_chief(acc, clock):
     acc.worker("slow")
     for step in (1, 2):
         clock.now += 1
-        ticket = enqueue(acc, clock, 1)
+        take = enqueue(acc, clock, 1)
         clock.now += 2
         send(acc, "fast", step)
         clock.now += 3
-        round_of(acc).deliver(ticket)
+        round_of(acc).deliver(take)
         clock.now += 4
         acc.publish()
     clock.now += 1

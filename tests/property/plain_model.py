@@ -41,7 +41,7 @@ class DetachedRound:
 
 
 @dataclass(eq=False)
-class Ticket:
+class QueuedTake:
     need: int
     exact: bool
     handle: int = 0
@@ -112,15 +112,15 @@ class Model:
             (self.deferred if self.is_full(self.open, gradient.worker) else self.open).append(gradient)
 
     def serve(self):
-        """Serve as many of the oldest tickets as possible, and return them with their rounds."""
+        """Serve as many of the oldest takes as possible, and return them with their rounds."""
         served = []
         while self.queue:
-            ticket = self.queue[0]
+            take = self.queue[0]
             if self.undelivered:
-                served.append((ticket, self.undelivered.pop(0)))
-            elif len(self.open) >= ticket.need:
-                end = ticket.need if ticket.exact else len(self.open)
-                served.append((ticket, DetachedRound(tuple(self.open[:end]), self.step)))
+                served.append((take, self.undelivered.pop(0)))
+            elif len(self.open) >= take.need:
+                end = take.need if take.exact else len(self.open)
+                served.append((take, DetachedRound(tuple(self.open[:end]), self.step)))
                 self.begin_round(self.open[end:])
                 self.step += 1
                 self.num_stale = 0

@@ -9,7 +9,7 @@ import pytest
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 import gradquorum as gq
-from tests.property.plain_model import BelowWindow, DetachedRound, Gradient, Model, Ticket
+from tests.property.plain_model import BelowWindow, DetachedRound, Gradient, Model, QueuedTake
 from tests.support import TIMEOUT, assert_rows, available_engines, failing_merges
 
 pytestmark = pytest.mark.timeout(600)  # Shrinking a failing sequence can take long.
@@ -112,15 +112,15 @@ class Machine(RuleBasedStateMachine):
     def teardown(self):
         if hasattr(self, "handles"):
             assert self.handles[0].close() == 0
-            self.model.queue = [ticket for ticket in self.model.queue if ticket.handle != 0]
+            self.model.queue = [take for take in self.model.queue if take.handle != 0]
             self.serve()
             left = self.handles[1].close()
             assert self.accepted == self.delivered + self.discarded + left
 
     def serve(self):
         """Check the result of each pending take that the model can now serve."""
-        for ticket, detached in self.model.serve():
-            self.subject.check(ticket.future.result(TIMEOUT), detached)
+        for take, detached in self.model.serve():
+            self.subject.check(take.future.result(TIMEOUT), detached)
             self.delivered += len(detached.gradients)
 
     @rule(
@@ -162,12 +162,12 @@ class Machine(RuleBasedStateMachine):
             with pytest.raises(gq.InvalidArgumentError):
                 self.subject.offer_bad(self.handles[at], kind)
 
-    def queued(self, ticket):
+    def queued(self, take):
         """Run a non-blocking take on the model, and return its batch or None."""
-        self.model.queue.append(ticket)
+        self.model.queue.append(take)
         served = self.model.serve()
         if not served:
-            self.model.queue.remove(ticket)
+            self.model.queue.remove(take)
             return None
         ((_, detached),) = served
         return detached
@@ -179,7 +179,7 @@ class Machine(RuleBasedStateMachine):
                 self.subject.take(self.handles[at], need, exact=True)
             return
         have, num_stale = len(self.model.open), self.model.num_stale
-        detached = self.queued(Ticket(need, exact))
+        detached = self.queued(QueuedTake(need, exact))
         if detached is None:
             with pytest.raises(gq.DeadlineExceededError) as caught:
                 self.subject.take(self.handles[at], need, timeout=0, exact=exact)
@@ -192,7 +192,7 @@ class Machine(RuleBasedStateMachine):
     @precondition(lambda self: not self.model.queue)
     @rule(at=st.integers(0, 1), need=needs, error=st.sampled_from([MemoryError, KeyboardInterrupt]))
     def take_cut_off_in_its_merge(self, at, need, error):
-        detached = self.queued(Ticket(need, False))
+        detached = self.queued(QueuedTake(need, False))
         if detached is not None:
             with failing_merges(self.engine, error), pytest.raises(error):
                 self.subject.take(self.handles[at], need, timeout=0)
@@ -203,15 +203,15 @@ class Machine(RuleBasedStateMachine):
     def take_waiting(self, at, need, exact):
         exact = exact and not self.compact
         future = self.subject.submit(self.handles[at], need, exact=exact)
-        self.model.queue.append(Ticket(need, exact, at, future))
+        self.model.queue.append(QueuedTake(need, exact, at, future))
         self.serve()
 
     @precondition(lambda self: self.model.queue)
     @rule(data=st.data())
     def cancel_waiting(self, data):
-        ticket = data.draw(st.sampled_from(self.model.queue).map(self.model.queue.index), label="which")
-        ticket = self.model.queue.pop(ticket)
-        assert ticket.future.cancel()
+        take = data.draw(st.sampled_from(self.model.queue).map(self.model.queue.index), label="which")
+        take = self.model.queue.pop(take)
+        assert take.future.cancel()
         self.serve()
 
     @rule(at=st.integers(0, 1), by=st.integers(-2, 3))
@@ -247,11 +247,11 @@ class Machine(RuleBasedStateMachine):
 
     @rule(at=st.integers(0, 1))
     def close_and_attach_again(self, at):
-        ended = [ticket for ticket in self.model.queue if ticket.handle == at]
-        self.model.queue = [ticket for ticket in self.model.queue if ticket.handle != at]
+        ended = [take for take in self.model.queue if take.handle == at]
+        self.model.queue = [take for take in self.model.queue if take.handle != at]
         assert self.handles[at].close() == 0
-        for ticket in ended:
-            assert isinstance(ticket.future.exception(TIMEOUT), gq.CancelledError)
+        for take in ended:
+            assert isinstance(take.future.exception(TIMEOUT), gq.CancelledError)
         with pytest.raises(gq.ClosedError):
             self.handles[at].num_accumulated()
         self.handles[at] = self.subject.open()
@@ -270,7 +270,7 @@ class Machine(RuleBasedStateMachine):
             assert handle.num_workers == len(self.model.joined)
         for worker in (1, 2, "1", "a"):
             assert self.handles[0].last_sequence(worker) == self.model.highest(worker)
-        assert not any(ticket.future.done() for ticket in self.model.queue)
+        assert not any(take.future.done() for take in self.model.queue)
 
 
 def _case(machine_kind, machine_engine):

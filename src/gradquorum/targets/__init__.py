@@ -7,7 +7,7 @@ Terms used in this package, beyond those of the glossary in docs/api.md:
 
 * A *client* is a process that uses an accumulator on a server or on Ray. A *session* stands for one client.
 * Each session that runs a worker holds a *lease* on it.
-* A take waits in the accumulator's queue as a `Ticket`, until `ticket.round` is set to a round.
+* A take waits in the accumulator's queue as a `QueuedTake`, until `take.round` is set to a round.
 * A round is *delivered* once the caller has the take's result. If the take is interrupted before that, the next take
   gets the round.
 """

@@ -24,7 +24,7 @@ from gradquorum.core.rounds.quorum import Quorum
 from gradquorum.core.rounds.records import ApplyOptions, Merged, Snapshot
 from gradquorum.core.rounds.stalls import expire
 from gradquorum.core.rounds.state import AccumulatorState
-from gradquorum.core.rounds.waiters import Handle, Ticket
+from gradquorum.core.rounds.waiters import Handle, QueuedTake
 from gradquorum.core.system.background import background
 from gradquorum.core.system.clock import Deadline
 from gradquorum.core.system.forks import at_fork
@@ -150,7 +150,7 @@ class LocalTarget(AbstractTarget):
         return self._host.apply_plain(self._handle, gradient, options)
 
     # Takes. An interrupted take must not lose its gradients:
-    # - On any exception, append the ticket to `state.abandoned`. The accumulator passes the gradients of those tickets
+    # - On any exception, append the take to `state.abandoned`. The accumulator passes the gradients of those takes
     #   to the next take. The append is a single C call, so a second Ctrl-C cannot interrupt it.
     # - `state.deliver` completes a take, and makes the accumulator forget the gradients. So call no function between
     #   `deliver` and `return`, because Ctrl-C can interrupt a call.
@@ -161,18 +161,18 @@ class LocalTarget(AbstractTarget):
         # calls would slow down small takes.
         if self._num_forks_at_open != _num_forks or host.coroutines:
             _roll_back_orphaned_takes(self._checked_host())
-        ticket = Ticket(self._handle, num_required=num_required, exact=exact)
+        take = QueuedTake(self._handle, num_required=num_required, exact=exact)
         try:
-            state.enqueue(ticket)
-            if ticket.round is None:
-                _wait(state, ticket, Deadline(timeout))
-                ticket.raise_error()
-            assert ticket.round is not None
-            result = build(host.merge(ticket.round))
-            state.deliver(ticket)
+            state.enqueue(take)
+            if take.round is None:
+                _wait(state, take, Deadline(timeout))
+                take.raise_error()
+            assert take.round is not None
+            result = build(host.merge(take.round))
+            state.deliver(take)
             return result
         except BaseException:
-            state.abandoned.append(ticket)
+            state.abandoned.append(take)
             reclaim_abandoned(state)
             raise
 
@@ -180,7 +180,7 @@ class LocalTarget(AbstractTarget):
         """Return a take that never waits. It has not begun yet."""
         host = self._checked_host()
         _roll_back_orphaned_takes(host)
-        return ImmediateTake(host, Ticket(self._handle, num_required=num_required, exact=False))
+        return ImmediateTake(host, QueuedTake(self._handle, num_required=num_required, exact=False))
 
     def submit_take(
         self, num_required: int, timeout: float | None, exact: bool, build: Callable[[Merged], T]
@@ -188,16 +188,16 @@ class LocalTarget(AbstractTarget):
         state = self._state
         _roll_back_orphaned_takes(self._host)
 
-        def finish(ticket: Ticket, result: T | None, error: BaseException | None) -> None:
+        def finish(take: QueuedTake, result: T | None, error: BaseException | None) -> None:
             job.stop()
-            future.withdraw = _cannot_withdraw  # Drop the old callback, which would keep the job and the ticket alive.
+            future.withdraw = _cannot_withdraw  # Drop the old callback, which would keep the job and the take alive.
             # If `submit_take` was interrupted before it returned the future, nobody can receive the result.
             if error is None and future.wait_until_handed_out():
-                state.deliver(ticket)
-                ticket.round = None
+                state.deliver(take)
+                take.round = None
                 future.set_result(result)  # type: ignore[arg-type]
                 return
-            state.abandoned.append(ticket)
+            state.abandoned.append(take)
             reclaim_abandoned(state)
             if type(error) is Withdrawn:  # The future was canceled.
                 future.end()
@@ -205,20 +205,20 @@ class LocalTarget(AbstractTarget):
                 future.set_exception(error)
 
         job = BackgroundTake(self._host, build, finish)
-        ticket = Ticket(
+        take = QueuedTake(
             self._handle, num_required=num_required, exact=exact, wake=functools.partial(background.jobs.put, job)
         )
         num_forks_at_open = self._num_forks_at_open
         # `future.cancel` calls this lambda. It does nothing in a forked child, where the take belongs to the parent and
         # the accumulator's lock may be held forever.
-        future: TakeFuture[T] = TakeFuture(lambda: num_forks_at_open == _num_forks and job.withdraw(ticket))
+        future: TakeFuture[T] = TakeFuture(lambda: num_forks_at_open == _num_forks and job.withdraw(take))
         try:
-            job.start(ticket, Deadline(timeout))
+            job.start(take, Deadline(timeout))
             future.is_handed_out = True
             return future
         except BaseException:
             future.is_handed_out = False
-            state.abandoned.append(ticket)
+            state.abandoned.append(take)
             job.stop()
             reclaim_abandoned(state)
             raise
@@ -234,26 +234,26 @@ class LocalTarget(AbstractTarget):
         loop = asyncio.get_running_loop()
         merged: asyncio.Future[T] = loop.create_future()
 
-        def finish(ticket: Ticket, result: T | None, error: BaseException | None) -> None:
+        def finish(take: QueuedTake, result: T | None, error: BaseException | None) -> None:
             if not try_to_resolve(loop, merged, result, error):
-                abandon(ticket)
+                abandon(take)
                 reclaim_abandoned(state)
 
         job = BackgroundTake(self._host, build, finish, is_orphan=loop.is_closed)
-        ticket = Ticket(
+        take = QueuedTake(
             self._handle, num_required=num_required, exact=exact, wake=functools.partial(background.jobs.put, job)
         )
         try:
             self._host.coroutines.add(job)
-            job.start(ticket, Deadline(timeout))
+            job.start(take, Deadline(timeout))
             result = await outcome_of(merged)
             job.stop()
-            state.deliver(ticket)
-            ticket.round = None
+            state.deliver(take)
+            take.round = None
             return result
         except BaseException:
             if not self._is_foreign:  # In a forked child, the take belongs to the parent.
-                abandon(ticket)
+                abandon(take)
                 job.stop()
                 reclaim_abandoned(state)
             raise
@@ -313,47 +313,47 @@ class ImmediateTake:
     After `begin`, the caller must call `deliver` or `abandon`, from any thread. That includes a `begin` that raised.
     """
 
-    def __init__(self, host: AccumulatorHost, ticket: Ticket) -> None:
+    def __init__(self, host: AccumulatorHost, take: QueuedTake) -> None:
         self._host = host
-        self._ticket = ticket
+        self._take = take
 
     def begin(self) -> Merged | None:
         """Merge the round in this thread. Return None if an ordinary take would wait, or fail for lack of a round."""
-        self._host.state.enqueue_if_ready(self._ticket)
-        detached = self._ticket.round
+        self._host.state.enqueue_if_ready(self._take)
+        detached = self._take.round
         return None if detached is None else self._host.merge(detached)
 
     def deliver(self) -> None:
         """Make the accumulator forget the round."""
-        self._host.state.deliver(self._ticket)
-        self._ticket.round = None
+        self._host.state.deliver(self._take)
+        self._take.round = None
 
     def abandon(self) -> None:
         """Keep the round, if there is one, for the next take. Repeating this call is harmless."""
-        self._host.state.abandoned.append(self._ticket)
+        self._host.state.abandoned.append(self._take)
         reclaim_abandoned(self._host.state)
 
 
-def _wait(state: AccumulatorState, ticket: Ticket, deadline: Deadline) -> None:
-    """Wait until the ticket has its gradients or an error. The ticket expires at the deadline."""
-    if ticket.decided:
+def _wait(state: AccumulatorState, take: QueuedTake, deadline: Deadline) -> None:
+    """Wait until the take has its gradients or an error. The take expires at the deadline."""
+    if take.decided:
         return
     if deadline.timeout != 0:
         state.check_may_wait()
     wait = LongWait()
-    while not ticket.wait(deadline.left(wait.log_after)):
+    while not take.wait(deadline.left(wait.log_after)):
         if deadline.passed:
-            expire(state, ticket)  # This is a no-op if the ticket already has an outcome.
+            expire(state, take)  # This is a no-op if the take already has an outcome.
         elif wait.is_due():
-            log_waiting(lambda: ExplainStall().run(state, ticket.handle), ticket.num_required, wait)
+            log_waiting(lambda: ExplainStall().run(state, take.handle), take.num_required, wait)
 
 
 def _roll_back_orphaned_takes(host: AccumulatorHost) -> None:
     """Abandon the `take_async` calls whose event loop has closed, and keep their gradients for the next take."""
     for job in tuple(host.coroutines):
-        ticket = job.ticket  # Read it once, because another thread may be reclaiming the same job.
-        if ticket is not None and job.is_orphan():
-            host.state.abandoned.append(ticket)
+        take = job.take  # Read it once, because another thread may be reclaiming the same job.
+        if take is not None and job.is_orphan():
+            host.state.abandoned.append(take)
             job.stop()
             reclaim_abandoned(host.state)
 

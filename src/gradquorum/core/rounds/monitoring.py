@@ -10,7 +10,7 @@ from typing import NamedTuple
 from gradquorum.core.rounds.activity import Activity, Recording
 from gradquorum.core.rounds.membership import Sample, Worker, sort_workers
 from gradquorum.core.rounds.records import Overview, WaitStats
-from gradquorum.core.rounds.waiters import Ticket
+from gradquorum.core.rounds.waiters import QueuedTake
 from gradquorum.core.values.receipts import ApplyStatus
 
 
@@ -25,7 +25,7 @@ class View(NamedTuple):
     num_taken_ever: int
     num_undelivered: int
     num_bytes: int
-    takes: list[Ticket]
+    takes: list[QueuedTake]
     """The waiting takes, oldest first."""
     contributors: set[Worker]
     """The workers that have a gradient in the open round."""
@@ -53,7 +53,7 @@ class Stall(NamedTuple):
     """The number of gradients with each other status than ACCEPTED, since the open round began."""
     num_stale_from_zero: int
     """The number of those that were stale and had ``local_step=0``, the default."""
-    takes: list[Ticket]
+    takes: list[QueuedTake]
     """The waiting takes, oldest first."""
     has_contributors: bool
     """Whether a named worker has a gradient in the open round."""

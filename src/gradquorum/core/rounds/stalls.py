@@ -14,7 +14,7 @@ from gradquorum.core.rounds.monitoring import Stall
 from gradquorum.core.rounds.quorum import Quorum
 from gradquorum.core.rounds.records import WaitStats
 from gradquorum.core.rounds.state import AccumulatorState
-from gradquorum.core.rounds.waiters import Ticket
+from gradquorum.core.rounds.waiters import QueuedTake
 from gradquorum.core.values.receipts import ApplyStatus
 
 _CAUSE = "\n  "
@@ -26,18 +26,18 @@ _DROPPED = {
 }
 
 
-def expire(state: AccumulatorState, ticket: Ticket) -> None:
+def expire(state: AccumulatorState, take: QueuedTake) -> None:
     """Fail a take that has timed out, unless it has already been served or failed."""
-    stall, need = state.stall(), ticket.needed
+    stall, need = state.stall(), take.needed
     stats = stall.stats
     error = DeadlineExceededError(
-        f"take: {describe_progress(stats, need)}{explain(stall, ticket)}",
+        f"take: {describe_progress(stats, need)}{explain(stall, take)}",
         have=stats.have,
         need=need,
         step=stats.step,
         num_stale=stats.num_stale,
     )
-    state.withdraw(ticket, error)
+    state.withdraw(take, error)
 
 
 def describe_progress(stats: WaitStats, num_required: Quorum) -> str:
@@ -48,12 +48,12 @@ def describe_progress(stats: WaitStats, num_required: Quorum) -> str:
     )
 
 
-def explain(stall: Stall, ticket: Ticket | None = None) -> str:
+def explain(stall: Stall, take: QueuedTake | None = None) -> str:
     """Return the text that follows `describe_progress`. It is empty if nothing is known."""
     text = f", {stall.num_deferred} deferred to the next round" if stall.num_deferred else ""
     if ApplyStatus.DUPLICATE in stall.num_rejected:  # A retry is legal, so this gets no advice.
         text += f", {stall.num_rejected[ApplyStatus.DUPLICATE]} ignored as duplicates"
-    if ticket is not None and (older := list(itertools.takewhile(lambda other: other is not ticket, stall.takes))):
+    if take is not None and (older := list(itertools.takewhile(lambda other: other is not take, stall.takes))):
         text += f"; earlier take_grad calls in the queue: {len(older)} (the oldest needs {older[0].needed})"
     return text + "".join(_CAUSE + cause for cause in _causes(stall))
 

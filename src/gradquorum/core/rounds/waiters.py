@@ -79,7 +79,7 @@ class Waiter(Struct, eq=False):
                 del error
 
 
-class Ticket(Waiter, eq=False, kw_only=True):
+class QueuedTake(Waiter, eq=False, kw_only=True):
     """The waiter of one take. Most takes get their gradients at once, so `prepare_to_wait` is called only if needed."""
 
     num_required: Quorum

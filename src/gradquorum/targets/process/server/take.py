@@ -1,6 +1,6 @@
 """The server's side of a take from a client process.
 
-The server puts a `Ticket` for the take in the accumulator's queue, and waits until the ticket is assigned a round.
+The server puts a `QueuedTake` for the take in the accumulator's queue, and waits until the take is assigned a round.
 Meanwhile, it watches the socket for a cancellation. It then sends the round's mean or sum, and the client acknowledges
 this result.
 """
@@ -15,7 +15,7 @@ import select
 from gradquorum.core.errors import no_descriptor
 from gradquorum.core.rounds.records import Merged
 from gradquorum.core.rounds.stalls import expire
-from gradquorum.core.rounds.waiters import Handle, Ticket
+from gradquorum.core.rounds.waiters import Handle, QueuedTake
 from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.core.values.text import to_worker
 from gradquorum.targets.futures import reclaim_abandoned
@@ -42,27 +42,27 @@ class ServerTake:
         self._channel = channel
         self._hosted: HostedAccumulator | None = None
         """The accumulator that the take reads from."""
-        self._ticket: Ticket | None = None
-        """The take's ticket, which is kept until the take is final. It has the round."""
+        self._queued: QueuedTake | None = None
+        """The take's entry in the queue, which is kept until the take is final. It has the round."""
         self._number = 0
         """The number that the client gave this take, and passes to `retract`."""
         self.acknowledged = False
         self.acknowledged_at = 0.0
         """The time of the acknowledgment, on the monotonic clock."""
         self._event: int | None = None
-        """An eventfd that is signaled when the ticket gets a round or an error."""
+        """An eventfd that is signaled when the take gets a round or an error."""
         self._poll = select.poll()
 
     @property
     def in_flight(self) -> bool:
         """Whether a take has begun and is not acknowledged yet."""
-        return self._ticket is not None and not self.acknowledged
+        return self._queued is not None and not self.acknowledged
 
     @property
     def retractable_bytes(self) -> int:
         """The size of the zero-copy gradients that stay in workers' shared memory in case the take is retracted."""
-        ticket = self._ticket if self.acknowledged else None
-        detached = None if ticket is None else ticket.round
+        queued = self._queued if self.acknowledged else None
+        detached = None if queued is None else queued.round
         return 0 if detached is None else sum(each.num_bytes for each in detached.contributions if each.is_zero_copy)
 
     def take(self, hosted: HostedAccumulator, handle: Handle, message: Take) -> tuple[Taken, int | None] | Withdrawn:
@@ -83,29 +83,29 @@ class ServerTake:
             self._poll.register(self._event, select.POLLIN)
             self._poll.register(self._channel.fileno(), select.POLLIN)
         wake = functools.partial(os.eventfd_write, self._event, 1)
-        ticket = Ticket(handle, num_required=message.num_required, exact=message.exact, wake=wake)
-        self._hosted, self._ticket, self.acknowledged = hosted, ticket, False
+        queued = QueuedTake(handle, num_required=message.num_required, exact=message.exact, wake=wake)
+        self._hosted, self._queued, self.acknowledged = hosted, queued, False
         self._number = message.number
         try:
-            hosted.state.enqueue(ticket)
+            hosted.state.enqueue(queued)
             if message.announce:
                 self._channel.send(encode(Queued()))
-            if self._wait(hosted, ticket, Deadline(message.timeout)):
-                self._ticket = None
+            if self._wait(hosted, queued, Deadline(message.timeout)):
+                self._queued = None
                 return Withdrawn()
-            ticket.raise_error()
-            assert ticket.round is not None
+            queued.raise_error()
+            assert queued.round is not None
             hosted.save()  # Checkpoint before replying, so that a restarted server delivers the same round again.
             if message.announce:
                 self._channel.send(encode(Detached()))  # Tell the client that it is too late to cancel.
-            return self._reply(hosted, hosted.host.merge(ticket.round))
+            return self._reply(hosted, hosted.host.merge(queued.round))
         except BaseException:
             self.roll_back()
             raise
 
-    def _wait(self, hosted: HostedAccumulator, ticket: Ticket, deadline: Deadline) -> bool:
-        """Wait until the ticket has a round or an error. Return True if the client canceled the take first."""
-        while not ticket.decided:
+    def _wait(self, hosted: HostedAccumulator, queued: QueuedTake, deadline: Deadline) -> bool:
+        """Wait until the take has a round or an error. Return True if the client canceled the take first."""
+        while not queued.decided:
             has_message = self._channel.has_read_ahead
             ready = dict(self._poll.poll(0 if has_message else deadline.left(_LONG_SECONDS) * 1000))
             if self._event in ready:
@@ -114,10 +114,10 @@ class ServerTake:
             elif ready or has_message:
                 if not isinstance(FROM_CLIENT.decode(self._channel.receive()), Cancel):
                     raise BrokenChannel("the client has given up")
-                if hosted.state.withdraw(ticket):
+                if hosted.state.withdraw(queued):
                     return True
             elif deadline.passed:
-                expire(hosted.state, ticket)
+                expire(hosted.state, queued)
         return False
 
     def _reply(self, hosted: HostedAccumulator, merged: Merged) -> tuple[Taken, int | None]:
@@ -141,19 +141,19 @@ class ServerTake:
         Raises:
             BrokenChannel: no round is awaiting acknowledgment.
         """
-        if not self.in_flight or self._ticket is None or self._hosted is None or self._ticket.round is None:
+        if not self.in_flight or self._queued is None or self._hosted is None or self._queued.round is None:
             raise BrokenChannel("nothing to acknowledge")
-        self._hosted.state.deliver(self._ticket)
+        self._hosted.state.deliver(self._queued)
         self.acknowledged_at, self.acknowledged = monotonic(), True
         self._hosted.try_to_save()
 
     def roll_back(self) -> None:
         """Roll the take back and keep its round for the next take, because the result never reached the caller."""
-        ticket, self._ticket = self._ticket, None
+        queued, self._queued = self._queued, None
         was_delivered, self.acknowledged = self.acknowledged, False
-        if ticket is None or self._hosted is None:
+        if queued is None or self._hosted is None:
             return
-        self._hosted.state.abandoned.append(ticket)
+        self._hosted.state.abandoned.append(queued)
         reclaim_abandoned(self._hosted.state)
         if was_delivered:
             self._hosted.try_to_save()
@@ -165,9 +165,9 @@ class ServerTake:
 
     def finalize(self) -> None:
         """Make an acknowledged take final, and free its gradients."""
-        if self.acknowledged and self._ticket is not None:
-            self._ticket.round = None
-            self._ticket = None
+        if self.acknowledged and self._queued is not None:
+            self._queued.round = None
+            self._queued = None
             self.acknowledged = False
 
     def end(self) -> None:

@@ -10,7 +10,7 @@ from collections import deque
 from typing import Any
 
 from gradquorum.core.rounds.membership import Worker
-from gradquorum.core.rounds.waiters import Handle, Ticket
+from gradquorum.core.rounds.waiters import Handle, QueuedTake
 from gradquorum.core.system.clock import Deadline
 
 _MAX_CANCELLED = 1024
@@ -25,9 +25,9 @@ class Take:
     The coordinator cannot see when `take_grad` returns. So it accepts an undo until the client starts another take.
     """
 
-    def __init__(self, ticket: Ticket, decided: asyncio.Event, deadline: Deadline, incarnation: int) -> None:
-        self.ticket = ticket
-        """The take's entry in the accumulator's queue. `ticket.round` holds the gradients assigned to the take."""
+    def __init__(self, queued: QueuedTake, decided: asyncio.Event, deadline: Deadline, incarnation: int) -> None:
+        self.queued = queued
+        """The take's entry in the accumulator's queue. `queued.round` holds the gradients assigned to the take."""
         self.decided = decided
         """Set when the take gets its gradients, fails, or is canceled or undone."""
         self.deadline = deadline
@@ -74,7 +74,7 @@ class Session:
 
     def forget_take(self, number: int) -> None:
         """Forget a take and release its gradients. The take can then no longer be undone."""
-        self.takes.pop(number).ticket.round = None
+        self.takes.pop(number).queued.round = None
 
     def forget_delivered(self) -> list[int]:
         """Forget all takes whose acknowledgment has been answered, and return their numbers."""
