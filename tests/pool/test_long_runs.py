@@ -21,7 +21,7 @@ def gradient_of(stops):
     from gradquorum.targets.process.protocol import channel
     if stops:
         session.ANSWER_SECONDS = channel.ANSWER_SECONDS = 0.1
-        session.client_of(address)._close_idle()  # The next connection has the short limit.
+        session.session_of(address)._close_idle()  # The next connection has the short limit.
         os.kill(chief, signal.SIGSTOP)
         threading.Timer(3, os.kill, (chief, signal.SIGCONT)).start()
         time.sleep(0.1)

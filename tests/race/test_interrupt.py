@@ -20,7 +20,7 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.core.system.threads import Daemon
-from gradquorum.targets.process.client.session import Client
+from gradquorum.targets.process.client.session import Session
 from gradquorum.targets.process.client.take import ThreadedTake
 from tests.support import (
     TARGETS,
@@ -185,7 +185,7 @@ def test_ctrl_c_at_any_moment_of_a_waiting_apply_counts_each_sequence_number_onc
 
 @pytest.mark.linux
 def test_round_is_back_on_the_server_when_an_interrupted_submit_take_raises(monkeypatch):
-    start, give_up = ThreadedTake.start, Client.give_up
+    start, give_up = ThreadedTake.start, Session.give_up
 
     def start_and_interrupt(self):
         start(self)
@@ -196,7 +196,7 @@ def test_round_is_back_on_the_server_when_an_interrupted_submit_take_raises(monk
         give_up(self, connection)
 
     monkeypatch.setattr(ThreadedTake, "start", start_and_interrupt)
-    monkeypatch.setattr(Client, "give_up", give_up_late)
+    monkeypatch.setattr(Session, "give_up", give_up_late)
     with gq.Server() as server, gq.SparseConditionalAccumulator("float32", target=server.address) as acc:
         acc.apply_grad([0], [[1.0]])
         with pytest.raises(KeyboardInterrupt):

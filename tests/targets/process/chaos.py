@@ -11,7 +11,7 @@ from dataclasses import dataclass
 import numpy as np
 
 import gradquorum as gq
-from gradquorum.targets.process.client.session import Client
+from gradquorum.targets.process.client.session import Session
 from gradquorum.targets.process.protocol import messages as m
 from gradquorum.targets.process.protocol.channel import ANSWER_SECONDS
 
@@ -87,7 +87,7 @@ def record(board, taken):
 
 def install_injector(board, role):
     """Make this process kill itself at the point that `board.armed` selects."""
-    send = Client.send
+    send = Session.send
 
     def injected(self, connection, message):
         fire(message, "about to be sent")
@@ -106,7 +106,7 @@ def install_injector(board, role):
                 board.fired[point] += 1
                 os.kill(os.getpid(), signal.SIGKILL)
 
-    Client.send = injected
+    Session.send = injected
 
 
 def work(board, address, index):

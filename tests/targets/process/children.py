@@ -97,16 +97,16 @@ def host(connection, address, answer_seconds=None):
 
 def die_sending(kind):
     """Make this process kill itself just before it sends a message of this kind."""
-    from gradquorum.targets.process.client.session import Client
+    from gradquorum.targets.process.client.session import Session
 
-    send = Client.send
+    send = Session.send
 
     def sending(self, connection, message):
         if type(message).__name__ == kind:
             os.kill(os.getpid(), signal.SIGKILL)
         send(self, connection, message)
 
-    Client.send = sending
+    Session.send = sending
 
 
 def apply_once(acc, value):
@@ -130,9 +130,9 @@ def take_and_die(address, name, kind):
 def take_and_die_unanswered(address, name, how, seconds):
     """Take a round, leave the reply to the acknowledgment unread for `seconds`, and then kill this process."""
     import gradquorum as gq
-    from gradquorum.targets.process.client.session import Client
+    from gradquorum.targets.process.client.session import Session
 
-    send = Client.send
+    send = Session.send
 
     def sending(self, connection, message):
         send(self, connection, message)
@@ -140,7 +140,7 @@ def take_and_die_unanswered(address, name, how, seconds):
             time.sleep(seconds)
             os.kill(os.getpid(), signal.SIGKILL)
 
-    Client.send = sending
+    Session.send = sending
     acc = gq.attach(name, address)
     acc.take_grad(1) if how == "blocking" else acc.submit_take(1).result()
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 import numpy as np
 
 import gradquorum as gq
-from gradquorum.targets.process.client.session import Client
+from gradquorum.targets.process.client.session import Session
 from gradquorum.targets.process.protocol import messages as m
 from tests.targets.process import chaos
 
@@ -110,7 +110,7 @@ def receive(board, taken):
 
 def install_striker(board):
     """Make this process kill the server when `board.strike` requests it."""
-    send = Client.send
+    send = Session.send
 
     def striking(self, connection, message):
         strike(message, BEFORE)
@@ -122,4 +122,4 @@ def install_striker(board):
             board.strike[()] = 0
             os.kill(int(board.server), signal.SIGKILL)
 
-    Client.send = striking
+    Session.send = striking

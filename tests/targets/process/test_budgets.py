@@ -56,7 +56,7 @@ def test_memory_borrowed_from_a_dead_client_counts_once(tmp_path):
         accept(gq.attach("emb", server.address), np.arange(9000), rows)
         held = service.budget.held_bytes
         assert held > rows.nbytes
-        session.client_of(server.address)._end(channel.BrokenChannel("as if it had died"))
+        session.session_of(server.address)._end(channel.BrokenChannel("as if it had died"))
         wait_until(lambda: not service.budget.peers, "the end of its connections")
         assert service.budget.held_bytes == held
         accept(gq.attach("emb", server.address), np.arange(9000), rows)
@@ -233,10 +233,10 @@ def test_buffer_cached_by_an_idle_worker_does_not_starve_others(tmp_path, on_ful
         for size in (20_000, 1):  # The second reply tells the client that the first buffer is free.
             accept(acc, np.arange(size), LARGE_ROWS[:size])
             assert acc.take_grad(1).num_gradients == 1
-        idle = session.client_of(server.address).check_out()
+        idle = session.session_of(server.address).check_out()
         assert [len(memory) for memory in idle.free.values()] == [server._service.budget.held_bytes]
         accept(acc, np.arange(20_000), LARGE_ROWS, timeout=TIMEOUT)
-        session.client_of(server.address).check_in(idle)
+        session.session_of(server.address).check_in(idle)
         assert acc.take_grad(1).num_gradients == 1
         accept(acc, np.arange(20_000), LARGE_ROWS, timeout=TIMEOUT)  # This connection's buffer was reclaimed.
         np.testing.assert_array_equal(acc.take_grad(1).values, LARGE_ROWS)
@@ -332,7 +332,7 @@ def test_apply_succeeds_if_another_apply_disconnects_during_the_budget_check(tmp
         accept(acc, np.arange(19_000), rows)
         take = run_thread(acc.take_grad, 2)
         wait_until(lambda: service.registry.all()[0].state._queue, "a waiting take")
-        other = session.client_of(server.address).check_out()
+        other = session.session_of(server.address).check_out()
         acc._target._sender.buffer(other, rows.nbytes, ApplyOptions(None))
         held = service.budget.held_bytes
 

@@ -12,11 +12,11 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from gradquorum.targets.process.client.session import Client
+from gradquorum.targets.process.client.session import Session
 from gradquorum.targets.process.client.target import ProcessTarget
 from gradquorum.targets.process.protocol import sockets
 from gradquorum.targets.process.protocol.channel import BrokenChannel, Channel
-from gradquorum.targets.process.server.sessions import Session
+from gradquorum.targets.process.server.sessions import Session as ServerSession
 from gradquorum.targets.process.server.take import ServerTake
 from tests.support import TIMEOUT, accept, cut_off, servers, wait_for_waiters, wait_until
 from tests.targets.process.leftovers import descriptors
@@ -96,7 +96,7 @@ def test_call_during_server_close_succeeds_or_raises_closed_error(closing, monke
         if what == "apply":
             return acc.apply_grad([0], ROW, local_step=None)
         if "new" in what:
-            for idle in acc._target._client._idle.values():
+            for idle in acc._target._session._idle.values():
                 while idle:
                     idle.pop().channel.close()
         return acc.num_accumulated()
@@ -147,7 +147,7 @@ def test_handshake_during_server_close_raises_closed_error(closing, run_thread, 
 
     monkeypatch.setattr(Channel, "authenticate", closing_first)
     with pytest.raises(gq.ClosedError, match="server has been closed"):
-        Client(closing.address)
+        Session(closing.address)
 
 
 # Pickled handles
@@ -241,11 +241,11 @@ def test_reentrant_server_close_from_a_signal_handler_is_a_no_op(closing, monkey
     accept(acc, [0], ROW)
     nested = []
 
-    def say_bye(session, original=Session.say_bye):
+    def say_bye(session, original=ServerSession.say_bye):
         nested.append(closing.close())  # The handler of a second SIGTERM would do this.
         original(session)
 
-    monkeypatch.setattr(Session, "say_bye", say_bye)
+    monkeypatch.setattr(ServerSession, "say_bye", say_bye)
     assert closing.close() == 1
     assert nested == [0]
     with pytest.raises(gq.ClosedError, match="server has been closed"):
@@ -291,14 +291,14 @@ def test_second_close_finishes_a_hosted_handle_close_interrupted_at_any_call(clo
 
 def test_interrupted_open_does_not_leak_the_accumulator(closing, monkeypatch):
     kept = sparse(closing.address, "kept")
-    exchange = Client.exchange
+    exchange = Session.exchange
 
     def interrupted(*arguments, **options):
         exchange(*arguments, **options)
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
-        patch.setattr(Client, "exchange", interrupted)
+        patch.setattr(Session, "exchange", interrupted)
         with pytest.raises(KeyboardInterrupt):
             sparse(closing.address)
     wait_until(lambda: len(closing._service.registry.all()) == 1, "the end of the round")
@@ -324,7 +324,7 @@ def test_accumulator_without_a_handle_survives_an_interrupted_attach(closing, mo
 
 
 def test_session_socket_is_polled_only_under_the_client_lock(closing, monkeypatch):
-    client, owned = Client(closing.address), []
+    client, owned = Session(closing.address), []
     readable = Channel.readable
 
     def looking(channel, seconds):
@@ -367,7 +367,7 @@ def test_session_survives_a_slow_release_of_a_dropped_handle(closing):
     (anchor,) = [peer for peer in closing._service.budget.peers if peer.is_anchor]
     anchor.busy_since = 0.0
     anchor.send_heartbeat()  # The server sends this to a client that has waited long.
-    assert acc._target._client.alive
+    assert acc._target._session.alive
 
 
 def test_connections_to_closed_servers_do_not_leak_descriptors():
@@ -395,7 +395,7 @@ def test_session_drops_its_leases_on_accumulators_closed_by_others(closing):
     chief, _kept = sparse(closing.address), sparse(closing.address, "kept")
     rounds = closing._service.registry
     hosted, kept = rounds._accumulators["emb"], rounds._accumulators["kept"]
-    session = Session(rounds, b"another process", None)
+    session = ServerSession(rounds, b"another process", None)
     session.join(hosted, "w")
     chief.close()
     assert hosted.closed

@@ -116,7 +116,7 @@ def test_in_flight_round_is_redelivered_unchanged_after_a_crash(folder, run_thre
 
 
 def test_take_retracted_after_its_acknowledgment_is_saved_as_undelivered(folder, monkeypatch):
-    from gradquorum.targets.process.client.session import Client
+    from gradquorum.targets.process.client.session import Session
 
     with serving(folder) as server:
         acc = sparse(server)
@@ -126,7 +126,7 @@ def test_take_retracted_after_its_acknowledgment_is_saved_as_undelivered(folder,
             raise KeyboardInterrupt  # The server has already received the acknowledgment.
 
         with monkeypatch.context() as patch:
-            patch.setattr(Client, "check_in", interrupted)
+            patch.setattr(Session, "check_in", interrupted)
             with pytest.raises(KeyboardInterrupt):
                 acc.take_grad(1)
         wait_until(lambda: acc.num_undelivered == 1, "a round that was given back")

@@ -75,14 +75,14 @@ def test_failed_acknowledgment_is_logged_and_the_round_is_redelivered(server, na
     other, connection = start_connected(children.be_worker, server.address, name, "w")
     assert hear(connection) == "joined"  # The worker keeps the accumulator alive after our session ends.
     accept(acc, [0], ROWS[:1])
-    send = session.Client.send
+    send = session.Session.send
 
     def breaking(self, connection, message):
         if type(message).__name__ == "Acknowledge":
             connection.channel.shut_down()
         send(self, connection, message)
 
-    monkeypatch.setattr(session.Client, "send", breaking)
+    monkeypatch.setattr(session.Session, "send", breaking)
     np.testing.assert_array_equal(acc.take_grad(1).values, ROWS[:1])
     assert "could not acknowledge the merged gradients" in caplog.text
     monkeypatch.undo()
@@ -96,7 +96,7 @@ def test_round_is_not_lost_if_a_signal_handler_calls_the_server_and_raises(serve
     acc = sparse(server.address, shared_name=name)
     others = [sparse(server.address) for _ in range(num_dropped)]
     accept(acc, [0], ROWS[:1])
-    check_in, asked = session.Client.check_in, []
+    check_in, asked = session.Session.check_in, []
 
     def interrupted(self, connection):
         check_in(self, connection)
@@ -105,7 +105,7 @@ def test_round_is_not_lost_if_a_signal_handler_calls_the_server_and_raises(serve
         asked.append((acc.num_accumulated(), acc.global_step))
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(session.Client, "check_in", interrupted)
+    monkeypatch.setattr(session.Session, "check_in", interrupted)
     with pytest.raises(KeyboardInterrupt):
         acc.take_grad(1)
     assert asked == [(0, 1)]
@@ -170,7 +170,7 @@ def test_apply_racing_with_session_cleanup_does_not_revive_the_worker(tmp_path, 
 
         apply_around("close_for_dead_client")
         apply_around("end_lease")
-        session.client_of(server.address)._end(channel.BrokenChannel("as if it had died"))
+        session.session_of(server.address)._end(channel.BrokenChannel("as if it had died"))
         wait_until(lambda: len(steps) == 2, "the end of the session")
         assert kept.num_workers == 0
 
@@ -256,6 +256,6 @@ def test_unnamed_accumulator_is_freed_when_its_process_dies(tmp_path):
         accs = [sparse(server.address), sparse(server.address, shared_name="emb")]
         for acc in accs:
             accept(acc, np.arange(1000), ROWS)
-        session.client_of(server.address)._end(channel.BrokenChannel("as if it had died"))
+        session.session_of(server.address)._end(channel.BrokenChannel("as if it had died"))
         wait_until(lambda: len(server._service.registry.all()) == 1, "the end of the round that nobody can reach")
         assert gq.attach("emb", server.address).num_accumulated() == 1

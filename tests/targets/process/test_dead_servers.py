@@ -86,13 +86,13 @@ def test_client_gives_up_after_repeated_drops(monkeypatch):
 @pytest.fixture
 def sent(monkeypatch):
     """The names of the messages that this process has sent, in order."""
-    names, send = [], session.Client.send
+    names, send = [], session.Session.send
 
     def sending(self, connection, message):
         send(self, connection, message)
         names.append(type(message).__name__)
 
-    monkeypatch.setattr(session.Client, "send", sending)
+    monkeypatch.setattr(session.Session, "send", sending)
     return names
 
 

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from gradquorum.targets.process.client.session import client_of
+from gradquorum.targets.process.client.session import session_of
 from tests.support import TIMEOUT
 
 NUM_ROWS = 100_000  # Such a gradient and its result travel in shared memory.
@@ -44,7 +44,7 @@ def acc(server, name):
     """Return a client's handle on an accumulator that holds one gradient."""
     with server.accumulator("float64", (NUM_ROWS, 1), name) as direct, gq.attach(name, server.address) as client:
         apply(direct)
-        client_of(server.address)._close_idle()  # The next call then needs a connection and a buffer.
+        session_of(server.address)._close_idle()  # The next call then needs a connection and a buffer.
         yield client
 
 

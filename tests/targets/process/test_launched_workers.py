@@ -20,7 +20,7 @@ from gradquorum.pool.pickling import Packer
 from gradquorum.tables.settings import check_tables
 from gradquorum.tables.view import TableView
 from gradquorum.targets.local_store import LocalStore
-from gradquorum.targets.process.client.session import Client
+from gradquorum.targets.process.client.session import Session
 from tests.interpreters import run_python
 from tests.manual import block
 from tests.support import STRICT_PYTHON, TIMEOUT, round_of, wait_until
@@ -90,13 +90,13 @@ def test_wrong_key_ends_the_wait_at_once(tmp_path, key, words):
 def test_connect_waits_for_a_server_that_has_a_key(tmp_path, run_thread, monkeypatch):
     address, key, has_failed = tmp_path / "server", b"a key that is long enough", threading.Event()
 
-    def handshake(client, token, handshake=Client._handshake):
+    def handshake(client, token, handshake=Session._handshake):
         try:
             return handshake(client, token)
         finally:
             has_failed.set()
 
-    monkeypatch.setattr(Client, "_handshake", handshake)
+    monkeypatch.setattr(Session, "_handshake", handshake)
     monkeypatch.setattr("gradquorum.targets.factory._default", None)
     connecting = run_thread(gq.connect, address, key, timeout=TIMEOUT)
     assert has_failed.wait(TIMEOUT)
@@ -320,8 +320,8 @@ def test_server_raises_the_limit_on_open_files_only_when_it_runs_short():
 
 
 def test_async_takes_reuse_their_connections(server, monkeypatch):
-    opened, connect = [], Client._connect
-    monkeypatch.setattr(Client, "_connect", lambda *arguments: opened.append(None) or connect(*arguments))
+    opened, connect = [], Session._connect
+    monkeypatch.setattr(Session, "_connect", lambda *arguments: opened.append(None) or connect(*arguments))
     with gq.SparseConditionalAccumulator("float32", target=server.address) as acc:
         for step in range(30):
             acc.apply_grad([0], [[1.0]], local_step=step)

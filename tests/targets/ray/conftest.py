@@ -27,7 +27,7 @@ def actors(ray_cluster):
 
     def find(acc):
         opened.append(acc)
-        client = acc._target._client
+        client = acc._target._session
         return client.coordinator, client.shards
 
     yield find

@@ -18,7 +18,7 @@ from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
 from gradquorum.targets.ray.client import apply, session
 from gradquorum.targets.ray.client.in_flight import InFlight
 from gradquorum.targets.ray.client.pipeline import SubmittingTarget
-from gradquorum.targets.ray.client.session import Client
+from gradquorum.targets.ray.client.session import Session
 from gradquorum.targets.ray.client.take import Taker
 from gradquorum.targets.ray.client.target import RayTarget
 from gradquorum.targets.ray.coordinator.committed import CommittedState
@@ -152,7 +152,7 @@ class Sender(apply.Sender):
     """A sender without actors, which records the gradients that are submitted."""
 
     def __init__(self, client):
-        self._client = client
+        self._session = client
         self.offered = []
 
     def prepare(self, gradients, options, *, keep):
@@ -166,7 +166,7 @@ class Sender(apply.Sender):
         raise RuntimeError("no coordinator")
 
     def call_with_retry(self, prepared, thread):
-        self._client.in_flight.report("it died", prepared.options.worker)
+        self._session.in_flight.report("it died", prepared.options.worker)
         self.offered.append(prepared.options.sequence)
         return ApplyReceipt(ApplyStatus.ACCEPTED, 0, 0, 1)
 
@@ -256,7 +256,7 @@ def test_unnamed_gradient_is_resubmitted_only_if_its_rows_never_arrived(monkeypa
 
     sender = object.__new__(apply.Sender)
     sender._number = 0
-    sender._client = stand_in(
+    sender._session = stand_in(
         shards=[SimpleNamespace(put=SimpleNamespace(remote=lambda *_: next(puts)))],
         coordinator=SimpleNamespace(offer=SimpleNamespace(remote=lambda *_: next(offers))),
         wait=wait, token=TOKEN, incarnation=1, reason="it died", in_flight=InFlight(), check=lambda: None,
@@ -283,7 +283,7 @@ def test_call_with_a_lost_reply_is_retried_only_if_idempotent(monkeypatch, what,
     """A second discard would return a different count, and might drop newer gradients."""
     monkeypatch.setitem(sys.modules, "ray", SimpleNamespace())
     monkeypatch.setitem(sys.modules, "ray.exceptions", SimpleNamespace(RayError=RuntimeError))
-    client, asked = object.__new__(Client), []
+    client, asked = object.__new__(Session), []
 
     def get(call):
         asked.append(call)
@@ -296,7 +296,7 @@ def test_call_with_a_lost_reply_is_retried_only_if_idempotent(monkeypatch, what,
     client.check, client.get, client.resume = lambda: None, get, lambda seen, error: None
     client.submit = submit
     target = object.__new__(RayTarget)
-    target._client, target._number, target._closed = client, 0, False
+    target._session, target._number, target._closed = client, 0, False
     target._taker = SimpleNamespace(reclaim=lambda: None)
     if is_asked_again:
         assert call(target) == 7
@@ -310,7 +310,7 @@ def test_call_with_a_lost_reply_is_retried_only_if_idempotent(monkeypatch, what,
 @pytest.mark.parametrize("found", [None, SimpleNamespace(_actor_id=b"2")], ids=["free", "in use again"])
 def test_handle_is_closed_after_its_coordinator_ends_even_if_the_name_is_reused(monkeypatch, found):
     monkeypatch.setattr(session, "find_coordinator", lambda name: found)
-    client = object.__new__(Client)
+    client = object.__new__(Session)
     client.shared_name, client.coordinator = "emb", SimpleNamespace(_actor_id=b"1")
     with pytest.raises(gq.ClosedError):
         client._check_restarting(RuntimeError("the actor is dead"), math.inf)
@@ -322,13 +322,13 @@ def test_reconnect_interrupted_by_shutdown_does_not_restart_ray(monkeypatch):
     monkeypatch.setitem(sys.modules, "ray", SimpleNamespace())
     monkeypatch.setitem(sys.modules, "ray.exceptions", SimpleNamespace(**dict.fromkeys(names, ConnectionError)))
     monkeypatch.setattr(session, "find_coordinator", lambda name: pytest.fail("this would call ray.init"))
-    monkeypatch.setattr(Client, "_is_connected", True)
+    monkeypatch.setattr(Session, "_is_connected", True)
 
     def shut_down(seen):
         client._is_connected = False
         raise ConnectionError("the coordinator has died with the cluster")
 
-    client = object.__new__(Client)
+    client = object.__new__(Session)
     client.shared_name, client.incarnation, client._register = "emb", 1, shut_down
     client._lock, client._pid, client._over = threading.RLock(), os.getpid(), False
     with pytest.raises(gq.UnavailableError, match="connection to Ray has ended"):

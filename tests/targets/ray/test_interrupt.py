@@ -8,7 +8,7 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.targets.ray.client import apply
-from gradquorum.targets.ray.client.session import Client
+from gradquorum.targets.ray.client.session import Session
 from gradquorum.targets.ray.client.take import Taker
 from tests.support import TIMEOUT, Call, assert_rows, num_blocked, wait_until
 from tests.targets.ray.support import num_held
@@ -63,7 +63,7 @@ def test_ctrl_c_before_a_gradient_is_submitted_leaves_nothing_on_the_shards(make
 )
 def test_ctrl_c_after_submission_adds_the_outcome_as_a_note(make, monkeypatch, interrupts, note):
     acc = make()
-    wait, left = Client.wait, [interrupts]
+    wait, left = Session.wait, [interrupts]
 
     def interrupted(self, call, timeout=None):
         answer = wait(self, call, timeout)
@@ -73,7 +73,7 @@ def test_ctrl_c_after_submission_adds_the_outcome_as_a_note(make, monkeypatch, i
         return answer
 
     with monkeypatch.context() as patch:
-        patch.setattr(Client, "wait", interrupted)
+        patch.setattr(Session, "wait", interrupted)
         with pytest.raises(KeyboardInterrupt) as caught:
             acc.apply_grad(*ROW)
     assert caught.value.__notes__ == [note]
@@ -82,7 +82,7 @@ def test_ctrl_c_after_submission_adds_the_outcome_as_a_note(make, monkeypatch, i
 
 def interrupt_take(acc, error):
     """Press Ctrl-C as a take receives its round, and make the call that gives the round back raise `error`."""
-    deliver, call, errors = Taker._deliver, Client.call, [error]
+    deliver, call, errors = Taker._deliver, Session.call, [error]
 
     def deliver_and_interrupt(self, take):
         deliver(self, take)
@@ -96,7 +96,7 @@ def interrupt_take(acc, error):
     acc.apply_grad(*ROW)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Taker, "_deliver", deliver_and_interrupt)
-        patch.setattr(Client, "call", failing)
+        patch.setattr(Session, "call", failing)
         with pytest.raises(KeyboardInterrupt):
             acc.take_grad(1, timeout=TIMEOUT)
     assert not errors

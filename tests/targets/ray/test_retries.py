@@ -38,7 +38,7 @@ def ray(monkeypatch):
 def client(ray):
     """Return a session whose calls start Ray, as calls to real actors do."""
     method = SimpleNamespace(remote=lambda *_: ray.init())
-    client = object.__new__(session.Client)
+    client = object.__new__(session.Session)
     client.coordinator = SimpleNamespace(withdraw=method, deliver=method, close=method)
     client._ray, client._is_in_task, client._keepalive = ray, True, object()
     client.token, client.incarnation = b"me", 1
@@ -107,7 +107,7 @@ def test_constructor_starts_no_threads_while_it_retries_a_dead_coordinator(ray, 
     monkeypatch.setattr(ray, "get_actor", lambda **_: coordinator)
     monkeypatch.setattr(ray, "get", lambda call, timeout: call.future().result())
     monkeypatch.setattr(ray, "wait", lambda calls, timeout: (calls, []))
-    monkeypatch.setattr(session, "_clients", {})
+    monkeypatch.setattr(session, "_sessions", {})
     monkeypatch.setattr(session, "_start_releasing", lambda: None)
     monkeypatch.setattr(session, "_RETRY_SECONDS", 0.001)
     monkeypatch.setattr(threading.Thread, "start", lambda thread: started.append(thread.name))

@@ -117,7 +117,7 @@ def test_pytorch_geometric_model_trains_as_in_one_process(ray_cluster):
     with gqt.WorkerPool(model, 1, batches_per_step=2, seed=0, target="ray", optimizer=optimizer) as pool:
         assert train(model, optimizer, pool) == expected
         # The chief does not wait for an update to finish, so the worker must receive the update's stamp.
-        name = pool.parameters._store._client.shared_name
+        name = pool.parameters._store._session.shared_name
         [step] = pool.backward(lambda model, batch: (model.loss(*batch), stamp_seen(name)), triples[:1])
         assert step.outputs == [stamp_seen(name)] != [(0, 0)]
         # A large attribute that is reordered in place reaches the actors, too.
@@ -143,7 +143,7 @@ def test_result_is_bitwise_identical_with_more_shards_more_workers_and_a_dead_no
 @pytest.mark.parametrize("when", ["before the step", pytest.param("before the batches", marks=pytest.mark.soak)])
 def test_dead_shard_ends_the_loop_and_leaves_the_model_loadable(ray_cluster, when):
     def kill_the_shard():
-        [shard] = pool.parameters._store._client.shards
+        [shard] = pool.parameters._store._session.shards
         until_death = shard.keepalive.remote()
         ray_cluster.kill(shard, no_restart=False)
         with pytest.raises(ray_cluster.exceptions.RayActorError):

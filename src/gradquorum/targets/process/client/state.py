@@ -12,7 +12,7 @@ from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.system.memfd import map_private
 from gradquorum.targets.process.client.apply import Sender
 from gradquorum.targets.process.client.connection import Connection
-from gradquorum.targets.process.client.session import Client
+from gradquorum.targets.process.client.session import Session
 from gradquorum.targets.process.protocol import messages as m
 from gradquorum.targets.process.protocol.layout import num_bytes_of, write
 from gradquorum.targets.process.protocol.memory import as_bytes
@@ -25,7 +25,7 @@ A short wait can help, because the server frees gradients soon after `take_grad`
 """
 
 
-def receive_state(client: Client, handle: int) -> dict[str, NDArray[Any]]:
+def receive_state(session: Session, handle: int) -> dict[str, NDArray[Any]]:
     """Fetch an accumulator's state. The arrays are views of memory that is private to this process.
 
     Raises:
@@ -34,17 +34,17 @@ def receive_state(client: Client, handle: int) -> dict[str, NDArray[Any]]:
     """
 
     def receive(connection: Connection) -> Any:
-        reply = client.exchange(connection, m.GetState(handle))
+        reply = session.exchange(connection, m.GetState(handle))
         if type(reply) is m.Failure:
             return reply
         memory = connection.channel.receive_descriptor(lambda descriptor: map_private(descriptor, reply.num_bytes))
         return memory, reply.table_bytes
 
-    memory, table_bytes = client.with_connection(receive)
+    memory, table_bytes = session.with_connection(receive)
     return unpack(as_bytes(memory), table_bytes)
 
 
-def send_state(client: Client, handle: int, sender: Sender, state: Mapping[str, Any]) -> None:
+def send_state(session: Session, handle: int, sender: Sender, state: Mapping[str, Any]) -> None:
     """Load a state into the accumulator.
 
     Raises:
@@ -60,7 +60,7 @@ def send_state(client: Client, handle: int, sender: Sender, state: Mapping[str, 
             if isinstance(buffer, m.Failure):
                 return buffer
             write(connection.free.pop(buffer), arrays)
-            reply = client.exchange(connection, m.LoadState(handle, buffer, len(arrays[0])), outcome_known=False)
+            reply = session.exchange(connection, m.LoadState(handle, buffer, len(arrays[0])), outcome_known=False)
             # `Reclaimed` means that the server had already released that unused buffer. The loop retries at most once,
             # because a new buffer is never released before its first use.
             if type(reply) is not m.Reclaimed:
@@ -68,6 +68,6 @@ def send_state(client: Client, handle: int, sender: Sender, state: Mapping[str, 
             connection.give_back((), reply.reclaimed)
 
     try:
-        client.with_connection(send)
+        session.with_connection(send)
     except DeadlineExceededError as error:  # The server was still at its memory limit after `_ROOM_SECONDS`.
         raise ResourceExhaustedError(f"the server has no room for the state: {error}") from error

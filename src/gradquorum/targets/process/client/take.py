@@ -16,7 +16,7 @@ from gradquorum.core.system.locks import new_lock
 from gradquorum.core.system.threads import Daemon, SignalSafeEvent
 from gradquorum.targets.futures import try_to_resolve
 from gradquorum.targets.process.client.connection import Connection
-from gradquorum.targets.process.client.session import Client
+from gradquorum.targets.process.client.session import Session
 from gradquorum.targets.process.protocol import messages as m
 from gradquorum.targets.process.protocol.channel import BrokenChannel
 from gradquorum.targets.process.protocol.codec import encode
@@ -37,7 +37,7 @@ class ThreadedTake:
 
     def __init__(
         self,
-        client: Client,
+        session: Session,
         queue: Callable[[], Connection],
         wait: Callable[..., Any],
         on_reply: Callable[[Connection, Any], None],
@@ -48,7 +48,7 @@ class ThreadedTake:
         """Prepare a take.
 
         Args:
-            client: this process's client, which owns the pool of connections to the server.
+            session: this process's client, which owns the pool of connections to the server.
             queue: queues the take, and returns the connection on which the reply will arrive.
             wait: waits for the reply and returns it. It calls its `on_progress` argument for each progress message,
                 such as a heartbeat, that arrives before the reply.
@@ -58,7 +58,7 @@ class ThreadedTake:
             is_orphan: returns whether nobody can receive the result, for example because the event loop is closed. The
                 take then leaves the queue, so that it does not block other takes.
         """
-        self._client = client
+        self._session = session
         self._queue = queue
         self._work: Any = (wait, on_reply, on_error, on_withdrawn)
         self._is_orphan = is_orphan
@@ -83,7 +83,7 @@ class ThreadedTake:
         except BaseException:
             if self._claim():
                 if self._connection is not None:
-                    self._client.give_up(self._connection)
+                    self._session.give_up(self._connection)
                 self._mark_answered()
                 self.done.set()
             raise
@@ -115,11 +115,11 @@ class ThreadedTake:
         try:
             if self._withdrawn:
                 on_withdrawn()
-                self._client.check_in(connection)
+                self._session.check_in(connection)
             else:
                 on_reply(connection, reply)
         except BaseException as error:
-            self._client.give_up(connection)
+            self._session.give_up(connection)
             on_error(error)
         finally:
             self.done.set()
@@ -160,8 +160,8 @@ class Handover(Generic[T]):
     rejects the result, or until the event loop is closed.
     """
 
-    def __init__(self, client: Client, handle: int, loop: Any, arrived: Any) -> None:
-        self._client = client
+    def __init__(self, session: Session, handle: int, loop: Any, arrived: Any) -> None:
+        self._session = session
         self._handle = handle
         """The number that identifies the accumulator object to the server."""
         self._loop = loop
@@ -187,16 +187,16 @@ class Handover(Generic[T]):
             # send any read-only request, here `IsClosed`, and wait for its reply.
             # Do not use `Acknowledge(reply=True)` instead. The server counts the round as delivered only once that
             # reply is read. If this process exited before reading it, the round would be delivered a second time.
-            self._client.exchange(connection, to_control(self._handle, IsClosed()))
+            self._session.exchange(connection, to_control(self._handle, IsClosed()))
         if not self._accepted:
             raise BrokenChannel("the caller is no longer waiting for the result")
-        self._client.check_in(connection)
-        self._client.handovers.discard(self)
+        self._session.check_in(connection)
+        self._session.handovers.discard(self)
 
     def fail(self, error: BaseException) -> None:
         """Pass an error to the coroutine, after the server has rolled the take back. Runs in the take's thread."""
         self._resolve(None, error)
-        self._client.handovers.discard(self)
+        self._session.handovers.discard(self)
 
     def _resolve(self, result: Any, error: BaseException | None) -> None:
         if not try_to_resolve(self._loop, self._arrived, result, error):

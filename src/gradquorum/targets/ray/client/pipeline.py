@@ -21,7 +21,7 @@ from gradquorum.core.system.threads import Daemon
 from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.targets.futures import BackgroundFuture
 from gradquorum.targets.ray.client.apply import OfferCall, Sender
-from gradquorum.targets.ray.client.session import Client
+from gradquorum.targets.ray.client.session import Session
 from gradquorum.targets.ray.protocol.codec import unpack_replies
 from gradquorum.targets.ray.protocol.messages import Aborted, Answer, Prepared
 
@@ -55,12 +55,12 @@ class SubmittingTarget:
     """
 
     def __init__(
-        self, sender: Sender, client: Client, max_in_flight: int, control: Callable[[Operation[object]], object]
+        self, sender: Sender, session: Session, max_in_flight: int, control: Callable[[Operation[object]], object]
     ) -> None:
         self.control = control
         """Runs an operation at once, without queuing it. The accumulator needs that to word a shape error."""
         self._sender = sender
-        self._client = client
+        self._session = session
         self._max_in_flight = max_in_flight
         self._changed = Condition()
         self._waiting: deque[_Submitted] = deque()
@@ -118,7 +118,7 @@ class SubmittingTarget:
                 self._finish(*sent.popleft())
 
     def _send(self, taken: list[_Submitted]) -> _Sent:
-        seen, call, put_calls = self._client.incarnation, None, list[Any]()
+        seen, call, put_calls = self._session.incarnation, None, list[Any]()
         # If this call fails, `_finish` sends each gradient separately, so that each gets its own error.
         with contextlib.suppress(Exception):
             call = self._sender.send_together(seen, [one.prepared for one in taken], put_calls)
@@ -130,7 +130,7 @@ class SubmittingTarget:
         unsaved: UnavailableError | None = None
         if call is not None:
             try:
-                packed = self._client.get(call)
+                packed = self._session.get(call)
                 answers = [packed] * len(taken) if isinstance(packed, Aborted) else unpack_replies(packed)
             except GradQuorumError as error:
                 call = None  # The coordinator replied with an error, so treat the batch as not sent.
@@ -149,7 +149,7 @@ class SubmittingTarget:
                 if unsaved is not None and options.sequence is None:
                     raise unsaved
                 if answers is None and options.sequence is None and call is not None:
-                    self._client.resume(seen)
+                    self._session.resume(seen)
                     raise _unknown_outcome_error()
                 receipt = None if answers is None else self._sender.receipt(options, answers[i], one.thread, seen)
                 if receipt is None or isinstance(receipt, Aborted):

@@ -175,7 +175,7 @@ class _Link(AbstractLink):
 
     def receive(self, key: Any, content: bytes) -> None:
         if key == _STAMP and self._group is not None:
-            see_stamp(cast(RayTarget, self._group._target).client.shared_name, decode(content))
+            see_stamp(cast(RayTarget, self._group._target).session.shared_name, decode(content))
         else:
             self._bundles[key].write(content)
 
