@@ -20,7 +20,7 @@ import gradquorum.core.engine
 from gradquorum.core.engine import get_engine
 from gradquorum.core.engine.records import ReducerSpec
 from gradquorum.core.system.support import is_linux
-from gradquorum.targets.local import LocalTarget
+from gradquorum.targets.local import LocalClient
 
 TARGETS = ["local", "process"] if is_linux() else ["local"]
 """The targets that the tests run on. A new target adds its name here."""
@@ -164,15 +164,15 @@ def wait_until(condition, what="the condition"):
 
 def round_of(acc):
     """Return an accumulator's private `AccumulatorState`. A test that calls this must be marked `no_ray`."""
-    target = acc._target
-    if isinstance(target, LocalTarget):
-        return target._state
-    return servers[target.address]._service.registry._accumulators[target.shared_name].state
+    client = acc._client
+    if isinstance(client, LocalClient):
+        return client._state
+    return servers[client.address]._service.registry._accumulators[client.shared_name].state
 
 
 def is_on_ray(acc):
     """Return whether the accumulator's state lives in a Ray actor."""
-    return type(acc._target).__name__ == "RayTarget"
+    return type(acc._client).__name__ == "ActorClient"
 
 
 def look_into(actor, look):
@@ -185,14 +185,14 @@ def look_into(actor, look):
 def num_waiting(acc):
     """Return the number of takes that wait in the accumulator's private queue."""
     if is_on_ray(acc):
-        return look_into(acc._target._session.coordinator, lambda self: len(self.recovery.host.state._queue))
+        return look_into(acc._client._session.coordinator, lambda self: len(self.recovery.host.state._queue))
     return len(round_of(acc)._queue)
 
 
 def num_blocked(acc):
     """Return the number of applies that are blocked until memory is free."""
     if is_on_ray(acc):
-        return look_into(acc._target._session.coordinator, lambda self: len(self.recovery.host.state.budget._line))
+        return look_into(acc._client._session.coordinator, lambda self: len(self.recovery.host.state.budget._line))
     return len(round_of(acc).budget._line)
 
 

@@ -51,8 +51,8 @@ def test_status_lists_an_accumulator_that_failed_to_restore_after_a_restart(ray_
     target = Target(lifetime="detached", durability="checkpoint", folder=tmp_path)
     with gq.SparseConditionalAccumulator("float32", (5, 1), "damaged", target=target) as acc:
         accept(acc, [0], [1.0])
-        coordinator = acc._target._session.coordinator
-        acc._target._session._try_to_reconnect = lambda: None  # A reconnect would close the accumulator.
+        coordinator = acc._client._session.coordinator
+        acc._client._session._try_to_reconnect = lambda: None  # A reconnect would close the accumulator.
     try:
         (tmp_path / "damaged.safetensors").write_bytes(b"")
         ray_cluster.kill(coordinator, no_restart=False)

@@ -211,7 +211,7 @@ def test_second_close_finishes_a_close_interrupted_at_any_point(make):
 
 @only_local("its lock is within reach here")
 def test_wait_published_succeeds_if_close_immediately_follows_publish(acc, run_thread):
-    round_ = acc._target._state
+    round_ = acc._client._state
     waiting = run_thread(acc.wait_published, 1)
     wait_until(lambda: round_.publication._line, "a thread that waits")
     with round_._lock:  # The waiting thread wakes only after both calls.
@@ -225,7 +225,7 @@ def test_blocked_apply_is_cancelled_if_close_immediately_follows_a_take(make, ru
     acc = make.sparse("float32", (None, 1), max_bytes=30_000, on_full="block", compact=False)
     gradient = np.arange(2000), np.ones((2000, 1), np.float32)
     accept(acc, *gradient)
-    round_ = acc._target._state
+    round_ = acc._client._state
     waiting = run_thread(acc.apply_grad, *gradient)
     wait_until(lambda: round_.budget._line, "an apply that waits")
     with round_._lock:

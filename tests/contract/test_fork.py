@@ -55,7 +55,7 @@ future = acc.submit_take(2)
 held, over = threading.Event(), threading.Event()
 
 def hold():
-    with acc._target._state._lock:
+    with acc._client._state._lock:
         held.set()
         over.wait()
 

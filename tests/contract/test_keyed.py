@@ -283,7 +283,7 @@ def memory_running_out(group, num_granted):
         os.posix_fallocate, growing._STEP_BYTES = os.posix_fallocate.before
 
     def call(function):
-        look_into(group._target._session.shards[-1], function) if is_on_ray(group) else function(None)
+        look_into(group._client._session.shards[-1], function) if is_on_ray(group) else function(None)
 
     call(limit)
     try:

@@ -281,7 +281,7 @@ def test_second_leave_finishes_an_interrupted_leave(acc, monkeypatch):
 
     with acc.worker("a") as worker:
         with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
-            patch.setattr(type(acc._target), "leave", interrupted)
+            patch.setattr(type(acc._client), "leave", interrupted)
             worker.leave()
         assert acc.num_workers == 1
     assert acc.num_workers == 0

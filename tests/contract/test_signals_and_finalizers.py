@@ -61,7 +61,7 @@ def test_calls_from_a_signal_handler_neither_block_nor_lose_gradients(engine):
 @only_local("only there a call can hold the lock of the round")
 def test_blocking_take_in_a_signal_handler_under_the_lock_raises(make):
     acc = make.sparse("float32", (2, 1))
-    with acc._target._state._lock, pytest.raises(gq.GradQuorumError, match="signal handler"):
+    with acc._client._state._lock, pytest.raises(gq.GradQuorumError, match="signal handler"):
         acc.take_grad(1)
     assert acc.apply_grad([0], column(1))
 
@@ -243,7 +243,7 @@ def test_two_threads_can_reclaim_an_async_take_on_a_closed_loop_at_once(make, mo
     task = loop.create_task(acc.take_grad_async(1))
     loop.run_until_complete(asyncio.sleep(0))
     loop.close()
-    (job,) = acc._target._host.coroutines
+    (job,) = acc._client._host.coroutines
     is_closed = job.is_orphan
 
     def look_while_another_thread_reclaims():
@@ -264,7 +264,7 @@ def test_take_that_timed_out_keeps_nothing_alive(make):
     gc.disable()
     try:
         acc = make.sparse("float32", (2, 1), shared_name=make.shared_name())
-        host = weakref.ref(acc._target._host)
+        host = weakref.ref(acc._client._host)
         with pytest.raises(gq.DeadlineExceededError):
             acc.take_grad(1, timeout=0)
         with pytest.raises(gq.InvalidArgumentError):

@@ -25,7 +25,7 @@ def test_new_operation_sends_its_arguments_and_result_through_a_server(monkeypat
     monkeypatch.setitem(control.OPERATIONS, "Ahead", Ahead)
     with gq.SparseConditionalAccumulator("float32", target=server.address) as acc:
         acc.set_global_step(5)
-        assert acc._target.control(Ahead(worker, 2)) == (7, True)
+        assert acc._client.control(Ahead(worker, 2)) == (7, True)
 
 
 @pytest.mark.parametrize(

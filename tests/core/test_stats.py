@@ -34,7 +34,7 @@ def send(acc, worker, step=None):
 
 
 def enqueue(acc, clock, num_required):
-    take = QueuedTake(acc._target._handle, num_required=num_required, exact=False, called=clock.now)
+    take = QueuedTake(acc._client._handle, num_required=num_required, exact=False, called=clock.now)
     round_of(acc).enqueue(take)
     return take
 

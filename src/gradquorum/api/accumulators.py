@@ -22,7 +22,7 @@ from gradquorum.core.inputs.validation import check_dense, check_sparse, check_s
 from gradquorum.core.rounds.records import Merged
 from gradquorum.core.values.gradients import IndexedSlices, SparseGradient
 from gradquorum.core.values.receipts import ApplyReceipt
-from gradquorum.targets.interface import AbstractTarget
+from gradquorum.targets.interface import AbstractClient
 
 R = TypeVar("R")
 
@@ -49,8 +49,8 @@ class ConditionalAccumulatorBase(AbstractAccumulator[R], Generic[R]):
         )
 
     @classmethod
-    def _attached(cls, spec: AccumulatorSpec, shared_name: str | None, name: str, target: AbstractTarget) -> Self:
-        self = super()._attached(spec, shared_name, name, target)
+    def _attached(cls, spec: AccumulatorSpec, shared_name: str | None, name: str, client: AbstractClient) -> Self:
+        self = super()._attached(spec, shared_name, name, client)
         self._member = spec.members[""]
         return self
 
@@ -127,7 +127,7 @@ class ConditionalAccumulatorBase(AbstractAccumulator[R], Generic[R]):
         if name is not None:
             self._check_take_name(name)
         number = self._check_take(num_required, exact)
-        return self._target.take(number, None if timeout is None else check_timeout(timeout), exact, self._build)
+        return self._client.take(number, None if timeout is None else check_timeout(timeout), exact, self._build)
 
     async def take_grad_async(
         self, num_required: int, name: str | None = None, *, timeout: float | None = None, exact: bool = False
@@ -421,7 +421,7 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase[SparseGradient]):
         if name is not None:
             self._check_take_name(name)
         number = self._check_take(num_required, exact)
-        return self._target.take(number, check_timeout(timeout), exact, self._build_slices)
+        return self._client.take(number, check_timeout(timeout), exact, self._build_slices)
 
     def worker(self, name: int | str) -> SparseWorker:
         """Register a worker, and return an object that tracks its name, sequence number and step.

@@ -19,7 +19,7 @@ from gradquorum.core.errors import (
     UnavailableError,
 )
 from gradquorum.core.inputs.arguments import check_name
-from gradquorum.targets.factory import attach_target, set_default
+from gradquorum.targets.factory import attach_client, set_default
 
 _KINDS: dict[str, type[AbstractAccumulator[Any]]] = {
     kind.__name__: kind for kind in (SparseConditionalAccumulator, ConditionalAccumulator, AccumulatorGroup)
@@ -100,7 +100,7 @@ def attach(shared_name: str, target: TargetLike | None = None, *, timeout: float
         dtype('float32')
     """
     check_name("shared_name", shared_name)
-    opened, spec = wait_until_found("attach", lambda: attach_target(shared_name, target), timeout, _describe_missing)
+    opened, spec = wait_until_found("attach", lambda: attach_client(shared_name, target), timeout, _describe_missing)
     kind = _KINDS.get(spec.kind)
     if kind is None:
         opened.close(False)

@@ -22,10 +22,10 @@ def repeat_step(group: AccumulatorGroup) -> bool:
     A worker in this thread is exempt, because it may look up its rows only after the edit, and then take the round.
     """
     own = [name for name, worker in list(group._newest_workers.items()) if worker._has_begun_in_this_thread()]
-    if not group._target.control(Outdate(len(own))):
+    if not group._client.control(Outdate(len(own))):
         return False
     for name in own:
-        group._target.control(PublishedStep(name))
+        group._client.control(PublishedStep(name))
     return True
 
 

@@ -143,7 +143,7 @@ class AccumulatorGroup(AbstractAccumulator[GroupGradient]):
             A mapping with a `SparseGradient` for each sparse member and an array for each dense one.
         """
         number = self._check_take(num_required, exact)
-        return self._target.take(number, None if timeout is None else check_timeout(timeout), exact, self._build)
+        return self._client.take(number, None if timeout is None else check_timeout(timeout), exact, self._build)
 
     async def take_async(
         self, num_required: int, *, timeout: float | None = None, exact: bool = False

@@ -11,21 +11,21 @@ from gradquorum.core.system.forks import process_age
 from gradquorum.core.system.mappings import has_shared_tensors
 from gradquorum.core.values.text import from_worker
 from gradquorum.tables.ages import first_table_time
-from gradquorum.targets.interface import AbstractTarget
+from gradquorum.targets.interface import AbstractClient
 
 
-def check_no_orphans(target: AbstractTarget, opened_at: float) -> None:
+def check_no_orphans(client: AbstractClient, opened_at: float) -> None:
     """Raise if a live worker applied a gradient before this process made any of its shared memory.
 
     That memory is a `shared_table`, or a PyTorch model after ``share_memory()``. Without it, the parameters may be in a
-    file that has survived the earlier chief. `opened_at` is when `target` was opened.
+    file that has survived the earlier chief. `opened_at` is when `client` was opened.
     """
     made_at = first_table_time()
     if made_at is None and has_shared_tensors():
         made_at = monotonic() - process_age()
     if made_at is None:
         return
-    recording = target.control(GetRecording())
+    recording = client.control(GetRecording())
     offset = recording.now - monotonic()  # The recording's clock may be another machine's.
     orphans = [
         from_worker(worker.name)

@@ -21,7 +21,7 @@ from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
 from gradquorum.targets import futures
 from gradquorum.targets.futures import LongWait
-from gradquorum.targets.interface import AbstractTarget
+from gradquorum.targets.interface import AbstractClient
 
 _logger = logging.getLogger("gradquorum")
 
@@ -36,8 +36,8 @@ class Pacer:
         is_outdated: whether the round may have a gradient of this worker whose receipt was not recorded.
     """
 
-    def __init__(self, target: AbstractTarget, spec: AccumulatorSpec, worker: int | str) -> None:
-        self._target, self._spec, self._worker = target, spec, worker
+    def __init__(self, client: AbstractClient, spec: AccumulatorSpec, worker: int | str) -> None:
+        self._client, self._spec, self._worker = client, spec, worker
         self._quota = Quota()
         self.awaited: int | None = None
         self.ready: int | None = None
@@ -84,12 +84,12 @@ class Pacer:
         if step is None and self.awaited is not None:
             step = self._wait(self.awaited, monotonic(), timeout)
         elif step is None:
-            step = self._target.control(PublishedStep(self._worker))
+            step = self._client.control(PublishedStep(self._worker))
         return step
 
     def _catch_up(self) -> None:
         """Find out which step to wait for, without a receipt."""
-        control = self._target.control
+        control = self._client.control
         # The round may end between these calls. A count at the limit is from the earlier step, and any other count
         # allows the worker to begin the later one.
         earlier, used = control(GlobalStep()), control(NumAccepted(self._worker))
@@ -103,7 +103,7 @@ class Pacer:
         seconds = since + _first_slice(timeout) - monotonic()
         while True:
             try:
-                published = self._target.wait_published(step, max(seconds, 0.0), self._worker)
+                published = self._client.wait_published(step, max(seconds, 0.0), self._worker)
             except DeadlineExceededError as error:
                 need = max(step, error.have + 1)  # If `step` is published, the round has no room for the worker.
                 if monotonic() >= end:

@@ -17,8 +17,8 @@ from gradquorum.core.errors import GradQuorumError
 from gradquorum.core.inputs.specs import AccumulatorSpec
 from gradquorum.core.system.forks import at_fork
 from gradquorum.targets.factory import open_shared
-from gradquorum.targets.interface import AbstractTarget
-from gradquorum.targets.pending import PendingTarget
+from gradquorum.targets.interface import AbstractClient
+from gradquorum.targets.pending import PendingClient
 
 T = TypeVar("T")
 
@@ -28,10 +28,10 @@ class Handle(Protocol):
 
     _spec: AccumulatorSpec
     _name: str
-    _target: AbstractTarget
+    _client: AbstractClient
 
     @classmethod
-    def _attached(cls, spec: AccumulatorSpec, shared_name: str | None, name: str, target: AbstractTarget) -> Self: ...
+    def _attached(cls, spec: AccumulatorSpec, shared_name: str | None, name: str, client: AbstractClient) -> Self: ...
 
 
 # Fork
@@ -42,16 +42,16 @@ _inheritable: weakref.WeakValueDictionary[int, Handle] = weakref.WeakValueDictio
 
 def reattach_after_fork(handle: Handle) -> None:
     """Make a forked child reconnect when it first uses the handle. This is a no-op unless the target is a server."""
-    if handle._target.is_inheritable:
+    if handle._client.is_inheritable:
         _inheritable[id(handle)] = handle
         defer_errors_in_multiprocessing(type(handle), _reduce_for_multiprocessing)
 
 
 def _after_fork() -> None:
     for handle in list(_inheritable.values()):
-        address, shared_name = handle._target.address, handle._target.shared_name
+        address, shared_name = handle._client.address, handle._client.shared_name
         reopen = functools.partial(open_shared, address, shared_name, handle._spec, create=False)
-        handle._target = cast(AbstractTarget, PendingTarget(reopen, address, shared_name, inherited=handle._target))
+        handle._client = cast(AbstractClient, PendingClient(reopen, address, shared_name, inherited=handle._client))
 
 
 at_fork(after_in_child=_after_fork)
@@ -66,14 +66,14 @@ def reattach_arguments(handle: Handle) -> tuple[object, ...]:
     Raises:
         TypeError: the accumulator's state is stored in this process, so no other process can reach it.
     """
-    address = handle._target.address
+    address = handle._client.address
     if address is None:
         raise TypeError(
             f"a local {type(handle).__name__} cannot be pickled; to share it with other processes, create it with "
             "target= set to the address of a gradquorum.Server, or to 'ray'"
         )
     authkey = _authkey_for_spawn(address) if isinstance(address, str) else None
-    return type(handle), handle._spec, handle._target.shared_name, handle._name, address, authkey
+    return type(handle), handle._spec, handle._client.shared_name, handle._name, address, authkey
 
 
 def reattach(
@@ -90,8 +90,8 @@ def reattach(
         from gradquorum.targets.process.protocol.keys import remember_key
 
         remember_key(str(address), authkey)
-    target = open_shared(address, shared_name, spec, create=False)
-    return kind._attached(spec, shared_name, name, target)
+    client = open_shared(address, shared_name, spec, create=False)
+    return kind._attached(spec, shared_name, name, client)
 
 
 def _reattach_or_fail_later(
@@ -101,8 +101,8 @@ def _reattach_or_fail_later(
         return reattach(kind, spec, shared_name, name, address, authkey)
     except GradQuorumError as error:
         defer_errors_in_multiprocessing(kind, _reduce_for_multiprocessing)  # The task may return the handle.
-        failed = PendingTarget(functools.partial(_raise, error), address, shared_name)
-        return kind._attached(spec, shared_name, name, cast(AbstractTarget, failed))
+        failed = PendingClient(functools.partial(_raise, error), address, shared_name)
+        return kind._attached(spec, shared_name, name, cast(AbstractClient, failed))
 
 
 def _raise(error: GradQuorumError) -> NoReturn:

@@ -16,10 +16,10 @@ from gradquorum.core.inputs.paths import check_folder
 from gradquorum.core.inputs.specs import AbstractSpec, AccumulatorSpec, EngineName, Reduction
 from gradquorum.core.inputs.staleness import Staleness
 from gradquorum.core.system.support import require_processes
-from gradquorum.targets.interface import AbstractServer, AbstractTarget
+from gradquorum.targets.interface import AbstractClient, AbstractServer
 
 # Import the client eagerly. A child that is forked while another thread is importing it would deadlock on that import.
-from gradquorum.targets.process.client.target import open_remote
+from gradquorum.targets.process.client.client import open_remote
 from gradquorum.targets.process.server.service import Service
 
 
@@ -252,7 +252,7 @@ class Server(AbstractServer):
         """
         return self._service.close()
 
-    def _open(self, spec: AccumulatorSpec | None, shared_name: str) -> AbstractTarget:
+    def _open(self, spec: AccumulatorSpec | None, shared_name: str) -> AbstractClient:
         """Open an accumulator for this process, bypassing the socket unless this is a forked child."""
         if self._service.is_foreign:
             return open_remote(self.address, shared_name, spec, create=True)

@@ -98,7 +98,7 @@ class WorkerPool(AbstractPool):
         self._chief = Chief(num_workers, batches_per_step, seed, threads_per_worker, _draw_seed)
         _check_group(group, self._chief.is_inline)
         self._round = _Round(group, self._chief)
-        self._chief.start((), group._target.keeps_tables, worker_options)
+        self._chief.start((), group._client.keeps_tables, worker_options)
 
     def apply(
         self,
@@ -161,7 +161,7 @@ def _check_group(group: Any, is_inline: bool) -> None:
             "group: must be created with order='worker' and max_per_worker=1, and without staleness or "
             f"expected_workers, so that each batch is counted once and in a fixed order; got {got}"
         )
-    if group._target.address is None and not is_inline:
+    if group._client.address is None and not is_inline:
         raise InvalidArgumentError(
             "group: expected a group that other processes can reach, got a local one; pass a gradquorum.Server as "
             "target= when you create the group"
@@ -236,7 +236,7 @@ class _Work(AbstractWork[PoolStep]):
             self.job = Parcel(_Job(self._round.group, layout, is_inline=True))
             return
         packer = Packer(is_job=True)
-        address = self._round.group._target.address
+        address = self._round.group._client.address
         if isinstance(address, str) and (key := known_key(address)):
             # Workers need the server's authentication key, which a pickled group omits.
             packer.add(Call(remember_key, (address, key)), "key")

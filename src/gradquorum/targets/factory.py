@@ -8,7 +8,7 @@ from typing import Any
 from gradquorum.core.errors import InvalidArgumentError, show
 from gradquorum.core.inputs.specs import AccumulatorSpec
 from gradquorum.core.system.support import require_processes
-from gradquorum.targets.interface import PRIVATE, AbstractServer, AbstractTarget
+from gradquorum.targets.interface import PRIVATE, AbstractClient, AbstractServer
 from gradquorum.targets.local import attach_local, open_local
 
 _default: str | None = None
@@ -26,7 +26,7 @@ def is_local(target: object) -> bool:
     return _default is None if target is None else isinstance(target, str) and target == "local"
 
 
-def open_target(spec: AccumulatorSpec, shared_name: str | None, target: object) -> AbstractTarget:
+def open_client(spec: AccumulatorSpec, shared_name: str | None, target: object) -> AbstractClient:
     """Create an accumulator, or attach to the existing one with the same shared name.
 
     Args:
@@ -39,15 +39,15 @@ def open_target(spec: AccumulatorSpec, shared_name: str | None, target: object) 
         InvalidArgumentError: `target` is invalid, or the existing accumulator has a different spec.
         UnavailableError: there is no server at that address.
     """
-    if isinstance(target, AbstractTarget):
+    if isinstance(target, AbstractClient):
         return target
     if is_local(target):
         return open_local(spec, shared_name)
-    opened: AbstractTarget = open_shared(_default if target is None else target, shared_name, spec)
+    opened: AbstractClient = open_shared(_default if target is None else target, shared_name, spec)
     return opened
 
 
-def attach_target(shared_name: str, target: object) -> tuple[AbstractTarget, AccumulatorSpec]:
+def attach_client(shared_name: str, target: object) -> tuple[AbstractClient, AccumulatorSpec]:
     """Attach to an existing accumulator by its shared name, and return the handle and the spec.
 
     Raises:
@@ -70,14 +70,14 @@ def open_shared(target: object, shared_name: str | None, spec: AccumulatorSpec |
     if shared_name is None:
         shared_name = f"{PRIVATE}{os.urandom(16).hex()}"
     if isinstance(target, Target) or (isinstance(target, str) and target == "ray"):
-        from gradquorum.targets.ray.client.target import open_on_ray
+        from gradquorum.targets.ray.client.client import open_on_ray
 
         return open_on_ray(target, shared_name, spec, create)
     if isinstance(target, os.PathLike):
         target = os.fspath(target)
     if isinstance(target, str) and os.path.dirname(target):
         require_processes(f"target={target!r}", "use threads and the local target")
-        from gradquorum.targets.process.client.target import open_remote
+        from gradquorum.targets.process.client.client import open_remote
 
         return open_remote(target, shared_name, spec, create)
     if isinstance(target, AbstractServer):

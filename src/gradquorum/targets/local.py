@@ -32,7 +32,7 @@ from gradquorum.core.system.locks import new_rlock
 from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.targets.background_take import BackgroundTake, Withdrawn
 from gradquorum.targets.futures import LongWait, TakeFuture, log_waiting, outcome_of, reclaim_abandoned, try_to_resolve
-from gradquorum.targets.interface import AbstractTarget
+from gradquorum.targets.interface import AbstractClient
 
 T = TypeVar("T")
 
@@ -52,7 +52,7 @@ def _after_fork() -> None:
 at_fork(after_in_child=_after_fork)
 
 
-def open_local(spec: AccumulatorSpec, shared_name: str | None) -> LocalTarget:
+def open_local(spec: AccumulatorSpec, shared_name: str | None) -> LocalClient:
     """Create an accumulator in this process, or attach to the existing one with the same shared name.
 
     Raises:
@@ -74,7 +74,7 @@ def open_local(spec: AccumulatorSpec, shared_name: str | None) -> LocalTarget:
         return _attach(host, None)
 
 
-def attach_local(shared_name: str) -> tuple[LocalTarget, AccumulatorSpec]:
+def attach_local(shared_name: str) -> tuple[LocalClient, AccumulatorSpec]:
     """Attach to an existing accumulator in this process, and return the handle and the spec.
 
     Raises:
@@ -91,14 +91,14 @@ def attach_local(shared_name: str) -> tuple[LocalTarget, AccumulatorSpec]:
         return _attach(host, handle), host.spec
 
 
-def _attach(host: AccumulatorHost, handle: Handle | None) -> LocalTarget:
-    """Wrap `handle` in a `LocalTarget`. If `handle` is None, open a new one."""
+def _attach(host: AccumulatorHost, handle: Handle | None) -> LocalClient:
+    """Wrap `handle` in a `LocalClient`. If `handle` is None, open a new one."""
     handle = handle or host.state.open()
     assert handle is not None
-    return LocalTarget(host, handle)
+    return LocalClient(host, handle)
 
 
-class LocalTarget(AbstractTarget):
+class LocalClient(AbstractClient):
     """One handle on an accumulator in this process."""
 
     holds_replies = False

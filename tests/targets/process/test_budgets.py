@@ -333,7 +333,7 @@ def test_apply_succeeds_if_another_apply_disconnects_during_the_budget_check(tmp
         take = run_thread(acc.take_grad, 2)
         wait_until(lambda: service.registry.all()[0].state._queue, "a waiting take")
         other = session.session_of(server.address).check_out()
-        acc._target._sender.buffer(other, rows.nbytes, ApplyOptions(None))
+        acc._client._sender.buffer(other, rows.nbytes, ApplyOptions(None))
         held = service.budget.held_bytes
 
         def look_late(self, room):

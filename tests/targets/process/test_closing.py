@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
+from gradquorum.targets.process.client.client import ServerClient
 from gradquorum.targets.process.client.session import Session
-from gradquorum.targets.process.client.target import ProcessTarget
 from gradquorum.targets.process.protocol import sockets
 from gradquorum.targets.process.protocol.channel import BrokenChannel, Channel
 from gradquorum.targets.process.server.sessions import Session as ServerSession
@@ -96,7 +96,7 @@ def test_call_during_server_close_succeeds_or_raises_closed_error(closing, monke
         if what == "apply":
             return acc.apply_grad([0], ROW, local_step=None)
         if "new" in what:
-            for idle in acc._target._session._idle.values():
+            for idle in acc._client._session._idle.values():
                 while idle:
                     idle.pop().channel.close()
         return acc.num_accumulated()
@@ -265,7 +265,7 @@ def test_interrupted_take_does_not_write_to_a_reused_descriptor(closing, monkeyp
             others.append(os.dup2(others[0], number))
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(ProcessTarget, "_acknowledge", acknowledge)
+    monkeypatch.setattr(ServerClient, "_acknowledge", acknowledge)
     with pytest.raises(KeyboardInterrupt):
         acc.take_grad(1)
     for other in others:
@@ -316,7 +316,7 @@ def test_accumulator_without_a_handle_survives_an_interrupted_attach(closing, mo
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
-        patch.setattr(ProcessTarget, "__init__", interrupt)
+        patch.setattr(ServerClient, "__init__", interrupt)
         with pytest.raises(KeyboardInterrupt):
             gq.attach("emb", closing.address)
     wait_until(lambda: not hosted.handles, "the end of the handle")
@@ -367,7 +367,7 @@ def test_session_survives_a_slow_release_of_a_dropped_handle(closing):
     (anchor,) = [peer for peer in closing._service.budget.peers if peer.is_anchor]
     anchor.busy_since = 0.0
     anchor.send_heartbeat()  # The server sends this to a client that has waited long.
-    assert acc._target._session.alive
+    assert acc._client._session.alive
 
 
 def test_connections_to_closed_servers_do_not_leak_descriptors():

@@ -104,7 +104,7 @@ def test_connect_waits_for_a_server_that_has_a_key(tmp_path, run_thread, monkeyp
     with subprocess.Popen([sys.executable, "-c", program, address, key], stdin=subprocess.PIPE) as host:
         connecting.result()
         with gq.SparseConditionalAccumulator("float32") as acc:
-            assert acc._target.address == str(address)
+            assert acc._client.address == str(address)
         host.communicate(b"\n", TIMEOUT)
 
 

@@ -66,7 +66,7 @@ def test_attach_from_a_server_thread_raises(acc, server, monkeypatch):
 
 def test_call_under_the_lock_of_a_hosted_accumulator_raises(acc, server):
     hosted = server.accumulator("float32", (2, 1), "other")
-    with hosted._target._state._lock, pytest.raises(gq.GradQuorumError, match="finalizer"):
+    with hosted._client._state._lock, pytest.raises(gq.GradQuorumError, match="finalizer"):
         acc.num_accumulated()
     assert acc.num_accumulated() == 0
 
@@ -90,7 +90,7 @@ def test_close_from_a_server_thread_logs_the_discarded_gradients(acc, server, mo
 
 def test_closing_a_hosted_handle_under_its_lock_does_not_deadlock(server):
     handles = [server.accumulator("float32", (2, 1), "emb") for _ in range(2)]
-    rounds, inner = server._service.registry, handles[0]._target._state._lock
+    rounds, inner = server._service.registry, handles[0]._client._state._lock
     has_rounds = threading.Event()
 
     def close_another():

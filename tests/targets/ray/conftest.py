@@ -27,7 +27,7 @@ def actors(ray_cluster):
 
     def find(acc):
         opened.append(acc)
-        client = acc._target._session
+        client = acc._client._session
         return client.coordinator, client.shards
 
     yield find

@@ -16,11 +16,11 @@ from gradquorum.core.inputs.specs import AccumulatorSpec, Options
 from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
 from gradquorum.targets.ray.client import apply, session
+from gradquorum.targets.ray.client.client import ActorClient
 from gradquorum.targets.ray.client.in_flight import InFlight
-from gradquorum.targets.ray.client.pipeline import SubmittingTarget
+from gradquorum.targets.ray.client.pipeline import SubmittingClient
 from gradquorum.targets.ray.client.session import Session
 from gradquorum.targets.ray.client.take import Taker
-from gradquorum.targets.ray.client.target import RayTarget
 from gradquorum.targets.ray.coordinator.committed import CommittedState
 from gradquorum.targets.ray.coordinator.reducers import RemoteCompactor, RemoteReducer, Shards, compacted
 from gradquorum.targets.ray.coordinator.take import TakeQueue
@@ -174,7 +174,7 @@ class Sender(apply.Sender):
 def test_pipeline_reports_losses_before_it_submits_newer_gradients():
     client = SimpleNamespace(incarnation=2, in_flight=lost("a", 3, 4), join=lambda worker: None)
     sender = Sender(client)
-    pipeline = SubmittingTarget(sender, client, 4, control=None)
+    pipeline = SubmittingClient(sender, client, 4, control=None)
     first = pipeline.apply((), ApplyOptions(0, "a", 5))
     with pytest.raises(gq.UnavailableError) as caught:
         first.result(30)
@@ -187,7 +187,7 @@ def test_pipeline_reports_losses_before_it_submits_newer_gradients():
 
 def test_ctrl_c_at_any_moment_of_a_submit_leaves_the_pipeline_usable():
     client = SimpleNamespace(incarnation=2, in_flight=InFlight(), join=lambda worker: None)
-    pipeline = SubmittingTarget(Sender(client), client, 1, control=None)
+    pipeline = SubmittingClient(Sender(client), client, 1, control=None)
     entry = 0
     while cut_off(lambda: pipeline.apply((), ApplyOptions(0)), entry):
         assert Call(pipeline.apply, (), ApplyOptions(0)).result().result(TIMEOUT)
@@ -295,7 +295,7 @@ def test_call_with_a_lost_reply_is_retried_only_if_idempotent(monkeypatch, what,
     client.token, client.incarnation, client.reason = TOKEN, 1, "it was restarted"
     client.check, client.get, client.resume = lambda: None, get, lambda seen, error: None
     client.submit = submit
-    target = object.__new__(RayTarget)
+    target = object.__new__(ActorClient)
     target._session, target._number, target._closed = client, 0, False
     target._taker = SimpleNamespace(reclaim=lambda: None)
     if is_asked_again:

@@ -37,7 +37,7 @@ before, other = make(), make("other")
 before.apply_grad([1], [[1.0]])
 pipeline = Pipeline(before)
 pending = [pipeline.submit_apply([1], [[1.0]]), pipeline.submit_apply([1], [[1.0]], worker=1, sequence=0)]
-coordinator = before._target._session.coordinator
+coordinator = before._client._session.coordinator
 while not ray.get(coordinator.__ray_call__.remote(lambda self: len(self.recovery.host.state.budget._line))):
     time.sleep(0.01)
 pending.append(other.submit_take(1))
@@ -126,7 +126,7 @@ def test_ctrl_c_at_any_moment_of_a_call_leaves_the_connection_usable(ray_cluster
 def test_finalizer_in_rays_callback_thread_can_leave_and_close(ray_cluster, make):
     acc, other = make(), make()
     worker = acc.worker("gone")
-    coordinator, token = acc._target._session.coordinator, acc._target._session.token
+    coordinator, token = acc._client._session.coordinator, acc._client._session.token
     take = Call(other.take_grad, 1)
     wait_for_waiters(acc, 1)
 

@@ -22,7 +22,7 @@ def strike(request, ray_cluster, actors):
 
     def kill(acc):
         coordinator, shards = actors(acc)
-        client = acc._target._session
+        client = acc._client._session
         before = client.incarnation
         ray_cluster.kill(shards[-1] if request.param == "shard" else coordinator, no_restart=False)
         wait_until(lambda: acc.global_step >= 0 and client.incarnation > before, "the next incarnation")
@@ -87,7 +87,7 @@ def test_undelivered_round_is_aborted_and_its_step_is_rolled_back(make, strike):
         strike(acc)
         return merged
 
-    error_of(acc._target.take, 1, None, False, cut_off)
+    error_of(acc._client.take, 1, None, False, cut_off)
     assert acc.global_step == 0
     assert error_of(acc.last_sequence, 1).resend == ((1, 0),)
     assert offer(acc, 1, 0)
@@ -136,7 +136,7 @@ def test_shards_free_the_rows_of_a_process_that_dies_mid_apply(ray_cluster, make
     @ray_cluster.remote(num_cpus=0)
     class Worker:
         def die_halfway(self, acc):
-            client = acc._target._session
+            client = acc._client._session
             item = client.new_number(), {0: Part(1, (1,), (np.array([1]), np.array([1.0])))}
             packed = client.token, *pack_rows([item])
             ray_cluster.get([shard.put.remote(client.incarnation, *packed) for shard in client.shards])
@@ -191,7 +191,7 @@ def test_taker_that_dies_loses_no_round(ray_cluster, make):
     @ray_cluster.remote(num_cpus=0)
     class Taker:
         def take(self, acc):
-            acc._target.take(1, None, False, lambda merged: os._exit(1))
+            acc._client.take(1, None, False, lambda merged: os._exit(1))
 
     with pytest.raises(ray_cluster.exceptions.RayActorError):
         ray_cluster.get(Taker.remote().take.remote(acc))
@@ -206,7 +206,7 @@ def test_delivered_round_is_not_taken_again_after_its_taker_dies(ray_cluster, ma
     @ray_cluster.remote(num_cpus=0)
     class Taker:
         def take(self, acc):  # The main thread may still give the round back until its next take.
-            return acc.take_grad(1).num_gradients, acc._target._session.token
+            return acc.take_grad(1).num_gradients, acc._client._session.token
 
         def die(self):
             os._exit(1)
@@ -214,10 +214,10 @@ def test_delivered_round_is_not_taken_again_after_its_taker_dies(ray_cluster, ma
     taker = Taker.remote()
     number, _ = ray_cluster.get(taker.take.remote(acc))
     assert number == 1
-    sessions = look_into(acc._target._session.coordinator, lambda self: len(self._sessions))
+    sessions = look_into(acc._client._session.coordinator, lambda self: len(self._sessions))
     taker.die.remote()
     wait_until(
-        lambda: look_into(acc._target._session.coordinator, lambda self: len(self._sessions)) < sessions,
+        lambda: look_into(acc._client._session.coordinator, lambda self: len(self._sessions)) < sessions,
         "the end of its session",
     )
     assert acc.num_undelivered == 0
@@ -253,7 +253,7 @@ def test_replacement_worker_is_told_about_its_predecessors_lost_gradients(ray_cl
 def test_idle_handle_stays_usable_when_another_closes_after_a_restart(ray_cluster, make, actors, name):
     acc = make()
     coordinator, _ = actors(acc)
-    client = acc._target._session
+    client = acc._client._session
     before = client.incarnation
 
     @ray_cluster.remote(num_cpus=0)
@@ -271,7 +271,7 @@ def test_idle_handle_stays_usable_when_another_closes_after_a_restart(ray_cluste
 def test_shard_with_a_different_incarnation_aborts_the_round(ray_cluster, make, who):
     acc = make(2)
     assert offer(acc, 1, 0)
-    client = acc._target._session
+    client = acc._client._session
     later = CommittedState(None).record()[0]._replace(incarnation=client.incarnation + 1)
     ray_cluster.get(client.shards[0].begin.remote(later))  # Simulate an unnoticed restart.
     if who == "taker":
@@ -283,10 +283,10 @@ def test_shard_with_a_different_incarnation_aborts_the_round(ray_cluster, make, 
 def test_take_abandoned_before_it_arrives_takes_nothing(make):
     acc = make()
     assert offer(acc, 1, 0)
-    client = acc._target._session
+    client = acc._client._session
     take = client.new_number()
     client.get(client.coordinator.give_back.remote(client.token, take))
-    terms = client.token, client.incarnation, acc._target._number, take, 1, None, False
+    terms = client.token, client.incarnation, acc._client._number, take, 1, None, False
     client.get(client.coordinator.take.remote(*terms), timeout=60)
     assert acc.num_accumulated() == 1
 
@@ -316,7 +316,7 @@ def test_take_raises_when_too_few_workers_remain(ray_cluster, make):
 def test_internal_actor_error_raises_instead_of_hanging(make):
     acc = make()
     with pytest.raises(gq.GradQuorumError, match="AttributeError"):
-        acc._target.control(SimpleNamespace(is_idempotent=True))  # This operation has no `run` method.
+        acc._client.control(SimpleNamespace(is_idempotent=True))  # This operation has no `run` method.
 
 
 def test_finished_worker_does_not_rejoin_when_a_shard_dies(ray_cluster, make, actors):
@@ -332,7 +332,7 @@ def test_finished_worker_does_not_rejoin_when_a_shard_dies(ray_cluster, make, ac
     wait_until(lambda: acc.num_workers == 0, "the end of the worker")
     acc.take_grad(1)
     _, shards = actors(acc)
-    before = acc._target._session.incarnation
+    before = acc._client._session.incarnation
     ray_cluster.kill(shards[0], no_restart=False)
-    wait_until(lambda: acc.global_step and acc._target._session.incarnation > before, "the next incarnation")
+    wait_until(lambda: acc.global_step and acc._client._session.incarnation > before, "the next incarnation")
     assert acc.num_workers == 0

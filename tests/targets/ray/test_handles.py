@@ -145,7 +145,7 @@ def test_accumulator_ends_with_its_last_holder_while_a_former_holder_lives(ray_c
         actor._GRACE_SECONDS = 0.0
 
     holder, acc = Holder.remote(), make(num_shards=1)
-    ray_cluster.get(acc._target._session.coordinator.__ray_call__.remote(skip_the_grace_period))
+    ray_cluster.get(acc._client._session.coordinator.__ray_call__.remote(skip_the_grace_period))
     holder.hold.remote(acc)
     assert ray_cluster.get(holder.count.remote()) == 0
     acc.close()
@@ -267,7 +267,7 @@ def test_sessions_of_closed_accumulators_are_evicted(ray_cluster):
     for _ in range(2):
         acc = gq.SparseConditionalAccumulator("float32", target="ray")
         acc.close()
-    before = session._sessions[acc._target.shared_name]
+    before = session._sessions[acc._client.shared_name]
     wait_until(lambda: not before.usable, "the end of the round")
     gq.SparseConditionalAccumulator("float32", target="ray").close()
     assert before not in session._sessions.values()
@@ -288,7 +288,7 @@ def test_close_in_the_io_thread_of_ray_does_not_hang(make, tmp_path):
 
     waiting = Call(acc.take_grad, 1, timeout=TIMEOUT)
     wait_for_waiters(acc, 1)
-    reply = acc._target._session.shards[0].__ray_call__.remote(wait_for_gate)
+    reply = acc._client._session.shards[0].__ray_call__.remote(wait_for_gate)
     reply.future().add_done_callback(close)
     gate.touch()
     assert closed.get(timeout=TIMEOUT) == 0

@@ -50,17 +50,17 @@ def test_invalid_ray_resources_raise_invalid_argument(ray_cluster, name):
 
 def test_killing_the_coordinator_or_a_shard_for_good_ends_all_actors(ray_cluster, name):
     killed = sparse(name, lifetime="detached")
-    ray_cluster.kill(killed._target._session.coordinator)
+    ray_cluster.kill(killed._client._session.coordinator)
     # `kill` returns before the actor has died, and a live coordinator would reject another spec.
     wait_until(lambda: len(named(ray_cluster, name)) < 2, "the end of the coordinator")
     with sparse(name, "MEAN") as acc:
         check_mean(acc)
-        ray_cluster.kill(acc._target._session.coordinator)
+        ray_cluster.kill(acc._client._session.coordinator)
         wait_until(lambda: not named(ray_cluster, name), "the end of the shard")
     with sparse(name) as acc:
-        ray_cluster.kill(acc._target._session.shards[0])
+        ray_cluster.kill(acc._client._session.shards[0])
         # An apply does not call the only shard, so it would succeed until the coordinator has noticed.
-        coordinator = acc._target._session.coordinator
+        coordinator = acc._client._session.coordinator
         wait_until(lambda: look_into(coordinator, lambda self: self.recovery.is_lost), "the loss of the shard")
         with pytest.raises((gq.UnavailableError, gq.ClosedError), match=r"cannot run shard 0|has been closed"):
             acc.apply_grad([1], [[1.0]], worker=0, sequence=0)
@@ -96,10 +96,10 @@ def test_accumulator_survives_placement_group_removal_and_a_timed_out_attach(ray
     ray_cluster.get(trial.options(scheduling_strategy=capturing).remote(), timeout=TIMEOUT)
     ray_cluster.util.remove_placement_group(group)
     acc = Call(gq.attach, name, "ray").result()
-    coordinator = acc._target._session.coordinator
+    coordinator = acc._client._session.coordinator
     assert look_into(coordinator, lambda self: ray_cluster.util.get_current_placement_group()) is None
 
-    acc._target.address = Target(start_timeout=0.1)
+    acc._client.address = Target(start_timeout=0.1)
     process = look_into(coordinator, lambda self: os.getpid())
     os.kill(process, signal.SIGSTOP)
     try:

@@ -33,7 +33,7 @@ def test_handle_can_be_passed_as_an_argument_while_the_coordinator_dies(ray_clus
             return os.kill, (process, signal.SIGKILL)
 
     acc = make(1)
-    process = look_into(acc._target._session.coordinator, lambda self: os.getpid())
+    process = look_into(acc._client._session.coordinator, lambda self: os.getpid())
     ray_cluster.get(holder.keep.remote(acc), timeout=TIMEOUT)
     keep = holder.__ray_call__.remote(lambda self, both: self.keep(both[1]), (Killer(), acc))
     ray_cluster.get(keep, timeout=TIMEOUT)

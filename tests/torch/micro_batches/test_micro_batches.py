@@ -185,7 +185,7 @@ def test_accumulator_stays_in_process_after_connect(server):
         micro_batches = gqt.MicroBatchAccumulator([torch.nn.Parameter(torch.zeros(1))], 1)
     finally:
         gq.connect("local")
-    assert micro_batches._group._target.address is None
+    assert micro_batches._group._client.address is None
 
 
 @given(

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from gradquorum.core.errors import CancelledError
 from gradquorum.core.system.clock import monotonic
 from gradquorum.core.system.threads import Daemon, SignalSafeEvent
-from gradquorum.targets.local import ImmediateTake, LocalTarget
+from gradquorum.targets.local import ImmediateTake, LocalClient
 from gradquorum.tensorflow.callbacks.run_finalizers import run_token
 
 _logger = logging.getLogger("gradquorum")
@@ -184,8 +184,8 @@ class PendingTakes:
         """
         accumulator = self.after_cleanup()
         self.before_take(num_required)
-        target = cast(LocalTarget, accumulator._target)
-        immediate = target.immediate_take(accumulator._check_take(num_required, False))
+        client = cast(LocalClient, accumulator._client)
+        immediate = client.immediate_take(accumulator._check_take(num_required, False))
         try:
             merged = immediate.begin()
             if merged is None:

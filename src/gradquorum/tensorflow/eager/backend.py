@@ -15,7 +15,7 @@ import tensorflow as tf
 from gradquorum.api.argument_types import TensorLike
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.rounds.records import Merged
-from gradquorum.targets.local import LocalTarget
+from gradquorum.targets.local import LocalClient
 from gradquorum.tensorflow.backend import AbstractBackend, as_tensor, plain, set_static_shapes, tensorflow_errors
 from gradquorum.tensorflow.callbacks.operations import OperationsBackend, as_list
 from gradquorum.tensorflow.eager import changed_models
@@ -36,10 +36,10 @@ class EagerBackend(AbstractBackend):
         self.reference = accumulator
         self._acc = accumulator
         self._sparse = sparse
-        is_local = isinstance(accumulator._target, LocalTarget)
+        is_local = isinstance(accumulator._client, LocalClient)
         self._operations = OperationsBackend(accumulator, FunctionWait(is_local=is_local), sparse=sparse, dtype=dtype)
         # A server saves its own state. Otherwise a worker that restores its model would rewind all the other workers.
-        if accumulator._target.address is None:
+        if accumulator._client.address is None:
             self.checkpoint_state = CheckpointState(accumulator, self._operations.steps.restored)
             self._operations.set_check(functools.partial(changed_models.check_restores, self.checkpoint_state))
 

@@ -26,7 +26,7 @@ from gradquorum.core.checkpoint.spec import to_saved
 from gradquorum.core.errors import ClosedError, InvalidArgumentError
 from gradquorum.core.rounds.records import Snapshot
 from gradquorum.core.values.text import printable
-from gradquorum.targets.local import LocalTarget
+from gradquorum.targets.local import LocalClient
 from gradquorum.tensorflow import _compat
 from gradquorum.tensorflow.backend import tensorflow_errors
 from gradquorum.tensorflow.callbacks.pending_takes import wait_for_deliveries
@@ -74,8 +74,8 @@ class CheckpointState(_compat.Trackable):  # type: ignore[misc]
         self._on_restore = on_restore
 
     @property
-    def _target(self) -> LocalTarget:
-        return cast(LocalTarget, self._acc._target)
+    def _client(self) -> LocalClient:
+        return cast(LocalClient, self._acc._client)
 
     @property
     def is_closed(self) -> bool:
@@ -121,7 +121,7 @@ class CheckpointState(_compat.Trackable):  # type: ignore[misc]
                 header = header_of(state)
                 header.spec = to_saved(self._acc._spec)
                 state[HEADER] = np.frombuffer(to_json(header), np.uint8)
-            return self._target.decode_state(state), _num_gradients(state)
+            return self._client.decode_state(state), _num_gradients(state)
         except (DamageError, InvalidArgumentError) as error:
             raise InvalidArgumentError(
                 f"{key} cannot be restored; the accumulator is unchanged: {error}. To restore the rest without pending "
@@ -131,7 +131,7 @@ class CheckpointState(_compat.Trackable):  # type: ignore[misc]
     def restore(self, snapshot: Snapshot) -> None:
         """Replace the gradients and the step. A program that keeps its own file of the accumulator may load it next."""
         step_before = self._acc.global_step
-        self._target.overwrite_state(snapshot)
+        self._client.overwrite_state(snapshot)
         self._on_restore(step_before)
 
     def _copy_trackable_to_cpu(self, object_map: MutableMapping[object, _Copy]) -> None:

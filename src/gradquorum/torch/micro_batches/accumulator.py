@@ -14,7 +14,7 @@ from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
 from gradquorum.core.inputs.arguments import check_count
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
 from gradquorum.core.values.gradients import GroupGradient, SparseGradient
-from gradquorum.targets.local import LocalTarget
+from gradquorum.targets.local import LocalClient
 from gradquorum.torch.clipping import is_finite, scale_down
 from gradquorum.torch.gradients import as_sparse_grad
 from gradquorum.torch.layouts import as_dense, as_rows, touched_rows
@@ -125,10 +125,10 @@ class MicroBatchAccumulator:
             if size:
                 members[_sparse(i)] = sparse_spec(self._parameters[i], dtype, reduction_type)
         self._group = AccumulatorGroup(members, name="micro_batches", target="local", on_nonfinite=on_nonfinite)
-        target = self._group._target
-        assert isinstance(target, LocalTarget)
-        self._target = target
-        self._target.low_memory(GROWTH)
+        client = self._group._client
+        assert isinstance(client, LocalClient)
+        self._client = client
+        self._client.low_memory(GROWTH)
         self._is_mean = reduction_type == "MEAN"
         self._touched: dict[int, tuple[int, Any]] = {}
         """For "MEAN", maps a parameter's index to (its number of dense gradients, how many of them touch each row)."""
@@ -198,7 +198,7 @@ class MicroBatchAccumulator:
             self._touched, self._skipped_in_a_row = touched, 0
             self._members.update(gradients)
             if receipt.num_accumulated == (self._steps + 1) // 2:
-                self._target.make_room()  # Compact halfway, so that the remaining micro-batches reuse the freed memory.
+                self._client.make_room()  # Compact halfway, so that the remaining micro-batches reuse the freed memory.
         else:
             self._count_skipped()
         return self._is_due() and self.flush()

@@ -25,7 +25,7 @@ from gradquorum.core.system.locks import new_rlock
 from gradquorum.core.values.text import from_worker
 from gradquorum.targets.interface import PRIVATE
 from gradquorum.targets.leases import LeaseTable
-from gradquorum.targets.local import LocalTarget
+from gradquorum.targets.local import LocalClient
 from gradquorum.targets.process.protocol.reentrancy import is_inside, log_discarded
 from gradquorum.targets.process.server.checkpoints import AccumulatorFile, Checkpoints
 from gradquorum.targets.process.server.journal import JournalCompactor
@@ -398,8 +398,8 @@ class AccumulatorRegistry:
         return count, error
 
 
-class HostedTarget(LocalTarget):
-    """The target through which the server's own process uses one of the server's accumulators."""
+class HostedClient(LocalClient):
+    """The client through which the server's own process uses one of the server's accumulators."""
 
     is_inheritable = True
 

@@ -33,7 +33,7 @@ from gradquorum.targets.process.server.checkpoints import Checkpoints
 from gradquorum.targets.process.server.connection import Connection
 from gradquorum.targets.process.server.context import ServerContext
 from gradquorum.targets.process.server.peer import Peer
-from gradquorum.targets.process.server.registry import AccumulatorRegistry, HostedTarget
+from gradquorum.targets.process.server.registry import AccumulatorRegistry, HostedClient
 from gradquorum.targets.process.server.sessions import SessionTable
 
 _NO_DESCRIPTOR_SECONDS = 0.1
@@ -184,9 +184,9 @@ class Service:
         """Whether `close` has been called."""
         return self.sessions.closed
 
-    def open(self, spec: AccumulatorSpec | None, shared_name: str) -> HostedTarget:
+    def open(self, spec: AccumulatorSpec | None, shared_name: str) -> HostedClient:
         """Open an accumulator for direct use by this process, without the socket."""
-        return HostedTarget(self.registry, shared_name, spec, self.address)
+        return HostedClient(self.registry, shared_name, spec, self.address)
 
     # Threads
 

@@ -48,7 +48,7 @@ _Sent = tuple[list[_Submitted], int, OfferCall | None, list[Any]]
 """A batch, its incarnation, its call to the coordinator (None if not sent) and its calls to the shards."""
 
 
-class SubmittingTarget:
+class SubmittingClient:
     """A worker's pipeline to an accumulator on Ray. `apply` queues a gradient and returns a future.
 
     Guarded by ``_changed``: ``_waiting``, ``_num_in_flight`` and ``_closed``.

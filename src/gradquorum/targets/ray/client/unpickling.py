@@ -3,7 +3,7 @@
 Waiting for the coordinator during unpickling would deadlock. Ray holds a global lock while it unpickles, and needs the
 same lock to unpickle the coordinator's reply. So another thread attaches, while the unpickling thread releases the
 lock and waits. The wait has a time limit, because the unpickling thread may be the one that must receive the reply.
-If the time runs out, unpickling finishes with a `PendingTarget`, and attaching continues in the background.
+If the time runs out, unpickling finishes with a `PendingClient`, and attaching continues in the background.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from collections.abc import Callable
 from typing import Any
 
 from gradquorum.core.system.threads import Daemon
-from gradquorum.targets.interface import AbstractTarget
-from gradquorum.targets.pending import PendingTarget
+from gradquorum.targets.interface import AbstractClient
+from gradquorum.targets.pending import PendingClient
 from gradquorum.targets.ray._compat import held_unpickling_lock
 
 _WAIT_SECONDS = 2.0
@@ -26,16 +26,16 @@ object has attached.
 """
 
 
-def attach_unpickled(attach: Callable[[], AbstractTarget], address: Any, shared_name: str) -> Any:
-    """Call `attach` and return its target.
+def attach_unpickled(attach: Callable[[], AbstractClient], address: Any, shared_name: str) -> Any:
+    """Call `attach` and return its client.
 
-    If Ray's unpickling lock is held, wait at most `_WAIT_SECONDS` for the target, and return a `PendingTarget` on
+    If Ray's unpickling lock is held, wait at most `_WAIT_SECONDS` for the client, and return a `PendingClient` on
     timeout.
     """
     lock = held_unpickling_lock()
     if lock is None:
         return attach()
-    attached: concurrent.futures.Future[AbstractTarget] = concurrent.futures.Future()
+    attached: concurrent.futures.Future[AbstractClient] = concurrent.futures.Future()
     ended = threading.Condition(lock)  # noqa: TID251  # The wait must release Ray's lock.
 
     def run() -> None:
@@ -49,4 +49,4 @@ def attach_unpickled(attach: Callable[[], AbstractTarget], address: Any, shared_
     Daemon(run, "attach").start()
     if ended.wait_for(attached.done, _WAIT_SECONDS):
         return attached.result()
-    return PendingTarget(attached.result, address, shared_name)
+    return PendingClient(attached.result, address, shared_name)

@@ -17,8 +17,8 @@ from gradquorum.core.inputs.validation import CheckedGradient
 from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.pool.pickling import decode, encode
 from gradquorum.pool.worker import Parcel, Task
+from gradquorum.targets.ray.client.client import ActorClient
 from gradquorum.targets.ray.client.session import see_stamp
-from gradquorum.targets.ray.client.target import RayTarget
 from gradquorum.targets.ray.options import Target
 from gradquorum.torch.pool.pickling import bytes_of
 from gradquorum.torch.pool.placement import AbstractLink, AbstractPlacement, write_error
@@ -175,7 +175,7 @@ class _Link(AbstractLink):
 
     def receive(self, key: Any, content: bytes) -> None:
         if key == _STAMP and self._group is not None:
-            see_stamp(cast(RayTarget, self._group._target).session.shared_name, decode(content))
+            see_stamp(cast(ActorClient, self._group._client).session.shared_name, decode(content))
         else:
             self._bundles[key].write(content)
 
@@ -186,7 +186,7 @@ class _Link(AbstractLink):
             yield
             if self._group is not None:
                 with reporting_deaths():
-                    cast(RayTarget, self._group._target).apply_together(self._queued)
+                    cast(ActorClient, self._group._client).apply_together(self._queued)
         finally:
             self._batches = []
             self._queued = []

@@ -133,7 +133,7 @@ class TableRound:
         self._reset()
         if not self._is_empty:
             self._step += 1
-            self._group._target.control(RollBack(self._step))  # Drop all gradients, and set the step.
+            self._group._client.control(RollBack(self._step))  # Drop all gradients, and set the step.
         self._is_empty = False
         return self._step
 

@@ -25,7 +25,7 @@ from gradquorum.core.system.memfd import map_private
 from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.core.values.text import from_text, from_worker, to_text, to_worker
 from gradquorum.targets.futures import LongWait, TakeFuture, log_waiting, outcome_of
-from gradquorum.targets.interface import AbstractTarget
+from gradquorum.targets.interface import AbstractClient
 from gradquorum.targets.process.client.apply import Sender
 from gradquorum.targets.process.client.connection import Connection
 from gradquorum.targets.process.client.session import Session, session_of
@@ -46,7 +46,7 @@ _CANCEL_SECONDS = 1.0
 """How long a canceled coroutine waits for confirmation that its take has ended."""
 
 
-def open_remote(address: str, shared_name: str, spec: AccumulatorSpec | None, create: bool) -> ProcessTarget:
+def open_remote(address: str, shared_name: str, spec: AccumulatorSpec | None, create: bool) -> ServerClient:
     """Create an accumulator on a server, or attach to the existing one with the same shared name.
 
     Args:
@@ -67,18 +67,18 @@ def open_remote(address: str, shared_name: str, spec: AccumulatorSpec | None, cr
         reply = session.exchange(connection, message)
         if type(reply) is m.Failure:
             return reply
-        target = ProcessTarget(session, shared_name, reply, spec or from_spec(reply.spec))
+        client = ServerClient(session, shared_name, reply, spec or from_spec(reply.spec))
         # If this connection ended before another request, the server would assume that its reply was lost, and would
         # close the new handle. So send a request that does nothing.
         connection.channel.send(encode(m.Release(())))
-        return target
+        return client
 
-    target: ProcessTarget = session.with_connection(begin)
-    return target
+    client: ServerClient = session.with_connection(begin)
+    return client
 
 
-class ProcessTarget(AbstractTarget):
-    """One handle on an accumulator in a server. `AbstractTarget` documents the public methods."""
+class ServerClient(AbstractClient):
+    """One handle on an accumulator in a server. `AbstractClient` documents the public methods."""
 
     is_inheritable = True  # A forked child can open its own handle on the same accumulator.
 

@@ -1,4 +1,4 @@
-"""`RayTarget`, which forwards the calls of an accumulator object to the actors on a Ray cluster.
+"""`ActorClient`, which forwards the calls of an accumulator object to the actors on a Ray cluster.
 
 If an actor dies, accepted gradients can be lost. A later call in the process that sent them then raises an error.
 """
@@ -33,10 +33,10 @@ from gradquorum.core.rounds.records import ApplyOptions, Merged
 from gradquorum.core.system.threads import Daemon
 from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.tables.settings import Settings, TableSpec
-from gradquorum.targets.interface import AbstractTarget
+from gradquorum.targets.interface import AbstractClient
 from gradquorum.targets.ray._compat import is_in_io_thread
 from gradquorum.targets.ray.client.apply import Sender
-from gradquorum.targets.ray.client.pipeline import SubmittingTarget
+from gradquorum.targets.ray.client.pipeline import SubmittingClient
 from gradquorum.targets.ray.client.reader import ShardReader
 from gradquorum.targets.ray.client.session import NoSuchAccumulatorError, Session, drop, session_for, timeouts
 from gradquorum.targets.ray.client.store import ShardStore, find_reader
@@ -76,7 +76,7 @@ def open_on_ray(target: Any, shared_name: str, spec: AccumulatorSpec | None, cre
     return attach() if create else attach_unpickled(attach, target, shared_name)
 
 
-def _open(target: Target, shared_name: str, spec: AccumulatorSpec | None, create: bool) -> RayTarget:
+def _open(target: Target, shared_name: str, spec: AccumulatorSpec | None, create: bool) -> ActorClient:
     try:
         session, number, opened = session_for(shared_name, spec, target, create)
     except NoSuchAccumulatorError:
@@ -88,10 +88,10 @@ def _open(target: Target, shared_name: str, spec: AccumulatorSpec | None, create
             f"the accumulator {shared_name!r} has been closed, or was never in this Ray namespace; make a new "
             "accumulator or group of that name to continue"
         ) from None
-    return RayTarget(session, number, opened, target)
+    return ActorClient(session, number, opened, target)
 
 
-class RayTarget(AbstractTarget):
+class ActorClient(AbstractClient):
     """One handle on an accumulator on a Ray cluster. A process's handles to it share one `Session`."""
 
     keeps_tables = True
@@ -131,9 +131,9 @@ class RayTarget(AbstractTarget):
         self.check_open()
         self._sender.apply_together(offers)
 
-    def new_pipeline(self, max_in_flight: int) -> SubmittingTarget:
+    def new_pipeline(self, max_in_flight: int) -> SubmittingClient:
         """Return a proxy for this handle. The proxy's `apply` returns a future."""
-        return SubmittingTarget(self._sender, self._session, max_in_flight, self.control)
+        return SubmittingClient(self._sender, self._session, max_in_flight, self.control)
 
     # take_grad
 
