@@ -185,14 +185,14 @@ def look_into(actor, look):
 def num_waiting(acc):
     """Return the number of takes that wait in the accumulator's private queue."""
     if is_on_ray(acc):
-        return look_into(acc._client._session.coordinator, lambda self: len(self.recovery.host.state._queue))
+        return look_into(acc._client._session.coordinator, lambda self: len(self.recovery.core.state._queue))
     return len(round_of(acc)._queue)
 
 
 def num_blocked(acc):
     """Return the number of applies that are blocked until memory is free."""
     if is_on_ray(acc):
-        return look_into(acc._client._session.coordinator, lambda self: len(self.recovery.host.state.budget._line))
+        return look_into(acc._client._session.coordinator, lambda self: len(self.recovery.core.state.budget._line))
     return len(round_of(acc).budget._line)
 
 

@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
+from gradquorum.core.accumulator.reducers import fast_paths, make_reducers
 from gradquorum.core.engine import get_engine
 from gradquorum.core.engine.partition import parts_of
-from gradquorum.core.host.reducers import fast_paths, make_reducers
 from tests.support import TIMEOUT
 
 KEYED, PLAIN = (gq.SparseSpec("float64", (None, 16), "SUM", keyed=keyed) for keyed in (True, False))

@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 import gradquorum as gq
-from gradquorum.core.host import control
+from gradquorum.core.accumulator import control
 from gradquorum.core.rounds.state import AccumulatorState
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.values.text import from_worker

@@ -2,10 +2,10 @@
 
 import pytest
 
+from gradquorum.core.accumulator.core import AccumulatorCore
 from gradquorum.core.checkpoint import state
 from gradquorum.core.engine import available_engines
 from gradquorum.core.errors import ResourceExhaustedError, no_memory
-from gradquorum.core.host.host import AccumulatorHost
 from gradquorum.core.inputs.specs import AccumulatorSpec, Options, SparseSpec
 from gradquorum.core.rounds.records import DetachedRound
 
@@ -18,14 +18,14 @@ def test_memory_error_always_gives_a_reason(monkeypatch, error, reason):
     assert str(no_memory(error)) == f"no memory to keep the gradient: {reason}; nothing has changed"
 
     options = Options(engine=available_engines()[0])
-    host = AccumulatorHost(AccumulatorSpec("SparseConditionalAccumulator", {"": SparseSpec("float32")}, options))
-    handle = host.state.open()
+    core = AccumulatorCore(AccumulatorSpec("SparseConditionalAccumulator", {"": SparseSpec("float32")}, options))
+    handle = core.state.open()
     monkeypatch.setattr(state, "encode", fail)
     monkeypatch.setattr(state, "decode", fail)
-    monkeypatch.setattr(type(host._reducers[0]), "merge", fail)
+    monkeypatch.setattr(type(core._reducers[0]), "merge", fail)
     with pytest.raises(ResourceExhaustedError, match=f"no memory for the state: {reason}$"):
-        host.state_dict(handle)
+        core.state_dict(handle)
     with pytest.raises(ResourceExhaustedError, match=f"no memory for the state: {reason}$"):
-        host.load_state(handle, {})
+        core.load_state(handle, {})
     with pytest.raises(ResourceExhaustedError, match=f"no memory for the result: {reason}; the round is kept"):
-        host.merge(DetachedRound([], ((1,),), num_gradients=0, num_bytes=0, step=0, serial=0, workers=()))
+        core.merge(DetachedRound([], ((1,),), num_gradients=0, num_bytes=0, step=0, serial=0, workers=()))

@@ -375,7 +375,7 @@ def test_failed_merge_in_a_function_keeps_the_round(tf, gqtf, monkeypatch):
     take = tf.function(lambda: acc.take_grad(1).values)
     acc.apply_grad([1], [[5.0]])
     with monkeypatch.context() as patch:
-        patch.setattr("gradquorum.core.host.host.AccumulatorHost.merge", merge)
+        patch.setattr("gradquorum.core.accumulator.core.AccumulatorCore.merge", merge)
         with pytest.raises(tf.errors.ResourceExhaustedError, match="injected"):
             take()
     assert acc.accumulator_ref.num_undelivered == 1

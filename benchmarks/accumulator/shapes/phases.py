@@ -11,7 +11,7 @@ from typing import Any
 from benchmarks.accumulator.cases import Gradient
 from benchmarks.harness.measure import digits
 from gradquorum import SparseConditionalAccumulator
-from gradquorum.core.host.host import AccumulatorHost
+from gradquorum.core.accumulator.core import AccumulatorCore
 from gradquorum.core.rounds.state import AccumulatorState
 
 PHASES = ("plain_block", "offer", "distinct_bytes", "compact", "merge")
@@ -19,9 +19,9 @@ NUM_ROUNDS = 7
 
 
 @contextmanager
-def _clocked(host: AccumulatorHost, spent: dict[str, float]) -> Iterator[None]:
+def _clocked(core: AccumulatorCore, spent: dict[str, float]) -> Iterator[None]:
     """Patch the library's functions within the context, so that they add their CPU time to `spent`."""
-    places = dict.fromkeys(PHASES, host._fast_reducer) | {"offer": AccumulatorState}
+    places = dict.fromkeys(PHASES, core._fast_reducer) | {"offer": AccumulatorState}
     before = {name: getattr(place, name) for name, place in places.items()}
 
     def clocked(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
@@ -47,7 +47,7 @@ def row(name: str, gradients: list[Gradient], engine: str, copy: bool) -> list[s
     accumulator = SparseConditionalAccumulator(gradients[0][1].dtype, engine=engine)
     applies = takes = 0.0
     spent: dict[str, float] = defaultdict(float)
-    with _clocked(accumulator._client._host, spent):
+    with _clocked(accumulator._client._core, spent):
         for i in range(NUM_ROUNDS + 1):
             if i == 1:  # The first round was the warm-up.
                 applies = takes = 0.0

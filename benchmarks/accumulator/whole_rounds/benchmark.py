@@ -131,15 +131,15 @@ def on_coordinator(case: Case, engine: str, start: systems.Start) -> Iterator[tu
         yield systems.rounds_of(acc, case, start), lambda: cpu_seconds([process])[process]
 
 
-def measure_costs(host: Host, engine: str, turns: Turns) -> dict[str, Any]:
+def measure_costs(core: Host, engine: str, turns: Turns) -> dict[str, Any]:
     """Return the host's CPU seconds per gradient in each turn, and the share of a core that waiting workers cost."""
     per_gradient = {}
     for num_workers in NUMS_BUSY:
         case = case_of(num_workers)
-        with host(case, engine) as (rounds, clock):
+        with core(case, engine) as (rounds, clock):
             per_round = alternate({OURS: rounds}, case, turns, clock)[OURS]
         per_gradient[f"{num_workers} workers"] = [seconds / num_workers for seconds in per_round]
-    with host(case_of(NUM_WAITING), engine) as (rounds, clock):
+    with core(case_of(NUM_WAITING), engine) as (rounds, clock):
         return {"gradient_s": per_gradient, "waiting_share": waiting_load(rounds, turns, clock)}
 
 
@@ -155,11 +155,11 @@ def round_figures(times: dict[str, dict[str, Times]], unit: str = "round") -> It
 
 def cost_figures(costs: dict[str, dict[str, Any]]) -> Iterator[Figure]:
     """Yield the measured CPU times, and then the rates at which they would fill one core."""
-    for host, cost in costs.items():
+    for core, cost in costs.items():
         for workers, seconds in cost["gradient_s"].items():
-            yield Figure.of(f"per gradient with {workers}, us", [1e6 * one for one in seconds], host, COST)
-        yield Figure(f"{NUM_WAITING} waiting workers, % of a core", 100 * cost["waiting_share"], None, host, COST)
-    for host, cost in costs.items():
+            yield Figure.of(f"per gradient with {workers}, us", [1e6 * one for one in seconds], core, COST)
+        yield Figure(f"{NUM_WAITING} waiting workers, % of a core", 100 * cost["waiting_share"], None, core, COST)
+    for core, cost in costs.items():
         for workers, seconds in cost["gradient_s"].items():
             rate = 1 / statistics.median(seconds)
-            yield Figure(workers, float(f"{rate:.2g}"), None, host, SATURATION)
+            yield Figure(workers, float(f"{rate:.2g}"), None, core, SATURATION)

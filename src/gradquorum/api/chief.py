@@ -6,8 +6,8 @@ import itertools
 from collections.abc import Callable, Generator
 from typing import TypeVar
 
+from gradquorum.core.accumulator.control import GlobalStep, NumUndelivered, Publish, PublishedStep
 from gradquorum.core.errors import CancelledError, ClosedError
-from gradquorum.core.host.control import GlobalStep, NumUndelivered, Publish, PublishedStep
 from gradquorum.targets.interface import AbstractClient
 
 R = TypeVar("R")

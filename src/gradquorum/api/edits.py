@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradquorum.api.groups import AccumulatorGroup
-from gradquorum.core.host.control import Outdate, PublishedStep
+from gradquorum.core.accumulator.control import Outdate, PublishedStep
 
 _logger = logging.getLogger("gradquorum")
 

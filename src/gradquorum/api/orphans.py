@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from gradquorum.core.accumulator.control import GetRecording
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.core.host.control import GetRecording
 from gradquorum.core.rounds.activity import WorkerRecord
 from gradquorum.core.rounds.stalls import name_some
 from gradquorum.core.system.clock import monotonic

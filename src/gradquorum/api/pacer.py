@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 
+from gradquorum.core.accumulator.control import GlobalStep, NumAccepted, PublishedStep
 from gradquorum.core.errors import (
     CancelledError,
     ClosedError,
@@ -12,7 +13,6 @@ from gradquorum.core.errors import (
     GradientsLostError,
     GradQuorumError,
 )
-from gradquorum.core.host.control import GlobalStep, NumAccepted, PublishedStep
 from gradquorum.core.inputs.specs import AccumulatorSpec
 from gradquorum.core.rounds.pacing import step_after
 from gradquorum.core.rounds.records import Hold, Quota

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Generic, TypeVar
 
-from gradquorum.core.host.control import ExplainStall
-from gradquorum.core.host.host import AccumulatorHost
+from gradquorum.core.accumulator.control import ExplainStall
+from gradquorum.core.accumulator.core import AccumulatorCore
 from gradquorum.core.rounds.records import Merged
 from gradquorum.core.rounds.stalls import expire
 from gradquorum.core.rounds.waiters import QueuedTake
@@ -39,12 +39,12 @@ class BackgroundTake(Generic[T]):
 
     def __init__(
         self,
-        host: AccumulatorHost,
+        core: AccumulatorCore,
         build: Callable[[Merged], T],
         finish: Finish[T],
         is_orphan: Callable[[], bool] | None = None,
     ) -> None:
-        self._host = host
+        self._core = core
         self._work: tuple[Callable[[Merged], T], Finish[T]] | None = (build, finish)
         """The two callbacks, or None after the take has ended. `build` converts merged gradients into the result."""
         self.is_orphan = is_orphan
@@ -59,17 +59,17 @@ class BackgroundTake(Generic[T]):
         """Queue the take, and start a timer for its deadline."""
         background.start()
         self.take = take
-        self._host.state.enqueue(take)
+        self._core.state.enqueue(take)
         self._watch(deadline)
 
     def withdraw(self, take: QueuedTake) -> bool:
         """Dequeue the take and fail it with `Withdrawn`. Return False if it already has gradients or an error."""
-        return self._host.state.withdraw(take, Withdrawn())
+        return self._core.state.withdraw(take, Withdrawn())
 
     def stop(self) -> None:
         """Drop the references of a take that has ended."""
         self.take = self._work = None
-        self._host.coroutines.discard(self)
+        self._core.coroutines.discard(self)
         if self._timer is not None:
             background.cancel(self._timer)
 
@@ -86,13 +86,13 @@ class BackgroundTake(Generic[T]):
         if take is None or take.decided:
             return
         if deadline.passed:
-            expire(self._host.state, take)
+            expire(self._core.state, take)
             return
         if self.is_orphan is not None and self.is_orphan():
             self.withdraw(take)  # Otherwise the takes queued behind it might wait forever.
             return
         if self._wait.is_due():
-            log_waiting(lambda: ExplainStall().run(self._host.state, take.handle), take.num_required, self._wait)
+            log_waiting(lambda: ExplainStall().run(self._core.state, take.handle), take.num_required, self._wait)
         self._watch(deadline)
 
     def __call__(self) -> None:
@@ -106,7 +106,7 @@ class BackgroundTake(Generic[T]):
         try:
             take.raise_error()
             assert take.round is not None
-            result = build(self._host.merge(take.round))
+            result = build(self._core.merge(take.round))
         except BaseException as error:
             finish(take, None, error)
         else:

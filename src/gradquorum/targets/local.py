@@ -13,9 +13,9 @@ from typing import Any, TypeVar
 
 from numpy.typing import NDArray
 
+from gradquorum.core.accumulator.control import ExplainStall, Operation
+from gradquorum.core.accumulator.core import AccumulatorCore
 from gradquorum.core.errors import ClosedError, InvalidArgumentError, NoSuchNameError
-from gradquorum.core.host.control import ExplainStall, Operation
-from gradquorum.core.host.host import AccumulatorHost
 from gradquorum.core.inputs.plain import PlainGradient
 from gradquorum.core.inputs.specs import AccumulatorSpec
 from gradquorum.core.inputs.validation import CheckedGradient
@@ -36,16 +36,16 @@ from gradquorum.targets.interface import AbstractClient
 
 T = TypeVar("T")
 
-_hosts: weakref.WeakValueDictionary[str, AccumulatorHost] = weakref.WeakValueDictionary()
-"""The accumulators that have a shared name. Guarded by `_hosts_lock`."""
-_hosts_lock = new_rlock()
+_cores: weakref.WeakValueDictionary[str, AccumulatorCore] = weakref.WeakValueDictionary()
+"""The accumulators that have a shared name. Guarded by `_cores_lock`."""
+_cores_lock = new_rlock()
 _num_forks = 0
 """The number of forks that led to this process. Each handle records it, to detect use in a forked child."""
 
 
 def _after_fork() -> None:
-    global _hosts, _hosts_lock, _num_forks
-    _hosts, _hosts_lock = weakref.WeakValueDictionary(), new_rlock()
+    global _cores, _cores_lock, _num_forks
+    _cores, _cores_lock = weakref.WeakValueDictionary(), new_rlock()
     _num_forks += 1
 
 
@@ -59,19 +59,19 @@ def open_local(spec: AccumulatorSpec, shared_name: str | None) -> LocalClient:
         InvalidArgumentError: the existing accumulator has a different spec.
     """
     if shared_name is None:
-        return _attach(AccumulatorHost(spec), None)
-    with _hosts_lock:
-        host = _hosts.get(shared_name)
-        handle = None if host is None else host.state.open()
-        if host is not None and handle is not None:
+        return _attach(AccumulatorCore(spec), None)
+    with _cores_lock:
+        core = _cores.get(shared_name)
+        handle = None if core is None else core.state.open()
+        if core is not None and handle is not None:
             try:
-                host.spec.check_same(shared_name, spec)
+                core.spec.check_same(shared_name, spec)
             except InvalidArgumentError:
-                host.state.close(handle)
+                core.state.close(handle)
                 raise
-            return _attach(host, handle)
-        host = _hosts[shared_name] = AccumulatorHost(spec)
-        return _attach(host, None)
+            return _attach(core, handle)
+        core = _cores[shared_name] = AccumulatorCore(spec)
+        return _attach(core, None)
 
 
 def attach_local(shared_name: str) -> tuple[LocalClient, AccumulatorSpec]:
@@ -80,22 +80,22 @@ def attach_local(shared_name: str) -> tuple[LocalClient, AccumulatorSpec]:
     Raises:
         InvalidArgumentError: no accumulator has that shared name.
     """
-    with _hosts_lock:
-        host = _hosts.get(shared_name)
-        handle = None if host is None else host.state.open()
-        if host is None or handle is None:
+    with _cores_lock:
+        core = _cores.get(shared_name)
+        handle = None if core is None else core.state.open()
+        if core is None or handle is None:
             raise NoSuchNameError(
                 f"shared_name {shared_name!r}: this process has no open accumulator with that name. "
                 "If it is on a server, pass the server's address as target=, or call gradquorum.connect first"
             )
-        return _attach(host, handle), host.spec
+        return _attach(core, handle), core.spec
 
 
-def _attach(host: AccumulatorHost, handle: Handle | None) -> LocalClient:
+def _attach(core: AccumulatorCore, handle: Handle | None) -> LocalClient:
     """Wrap `handle` in a `LocalClient`. If `handle` is None, open a new one."""
-    handle = handle or host.state.open()
+    handle = handle or core.state.open()
     assert handle is not None
-    return LocalClient(host, handle)
+    return LocalClient(core, handle)
 
 
 class LocalClient(AbstractClient):
@@ -103,51 +103,51 @@ class LocalClient(AbstractClient):
 
     holds_replies = False
 
-    def __init__(self, host: AccumulatorHost, handle: Handle) -> None:
-        self._host = host
+    def __init__(self, core: AccumulatorCore, handle: Handle) -> None:
+        self._core = core
         self._handle = handle
         self._num_forks_at_open = _num_forks
-        self.engine_name = host.engine_name
+        self.engine_name = core.engine_name
 
     @property
     def _is_foreign(self) -> bool:
         """Whether this process is a forked child of the one that opened the handle."""
         return self._num_forks_at_open != _num_forks
 
-    def _checked_host(self) -> AccumulatorHost:
-        """Return the host. Raise `ClosedError` in a forked child of the process that opened the handle."""
+    def _checked_core(self) -> AccumulatorCore:
+        """Return the core. Raise `ClosedError` in a forked child of the process that opened the handle."""
         if self._num_forks_at_open != _num_forks:  # This is `_is_foreign`, inlined for speed.
             raise ClosedError(
                 "this accumulator belongs to the parent process, and cannot be used in a forked child; to share an "
                 "accumulator, create it with target=gradquorum.Server() before the fork"
             )
-        return self._host
+        return self._core
 
     @property
     def _state(self) -> AccumulatorState:
-        return self._checked_host().state
+        return self._checked_core().state
 
     def low_memory(self, growth: float) -> None:
         """Favor low memory use over speed. Call this before the first gradient arrives.
 
         The stored gradients are then summed as soon as they grow to `growth` times the size of their sum. See
-        `AccumulatorHost.low_memory` for the restrictions.
+        `AccumulatorCore.low_memory` for the restrictions.
         """
-        self._host.low_memory(growth)
+        self._core.low_memory(growth)
 
     def make_room(self) -> None:
         """Sum the accumulated gradients now if that frees a lot of memory."""
-        self._host.make_room()
+        self._core.make_room()
 
     # Submitting gradients
 
     def apply(self, gradients: CheckedGradient, options: ApplyOptions) -> ApplyReceipt:
-        return self._checked_host().apply(self._handle, gradients, options)
+        return self._checked_core().apply(self._handle, gradients, options)
 
     def apply_plain(self, gradient: PlainGradient, options: ApplyOptions) -> ApplyReceipt | None:
         if self._num_forks_at_open != _num_forks:
             return None  # The caller falls back from this fast path to `apply`, which raises the error.
-        return self._host.apply_plain(self._handle, gradient, options)
+        return self._core.apply_plain(self._handle, gradient, options)
 
     # Takes. An interrupted take must not lose its gradients:
     # - On any exception, append the take to `state.abandoned`. The accumulator passes the gradients of those takes
@@ -156,11 +156,11 @@ class LocalClient(AbstractClient):
     #   `deliver` and `return`, because Ctrl-C can interrupt a call.
 
     def take(self, num_required: Quorum, timeout: float | None, exact: bool, build: Callable[[Merged], T]) -> T:
-        host, state = self._host, self._host.state
+        core, state = self._core, self._core.state
         # Forked children and pending `take_async` calls are rare. Test for them inline, because two extra function
         # calls would slow down small takes.
-        if self._num_forks_at_open != _num_forks or host.coroutines:
-            _roll_back_orphaned_takes(self._checked_host())
+        if self._num_forks_at_open != _num_forks or core.coroutines:
+            _roll_back_orphaned_takes(self._checked_core())
         take = QueuedTake(self._handle, num_required=num_required, exact=exact)
         try:
             state.enqueue(take)
@@ -168,7 +168,7 @@ class LocalClient(AbstractClient):
                 _wait(state, take, Deadline(timeout))
                 take.raise_error()
             assert take.round is not None
-            result = build(host.merge(take.round))
+            result = build(core.merge(take.round))
             state.deliver(take)
             return result
         except BaseException:
@@ -178,15 +178,15 @@ class LocalClient(AbstractClient):
 
     def immediate_take(self, num_required: int) -> ImmediateTake:
         """Return a take that never waits. It has not begun yet."""
-        host = self._checked_host()
-        _roll_back_orphaned_takes(host)
-        return ImmediateTake(host, QueuedTake(self._handle, num_required=num_required, exact=False))
+        core = self._checked_core()
+        _roll_back_orphaned_takes(core)
+        return ImmediateTake(core, QueuedTake(self._handle, num_required=num_required, exact=False))
 
     def submit_take(
         self, num_required: int, timeout: float | None, exact: bool, build: Callable[[Merged], T]
     ) -> concurrent.futures.Future[T]:
         state = self._state
-        _roll_back_orphaned_takes(self._host)
+        _roll_back_orphaned_takes(self._core)
 
         def finish(take: QueuedTake, result: T | None, error: BaseException | None) -> None:
             job.stop()
@@ -204,7 +204,7 @@ class LocalClient(AbstractClient):
             elif error is not None:
                 future.set_exception(error)
 
-        job = BackgroundTake(self._host, build, finish)
+        job = BackgroundTake(self._core, build, finish)
         take = QueuedTake(
             self._handle, num_required=num_required, exact=exact, wake=functools.partial(background.jobs.put, job)
         )
@@ -229,7 +229,7 @@ class LocalClient(AbstractClient):
         import asyncio
 
         state = self._state
-        _roll_back_orphaned_takes(self._host)
+        _roll_back_orphaned_takes(self._core)
         abandon = state.abandoned.append
         loop = asyncio.get_running_loop()
         merged: asyncio.Future[T] = loop.create_future()
@@ -239,12 +239,12 @@ class LocalClient(AbstractClient):
                 abandon(take)
                 reclaim_abandoned(state)
 
-        job = BackgroundTake(self._host, build, finish, is_orphan=loop.is_closed)
+        job = BackgroundTake(self._core, build, finish, is_orphan=loop.is_closed)
         take = QueuedTake(
             self._handle, num_required=num_required, exact=exact, wake=functools.partial(background.jobs.put, job)
         )
         try:
-            self._host.coroutines.add(job)
+            self._core.coroutines.add(job)
             job.start(take, Deadline(timeout))
             result = await outcome_of(merged)
             job.stop()
@@ -261,12 +261,12 @@ class LocalClient(AbstractClient):
     # Everything else
 
     def control(self, operation: Operation[T]) -> T:
-        host = self._checked_host()
-        _roll_back_orphaned_takes(host)
-        return operation.run(host.state, self._handle)
+        core = self._checked_core()
+        _roll_back_orphaned_takes(core)
+        return operation.run(core.state, self._handle)
 
     def wait_published(self, step: int, timeout: float | None, worker: int | str | None = None) -> int:
-        state, deadline = self._checked_host().state, Deadline(timeout)
+        state, deadline = self._checked_core().state, Deadline(timeout)
         seconds_left = None if worker is None else StepWait(state, worker, step, deadline).seconds_left
         return state.publication.wait(self._handle, step, deadline, seconds_left)
 
@@ -279,22 +279,22 @@ class LocalClient(AbstractClient):
             self._state.leave(worker)
 
     def state(self) -> dict[str, NDArray[Any]]:
-        host = self._checked_host()
-        _roll_back_orphaned_takes(host)
-        return host.state_dict(self._handle)
+        core = self._checked_core()
+        _roll_back_orphaned_takes(core)
+        return core.state_dict(self._handle)
 
     def load_state(self, state: Mapping[str, Any]) -> None:
-        host = self._checked_host()
-        _roll_back_orphaned_takes(host)
-        host.load_state(self._handle, state)
+        core = self._checked_core()
+        _roll_back_orphaned_takes(core)
+        core.load_state(self._handle, state)
 
     def decode_state(self, state: Mapping[str, Any]) -> Snapshot:
         """Validate a state for `overwrite_state`. Nothing changes."""
-        return self._checked_host().decode_state(state)
+        return self._checked_core().decode_state(state)
 
     def overwrite_state(self, snapshot: Snapshot) -> None:
         """Load a state in place of any gradients. `load_state` may replace it until another gradient arrives."""
-        _roll_back_orphaned_takes(self._checked_host())
+        _roll_back_orphaned_takes(self._checked_core())
         self._state.restore(self._handle, snapshot, None, overwrite=True)
 
     def close(self, for_all: bool) -> int:
@@ -313,25 +313,25 @@ class ImmediateTake:
     After `begin`, the caller must call `deliver` or `abandon`, from any thread. That includes a `begin` that raised.
     """
 
-    def __init__(self, host: AccumulatorHost, take: QueuedTake) -> None:
-        self._host = host
+    def __init__(self, core: AccumulatorCore, take: QueuedTake) -> None:
+        self._core = core
         self._take = take
 
     def begin(self) -> Merged | None:
         """Merge the round in this thread. Return None if an ordinary take would wait, or fail for lack of a round."""
-        self._host.state.enqueue_if_ready(self._take)
+        self._core.state.enqueue_if_ready(self._take)
         detached = self._take.round
-        return None if detached is None else self._host.merge(detached)
+        return None if detached is None else self._core.merge(detached)
 
     def deliver(self) -> None:
         """Make the accumulator forget the round."""
-        self._host.state.deliver(self._take)
+        self._core.state.deliver(self._take)
         self._take.round = None
 
     def abandon(self) -> None:
         """Keep the round, if there is one, for the next take. Repeating this call is harmless."""
-        self._host.state.abandoned.append(self._take)
-        reclaim_abandoned(self._host.state)
+        self._core.state.abandoned.append(self._take)
+        reclaim_abandoned(self._core.state)
 
 
 def _wait(state: AccumulatorState, take: QueuedTake, deadline: Deadline) -> None:
@@ -348,14 +348,14 @@ def _wait(state: AccumulatorState, take: QueuedTake, deadline: Deadline) -> None
             log_waiting(lambda: ExplainStall().run(state, take.handle), take.num_required, wait)
 
 
-def _roll_back_orphaned_takes(host: AccumulatorHost) -> None:
+def _roll_back_orphaned_takes(core: AccumulatorCore) -> None:
     """Abandon the `take_async` calls whose event loop has closed, and keep their gradients for the next take."""
-    for job in tuple(host.coroutines):
+    for job in tuple(core.coroutines):
         take = job.take  # Read it once, because another thread may be reclaiming the same job.
         if take is not None and job.is_orphan():
-            host.state.abandoned.append(take)
+            core.state.abandoned.append(take)
             job.stop()
-            reclaim_abandoned(host.state)
+            reclaim_abandoned(core.state)
 
 
 def _cannot_withdraw() -> bool:

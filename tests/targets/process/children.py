@@ -83,7 +83,7 @@ def make_and_die(connection):
 # Clients and servers
 
 
-def host(connection, address, answer_seconds=None):
+def core(connection, address, answer_seconds=None):
     """Run a server until a message arrives. With `answer_seconds`, send heartbeats often enough for that timeout."""
     import gradquorum as gq
     from gradquorum.targets.process.server import peer, service

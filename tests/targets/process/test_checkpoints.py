@@ -62,7 +62,7 @@ def test_restored_accumulator_keeps_its_spec_and_options(folder, options, shape)
     with serving(folder) as server:
         (restored,) = server._service.registry.all()
         assert restored.spec == before.spec
-        assert restored.host.engine_name == before.host.engine_name
+        assert restored.core.engine_name == before.core.engine_name
         assert sparse(server, shape=shape, **options).num_accumulated() == 1
 
 

@@ -30,7 +30,7 @@ class Hosts:
         self.processes = []
 
     def start(self, *arguments):
-        process, connection = start_connected(children.host, self.address, *arguments)
+        process, connection = start_connected(children.core, self.address, *arguments)
         self.processes.append((process, connection))
         assert hear(connection) == "ready"
         return process
@@ -43,10 +43,10 @@ class Hosts:
 
 
 @pytest.fixture
-def hosts(tmp_path):
-    hosts = Hosts(tmp_path / "server")
-    yield hosts
-    hosts.end()
+def cores(tmp_path):
+    cores = Hosts(tmp_path / "server")
+    yield cores
+    cores.end()
 
 
 def drop_first(monkeypatch, count):
@@ -128,36 +128,36 @@ def start_waiting(run_thread, address, sent, what):
 
 
 @pytest.mark.parametrize("what", WAITS)
-def test_blocked_call_raises_at_once_when_the_server_is_killed(hosts, run_thread, sent, what):
-    process = hosts.start()
-    call = start_waiting(run_thread, hosts.address, sent, what)
+def test_blocked_call_raises_at_once_when_the_server_is_killed(cores, run_thread, sent, what):
+    process = cores.start()
+    call = start_waiting(run_thread, cores.address, sent, what)
     killed = time.monotonic()
     kill(process)
     error = call.error()
     assert isinstance(error, gq.UnavailableError)
-    assert hosts.address in str(error)
+    assert cores.address in str(error)
     assert error.outcome_known is (what != "Apply")
     assert time.monotonic() - killed < SOON
 
 
 @pytest.mark.parametrize("what", WAITS)
 @pytest.mark.slow
-def test_blocked_call_times_out_when_the_server_is_suspended(hosts, run_thread, sent, monkeypatch, what):
+def test_blocked_call_times_out_when_the_server_is_suspended(cores, run_thread, sent, monkeypatch, what):
     monkeypatch.setattr(session, "ANSWER_SECONDS", 2.0)
-    process = hosts.start(2.0)
-    call = start_waiting(run_thread, hosts.address, sent, what)
+    process = cores.start(2.0)
+    call = start_waiting(run_thread, cores.address, sent, what)
     os.kill(process.pid, signal.SIGSTOP)
     error = call.error()
     assert isinstance(error, gq.UnavailableError)
     assert error.outcome_known is (what != "Apply")
 
 
-def test_suspended_server_does_not_block_connections_to_other_servers(hosts, run_thread):
-    process = hosts.start()
+def test_suspended_server_does_not_block_connections_to_other_servers(cores, run_thread):
+    process = cores.start()
     os.kill(process.pid, signal.SIGSTOP)
     wait_until(lambda: has_stopped(process), "a server that has stopped")
-    stuck = run_thread(sparse, hosts.address)
-    wait_until(lambda: hosts.address in session._connecting._locks, "a thread that connects")
+    stuck = run_thread(sparse, cores.address)
+    wait_until(lambda: cores.address in session._connecting._locks, "a thread that connects")
     with gq.Server() as server:
         assert run_thread(sparse, server.address).result().num_accumulated() == 0
         assert stuck.running
@@ -180,10 +180,10 @@ READS = {"num_accumulated": lambda acc: acc.num_accumulated(), "global_step": la
 
 @pytest.mark.parametrize("what", [*CHANGES, *READS])
 @pytest.mark.slow
-def test_outcome_is_unknown_after_a_timeout_only_for_mutating_calls(hosts, monkeypatch, what):
+def test_outcome_is_unknown_after_a_timeout_only_for_mutating_calls(cores, monkeypatch, what):
     monkeypatch.setattr(session, "ANSWER_SECONDS", 2.0)
-    process = hosts.start(2.0)
-    acc = sparse(hosts.address)
+    process = cores.start(2.0)
+    acc = sparse(cores.address)
     os.kill(process.pid, signal.SIGSTOP)
     wait_until(lambda: has_stopped(process), "a server that has stopped")
     with pytest.raises(gq.UnavailableError) as error:
@@ -192,10 +192,10 @@ def test_outcome_is_unknown_after_a_timeout_only_for_mutating_calls(hosts, monke
 
 
 @pytest.mark.slow
-def test_heartbeats_keep_a_long_wait_alive(hosts, run_thread, monkeypatch):
+def test_heartbeats_keep_a_long_wait_alive(cores, run_thread, monkeypatch):
     monkeypatch.setattr(session, "ANSWER_SECONDS", 1.5)
-    hosts.start(0.5)  # Heartbeats come three times as often as needed, to tolerate a busy machine.
-    acc = sparse(hosts.address)
+    cores.start(0.5)  # Heartbeats come three times as often as needed, to tolerate a busy machine.
+    acc = sparse(cores.address)
     with pytest.raises(gq.DeadlineExceededError):
         acc.take_grad(1, timeout=3.5)  # This spans two reply timeouts.
     assert acc.num_accumulated() == 0
@@ -218,15 +218,15 @@ def test_client_stall_is_not_mistaken_for_a_dead_server(server, monkeypatch):
     assert late
 
 
-def test_new_server_at_the_same_address_works_and_old_handles_raise(hosts, name):
-    first = hosts.start()
-    old = sparse(hosts.address, shared_name=name)
+def test_new_server_at_the_same_address_works_and_old_handles_raise(cores, name):
+    first = cores.start()
+    old = sparse(cores.address, shared_name=name)
     old.apply_grad([0], [[1.0] * 4])
     kill(first)
-    hosts.start()
+    cores.start()
     with pytest.raises(gq.UnavailableError, match="gone"):
         old.num_accumulated()
-    new = sparse(hosts.address, shared_name=name)
+    new = sparse(cores.address, shared_name=name)
     assert new.num_accumulated() == 0
     accept(new, [0], np.ones((1, 4), np.float32))
     assert new.take_grad(1, timeout=0).num_gradients == 1
@@ -236,9 +236,9 @@ def test_new_server_at_the_same_address_works_and_old_handles_raise(hosts, name)
     old.close()
 
 
-def test_client_out_of_descriptors_raises_and_its_session_continues(hosts):
-    hosts.start()
-    with sparse(hosts.address) as acc:
+def test_client_out_of_descriptors_raises_and_its_session_continues(cores):
+    cores.start()
+    with sparse(cores.address) as acc:
         accept(acc, [0], ROWS[:1])
         limits = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (3, limits[1]))  # Open descriptors stay open.
@@ -263,10 +263,10 @@ def is_asleep(pid):
 
 
 @pytest.mark.slow
-def test_server_out_of_descriptors_keeps_its_sessions(hosts, run_thread, monkeypatch):
+def test_server_out_of_descriptors_keeps_its_sessions(cores, run_thread, monkeypatch):
     monkeypatch.setattr(session, "ANSWER_SECONDS", 2.0)
-    process = hosts.start(2.0)
-    with sparse(hosts.address) as acc:
+    process = cores.start(2.0)
+    with sparse(cores.address) as acc:
         future = acc.submit_take(1)
         acc.num_accumulated()  # This opens a connection for this thread.
         wait_until(lambda: is_asleep(process.pid), "the server to be back in accept, which reserves a descriptor")

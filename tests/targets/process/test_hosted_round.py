@@ -25,7 +25,7 @@ def test_compaction_uses_half_of_the_cores_by_default(monkeypatch, asked, cores,
 
     monkeypatch.setattr(ReferenceEngine, "sparse_reducer", sparse_reducer)
     spec = AccumulatorSpec("sparse", {"": gq.SparseSpec("float32")}, Options(engine="reference", num_threads=asked))
-    host = HostedAccumulator("name", spec).host
-    [compactor], [reducer] = host._compactor._reducers, host._reducers
+    core = HostedAccumulator("name", spec).core
+    [compactor], [reducer] = core._compactor._reducers, core._reducers
     assert made[id(reducer)] == asked
     assert made[id(compactor)] == expected

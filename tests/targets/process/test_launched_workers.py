@@ -14,7 +14,7 @@ from types import SimpleNamespace
 import pytest
 
 import gradquorum as gq
-from gradquorum.core.host import control
+from gradquorum.core.accumulator import control
 from gradquorum.core.rounds.state import _MAX_TABLE_ADDRESSES, AccumulatorState
 from gradquorum.pool.pickling import Packer
 from gradquorum.tables.settings import check_tables
@@ -101,11 +101,11 @@ def test_connect_waits_for_a_server_that_has_a_key(tmp_path, run_thread, monkeyp
     connecting = run_thread(gq.connect, address, key, timeout=TIMEOUT)
     assert has_failed.wait(TIMEOUT)
     program = "import sys, gradquorum as gq\nwith gq.Server(sys.argv[1], authkey=sys.argv[2].encode()): input()"
-    with subprocess.Popen([sys.executable, "-c", program, address, key], stdin=subprocess.PIPE) as host:
+    with subprocess.Popen([sys.executable, "-c", program, address, key], stdin=subprocess.PIPE) as core:
         connecting.result()
         with gq.SparseConditionalAccumulator("float32") as acc:
             assert acc._client.address == str(address)
-        host.communicate(b"\n", TIMEOUT)
+        core.communicate(b"\n", TIMEOUT)
 
 
 def test_connect_gives_up_at_its_timeout_or_on_a_wrong_key(tmp_path):

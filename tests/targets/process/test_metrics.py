@@ -189,10 +189,10 @@ def test_serve_rejects_an_invalid_metrics_port(tmp_path, where):
 @pytest.mark.slow
 def test_serve_fails_if_it_cannot_bind_the_metrics_address(tmp_path):
     with socket.create_server(("127.0.0.2", 0)) as occupied:
-        host, port = occupied.getsockname()
-        with serve(tmp_path / "server", "--metrics", f"{host}:{port}") as process:
+        core, port = occupied.getsockname()
+        with serve(tmp_path / "server", "--metrics", f"{core}:{port}") as process:
             assert process.wait(TIMEOUT) == 1
-            assert f"--metrics: cannot listen at {host}, port {port}" in process.stderr.read()
+            assert f"--metrics: cannot listen at {core}, port {port}" in process.stderr.read()
     assert list(tmp_path.iterdir()) == []
 
 

@@ -29,7 +29,7 @@ CALLS = {
 def address(tmp_path):
     """Yield the address of a server in another process, which a patched version does not reach."""
     address = str(tmp_path / "server")
-    process, pipe = start_connected(children.host, address)
+    process, pipe = start_connected(children.core, address)
     assert hear(pipe) == "ready"
     yield address
     pipe.send(None)

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from gradquorum.core.host import control
+from gradquorum.core.accumulator import control
 from gradquorum.core.inputs.specs import AccumulatorSpec, Options
 from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus

@@ -38,7 +38,7 @@ before.apply_grad([1], [[1.0]])
 pipeline = Pipeline(before)
 pending = [pipeline.submit_apply([1], [[1.0]]), pipeline.submit_apply([1], [[1.0]], worker=1, sequence=0)]
 coordinator = before._client._session.coordinator
-while not ray.get(coordinator.__ray_call__.remote(lambda self: len(self.recovery.host.state.budget._line))):
+while not ray.get(coordinator.__ray_call__.remote(lambda self: len(self.recovery.core.state.budget._line))):
     time.sleep(0.01)
 pending.append(other.submit_take(1))
 cluster.close()

@@ -13,8 +13,8 @@ from typing import Any, TypeVar
 
 from numpy.typing import NDArray
 
+from gradquorum.core.accumulator.control import ExplainStall, IsClosed, NumUndelivered, Operation
 from gradquorum.core.errors import ClosedError, GradQuorumError, UnavailableError
-from gradquorum.core.host.control import ExplainStall, IsClosed, NumUndelivered, Operation
 from gradquorum.core.inputs.plain import PlainGradient
 from gradquorum.core.inputs.specs import AccumulatorSpec, SparseSpec
 from gradquorum.core.inputs.validation import CheckedGradient

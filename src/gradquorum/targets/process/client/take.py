@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Generic, TypeVar
 
-from gradquorum.core.host.control import IsClosed
+from gradquorum.core.accumulator.control import IsClosed
 from gradquorum.core.system.locks import new_lock
 from gradquorum.core.system.threads import Daemon, SignalSafeEvent
 from gradquorum.targets.futures import try_to_resolve

@@ -16,8 +16,8 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from gradquorum.core.accumulator.control import OPERATIONS, Operation
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.core.host.control import OPERATIONS, Operation
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.values.text import to_worker
 from gradquorum.targets.process.protocol import messages as m

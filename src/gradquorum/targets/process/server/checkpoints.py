@@ -30,11 +30,11 @@ import os
 import threading
 from collections.abc import Callable, Container, Iterator
 
+from gradquorum.core.accumulator.core import AccumulatorCore
 from gradquorum.core.checkpoint.container import DamageError
 from gradquorum.core.checkpoint.files import HALF_WRITTEN, read_linked, read_spec, write_checkpoint
 from gradquorum.core.checkpoint.journal import Saved
 from gradquorum.core.errors import GradQuorumError, InvalidArgumentError, ResourceExhaustedError
-from gradquorum.core.host.host import AccumulatorHost
 from gradquorum.core.inputs.specs import AccumulatorSpec
 from gradquorum.core.rounds.records import Prefix, Snapshot
 from gradquorum.core.rounds.waiters import Handle
@@ -137,7 +137,7 @@ class Checkpoints:
 class AccumulatorFile:
     """The snapshot file of one accumulator, with its journal.
 
-    In the methods, `host` holds the accumulator's state. `own_handle` is the server's handle.
+    In the methods, `core` holds the accumulator's state. `own_handle` is the server's handle.
 
     Guarded by ``_lock``: the files, and every attribute that changes after `__init__`. Reading ``_saved`` needs no
     lock.
@@ -179,7 +179,7 @@ class AccumulatorFile:
                 raise InvalidArgumentError("the file does not contain the accumulator's spec")
             return from_json(text)
 
-    def restore(self, host: AccumulatorHost, own_handle: Handle) -> None:
+    def restore(self, core: AccumulatorCore, own_handle: Handle) -> None:
         """Load the checkpoint into a new accumulator. Workers must join again, because they may have died.
 
         Raises:
@@ -188,13 +188,13 @@ class AccumulatorFile:
         """
         with self._lock, self._reading():
             state, self._journal.link = read_linked(self.path)
-            host.load_state(own_handle, state, rejoin=True)
-            self._version, self._saved = host.state.version, Saved.of(*_snapshot(host, own_handle))
-        if host.state.num_undelivered:
+            core.load_state(own_handle, state, rejoin=True)
+            self._version, self._saved = core.state.version, Saved.of(*_snapshot(core, own_handle))
+        if core.state.num_undelivered:
             _logger.warning(
                 "%s: %d rounds may already have been delivered by the previous server; they will be delivered again",
                 self.path,
-                host.state.num_undelivered,
+                core.state.num_undelivered,
             )
 
     @contextlib.contextmanager
@@ -215,7 +215,7 @@ class AccumulatorFile:
         except MemoryError as error:
             raise ResourceExhaustedError(f"not enough memory to load the checkpoint {self.path}") from error
 
-    def save(self, host: AccumulatorHost, own_handle: Handle) -> None:
+    def save(self, core: AccumulatorCore, own_handle: Handle) -> None:
         """Save the accumulator if it has changed. If several threads call this at once, one write serves them all.
 
         Raises:
@@ -224,29 +224,29 @@ class AccumulatorFile:
         """
         with self._lock:
             # Read the version first. A change during this save then causes another save.
-            version = host.state.version
+            version = core.state.version
             if version != self._version and not self._is_over:
                 # If the server has ended, `_snapshot` raises ClosedError, before anything is written.
-                snapshot, serial = _snapshot(host, own_handle)
+                snapshot, serial = _snapshot(core, own_handle)
                 saved = Saved.of(snapshot, serial)
                 try:
                     # Some changes need no write, such as summing gradients to save memory, or closing a handle.
                     if saved != self._saved:
-                        self._write(host, snapshot, serial)
+                        self._write(core, snapshot, serial)
                     self._saved = saved
                 except BaseException:
                     self._saved = None
                     raise
                 self._version = version
 
-    def fold_journal(self, host: AccumulatorHost, own_handle: Handle) -> None:
+    def fold_journal(self, core: AccumulatorCore, own_handle: Handle) -> None:
         """Replace the snapshot and its journal with a single file. This raises the same errors as `save`."""
         with self._lock:
             if self.has_journal and not self._is_over:
-                snapshot = host.state.snapshot(own_handle)
+                snapshot = core.state.snapshot(own_handle)
                 self._check_folder()
                 self._saved = None
-                self._write_without_journal(host, snapshot)
+                self._write_without_journal(core, snapshot)
 
     def num_mergeable(self, prefix: Prefix) -> int:
         """Return how many of the oldest gradients this thread may sum into one, to save memory.
@@ -259,21 +259,21 @@ class AccumulatorFile:
             return len(prefix.contributions)
         return saved.num_covered(prefix.contributions)
 
-    def _write(self, host: AccumulatorHost, snapshot: Snapshot, serial: int) -> None:
+    def _write(self, core: AccumulatorCore, snapshot: Snapshot, serial: int) -> None:
         self._check_folder()
         if self._appenders is None:
-            self._write_without_journal(host, snapshot)
+            self._write_without_journal(core, snapshot)
             return
         changes = None if self._saved is None else self._saved.changes(snapshot, serial)
-        if changes is not None and self._journal.can_append(host.state.held_bytes):
-            self._journal.append(host.encode(changes))
+        if changes is not None and self._journal.can_append(core.state.held_bytes):
+            self._journal.append(core.encode(changes))
             return
         with self._journal.new_generation() as link:
-            write_checkpoint(self.path, host.encode(snapshot), spec=to_json(host.spec), link=link, mode=0o600)
+            write_checkpoint(self.path, core.encode(snapshot), spec=to_json(core.spec), link=link, mode=0o600)
 
-    def _write_without_journal(self, host: AccumulatorHost, snapshot: Snapshot) -> None:
+    def _write_without_journal(self, core: AccumulatorCore, snapshot: Snapshot) -> None:
         """Write a snapshot that needs no journal, and remove the journal."""
-        write_checkpoint(self.path, host.encode(snapshot), spec=to_json(host.spec), mode=0o600)
+        write_checkpoint(self.path, core.encode(snapshot), spec=to_json(core.spec), mode=0o600)
         self._journal.remove()
 
     def remove(self) -> None:
@@ -300,10 +300,10 @@ class AccumulatorFile:
             self._is_over = True
 
 
-def _snapshot(host: AccumulatorHost, own_handle: Handle) -> tuple[Snapshot, int]:
+def _snapshot(core: AccumulatorCore, own_handle: Handle) -> tuple[Snapshot, int]:
     """Return a snapshot, and the `serial` (running number) of the round that is still collecting gradients."""
     while True:
-        serial = host.state.serial
-        snapshot = host.state.snapshot(own_handle)
-        if serial == host.state.serial:
+        serial = core.state.serial
+        snapshot = core.state.snapshot(own_handle)
+        if serial == core.state.serial:
             return snapshot, serial

@@ -14,9 +14,9 @@ import os
 import secrets
 from collections.abc import Callable, Iterator, Sequence
 
+from gradquorum.core.accumulator.compaction import Compactor
 from gradquorum.core.checkpoint.journal import Link, State, journal_path, make_record
 from gradquorum.core.engine.interface import Reducer
-from gradquorum.core.host.compaction import Compactor
 from gradquorum.core.inputs.specs import AccumulatorSpec
 from gradquorum.core.rounds.records import Contribution, Prefix
 from gradquorum.core.system.files import sync_folder

@@ -10,11 +10,11 @@ import weakref
 from collections.abc import Callable
 from queue import Empty, SimpleQueue
 
+from gradquorum.core.accumulator.compaction import Compactor
+from gradquorum.core.accumulator.core import AccumulatorCore
+from gradquorum.core.accumulator.reducers import make_reducers
 from gradquorum.core.checkpoint.header import check_worker_can_be_saved
 from gradquorum.core.errors import ClosedError, GradQuorumError, NoSuchNameError
-from gradquorum.core.host.compaction import Compactor
-from gradquorum.core.host.host import AccumulatorHost
-from gradquorum.core.host.reducers import make_reducers
 from gradquorum.core.inputs.specs import AccumulatorSpec, SparseSpec
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.state import AccumulatorState
@@ -60,14 +60,14 @@ class HostedAccumulator:
             self._compactor = Compactor(spec, reducers, merges_late=True)
         else:
             self._compactor = JournalCompactor(spec, reducers, file.num_mergeable)
-        self.host = AccumulatorHost(spec, compactor=self._compactor)
-        self.state = self.host.state
+        self.core = AccumulatorCore(spec, compactor=self._compactor)
+        self.state = self.core.state
         self.members = tuple(spec.members.values())
         self.names = tuple(spec.members)
         options = spec.options
         is_sparse = all(isinstance(member, SparseSpec) for member in self.members)
         self.is_plain = is_sparse and options.on_full != "block"
-        """Whether `apply_grad` may use the fast path of `AccumulatorHost`, which never blocks."""
+        """Whether `apply_grad` may use the fast path of `AccumulatorCore`, which never blocks."""
         self.needs_worker = options.needs_worker
         self.weight_dtypes = tuple(dtype for dtype in spec.weight_dtypes() if dtype is not None)
         own_handle = self.state.open()
@@ -86,7 +86,7 @@ class HostedAccumulator:
         """Which client processes are running each worker."""
 
         if file is not None and file.exists:
-            file.restore(self.host, own_handle)
+            file.restore(self.core, own_handle)
             self._merge_journaled(file)
 
     def _merge_journaled(self, file: AccumulatorFile) -> None:
@@ -114,7 +114,7 @@ class HostedAccumulator:
         if self.file is None:
             return False
         try:
-            self.file.save(self.host, self.own_handle)
+            self.file.save(self.core, self.own_handle)
         except ClosedError:
             raise
         except GradQuorumError as error:
@@ -133,7 +133,7 @@ class HostedAccumulator:
         is_saved = self.save()
         if self.file is not None:
             try:
-                self.file.fold_journal(self.host, self.own_handle)
+                self.file.fold_journal(self.core, self.own_handle)
             except (GradQuorumError, OSError, MemoryError) as error:
                 _logger.warning("the accumulator %r is saved, but keeps its journal: %s", self.shared_name, error)
         return is_saved
@@ -408,7 +408,7 @@ class HostedClient(LocalClient):
     ) -> None:
         hosted, handle = registry.open(shared_name, spec)
         registry.direct[hosted] = hosted.state._lock._is_owned
-        super().__init__(hosted.host, handle)
+        super().__init__(hosted.core, handle)
         self.address = address
         self.shared_name = shared_name
         self.spec = hosted.spec

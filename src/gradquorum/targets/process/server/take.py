@@ -98,7 +98,7 @@ class ServerTake:
             hosted.save()  # Checkpoint before replying, so that a restarted server delivers the same round again.
             if message.announce:
                 self._channel.send(encode(Detached()))  # Tell the client that it is too late to cancel.
-            return self._reply(hosted, hosted.host.merge(queued.round))
+            return self._reply(hosted, hosted.core.merge(queued.round))
         except BaseException:
             self.roll_back()
             raise

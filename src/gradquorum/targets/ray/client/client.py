@@ -16,8 +16,7 @@ from typing import Any, TypeVar, cast
 import numpy as np
 from numpy.typing import NDArray
 
-from gradquorum.core.errors import ClosedError, NoSuchNameError, UnavailableError
-from gradquorum.core.host.control import (
+from gradquorum.core.accumulator.control import (
     IsClosed,
     LastSequence,
     NumAccumulated,
@@ -25,6 +24,7 @@ from gradquorum.core.host.control import (
     Operation,
     PublishedStep,
 )
+from gradquorum.core.errors import ClosedError, NoSuchNameError, UnavailableError
 from gradquorum.core.inputs.specs import AccumulatorSpec, Options
 from gradquorum.core.inputs.staleness import serialize_policy
 from gradquorum.core.inputs.validation import CheckedGradient

@@ -11,8 +11,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from gradquorum.core.accumulator.control import Operation
 from gradquorum.core.errors import ClosedError, GradQuorumError, UnavailableError
-from gradquorum.core.host.control import Operation
 from gradquorum.core.inputs.plain import PlainGradient
 from gradquorum.core.inputs.validation import CheckedGradient
 from gradquorum.core.rounds.records import ApplyOptions

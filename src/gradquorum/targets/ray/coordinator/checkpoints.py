@@ -18,10 +18,10 @@ from typing import Any
 
 import numpy as np
 
+from gradquorum.core.accumulator.core import AccumulatorCore
 from gradquorum.core.checkpoint.files import read_checkpoint, write_checkpoint
 from gradquorum.core.checkpoint.state import encode
 from gradquorum.core.errors import ClosedError, GradQuorumError, InvalidArgumentError, UnavailableError
-from gradquorum.core.host.host import AccumulatorHost
 from gradquorum.core.rounds.records import Snapshot
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.clock import monotonic
@@ -144,15 +144,15 @@ class CheckpointWriter:
         self,
         checkpoint: CheckpointFile,
         threads: Executor,
-        host: AccumulatorHost,
+        core: AccumulatorCore,
         reducers: Sequence[Any],
         own_handle: Handle,
         committed: CommittedState,
     ) -> None:
         self._checkpoint = checkpoint
         self._threads = threads
-        self._spec = host.spec
-        self._state = host.state
+        self._spec = core.spec
+        self._state = core.state
         self._reducers = reducers
         self._own_handle = own_handle
         self._committed = committed

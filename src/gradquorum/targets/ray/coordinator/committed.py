@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Any
 
-from gradquorum.core.host.host import AccumulatorHost
+from gradquorum.core.accumulator.core import AccumulatorCore
 from gradquorum.core.rounds.dedup import NO_MARKS, WINDOW, Marks
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.records import Contribution, Snapshot
@@ -167,16 +167,16 @@ class CommittedState:
 
     # Rollback points
 
-    def capture(self, host: AccumulatorHost, own_handle: Handle) -> None:
+    def capture(self, core: AccumulatorCore, own_handle: Handle) -> None:
         """Update this state with the accumulator's current workers, step and published step.
 
         A rollback loses the undelivered rounds, so the step to return to is the step of the oldest such round.
         """
-        snapshot = host.state.snapshot(own_handle)
+        snapshot = core.state.snapshot(own_handle)
         self._step = min((taken.step for taken in snapshot.undelivered), default=snapshot.step)
         self._published, self._is_live = snapshot.published_step, snapshot.workers
         self.watermark.pop(self.incarnation, None)
-        self.watermark[self.incarnation] = host.state.oldest_serial
+        self.watermark[self.incarnation] = core.state.oldest_serial
         while len(self.watermark) > _MAX_WATERMARKS:
             del self.watermark[next(iter(self.watermark))]
 

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from gradquorum.core.accumulator.control import Discard, LastSequence, Operation, PublishedStep
 from gradquorum.core.errors import GradQuorumError
-from gradquorum.core.host.control import Discard, LastSequence, Operation, PublishedStep
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.pacing import StepWait
 from gradquorum.core.rounds.waiters import Handle
@@ -31,7 +31,7 @@ class ControlHandler:
         """Run a control operation, and return its result. `handle` identifies the caller's accumulator object."""
         if isinstance(operation, LastSequence):
             return await self._progress(handle, operation.worker)
-        state = self._recovery.host.state
+        state = self._recovery.core.state
         if isinstance(operation, PublishedStep):
             # If the accumulator updates `gq.Parameters`, `stamp` identifies the latest update. The caller passes the
             # stamp with its lookups, so that they wait until that update has been applied.
@@ -53,10 +53,10 @@ class ControlHandler:
         With a `worker`, also return if the open round needs that worker again.
         """
         recovery, incarnation, deadline = self._recovery, self._recovery.incarnation, Deadline(timeout)
-        seconds_left = None if worker is None else StepWait(recovery.host.state, worker, step, deadline).seconds_left
+        seconds_left = None if worker is None else StepWait(recovery.core.state, worker, step, deadline).seconds_left
         recovery.binding.check_not_lost()
         try:
-            published = await recovery.host.state.publication.wait_async(handle, step, deadline, seconds_left)
+            published = await recovery.core.state.publication.wait_async(handle, step, deadline, seconds_left)
         except GradQuorumError:
             if incarnation != recovery.incarnation:
                 return recovery.aborted_reply()
@@ -65,7 +65,7 @@ class ControlHandler:
 
     async def _progress(self, handle: Handle, worker: Worker) -> WorkerProgress | Aborted:
         """Return a worker's highest sequence number, and which of its gradients a rollback could still lose."""
-        state = self._recovery.host.state
+        state = self._recovery.core.state
         sequence, snapshot = state.last_sequence(handle, worker), state.snapshot(handle)
         # `take_grad` delivers gradients, but an interrupt or a rollback can undo a recent delivery. The gradients of
         # such a provisional delivery still count as undelivered.
@@ -81,10 +81,10 @@ class ControlHandler:
     async def load_state(self, handle: Handle, state: Mapping[str, Any]) -> Aborted | None:
         """Replace the accumulator's state with a snapshot. Return `Aborted` if a rollback has undone the load."""
         incarnation = self._recovery.incarnation
-        await self._recovery.in_thread(self._recovery.host.load_state, handle, state)
+        await self._recovery.in_thread(self._recovery.core.load_state, handle, state)
         if incarnation != self._recovery.incarnation:
             return self._recovery.aborted_reply()
-        self._recovery.committed.adopt(self._recovery.host.state.snapshot(handle))
+        self._recovery.committed.adopt(self._recovery.core.state.snapshot(handle))
         is_recorded = await self._recovery.record()
         # `record` stores gradients only if there is a checkpoint file. Without one, a rollback during `record` loses
         # the gradients that were just loaded.

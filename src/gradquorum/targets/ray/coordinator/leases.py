@@ -32,13 +32,13 @@ class Leases:
         """End the leases of a session that is gone. A worker leaves when its last lease ends."""
         for worker in session.workers:
             if self._table.release(worker, session.token):
-                self._recovery.host.state.leave(worker)
+                self._recovery.core.state.leave(worker)
 
     def end(self, worker: Worker, why: str | None = None) -> None:
         """End all leases on a worker, and make it leave. `why` is the reason to show in error messages."""
         self._recovery.forget_worker(worker)
         self._table.revoke(worker)
-        self._recovery.host.state.leave(worker, why)
+        self._recovery.core.state.leave(worker, why)
 
     def watch(self, worker: Worker, call: Any) -> None:
         """Make a worker leave when a call ends. If the call fails, its error is recorded as the reason."""

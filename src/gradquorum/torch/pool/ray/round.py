@@ -7,7 +7,7 @@ from typing import Any, cast
 
 from gradquorum.api.groups import AccumulatorGroup
 from gradquorum.api.parameters import Parameters, store_of
-from gradquorum.core.host.control import RollBack
+from gradquorum.core.accumulator.control import RollBack
 from gradquorum.tables.optimizers import RowOptimizer
 from gradquorum.targets.ray.client.store import ShardStore
 from gradquorum.targets.ray.protocol.parameters import MemberStep

@@ -1,6 +1,6 @@
-"""`AccumulatorHost`, which connects an accumulator's state machine to the C++ or NumPy code that sums gradients.
+"""`AccumulatorCore`, which connects an accumulator's state machine to the C++ or NumPy code that sums gradients.
 
-Every accumulator has an `AccumulatorHost`, whether the accumulator is in this process, on a server or on Ray.
+Every accumulator has an `AccumulatorCore`, whether the accumulator is in this process, on a server or on Ray.
 """
 
 from __future__ import annotations
@@ -11,6 +11,8 @@ from typing import Any
 from numpy import ndarray, uint8
 from numpy.typing import NDArray
 
+from gradquorum.core.accumulator.compaction import Compactor, trim_large
+from gradquorum.core.accumulator.reducers import fast_paths, make_reducers
 from gradquorum.core.dtypes import real_dtype, round_weight
 from gradquorum.core.engine import get_engine
 from gradquorum.core.engine.interface import AbstractSparseReducer, Block, Reducer
@@ -22,8 +24,6 @@ from gradquorum.core.errors import (
     describe_memory_error,
     no_memory,
 )
-from gradquorum.core.host.compaction import Compactor, trim_large
-from gradquorum.core.host.reducers import fast_paths, make_reducers
 from gradquorum.core.inputs.limits import MAX_DIMENSIONS
 from gradquorum.core.inputs.plain import PlainGradient
 from gradquorum.core.inputs.specs import AccumulatorSpec, DenseSpec, SparseSpec, where_of
@@ -48,7 +48,7 @@ from gradquorum.core.values.receipts import ApplyReceipt
 _FEW_MEMBERS = 16
 
 
-class AccumulatorHost:
+class AccumulatorCore:
     """An accumulator's state machine, `AccumulatorState`, with its reducers.
 
     The `AccumulatorState` has a lock, but this class needs none. After the first gradient, only the set `coroutines`

@@ -1,1 +1,0 @@
-"""`AccumulatorHost`, which connects an accumulator's state to the code that sums the accumulator's gradients."""
