@@ -59,12 +59,12 @@ SANITIZER_OPTIONS := --tier ci --capture=sys -o timeout=600 -m "not reference an
 # and fuzzers.
 DATA_FILES := $(call test_files,contract,apply_checks checkpoint_consistency checkpoint_files conversions dense guards \
                 input_edge_cases keyed keyed_rounds numerical_edge_cases parameters round_contents staleness_weighted weights zero_copy) \
-              $(call test_files,targets/process,checkpoint_files memory misbehaving_clients)
+              $(call test_files,targets/server,checkpoint_files memory misbehaving_clients)
 TIMING_FILES := $(call test_files,core,many_workers stats) $(call test_files,tables,folder training)
 DATA_TESTS := $(addprefix tests/,core fuzz stress tables install/test_native_*.py) $(TIMING_FILES:%=--ignore=%) $(DATA_FILES)
 # `make soak` runs the tests that pass the same data in other orders and with other timing.
 NATIVE_TESTS := $(addprefix tests/,contract parity property race) $(DATA_FILES:%=--ignore=%) $(TIMING_FILES) \
-                $(call test_files,targets/process,apply_order budgets checkpoints closing dead_clients)
+                $(call test_files,targets/server,apply_order budgets checkpoints closing dead_clients)
 
 sanitize-python: $(SANITIZED)/.group-test
 	$(call run_tests,$(INSTRUMENTED),$(SANITIZER_OPTIONS) $(DATA_TESTS))

@@ -33,10 +33,10 @@ $(ARM)/.installed: $(NATIVE_INPUTS) $(PYTHON_SOURCES) $(ARM)/.packages
 	@touch $@
 
 # QEMU 7 may crash if a forked child starts a thread.
-NOT_EMULATED := contract/test_fork.py targets/process/test_forks.py \
+NOT_EMULATED := contract/test_fork.py targets/server/test_forks.py \
                 tables/test_shared_table.py::test_handle_can_be_sent_through_queues_and_back
 # QEMU ignores the madvise call that frees shared pages, drops the errors of posix_spawn, and changes a child's signals.
-NOT_EMULATED += targets/process/test_memory.py::test_reclaim_removes_a_buffer_and_frees_its_pages \
+NOT_EMULATED += targets/server/test_memory.py::test_reclaim_removes_a_buffer_and_frees_its_pages \
                 launcher/test_command.py::test_bad_input_gets_one_line_and_a_failing_status[./train.sh \
                 launcher/test_same_process.py::test_script_under_a_wrapper_command_differs_only_in_its_parent
 # These tests need a Python that is a binary, not a wrapper script.

@@ -50,7 +50,7 @@ SAME_ON_LOWER_BOUNDS := $(addprefix tests/,benchmarks race soak stress systems t
                         $(call test_files,core,available_memory commits gil held_signals helper_threads many_workers) \
                         $(call test_files,contract,close delivery fork futures logging quorum_order shared_name \
                           signals_and_finalizers sync_replicas_endings sync_replicas_workers) \
-                        $(call test_files,targets/process,address apply_order budgets chaos closing crashes dead_clients \
+                        $(call test_files,targets/server,address apply_order budgets chaos closing crashes dead_clients \
                           dead_servers forks reentrancy)
 
 # CI runs these on the lower bounds, and soak-estimator runs the rest. They cover what we ask of each dependency: NumPy's and
@@ -60,7 +60,7 @@ LOWER_BOUND_TESTS := $(call test_files,api,string_ids) $(call test_files,cli,dem
                        numerical_edge_cases round_contents) \
                      $(call test_files,core,array_files control norms numpy_versions row_updates specs) \
                      $(call test_files,pool,program) $(call test_files,tables,checkpoints initializers optimizers) \
-                     $(call test_files,targets/process,messages metrics) $(call test_files,targets/ray,codec) \
+                     $(call test_files,targets/server,messages metrics) $(call test_files,targets/ray,codec) \
                      tests/released/test_formats.py
 
 ESTIMATOR_TESTS := $(addprefix tests/tensorflow/,estimator cluster/test_blocked_steps.py \

@@ -21,7 +21,7 @@ from gradquorum.core.rounds.records import Overview
 from gradquorum.core.rounds.stats import Stats, WorkerStats, summarize
 from gradquorum.core.values.text import from_worker, printable, worker_label
 from gradquorum.targets.interface import PRIVATE
-from gradquorum.targets.process.client.session import connect_to, fetch_status
+from gradquorum.targets.server.client.session import connect_to, fetch_status
 from gradquorum.targets.status import AccumulatorStatus, Status
 
 __all__ = ["ServerCollector"]

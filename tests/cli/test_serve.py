@@ -8,9 +8,9 @@ import subprocess
 import pytest
 
 import gradquorum as gq
-from gradquorum.targets.process.protocol.sockets import is_answered
+from gradquorum.targets.server.protocol.sockets import is_answered
 from tests.support import STRICT_PYTHON, TIMEOUT, accept, wait_until
-from tests.targets.process.rows import ROWS, sparse
+from tests.targets.server.rows import ROWS, sparse
 
 
 def serve(address, *options):

@@ -12,7 +12,7 @@ import gradquorum as gq
 from gradquorum.cli import main
 from gradquorum.cli.top import _screen
 from gradquorum.core.rounds.records import Overview
-from gradquorum.targets.process.client.session import fetch_status
+from gradquorum.targets.server.client.session import fetch_status
 from tests import terminal
 from tests.support import STRICT_PYTHON, TIMEOUT, accept, wait_until
 

@@ -181,7 +181,7 @@ def test_error_of_a_watched_task_is_one_short_line(ray_cluster):
 
 
 def test_manual_states_the_limits_that_the_code_enforces():
-    from gradquorum.targets.process.protocol import messages, paths
+    from gradquorum.targets.server.protocol import messages, paths
 
     manual = (Path(__file__).parents[2] / "docs" / "guarantees.md").read_text(encoding="utf-8")
     rows = re.findall(r"^\| (.+) \| ([\d,]+) \|", manual.partition("## Limits")[2], re.MULTILINE)

@@ -222,7 +222,7 @@ def test_every_kind_of_take_reclaims_the_round_of_a_closed_loop(make, kind):
     assert takes[kind](acc).values[0, 0] == 1
 
 
-@only_local("for a server see tests/targets/process/test_closing.py")
+@only_local("for a server see tests/targets/server/test_closing.py")
 def test_take_does_not_hang_behind_an_async_take_on_a_closed_loop(make, run_thread, monkeypatch):
     monkeypatch.setattr(background_take, "_POLL_SECONDS", 0.01)
     acc, loop = make.sparse("float32", (2, 1)), asyncio.new_event_loop()

@@ -8,8 +8,8 @@ from gradquorum.core.accumulator import control
 from gradquorum.core.rounds.state import AccumulatorState
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.values.text import from_worker
-from gradquorum.targets.process.protocol import messages as m
-from gradquorum.targets.process.protocol.control import from_control
+from gradquorum.targets.server.protocol import messages as m
+from gradquorum.targets.server.protocol.control import from_control
 
 
 @pytest.mark.linux

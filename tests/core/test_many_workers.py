@@ -124,7 +124,7 @@ def list_position(round_):
 
 @pytest.mark.linux
 def test_releasing_a_handle_for_each_worker_of_a_session_is_linear():
-    from gradquorum.targets.process.server.sessions import Session
+    from gradquorum.targets.server.service.sessions import Session
 
     def prepare(number):
         rounds, name = server._service.registry, str(number)

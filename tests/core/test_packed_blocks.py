@@ -10,7 +10,7 @@ import gradquorum as gq
 from gradquorum.core.engine import get_engine
 from gradquorum.core.engine.records import ReducerSpec
 from gradquorum.core.inputs.validation import check_sparse
-from gradquorum.targets.process.protocol.layout import arrays_of, gradient_parts, write
+from gradquorum.targets.server.protocol.layout import arrays_of, gradient_parts, write
 from tests.support import assert_same_bits, available_engines
 
 pytestmark = [

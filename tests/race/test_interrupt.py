@@ -20,8 +20,8 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.core.system.threads import Daemon
-from gradquorum.targets.process.client.session import Session
-from gradquorum.targets.process.client.take import ThreadedTake
+from gradquorum.targets.server.client.session import Session
+from gradquorum.targets.server.client.take import ThreadedTake
 from tests.support import (
     TARGETS,
     TIMEOUT,

@@ -21,8 +21,8 @@ from gradquorum.core.checkpoint.files import read_checkpoint
 from gradquorum.core.checkpoint.spec import to_saved
 from gradquorum.core.inputs.specs import AbstractSpec, Options
 from gradquorum.ray import Target
-from gradquorum.targets.process.protocol.codec import to_spec
 from gradquorum.targets.ray.coordinator.checkpoints import CheckpointFile
+from gradquorum.targets.server.protocol.codec import to_spec
 from tests.released import samples
 from tests.support import unchanged
 

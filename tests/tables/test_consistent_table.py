@@ -15,8 +15,8 @@ from gradquorum.core.system import memfd
 from gradquorum.tables import shared
 from tests.sending import received
 from tests.support import Call, cut_off
-from tests.targets.process import children
-from tests.targets.process.running import exit_code, start
+from tests.targets.server import children
+from tests.targets.server.running import exit_code, start
 
 
 def test_consistent_table_supports_in_place_arithmetic():

@@ -18,9 +18,9 @@ import pytest
 import gradquorum as gq
 from tests.sending import received, sent
 from tests.support import TIMEOUT
-from tests.targets.process import children
-from tests.targets.process.leftovers import descriptors, shared_files
-from tests.targets.process.running import exit_code, start
+from tests.targets.server import children
+from tests.targets.server.leftovers import descriptors, shared_files
+from tests.targets.server.running import exit_code, start
 
 DTYPES = ["float16", "bfloat16", "float32", "float64", "complex64", "complex128", "int32", "int64"]
 both_kinds = pytest.mark.parametrize("consistent", [False, True], ids=["plain", "consistent"])

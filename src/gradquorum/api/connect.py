@@ -66,7 +66,7 @@ def connect(
         raise InvalidArgumentError(
             "address: expected the address of a server; to use Ray, pass target='ray' to each accumulator"
         )
-    from gradquorum.targets.process.client.session import connect_to
+    from gradquorum.targets.server.client.session import connect_to
 
     set_default(wait_until_found("connect", lambda: connect_to(address, authkey), timeout, _describe_missing))
 

@@ -87,7 +87,7 @@ def reattach(
         UnavailableError: no server is running at the address.
     """
     if authkey is not None:
-        from gradquorum.targets.process.protocol.keys import remember_key
+        from gradquorum.targets.server.protocol.keys import remember_key
 
         remember_key(str(address), authkey)
     client = open_shared(address, shared_name, spec, create=False)
@@ -135,6 +135,6 @@ def _authkey_for_spawn(address: str) -> bytes | None:
     context = sys.modules.get("multiprocessing.context")
     if context is None or context.get_spawning_popen() is None or address == "ray":
         return None
-    from gradquorum.targets.process.protocol.keys import known_key
+    from gradquorum.targets.server.protocol.keys import known_key
 
     return known_key(address)

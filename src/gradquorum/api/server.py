@@ -19,8 +19,8 @@ from gradquorum.core.system.support import require_processes
 from gradquorum.targets.interface import AbstractClient, AbstractServer
 
 # Import the client eagerly. A child that is forked while another thread is importing it would deadlock on that import.
-from gradquorum.targets.process.client.client import open_remote
-from gradquorum.targets.process.server.service import Service
+from gradquorum.targets.server.client.client import open_remote
+from gradquorum.targets.server.service.service import Service
 
 
 class GroupOptions(TypedDict, total=False):

@@ -92,7 +92,7 @@ def _watching(address: str, authkey_file: Path | None) -> Iterator[Callable[[], 
         with status.joined_cluster():
             yield status.fetch_status
     else:
-        from gradquorum.targets.process.client.session import connect_to, fetch_status
+        from gradquorum.targets.server.client.session import connect_to, fetch_status
 
         yield functools.partial(fetch_status, connect_to(address, read_key(authkey_file)))
 

@@ -24,7 +24,7 @@ from gradquorum.pool.mirror.chief import ChiefMirror
 from gradquorum.pool.mirror.worker import Layout, Place, WorkerMirror
 from gradquorum.pool.pickling import PLAIN, Call, Packer, reduce_global_generator, unpack
 from gradquorum.pool.worker import AbstractJob, Answer, Parcel, Task, seeded
-from gradquorum.targets.process.protocol.keys import known_key, remember_key
+from gradquorum.targets.server.protocol.keys import known_key, remember_key
 
 _logger = logging.getLogger("gradquorum")
 

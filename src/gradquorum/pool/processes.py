@@ -27,7 +27,7 @@ from gradquorum.pool.backend import AbstractBackend, Events
 from gradquorum.pool.pickling import decode, encode_in_pieces
 from gradquorum.pool.template import COMMAND, LENGTH
 from gradquorum.pool.worker import Request
-from gradquorum.targets.process.protocol.routes import own_routes
+from gradquorum.targets.server.protocol.routes import own_routes
 
 _BUFFER_BYTES = 1 << 22
 _MAX_PIECES = 1024

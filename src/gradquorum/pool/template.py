@@ -26,7 +26,7 @@ from gradquorum.core.system.limits import forbid_core_dumps
 from gradquorum.core.system.sockets import kill_group_on_event
 from gradquorum.pool.pickling import decode, encode
 from gradquorum.pool.worker import Worker
-from gradquorum.targets.process.protocol.routes import Route, follow_routes
+from gradquorum.targets.server.protocol.routes import Route, follow_routes
 
 COMMAND = struct.Struct("qq")
 """A command from the chief: a worker's unique number, and then 1 to start that worker or 0 to stop it.

@@ -1,6 +1,6 @@
 """Targets: where an accumulator's state lives. A target is this process, a server on this machine, or a Ray cluster.
 
-The three are implemented in `local.py`, `process` and `ray`, respectively. The public accumulator classes call them
+The three are implemented in `local.py`, `server` and `ray`, respectively. The public accumulator classes call them
 through the `AbstractClient` interface.
 
 Terms used in this package, beyond those of the glossary in docs/api.md:

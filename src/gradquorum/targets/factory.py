@@ -77,7 +77,7 @@ def open_shared(target: object, shared_name: str | None, spec: AccumulatorSpec |
         target = os.fspath(target)
     if isinstance(target, str) and os.path.dirname(target):
         require_processes(f"target={target!r}", "use threads and the local target")
-        from gradquorum.targets.process.client.client import open_remote
+        from gradquorum.targets.server.client.client import open_remote
 
         return open_remote(target, shared_name, spec, create)
     if isinstance(target, AbstractServer):

@@ -21,7 +21,7 @@ from gradquorum.core.inputs.validation import check_dense, check_sparse
 from gradquorum.core.system.pages import Bytes
 from gradquorum.pool.worker import Task
 from gradquorum.targets.coalescing import coalesce
-from gradquorum.targets.process.protocol import layout
+from gradquorum.targets.server.protocol import layout
 from gradquorum.torch.pool.local.slots import Slots
 from gradquorum.torch.tensors import SUPPORTED_DTYPES, as_sparse, as_tensor
 from gradquorum.torch.weights.gradients import KeyedGradient, RowGradient
