@@ -5,6 +5,12 @@ import functools
 import pytest
 
 
+def pytest_itemcollected(item):
+    """Ignore deprecation warnings in the tests that run Keras, since Keras and TensorFlow cause their own."""
+    if item.path.name != "test_module.py":
+        item.add_marker(pytest.mark.filterwarnings("ignore::DeprecationWarning"))
+
+
 @pytest.fixture(autouse=True)
 def small_tables(monkeypatch):
     """Give our updates to smaller tables than usual, because Keras's updates of large ones would take long."""

@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import threading
 import warnings
 
 import numpy as np
@@ -16,7 +17,6 @@ with warnings.catch_warnings():
 NAMES = ["SGD", "Adagrad", "RMSprop", "Adam", "AdamW"]
 ROWS, WIDTH = 16_384, 4
 """The smallest table that gets our updates in these tests. See `small_tables`."""
-WITHOUT_DEPRECATIONS = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 
 def both(run):
@@ -35,6 +35,28 @@ def only_stock():
         patch.setattr(native, "is_enabled", False)
         patch.setattr(self_check, "_passes", _passes_on_stock)
         yield
+
+
+def traced(function, *signature, **options):
+    return tf.function(function, *signature, autograph=False, **options)
+
+
+@contextlib.contextmanager
+def repeating(action):
+    """Repeat an action in another thread until the block ends."""
+    done = threading.Event()
+
+    def repeat():
+        while not done.is_set():
+            action()
+
+    thread = threading.Thread(target=repeat)
+    thread.start()
+    try:
+        yield
+    finally:
+        done.set()
+        thread.join()
 
 
 def table_of(trained):

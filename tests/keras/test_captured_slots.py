@@ -7,7 +7,6 @@ import pytest
 
 from tests.keras.support import (
     ROWS,
-    WITHOUT_DEPRECATIONS,
     Loop,
     assert_close,
     both,
@@ -17,14 +16,11 @@ from tests.keras.support import (
     optimizers,
     table_of,
     tf,
+    traced,
     values_of,
 )
 
-pytestmark = [WITHOUT_DEPRECATIONS, pytest.mark.usefixtures("only_our_updates")]
-
-
-def traced(function, **options):
-    return tf.function(function, autograph=False, **options)
+pytestmark = pytest.mark.usefixtures("only_our_updates")
 
 
 def frozen(module, folder):

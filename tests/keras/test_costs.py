@@ -3,21 +3,9 @@
 import numpy as np
 import pytest
 
-from tests.keras.support import (
-    NAMES,
-    ROWS,
-    WIDTH,
-    WITHOUT_DEPRECATIONS,
-    Loop,
-    address_of,
-    assert_close,
-    both,
-    optimizers,
-    table_of,
-    tf,
-)
+from tests.keras.support import NAMES, ROWS, WIDTH, Loop, address_of, assert_close, both, optimizers, table_of, tf
 
-pytestmark = [WITHOUT_DEPRECATIONS, pytest.mark.usefixtures("only_our_updates", "needs_our_step")]
+pytestmark = pytest.mark.usefixtures("only_our_updates", "needs_our_step")
 
 
 def table_sized_results(function, *arguments):

@@ -7,19 +7,7 @@ import pytest
 
 import gradquorum as gq
 from tests.interpreters import run_python
-from tests.keras.support import (
-    NAMES,
-    WITHOUT_DEPRECATIONS,
-    Loop,
-    assert_close,
-    fit,
-    keras,
-    make_model,
-    optimizers,
-    state_of,
-)
-
-pytestmark = WITHOUT_DEPRECATIONS
+from tests.keras.support import NAMES, Loop, assert_close, fit, keras, make_model, optimizers, state_of
 
 
 @pytest.fixture

@@ -6,19 +6,7 @@ import pytest
 
 import gradquorum as gq
 from tests.interpreters import run_python
-from tests.keras.support import (
-    ROWS,
-    WIDTH,
-    WITHOUT_DEPRECATIONS,
-    Loop,
-    fit,
-    keras,
-    make_model,
-    optimizers,
-    tf,
-)
-
-pytestmark = WITHOUT_DEPRECATIONS
+from tests.keras.support import ROWS, WIDTH, Loop, fit, keras, make_model, optimizers, tf
 
 explain = gq.keras.explain
 

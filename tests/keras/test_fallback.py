@@ -7,21 +7,7 @@ import numpy as np
 import pytest
 
 from tests.interpreters import TENSORFLOW, run_python
-from tests.keras.support import (
-    ROWS,
-    WITHOUT_DEPRECATIONS,
-    Loop,
-    assert_close,
-    both,
-    fit,
-    keras,
-    make_model,
-    optimizers,
-    state_of,
-    tf,
-)
-
-pytestmark = WITHOUT_DEPRECATIONS
+from tests.keras.support import ROWS, Loop, assert_close, both, fit, keras, make_model, optimizers, state_of, tf
 
 
 @pytest.mark.parametrize(

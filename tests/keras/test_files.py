@@ -13,7 +13,6 @@ import pytest
 from tests.interpreters import TENSORFLOW, run_python
 from tests.keras.support import (
     NAMES,
-    WITHOUT_DEPRECATIONS,
     Loop,
     assert_close,
     batches,
@@ -27,7 +26,7 @@ from tests.keras.support import (
     values_of,
 )
 
-pytestmark = [WITHOUT_DEPRECATIONS, pytest.mark.usefixtures("only_our_updates")]
+pytestmark = pytest.mark.usefixtures("only_our_updates")
 
 GOLDEN = Path(__file__).parents[1] / "released" / "formats" / "keras"
 """Files that hold `trained(optimizers)`: "portable" is from `save_portable`, and the others from 0.9.0."""

@@ -7,7 +7,6 @@ from tests import manual
 from tests.keras.support import (
     NAMES,
     ROWS,
-    WITHOUT_DEPRECATIONS,
     assert_close,
     batches,
     both,
@@ -20,7 +19,7 @@ from tests.keras.support import (
     values_of,
 )
 
-pytestmark = [WITHOUT_DEPRECATIONS, pytest.mark.usefixtures("only_our_updates")]
+pytestmark = pytest.mark.usefixtures("only_our_updates")
 
 
 @pytest.mark.parametrize("name", NAMES)

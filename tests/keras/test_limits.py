@@ -5,9 +5,7 @@ import sys
 
 import pytest
 
-from tests.keras.support import WITHOUT_DEPRECATIONS, Loop, assert_close, fit, keras, make_model, optimizers, tf
-
-pytestmark = WITHOUT_DEPRECATIONS
+from tests.keras.support import Loop, assert_close, fit, keras, make_model, optimizers, tf
 
 
 def traced(function, **options):

@@ -1,7 +1,6 @@
 """The native kernels run wherever they can, check their inputs, and never appear in a graph."""
 
 import subprocess
-import threading
 from pathlib import Path
 
 import numpy as np
@@ -12,20 +11,20 @@ from tests.keras.support import (
     NAMES,
     ROWS,
     WIDTH,
-    WITHOUT_DEPRECATIONS,
     Loop,
     assert_close,
     both,
     fit,
     make_model,
     optimizers,
+    repeating,
     slices,
     table_of,
     tf,
     values_of,
 )
 
-pytestmark = [WITHOUT_DEPRECATIONS, pytest.mark.usefixtures("native", "only_our_updates", "needs_our_step")]
+pytestmark = pytest.mark.usefixtures("native", "only_our_updates", "needs_our_step")
 
 CPP = Path(__file__).parents[2] / "cpp"
 
@@ -60,22 +59,12 @@ def test_steps_that_tensorflow_does_not_swap_alternate_with_native_ones():
 
 
 def test_write_of_another_thread_is_never_lost():
-    loop, done = Loop(optimizers.Adam()).train(1), threading.Event()
+    loop = Loop(optimizers.Adam()).train(1)
     loop.table.scatter_nd_update([[5, 0]], [0.0])
     increment = tf.scatter_nd([[5, 0]], [1.0], loop.table.shape)
-
-    def train():
-        while not done.is_set():
-            loop.sparse_step(np.arange(6, 14), loop.rows(8))
-
-    trainer = threading.Thread(target=train)
-    trainer.start()
-    try:
+    with repeating(lambda: loop.sparse_step(np.arange(6, 14), loop.rows(8))):
         for _ in range(2000):
             loop.table.assign_add(increment)
-    finally:
-        done.set()
-        trainer.join()
     assert loop.table.numpy()[5, 0] == 2000
 
 

@@ -7,7 +7,6 @@ from tests import manual
 from tests.keras.support import (
     ROWS,
     WIDTH,
-    WITHOUT_DEPRECATIONS,
     Loop,
     address_of,
     assert_close,
@@ -22,7 +21,7 @@ from tests.keras.support import (
     tf,
 )
 
-pytestmark = [WITHOUT_DEPRECATIONS, pytest.mark.usefixtures("only_our_updates")]
+pytestmark = pytest.mark.usefixtures("only_our_updates")
 
 RULES = pytest.mark.parametrize("name", ["Adagrad", "Adam"])
 L2 = keras.regularizers.L2(0.3)

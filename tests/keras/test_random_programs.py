@@ -7,20 +7,9 @@ import itertools
 import numpy as np
 import pytest
 
-from tests.keras.support import (
-    NAMES,
-    WITHOUT_DEPRECATIONS,
-    Loop,
-    assert_close,
-    keras,
-    only_stock,
-    optimizers,
-    slices,
-    tf,
-    values_of,
-)
+from tests.keras.support import NAMES, Loop, assert_close, keras, only_stock, optimizers, slices, tf, values_of
 
-pytestmark = [WITHOUT_DEPRECATIONS, pytest.mark.usefixtures("only_our_updates")]
+pytestmark = pytest.mark.usefixtures("only_our_updates")
 
 WAYS = ["stock", "native", "alternating"]
 SHAPES = [(16_384, 4), (65_536,), (65_536, 1), (4096, 4, 4), (64, 1024), (3121, 21)]

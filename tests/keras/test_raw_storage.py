@@ -6,7 +6,6 @@ import pytest
 from tests.keras.support import (
     ROWS,
     WIDTH,
-    WITHOUT_DEPRECATIONS,
     Loop,
     assert_close,
     batches,
@@ -17,17 +16,14 @@ from tests.keras.support import (
     optimizers,
     table_of,
     tf,
+    traced,
     values_of,
 )
 
-pytestmark = [WITHOUT_DEPRECATIONS, pytest.mark.usefixtures("only_our_updates")]
+pytestmark = pytest.mark.usefixtures("only_our_updates")
 
 BATCH = np.arange(8), np.ones((8, WIDTH), "float32")
 SPECS = [tf.TensorSpec([8], "int64"), tf.TensorSpec([8, WIDTH])]
-
-
-def traced(function, *signature):
-    return tf.function(function, *signature, autograph=False)
 
 
 def read(handle):

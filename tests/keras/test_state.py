@@ -3,7 +3,6 @@
 import copy
 import gc
 import pickle
-import threading
 import weakref
 from concurrent.futures import ThreadPoolExecutor
 
@@ -15,18 +14,18 @@ from tests.keras.support import (
     NAMES,
     ROWS,
     WIDTH,
-    WITHOUT_DEPRECATIONS,
     Loop,
     assert_close,
     both,
     getter_of,
     optimizers,
+    repeating,
     slices,
     tf,
     values_of,
 )
 
-pytestmark = [WITHOUT_DEPRECATIONS, pytest.mark.usefixtures("kernels")]
+pytestmark = pytest.mark.usefixtures("kernels")
 LAZY = pytest.mark.parametrize("name", ["RMSprop", "Adam"])
 KEPT_OR_NOT = pytest.mark.parametrize("is_kept", [False, True])
 
@@ -133,19 +132,9 @@ def test_changed_betas_take_effect_as_in_keras():
 
 
 def test_reading_the_slots_from_another_thread_does_not_disturb_training(only_our_updates):
-    loop, done = Loop(optimizers.Adam(beta_2=0.9)).train(1), threading.Event()
-
-    def read():
-        while not done.is_set():
-            loop.state()
-
-    reader = threading.Thread(target=read)
-    reader.start()
-    try:
+    loop = Loop(optimizers.Adam(beta_2=0.9)).train(1)
+    with repeating(loop.state):
         loop.train(150)
-    finally:
-        done.set()
-        reader.join()
     assert_close(loop.state(), Loop(optimizers.Adam(beta_2=0.9)).train(151).state())
 
 
@@ -296,21 +285,11 @@ def test_function_that_reads_a_slot_can_be_differentiated_and_vectorized(is_kept
 
 @pytest.mark.parametrize(("is_traced", "is_kept"), [(False, False), (True, False), (True, True)])
 def test_another_thread_never_reads_a_scaled_slot(is_traced, is_kept, only_our_updates):
-    loop, done = Loop(optimizers.RMSprop(rho=0.5)).train(1), threading.Event()
+    loop = Loop(optimizers.RMSprop(rho=0.5)).train(1)
     slot = loop.optimizer.variables[-1]
     read = tf.function(getter_of(slot, is_kept), autograph=False) if is_traced else slot.numpy
-
-    def train():
-        while not done.is_set():
-            loop.sparse_step(np.arange(8), np.ones((8, 4), "float32"))
-
-    trainer = threading.Thread(target=train)
-    trainer.start()
-    try:
+    with repeating(lambda: loop.sparse_step(np.arange(8), np.ones((8, 4), "float32"))):
         velocities = [float(read()[0, 0]) for _ in range(200)]
-    finally:
-        done.set()
-        trainer.join()
     assert max(velocities) == pytest.approx(1, abs=1e-5)
 
 

@@ -11,7 +11,6 @@ from tests.interpreters import TENSORFLOW, run_python
 from tests.keras.support import (
     NAMES,
     ROWS,
-    WITHOUT_DEPRECATIONS,
     Loop,
     assert_close,
     both,
@@ -23,8 +22,6 @@ from tests.keras.support import (
     table_of,
     tf,
 )
-
-pytestmark = WITHOUT_DEPRECATIONS
 
 
 def in_py_function(action):

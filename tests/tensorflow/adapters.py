@@ -210,3 +210,10 @@ class GraphFacade(_Facade):
 
     def _set_step(self, step):
         self._driver._run("set_step", step["step"])
+
+
+def mark(token):
+    """Mark a run token, as the graph does once the round is delivered."""
+    from gradquorum.tensorflow.callbacks import run_finalizers
+
+    token[0] = run_finalizers._MARKED

@@ -9,6 +9,22 @@ from benchmarks.harness.network import NOT_CONFINED, is_confined
 from tests.parity.conftest import graphs, live  # noqa: F401 - fixtures
 from tests.tensorflow.kinds import kind  # noqa: F401 - a fixture
 
+STRICT = (
+    "test_compat",
+    "test_estimator",
+    "test_forms",
+    "test_offers",
+    "test_processes",
+    "test_strategies",
+    "test_watchdog",
+)
+"""The modules in which a deprecation warning is an error. The others ignore them, since TensorFlow causes its own."""
+
+
+def pytest_itemcollected(item):
+    if item.path.stem not in STRICT:
+        item.add_marker(pytest.mark.filterwarnings("ignore::DeprecationWarning"))
+
 
 def pytest_runtest_setup():
     """Assume that each test in this folder starts a server, since a strategy or a child process can do so unseen."""

@@ -11,7 +11,6 @@ from tests.tensorflow.test_checkpoint import save  # noqa: F401 - a fixture
 
 # ruff: noqa: F811
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 CHANGES = {"frozen table": (2, r"the model lacks model/accs.2"), "new head": (4, r"lacks the model's .* \(1, 1\)")}
 changes = pytest.mark.parametrize("change", CHANGES)

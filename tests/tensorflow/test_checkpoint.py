@@ -11,8 +11,6 @@ import pytest
 import gradquorum as gq
 from tests.support import TIMEOUT, wait_for_waiters
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
-
 STORED = Path(__file__).parents[1] / "released" / "formats" / "2" / "tensorflow"
 """Checkpoints of a `model` with `weight` = 2, and accumulators `sparse` and `dense` as in `filled`. Never change them.
 

@@ -4,8 +4,6 @@ import pytest
 
 import gradquorum as gq
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
-
 ROUNDS = [1, 2, 3, 4, 5, 6]
 REJECTED = "cannot run under the TensorFlow debugger"
 

@@ -14,10 +14,7 @@ from tests.interpreters import TENSORFLOW, run_python
 from tests.support import INVALID_GRADIENTS
 from tests.tensorflow.adapters import tensorflows_eager_accumulator
 
-pytestmark = [
-    pytest.mark.filterwarnings("ignore::DeprecationWarning"),
-    pytest.mark.filterwarnings("ignore::gradquorum.StaleGradientWarning"),
-]
+pytestmark = pytest.mark.filterwarnings("ignore::gradquorum.StaleGradientWarning")
 
 
 @pytest.fixture(params=["eager", "graph", "graph with the store in Python"])

@@ -15,7 +15,6 @@ from tests.support import TARGETS, TIMEOUT, wait_until
 
 pytestmark = [
     pytest.mark.linux,
-    pytest.mark.filterwarnings("ignore::DeprecationWarning"),
     pytest.mark.skipif("process" not in TARGETS, reason="several processes need Linux"),
 ]
 

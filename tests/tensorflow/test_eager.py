@@ -7,8 +7,6 @@ import gradquorum as gq
 from tests.support import wait_for_waiters
 from tests.tensorflow.adapters import tensorflows_eager_accumulator
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
-
 
 def test_indexed_slices_with_repeated_ids_are_summed(tf, gqtf):
     acc = gqtf.SparseConditionalAccumulator(tf.float32, shape=[5, 1])

@@ -10,8 +10,6 @@ from tests.tensorflow.test_sync_replicas import model, monitored, v1  # noqa: F4
 
 # ruff: noqa: F811
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
-
 
 @pytest.fixture(autouse=True)
 def quick_watchdog(gqtf, monkeypatch):

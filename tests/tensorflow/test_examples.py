@@ -17,8 +17,6 @@ from tests.tensorflow.learning_rate import table_row
 
 ROOT = Path(__file__).parents[2]
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
-
 
 def run(name, *arguments):
     variables = {"TF_CPP_MIN_LOG_LEVEL": "3", "CUDA_VISIBLE_DEVICES": "-1"}

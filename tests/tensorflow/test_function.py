@@ -9,8 +9,6 @@ import pytest
 import gradquorum as gq
 from tests.support import TIMEOUT, round_of, wait_for_waiters, wait_until
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
-
 
 @pytest.mark.filterwarnings("ignore::gradquorum.StaleGradientWarning")
 def test_operations_run_in_program_order_also_in_a_loop(tf, gqtf):

@@ -13,10 +13,7 @@ import pytest
 import gradquorum.core.engine
 from tests.support import TIMEOUT, wait_until
 
-pytestmark = [
-    pytest.mark.usefixtures("either_store"),
-    pytest.mark.filterwarnings("ignore::DeprecationWarning"),
-]
+pytestmark = pytest.mark.usefixtures("either_store")
 
 
 patches_python = pytest.mark.parametrize("either_store", ["python store"], indirect=True)

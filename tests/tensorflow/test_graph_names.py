@@ -5,10 +5,7 @@ import pytest
 
 from tests.support import TIMEOUT
 
-pytestmark = [
-    pytest.mark.usefixtures("either_store"),
-    pytest.mark.filterwarnings("ignore::DeprecationWarning"),
-]
+pytestmark = pytest.mark.usefixtures("either_store")
 
 
 def rows(taken):

@@ -5,10 +5,7 @@ import pytest
 
 from tests.support import TIMEOUT, wait_until
 
-pytestmark = [
-    pytest.mark.usefixtures("either_store"),
-    pytest.mark.filterwarnings("ignore::DeprecationWarning"),
-]
+pytestmark = pytest.mark.usefixtures("either_store")
 
 
 @pytest.fixture

@@ -8,8 +8,6 @@ import pytest
 from tests.examples import import_example
 from tests.manual import block
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
-
 LICENSE = "  1 This software and database is being provided to you, the LICENSEE, by\n"
 
 

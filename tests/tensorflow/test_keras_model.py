@@ -8,8 +8,6 @@ import pytest
 import gradquorum as gq
 from tests.tensorflow.test_checkpoint import STORED, logged
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
-
 
 @pytest.fixture(scope="module")
 def make_model(tf, gqtf):

@@ -14,7 +14,6 @@ from tests.tensorflow.test_checkpoint import logged, restore, save  # noqa: F401
 
 # ruff: noqa: F811
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 NUM_USERS = 300
 

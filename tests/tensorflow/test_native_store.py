@@ -11,7 +11,7 @@ from tests.interpreters import TENSORFLOW, run_python
 from tests.manual import block
 from tests.support import TIMEOUT, wait_until
 
-pytestmark = [pytest.mark.linux, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+pytestmark = pytest.mark.linux
 
 
 class Fed:

@@ -9,6 +9,7 @@ import pytest
 
 import gradquorum as gq
 from tests.support import TIMEOUT, cut_off, num_waiting, round_of, wait_until
+from tests.tensorflow.adapters import mark
 
 
 @pytest.fixture
@@ -54,13 +55,6 @@ def offers(watched, acc):
 def begin(offers, num_required=1):
     number = next(offers.numbers)
     return number, offers.begin(number, num_required)
-
-
-def mark(token):
-    """Mark the run token, as the graph does once the round is delivered."""
-    from gradquorum.tensorflow.callbacks import run_finalizers
-
-    token[0] = run_finalizers._MARKED
 
 
 def offer(acc, value):

@@ -11,8 +11,6 @@ import pytest
 from tests.forms import counted_checks
 from tests.support import wait_until
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
-
 MODES = ["eager", "function", "session", pytest.param("server", marks=pytest.mark.linux)]
 
 

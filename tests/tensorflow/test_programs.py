@@ -31,7 +31,6 @@ pytestmark = [
     pytest.mark.linux,
     pytest.mark.timeout(300),
     pytest.mark.filterwarnings("ignore::gradquorum.StaleGradientWarning"),
-    pytest.mark.filterwarnings("ignore::DeprecationWarning"),
 ]
 
 

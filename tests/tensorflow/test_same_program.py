@@ -10,10 +10,7 @@ import pytest
 from tests.support import TIMEOUT, wait_until
 from tests.tensorflow.adapters import classes_on
 
-pytestmark = [
-    pytest.mark.filterwarnings("ignore::DeprecationWarning"),
-    pytest.mark.filterwarnings("ignore::gradquorum.StaleGradientWarning"),
-]
+pytestmark = pytest.mark.filterwarnings("ignore::gradquorum.StaleGradientWarning")
 
 
 @pytest.fixture(params=["tensorflow", "gradquorum", "python store", "server", "stock"])

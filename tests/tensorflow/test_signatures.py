@@ -6,8 +6,6 @@ import sys
 
 import pytest
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
-
 CLASSES = ["SparseConditionalAccumulator", "ConditionalAccumulator", "ConditionalAccumulatorBase"]
 
 

@@ -7,8 +7,6 @@ import pytest
 import gradquorum as gq
 from tests.support import wait_for_waiters
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
-
 
 @pytest.fixture(params=["eager", "function"])
 def wrap(request, tf):

@@ -11,10 +11,7 @@ import pytest
 from tests.manual import block
 from tests.support import TIMEOUT, wait_until
 
-pytestmark = [
-    pytest.mark.usefixtures("either_store"),
-    pytest.mark.filterwarnings("ignore::DeprecationWarning"),
-]
+pytestmark = pytest.mark.usefixtures("either_store")
 
 
 @pytest.fixture

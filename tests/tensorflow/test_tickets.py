@@ -12,8 +12,7 @@ import pytest
 
 import gradquorum as gq
 from tests.support import TIMEOUT, cut_off
-
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
+from tests.tensorflow.adapters import mark
 
 GATE = 1
 
@@ -23,12 +22,6 @@ def store(gqtf):
     from gradquorum.tensorflow.session.tickets import TicketStore
 
     return TicketStore(gq.SparseSpec("float32", (None, 1)))
-
-
-def mark(token):
-    from gradquorum.tensorflow.callbacks import run_finalizers
-
-    token[0] = run_finalizers._MARKED
 
 
 def offer(store, value, gate=GATE):

@@ -4,8 +4,6 @@ import time
 
 import pytest
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
-
 XLA_ADVICE = "jit_compile=True.*Compile only the gradient"
 
 

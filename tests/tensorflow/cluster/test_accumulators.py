@@ -11,8 +11,6 @@ import pytest
 import gradquorum as gq
 from tests.support import TIMEOUT
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
-
 
 @pytest.fixture
 def attach(v1, gqtf, tf_cluster):

@@ -9,8 +9,6 @@ import pytest
 
 from tests.support import TIMEOUT, wait_until
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
-
 CALLS = {
     "run": lambda session, train: session.run({"step": train.name}),
     "callable of a tensor": lambda session, train: session.make_callable(train)(),

@@ -10,8 +10,6 @@ import pytest
 from tests.interpreters import run_python
 from tests.support import TIMEOUT, wait_until
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
-
 
 class Program:
     """The chief's graph, with a table whose rows get the gradient `[1, 0, 2]`."""

@@ -10,8 +10,6 @@ import pytest
 from tests import manual
 from tests.support import TIMEOUT, wait_until
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
-
 
 @pytest.fixture
 def threads():
