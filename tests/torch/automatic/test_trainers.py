@@ -11,23 +11,13 @@ torch = pytest.importorskip("torch")
 nn, gqt = torch.nn, gq.torch
 
 # These libraries warn about their own and each other's settings.
-pytestmark = pytest.mark.filterwarnings("ignore")
+pytestmark = [pytest.mark.filterwarnings("ignore"), pytest.mark.usefixtures("offline_in_float64")]
 
 SHAPE = ROWS, WIDTH = 1 << 16, 16
 IDS = (ROWS ** torch.rand(64, 3, generator=torch.Generator().manual_seed(0))).long()
 EXAMPLES = [{"input_ids": ids, "labels": ids[0] % 2} for ids in IDS]
 BATCH_SIZE, NUM_EPOCHS = 8, 2
 NUM_STEPS = NUM_EPOCHS * len(IDS) // BATCH_SIZE
-
-
-@pytest.fixture(scope="module", autouse=True)
-def offline_in_float64(tmp_path_factory):
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("PYSTOW_HOME", str(tmp_path_factory.mktemp("pystow")))
-        patch.setenv("HF_HUB_OFFLINE", "1")
-        torch.set_default_dtype(torch.float64)
-        yield
-        torch.set_default_dtype(torch.float32)
 
 
 def check_same_with_deferred_updates(program, folder, name):

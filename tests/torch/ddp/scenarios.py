@@ -5,7 +5,6 @@ import copy
 import dataclasses
 import functools
 import inspect
-import io
 import random
 import re
 from unittest import mock
@@ -428,12 +427,7 @@ def subgroups(run):
     run.start(process_group=subgroup()).train()
 
 
-def reloaded(thing):
-    file = io.BytesIO()
-    torch.save(thing, file)
-    return torch.load(io.BytesIO(file.getvalue()), weights_only=False)
-
-
+reloaded = functools.partial(programs.reloaded, weights_only=False)
 READS = {
     "saves": lambda run: reloaded((run.ddp.state_dict(), run.optimizer.state_dict())),
     "evaluates": torch.no_grad()(lambda run: [run.model(run.ids()) for _ in range(70)]),

@@ -1,7 +1,6 @@
 """The training loops of pykeen, Lightning and transformers give the same results with and without `sparsify`."""
 
 import functools
-import warnings
 
 import pytest
 
@@ -13,21 +12,11 @@ is_deferring = pytest.importorskip("tests.torch.weights.programs").is_deferring
 nn, gqt = torch.nn, gq.torch
 
 # These libraries warn about their own and each other's settings.
-pytestmark = pytest.mark.filterwarnings("ignore")
+pytestmark = [pytest.mark.filterwarnings("ignore"), pytest.mark.usefixtures("offline_in_float64")]
 
 WAYS = (functools.partial(gqt.sparsify, min_numel=1), gqt.optim), (lambda model: model, torch.optim)
 WORDS = (2000 ** torch.rand(64, 5, generator=torch.Generator().manual_seed(0))).long()
 EXAMPLES = [{"words": words, "labels": words[0] % 2} for words in WORDS]
-
-
-@pytest.fixture(scope="module", autouse=True)
-def offline_in_float64(tmp_path_factory):
-    with pytest.MonkeyPatch.context() as patch, warnings.catch_warnings():
-        patch.setenv("PYSTOW_HOME", str(tmp_path_factory.mktemp("pystow")))
-        patch.setenv("HF_HUB_OFFLINE", "1")
-        torch.set_default_dtype(torch.float64)
-        yield
-        torch.set_default_dtype(torch.float32)
 
 
 @pytest.fixture

@@ -1,5 +1,6 @@
 """The reference for pools: a single process that accumulates the gradients of the same batches."""
 
+import contextlib
 import copy
 import itertools
 import random
@@ -51,3 +52,10 @@ class PlainLoop:
     def _restore(self, state):
         for holder, name, value in state:
             holder[name] = copy.deepcopy(value)
+
+
+def in_one_process(model, optimizer):
+    """Stand in for a pool with two batches per step."""
+    loop = PlainLoop(model, 2)
+    loop.gathered = contextlib.nullcontext
+    return contextlib.nullcontext(loop)

@@ -12,14 +12,8 @@ torch = pytest.importorskip("torch")
 gqt = pytest.importorskip("gradquorum.torch")
 optim = pytest.importorskip("gradquorum.torch.optim")
 models = pytest.importorskip("tests.torch.keyed_model")
-PlainLoop = pytest.importorskip("tests.torch.pool.plain_loop").PlainLoop
+in_one_process = pytest.importorskip("tests.torch.pool.plain_loop").in_one_process
 pytestmark = pytest.mark.usefixtures("preloaded_torch")
-
-
-def in_one_process(model, optimizer):
-    loop = PlainLoop(model, 2)
-    loop.gathered = contextlib.nullcontext
-    return contextlib.nullcontext(loop)
 
 
 def training(make_pool, make_optimizer):

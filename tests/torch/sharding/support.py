@@ -13,6 +13,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+import gradquorum as gq
 import gradquorum.torch as gqt
 from tests.torch.ddp.forked_ranks import ForkedRanks
 from tests.torch.ddp.ranks import configure_process
@@ -130,3 +131,7 @@ def train(model, optimizer, steps=range(6), fetches=False):
 def assert_same_model(wrapper, twin):
     with wrapper.gathered():
         torch.testing.assert_close(wrapper.module.state_dict(), twin.state_dict())
+
+
+def rejects(match):
+    return pytest.raises(gq.InvalidArgumentError, match=match)

@@ -17,17 +17,13 @@ import gradquorum as gq
 import gradquorum.torch as gqt
 from gradquorum.tables import checkpoint
 from tests.torch.ddp.forked_ranks import RaisedError
-from tests.torch.sharding.support import DIM, ROWS, Model, batch, call_on_ranks, on_ranks, train, wrap
+from tests.torch.sharding.support import DIM, ROWS, Model, batch, call_on_ranks, on_ranks, rejects, train, wrap
 from tests.torch.sharding.test_training import CASES, dense_state
 
 pytestmark = pytest.mark.linux
 
 GOLDEN = Path(__file__).with_name("golden_checkpoint")
 KINDS = pytest.mark.parametrize(("kind", "name"), [("dense", "AdamW"), ("keyed", "Adagrad")])
-
-
-def rejects(match):
-    return pytest.raises(gq.InvalidArgumentError, match=match)
 
 
 def only_on(rank, context):

@@ -24,16 +24,13 @@ from tests.torch.sharding.support import (
     batch,
     call_on_ranks,
     on_ranks,
+    rejects,
     train,
     wrap,
     wrap_with_twin,
 )
 
 pytestmark = pytest.mark.linux
-
-
-def rejects(match):
-    return pytest.raises(gq.InvalidArgumentError, match=match)
 
 
 @pytest.mark.parametrize("kind", ["dense", "keyed"])

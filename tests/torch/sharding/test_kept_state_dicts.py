@@ -4,23 +4,17 @@ import copy
 
 import pytest
 
-import gradquorum as gq
-
 torch = pytest.importorskip("torch")
 gqt = pytest.importorskip("gradquorum.torch")
 keeping = pytest.importorskip("tests.torch.keeping")
 support = pytest.importorskip("tests.torch.sharding.support")
-dist = torch.distributed
+dist, rejects = torch.distributed, support.rejects
 KINDS = ["dense", "keyed"]
 
 
 def wrap(model):
     wrapper = support.wrap(model, shard_tables=[model[0]])
     return wrapper, keeping.stepper(wrapper, gqt.optim.SGD(model.parameters(), 0.1))
-
-
-def rejects(text):
-    return pytest.raises(gq.InvalidArgumentError, match=text)
 
 
 @pytest.mark.parametrize("kind", KINDS)

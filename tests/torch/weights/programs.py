@@ -277,10 +277,10 @@ class Tagged(torch.Tensor):
     """A third-party tensor subclass, like those that fastai uses for batches."""
 
 
-def reloaded(thing):
+def reloaded(thing, weights_only=True):
     file = io.BytesIO()
     torch.save(thing, file)
-    return torch.load(io.BytesIO(file.getvalue()), weights_only=True)
+    return torch.load(io.BytesIO(file.getvalue()), weights_only=weights_only)
 
 
 def to_dlpack_and_back(tensor):

@@ -8,13 +8,7 @@ from gradquorum.ray import Target
 
 torch = pytest.importorskip("torch")
 gqt = pytest.importorskip("gradquorum.torch")
-pytestmark = pytest.mark.ray
-
-
-@pytest.fixture(autouse=True)
-def pooled(ray_pool):
-    with ray_pool.used():
-        yield
+pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("pooled")]
 
 
 def total(model, ids):

@@ -10,14 +10,8 @@ from gradquorum.ray import Target
 torch = pytest.importorskip("torch")
 gqt = pytest.importorskip("gradquorum.torch")
 keeping = pytest.importorskip("tests.torch.keeping")
-pytestmark = pytest.mark.ray
+pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("pooled")]
 KINDS = ["sparse", "keyed"]
-
-
-@pytest.fixture(autouse=True)
-def pooled(ray_pool):
-    with ray_pool.used():
-        yield
 
 
 def start(model):

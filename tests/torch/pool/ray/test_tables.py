@@ -3,7 +3,6 @@
 These tests do not depend on workers, so the pools have none.
 """
 
-import contextlib
 import copy
 import io
 import pickle
@@ -18,17 +17,15 @@ from gradquorum.targets.ray.client import calls, reader
 
 torch = pytest.importorskip("torch")
 gqt = pytest.importorskip("gradquorum.torch")
-PlainLoop = pytest.importorskip("tests.torch.pool.plain_loop").PlainLoop
+in_one_process = pytest.importorskip("tests.torch.pool.plain_loop").in_one_process
 nn = torch.nn
-pytestmark = [pytest.mark.ray, pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled")]
+pytestmark = [
+    pytest.mark.ray,
+    pytest.mark.usefixtures("pooled"),
+    pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled"),
+]
 
 BATCHES = list(torch.randint(20, (13, 6), generator=torch.Generator().manual_seed(0)))
-
-
-@pytest.fixture(autouse=True)
-def pooled(ray_pool):
-    with ray_pool.used():
-        yield
 
 
 class Doubled(nn.Embedding):
@@ -60,13 +57,6 @@ class Model(nn.Module):
 
     def others(self):
         return [self.kept.weight, *self.head.parameters()]
-
-
-@contextlib.contextmanager
-def in_one_process(model, optimizers):
-    loop = PlainLoop(model, 2)
-    loop.gathered = contextlib.nullcontext
-    yield loop
 
 
 def on_ray(model, optimizer, num_shards=2):
