@@ -104,25 +104,15 @@ def test_message_too_large_for_a_worker_process_is_reported_in_one_line(monkeypa
 
 @pytest.mark.slow
 @pytest.mark.timeout(30)
-def test_failure_to_start_the_monitor_thread_is_reported_in_one_line(monkeypatch, capfd):
-    start = threading.Thread.start
+@pytest.mark.parametrize(
+    ("name", "words"), [("ThreadPoolExecutor", "gradquorum: out of memory"), ("gradquorum-connection", "out of memory")]
+)
+def test_failure_to_start_a_thread_is_reported_in_one_line(name, words, monkeypatch, capfd):
+    def start_unless_named(thread, start=threading.Thread.start):
+        (raising(NO_THREAD) if thread.name.startswith(name) else start)(thread)
 
-    def start_unless_executor(thread):
-        (raising(NO_THREAD) if thread.name.startswith("ThreadPoolExecutor") else start)(thread)
-
-    monkeypatch.setattr(threading.Thread, "start", start_unless_executor)
-    assert_one_line(capfd, main([*BENCH, "--processes", "1"]))
-
-
-@pytest.mark.slow
-def test_failure_to_start_a_connection_thread_is_reported_in_one_line(monkeypatch, capfd):
-    start = threading.Thread.start
-
-    def start_unless_connection(thread):
-        (raising(NO_THREAD) if thread.name == "gradquorum-connection" else start)(thread)
-
-    monkeypatch.setattr(threading.Thread, "start", start_unless_connection)
-    assert_one_line(capfd, main([*BENCH, "--processes", "1"]), "out of memory")
+    monkeypatch.setattr(threading.Thread, "start", start_unless_named)
+    assert_one_line(capfd, main([*BENCH, "--processes", "1"]), words)
 
 
 @pytest.mark.slow

@@ -1,5 +1,6 @@
 """Startup and shutdown of ``gradquorum serve``, and the effect of a shutdown on takes and clients."""
 
+import contextlib
 import os
 import resource
 import signal
@@ -11,6 +12,15 @@ import gradquorum as gq
 from gradquorum.targets.server.protocol.sockets import is_answered
 from tests.support import STRICT_PYTHON, TIMEOUT, accept, wait_until
 from tests.targets.server.rows import ROWS, sparse
+
+
+@contextlib.contextmanager
+def killed_afterwards(process):
+    with process:
+        try:
+            yield process
+        finally:
+            process.kill()
 
 
 def serve(address, *options):
@@ -28,21 +38,18 @@ def test_signal_cancels_waiting_takes_and_serve_exits_with_0(tmp_path, run_threa
         process = serve(address)
     finally:
         signal.signal(signal.SIGHUP, before)
-    with process:
-        try:
-            acc = sparse(str(address))
-            call = run_thread(acc.take_grad, 1)
-            future = acc.submit_take(1)
-            accept(acc, [0], ROWS[:1])
-            accept(acc, [0], ROWS[:1])
-            assert call.result().num_gradients == future.result(TIMEOUT).num_gradients == 1  # Both takes were waiting.
-            call, future = run_thread(acc.take_grad, 1), acc.submit_take(2)
-            process.send_signal(number)
-            errors = [call.error(), future.exception(TIMEOUT)]
-            assert process.wait(TIMEOUT) == 0
-            assert process.stderr.read() == ""
-        finally:
-            process.kill()
+    with killed_afterwards(process):
+        acc = sparse(str(address))
+        call = run_thread(acc.take_grad, 1)
+        future = acc.submit_take(1)
+        accept(acc, [0], ROWS[:1])
+        accept(acc, [0], ROWS[:1])
+        assert call.result().num_gradients == future.result(TIMEOUT).num_gradients == 1  # Both takes were waiting.
+        call, future = run_thread(acc.take_grad, 1), acc.submit_take(2)
+        process.send_signal(number)
+        errors = [call.error(), future.exception(TIMEOUT)]
+        assert process.wait(TIMEOUT) == 0
+        assert process.stderr.read() == ""
     assert {type(error) for error in errors} <= {gq.CancelledError, gq.ClosedError}
     assert isinstance(errors[1], gq.CancelledError)
     assert "TakeGrad operation was cancelled" in str(errors[1])
@@ -58,12 +65,9 @@ def test_serve_exits_on_sigterm_even_if_it_inherited_it_blocked(tmp_path):
         process = serve(tmp_path / "server")
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
-    with process:
-        try:
-            process.terminate()
-            assert process.wait(TIMEOUT) == 0
-        finally:
-            process.kill()
+    with killed_afterwards(process):
+        process.terminate()
+        assert process.wait(TIMEOUT) == 0
 
 
 @pytest.mark.slow
@@ -74,11 +78,8 @@ def test_serve_raises_its_open_file_limit_to_the_hard_limit(tmp_path):
         process = serve(tmp_path / "server")
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
-    with process:
-        try:
-            assert resource.prlimit(process.pid, resource.RLIMIT_NOFILE) == (limits[1], limits[1])
-        finally:
-            process.kill()
+    with killed_afterwards(process):
+        assert resource.prlimit(process.pid, resource.RLIMIT_NOFILE) == (limits[1], limits[1])
 
 
 @pytest.mark.slow
@@ -101,25 +102,22 @@ def test_serve_exits_with_0_despite_a_broken_pipe(tmp_path):
 @pytest.mark.slow
 def test_serve_works_and_exits_with_0_with_stdout_on_a_full_disk(tmp_path):
     command = [*STRICT_PYTHON, "-m", "gradquorum", "serve", "--address", str(tmp_path / "server")]
-    with open("/dev/full", "w") as full, subprocess.Popen(command, stdout=full, stderr=subprocess.PIPE) as process:
-        try:
-            wait_until(lambda: is_answered(str(tmp_path / "server")), "the server")
-            assert sparse(str(tmp_path / "server")).num_accumulated() == 0
-            process.terminate()
-            assert process.wait(TIMEOUT) == 0
-            assert process.stderr.read() == b""
-        finally:
-            process.kill()
+    with (
+        open("/dev/full", "w") as full,
+        killed_afterwards(subprocess.Popen(command, stdout=full, stderr=subprocess.PIPE)) as process,
+    ):
+        wait_until(lambda: is_answered(str(tmp_path / "server")), "the server")
+        assert sparse(str(tmp_path / "server")).num_accumulated() == 0
+        process.terminate()
+        assert process.wait(TIMEOUT) == 0
+        assert process.stderr.read() == b""
 
 
 @pytest.mark.slow
 def test_serve_reopens_closed_standard_streams_on_dev_null(tmp_path):
     command = ["sh", "-c", 'exec "$@" <&- >&- 2>&-', "sh", *STRICT_PYTHON, "-m", "gradquorum", "serve"]
-    with subprocess.Popen([*command, "--address", str(tmp_path / "server")]) as process:
-        try:
-            wait_until((tmp_path / "server").exists, "the server")
-            assert {os.readlink(f"/proc/{process.pid}/fd/{number}") for number in range(3)} == {"/dev/null"}
-            process.terminate()
-            assert process.wait(TIMEOUT) == 0
-        finally:
-            process.kill()
+    with killed_afterwards(subprocess.Popen([*command, "--address", str(tmp_path / "server")])) as process:
+        wait_until((tmp_path / "server").exists, "the server")
+        assert {os.readlink(f"/proc/{process.pid}/fd/{number}") for number in range(3)} == {"/dev/null"}
+        process.terminate()
+        assert process.wait(TIMEOUT) == 0
