@@ -2,6 +2,7 @@
 
 import threading
 
+import numpy as np
 import pytest
 
 import gradquorum as gq
@@ -15,12 +16,12 @@ TABLE = {"w": gq.SparseSpec("float32", (4, 1), "MEAN_BY_COUNT")}
 class Training:
     """A table whose first row is trained toward 10. One step reaches that, and an outdated gradient overshoots."""
 
-    def __init__(self, make, entry_point, num_workers=1, members=TABLE):
-        self.group = make.group(members, expected_workers=num_workers, max_per_worker=1)
+    def __init__(self, make, entry_point, num_workers=1, members=TABLE, most=1):
+        self.group = make.group(members, expected_workers=num_workers, max_per_worker=most)
         self.params = gq.Parameters(self.group, gq.optim.SGD(1.0))
         self.worker, self.step = self.group.worker, lambda: self.params.update(1, timeout=TIMEOUT)
         if entry_point == "SyncReplicas":
-            sync = gq.SyncReplicas(self.group, 1, num_workers=num_workers, update=self.params)
+            sync = gq.SyncReplicas(self.group, 1, num_workers=num_workers, update=self.params, max_per_worker=most)
             self.worker, self.step = sync.worker, lambda: sync.run(1, timeout=TIMEOUT)
 
     def gradient(self):
@@ -45,6 +46,7 @@ class Training:
 def train(request, make, run_thread, monkeypatch):
     """A factory of training runs, in which only the chief's take can make a worker repeat a step, except on Ray."""
     monkeypatch.setattr(pacing, "REPEAT_SECONDS", 2 * TIMEOUT)
+    monkeypatch.setattr("gradquorum.training.sync_replicas._POLL_SECONDS", TIMEOUT)  # One update spans the wait.
     made = []
 
     def train(**options):
@@ -89,12 +91,12 @@ def test_gradient_that_is_being_computed_during_an_edit_is_stale(train, edit, ru
 
 
 def test_hung_backup_does_not_delay_the_step_after_an_edit(train, edit, run_thread):
-    training = train(num_workers=2)
+    training = train(num_workers=2, most=2)
     hung = training.worker(1)
     run_thread(hung.begin).result()
     outdated = training.gradient()
     edit(training.params)
-    assert hung.apply(outdated).status is gq.ApplyStatus.STALE
+    assert [hung.apply(outdated).status.name for _ in range(2)] == ["STALE", "STALE"]
     run_thread(hung.begin, timeout=0).result()
     run_thread(training.work)
     training.step()
@@ -114,9 +116,11 @@ def test_chief_that_is_a_worker_keeps_its_gradient_from_after_an_edit(train, edi
 def test_chief_that_is_one_of_several_workers_keeps_its_gradient_from_after_an_edit(train, edit, run_thread):
     training = train(num_workers=2)
     with training.worker(0) as own, training.worker(1) as other:
-        own.begin()
+        steps = iter(own)
+        next(steps)
         run_thread(other.begin).result()
         edit(training.params)
+        next(steps)  # The chief does not pause.
         assert not other.apply({"w": ([0], [[5.0]])})
         assert own.apply({"w": ([0], [[3.0]])})
         training.step()
@@ -134,6 +138,26 @@ def test_workers_wait_until_several_edits_are_over(train, run_thread):
     assert training.group.stats().workers[0].accepted == 1
     training.step()
     assert training.value == 10 and call.running
+
+
+@pytest.mark.parametrize("how", ["no ids", "remove other ids", "by a worker", "during an update"])
+def test_edit_that_outdates_nothing_costs_no_batch(train, run_thread, how):
+    training = train(num_workers=2, members={"w": gq.SparseSpec("float32", (None, 1), keyed=True)})
+    params, computing, editing = training.params, training.worker(0), training.worker(1)
+    run_thread(computing.begin).result()
+    if how == "no ids":
+        params.assign("w", np.empty(0, int), np.empty((0, 1)))
+    elif how == "remove other ids":
+        params.remove("w", [5])
+    elif how == "by a worker":
+        run_thread(lambda: (editing.begin(), params.assign("w", [5], [[1.0]]))).result()
+    chief = run_thread(training.step)
+    if how == "during an update":
+        wait_until(lambda: params._chief_thread is None)
+        run_thread(params.assign, "w", [5], [[1.0]]).result()
+    assert computing.apply(training.gradient())
+    chief.result()
+    assert training.value == 10
 
 
 @pytest.mark.parametrize("ids", [[0, 3], None])

@@ -16,32 +16,37 @@ from gradquorum.core.accumulator.control import Outdate, PublishedStep
 _logger = logging.getLogger("gradquorum")
 
 
-def repeat_step(group: AccumulatorGroup) -> bool:
+def own_workers(group: AccumulatorGroup) -> list[int | str]:
+    """Return the names of the workers that have begun their step in this thread."""
+    return [name for name, worker in list(group._newest_workers.items()) if worker._has_begun_in_this_thread()]
+
+
+def repeat_step(group: AccumulatorGroup, call: str) -> bool:
     """Drop the round, and make the workers in other threads repeat their step. Return False if there are none.
 
     A worker in this thread is exempt, because it may look up its rows only after the edit, and then take the round.
     """
-    own = [name for name, worker in list(group._newest_workers.items()) if worker._has_begun_in_this_thread()]
-    if not group._client.control(Outdate(len(own))):
+    own = own_workers(group)
+    num_dropped = group._client.control(Outdate(len(own)))
+    if num_dropped is None:
         return False
+    _logger.info("%s: dropped %d gradient(s), and the workers repeat their step", call, num_dropped)
     for name in own:
         group._client.control(PublishedStep(name))
     return True
 
 
-def drop_older_gradients(group: AccumulatorGroup, call: str, name: str, ids: NDArray[np.int64] | None) -> None:
-    """Drop the gradients that predate an edit of the rows `ids`, or of the whole member if `ids` is None."""
+def drop_round_with_rows(group: AccumulatorGroup, call: str, name: str, ids: NDArray[np.int64] | None) -> None:
+    """Drop the round if it has a gradient for one of the rows `ids`, or for any row of the member if that is None."""
     from gradquorum.core.checkpoint.state import has_rows  # Most programs never need this module.
 
-    if repeat_step(group) or group._has_pool:
+    if group._has_pool or not group.num_accumulated():
         return
-    # Nobody may send these gradients again, so drop them only if they would change the edited rows.
-    if group.num_accumulated() and has_rows(group.state_dict(), list(group.members).index(name), ids):
+    if has_rows(group.state_dict(), list(group.members).index(name), ids):
         _logger.warning(
-            "%s: dropped the round's %d gradient(s), which were computed from the old rows of %r. Compute and apply "
-            "them again, or call %s between an update and the next lookup",
+            "%s: dropped the round's %d gradient(s), which were computed from the old rows of %r. Workers in "
+            "`for step in worker` repeat the step; any other sender must apply its gradient again",
             call,
             group.discard(),
             name,
-            call,
         )

@@ -156,13 +156,13 @@ class BindParameters(Operation[None], frozen=True):
         state.bind_parameters(handle)
 
 
-class Outdate(Operation[bool], frozen=True):
+class Outdate(Operation[int | None], frozen=True):
     """Make the workers repeat their step, because the parameters were edited; see `AccumulatorState.outdate`."""
 
     mutates = True
     num_exempt: int
 
-    def run(self, state: AccumulatorState, handle: Handle) -> bool:
+    def run(self, state: AccumulatorState, handle: Handle) -> int | None:
         return state.outdate(handle, self.num_exempt)
 
 

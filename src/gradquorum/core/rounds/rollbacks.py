@@ -22,7 +22,10 @@ class Rollbacks:
         self.readers: set[Worker] = set()
         """The live workers that begin their steps through a handle."""
         self.outdated: dict[Worker | None, float] = {}
-        """The workers that have neither read the step nor applied a gradient since, each with its latest valid step."""
+        """The workers that have not read the step since, each with its latest valid step.
+
+        After a rollback, but not after an edit, a worker's next gradient also removes it from here.
+        """
         self.edited_at = 0.0
         """The time of the latest edit of the parameters, or 0 once the chief has begun a take."""
 
