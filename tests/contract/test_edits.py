@@ -97,6 +97,8 @@ def test_hung_backup_does_not_delay_the_step_after_an_edit(train, edit, run_thre
     outdated = training.gradient()
     edit(training.params)
     assert [hung.apply(outdated).status.name for _ in range(2)] == ["STALE", "STALE"]
+    with pytest.raises(gq.DeadlineExceededError, match="an assign or a load has outdated the step"):
+        training.params.update(1, timeout=0)
     run_thread(hung.begin, timeout=0).result()
     run_thread(training.work)
     training.step()

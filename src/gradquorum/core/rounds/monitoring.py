@@ -57,6 +57,8 @@ class Stall(NamedTuple):
     """The waiting takes, oldest first."""
     has_contributors: bool
     """Whether a named worker has a gradient in the open round."""
+    is_edited: bool
+    """Whether a worker has not begun its step again since the parameters were edited."""
     missing: Sample
     """The live workers that have no gradient in the open round."""
     left: Sample

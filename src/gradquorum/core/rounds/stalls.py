@@ -78,6 +78,8 @@ def _causes(stall: Stall) -> Iterator[str]:
         yield f"live workers that have not contributed: {missing.describe()}; check them, or lower num_required"
     if stall.has_contributors and num_waiting and not missing.total and not stall.is_unpublished:
         yield "all live workers have contributed, and wait: start more, lower num_required, or raise max_per_worker"
+    if stall.is_edited:
+        yield "an assign or a load has outdated the step: each worker must repeat it, as `for step in worker` does"
     if left.total:
         yield (
             f"workers that have left or died: {left.describe()}; look for their errors, which a thread pool hides "
