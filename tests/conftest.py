@@ -1,7 +1,7 @@
 """Fixtures, options and profiles shared by all tests.
 
 The fixtures `engine` and `target` say where an accumulator lives, and `make` builds accumulators and groups there.
-Every contract test runs on each engine and target. The server of the process target runs in this process, so that
+Every contract test runs on each engine and target. The server runs in this process, so that
 tests can inspect it or interrupt its merges. Clients still connect to it in the usual way.
 """
 

@@ -126,7 +126,7 @@ def test_key_lock_is_exclusive_while_only_the_with_block_references_it():
 # Loops
 
 PACKAGE = pathlib.Path(gq.__file__).parent
-NEVER_IN_THE_MAIN_THREAD = ("server/budget.py", "server/buffers.py")
+NEVER_IN_THE_MAIN_THREAD = ("service/budget.py", "service/buffers.py")
 LOCK = re.compile(r"(\b|_)lock\b|_changed|_condition|_connecting")
 
 

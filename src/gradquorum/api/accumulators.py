@@ -43,7 +43,7 @@ class ConditionalAccumulatorBase(AbstractAccumulator[R], Generic[R]):
         """Open the accumulator. `arguments` holds the arguments of the subclass's constructor, by name."""
         self._member = member
         options = Options.among(arguments)
-        # A `AccumulatorSpec` describes one or more tensors by name. This accumulator has one tensor, named "".
+        # An `AccumulatorSpec` describes one or more tensors by name. This accumulator has one tensor, named "".
         super().__init__(
             AccumulatorSpec(type(self).__name__, {"": member}, options), shared_name, name, arguments["target"]
         )

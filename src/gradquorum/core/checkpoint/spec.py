@@ -1,6 +1,6 @@
 """The accumulator's spec, as a checkpoint stores it. The field names are part of the file format.
 
-In memory, a spec is a `AccumulatorSpec`. Checkpoints store it as a `SavedSpec`. A `SavedSpec` omits default values, so
+In memory, a spec is an `AccumulatorSpec`. Checkpoints store it as a `SavedSpec`. A `SavedSpec` omits default values, so
 adding a new option does not change any stored spec.
 
 *Format 1*, the file format of release 0.1.0, stores the spec as text instead of a `SavedSpec`.

@@ -118,7 +118,7 @@ def decode(state: Mapping[str, Any], spec: AccumulatorSpec, reducers: Sequence[A
         accepted,
         deferred,
         [
-            _batch(detached.step, detached.workers, logs[f"undelivered.{i}"], spec)
+            _detached_round(detached.step, detached.workers, logs[f"undelivered.{i}"], spec)
             for i, detached in enumerate(header.undelivered)
         ],
         by_name("marks", [(marks.worker, check_marks(Marks(marks.highest, marks.window))) for marks in header.marks]),
@@ -208,7 +208,7 @@ def _check_rows(member: AbstractSpec, parts: SparseParts) -> None:
         raise InvalidArgumentError(f"indices: expected ids below {rows}, got {parts.indices[-1]}")
 
 
-def _batch(step: int, workers: tuple[Worker, ...], log: list[Contribution], spec: AccumulatorSpec) -> DetachedRound:
+def _detached_round(step: int, workers: tuple[Worker, ...], log: list[Contribution], spec: AccumulatorSpec) -> DetachedRound:
     """Validate and build the record of a log that reached its quorum, but that `take_grad` has not returned."""
     if not log:
         raise InvalidArgumentError("state: an undelivered round has no gradients")

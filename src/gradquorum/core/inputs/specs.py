@@ -251,13 +251,13 @@ class Options(_Options):
         ]
 
 
-class _RoundSpec(NamedTuple):
+class _AccumulatorSpec(NamedTuple):
     kind: str
     members: Mapping[str, SparseSpec | DenseSpec]
     options: Options
 
 
-class AccumulatorSpec(_RoundSpec):
+class AccumulatorSpec(_AccumulatorSpec):
     """The full configuration of an accumulator or group: its kind, members and options.
 
     Pickles of released versions store this class's name, so it must not change.
