@@ -33,13 +33,13 @@ def check_writable(path: Path) -> None:
 def write_vectors(path: Path, words: Sequence[str], vectors: Floats) -> None:
     """Write a UTF-8 file: a header line with the number of words and the vector size, then one line per word.
 
-    The file is replaced atomically, and gains no permissions. A symbolic link is followed.
+    The file is replaced atomically, and keeps its permissions. A symbolic link is followed.
 
     Raises:
         OSError: the file could not be written. An existing file is left unchanged.
     """
-    module = _COMPRESSIONS.get(path.suffix)
-    mode = stat.S_IMODE(path.stat().st_mode) if path.exists() else 0o666
+    module, existed = _COMPRESSIONS.get(path.suffix), path.exists()
+    mode = stat.S_IMODE(path.stat().st_mode) if existed else 0o666
     with (
         replacing(str(path.resolve()), mode=mode, suffix=".gradquorum.tmp") as file,
         importlib.import_module(module).open(file, "wb") if module else contextlib.nullcontext(file) as out,
@@ -49,3 +49,5 @@ def write_vectors(path: Path, words: Sequence[str], vectors: Floats) -> None:
             # Nine significant digits round-trip every float32.
             numbers = " ".join(f"{number:.9g}" for number in row.tolist())
             out.write(f"{word} {numbers}\n".encode())
+    if existed:  # The umask may have narrowed the mode.
+        path.chmod(mode)
