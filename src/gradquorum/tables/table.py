@@ -105,6 +105,26 @@ class AbstractTable(ABC):
         """Copy a part into the table. The part may come from any shard; ids outside this table's share are skipped."""
 
 
+class Columns:
+    """The arrays of a fixed-size table, or of a shard of one, as a checkpoint reads and writes them."""
+
+    def __init__(self, layout: TableLayout, columns: Part) -> None:
+        self.layout = layout
+        self.columns = columns
+        self.num_updates = 0
+        self._slots = Slots(layout.spec.shape[0], layout.share)
+
+    def parts(self, num_rows: int) -> Iterator[Part]:
+        for slots in slices(len(self._slots), num_rows):
+            yield {"ids": self._slots.ids(slots), **{name: array[slots] for name, array in self.columns.items()}}
+
+    def restore(self, part: Mapping[str, NDArray[Any]]) -> None:
+        ours = self.layout.share.find(part["ids"])
+        slots = self._slots.of(part["ids"][ours])
+        for name, array in self.columns.items():
+            array[slots] = part[name][ours]
+
+
 class Table(AbstractTable):
     """A fixed-size table, whose ids range from 0 to its size minus 1."""
 
@@ -160,14 +180,10 @@ class Table(AbstractTable):
         self.num_updates += 1
 
     def parts(self, num_rows: int) -> Iterator[Part]:
-        for slots in slices(len(self), num_rows):
-            yield {"ids": self._slots.ids(slots), **{name: array[slots] for name, array in self._columns.items()}}
+        return Columns(self.layout, self._columns).parts(num_rows)
 
     def restore(self, part: Mapping[str, NDArray[Any]]) -> None:
-        ours = self.layout.share.find(part["ids"])
-        slots = self._slots.of(part["ids"][ours])
-        for name, array in self._columns.items():
-            array[slots] = part[name][ours]
+        Columns(self.layout, self._columns).restore(part)
 
 
 def as_matrix(values: NDArray[Any]) -> NDArray[Any]:

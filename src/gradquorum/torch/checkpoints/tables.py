@@ -5,21 +5,19 @@ This module never runs a row optimizer (`rule`), and uses it only to find out wh
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import msgspec
 import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch.optim import Optimizer
 
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.tables import checkpoint
 from gradquorum.tables.optimizers import SGD, RowOptimizer
 from gradquorum.tables.settings import TableSpec
-from gradquorum.tables.share import Slots, slices
-from gradquorum.tables.table import Part, TableLayout
+from gradquorum.tables.table import Columns, Part, TableLayout
 from gradquorum.torch.modules import Usage
 from gradquorum.torch.sharding.shard import FixedShard, per_row_entries
 from gradquorum.torch.sharding.weight import ShardedTable
@@ -120,7 +118,7 @@ class LocalTable:
         else:
             if isinstance(self.shard, FixedShard):  # The next step must round as the first step after a load does.
                 self.shard.local.deferred.record_full_access("save_checkpoint")
-            table = _Columns(self.layout, self._columns())
+            table = Columns(self.layout, self._columns())
         saved = checkpoint.write_table(folder, table, self.layout._replace(optimizer=self._rule))
         saved.num_updates = num_updates_of(self._state())
         return saved
@@ -137,14 +135,14 @@ class LocalTable:
                 self._rows.own.table.reset_state(None)
             return self._rows.own.table
         columns = self._columns()
-        return _Columns(self.layout, {name: np.require(array, requirements="W") for name, array in columns.items()})
+        return Columns(self.layout, {name: np.require(array, requirements="W") for name, array in columns.items()})
 
     def loaded_state(self, loaded: checkpoint.Storable) -> dict[str, Any]:
         """Return the table's optimizer state in PyTorch's format, without copying.
 
         `loaded` is the result of `destination`, after the checkpoint has been read into it.
         """
-        if isinstance(loaded, _Columns):
+        if isinstance(loaded, Columns):
             columns = loaded.columns
         else:  # A keyed table stores the state itself, so the optimizer gets empty tensors.
             columns = {name: np.empty((0, width), self.layout.spec.dtype) for name, width in self.layout.widths.items()}
@@ -165,26 +163,3 @@ def _rule_with(names: Sequence[str]) -> RowOptimizer:
     rule = msgspec.defstruct("Listed", [], bases=(RowOptimizer,), namespace=attributes, frozen=True)()
     assert isinstance(rule, RowOptimizer)
     return rule
-
-
-class _Columns:
-    """A fixed-size table, or a shard of one, that is backed by the memory of tensors."""
-
-    def __init__(self, layout: TableLayout, columns: Part) -> None:
-        self.layout = layout
-        self.columns = columns
-        self.num_updates = 0
-        self._slots = Slots(layout.spec.shape[0], layout.share)
-
-    def parts(self, num_rows: int) -> Iterator[Part]:
-        for at in slices(len(self._slots), num_rows):
-            yield {
-                "ids": self._slots.ids(at),
-                **{name: array[at] for name, array in self.columns.items()},
-            }
-
-    def restore(self, part: Mapping[str, NDArray[Any]]) -> None:
-        ours = self.layout.share.find(part["ids"])
-        slots = self._slots.of(part["ids"][ours])
-        for name, array in self.columns.items():
-            array[slots] = part[name][ours]
