@@ -141,7 +141,7 @@ class Fragile(SGD, frozen=True):
 def test_failing_custom_optimizer_loses_no_gradients(group, target, rate):
     rates = [rate]
     if target == "ray":  # Ray's processes cannot import the tests by default.
-        for shard in group._client.session.shards:
+        for shard in group._client._session.shards:
             look_into(shard, lambda _, root=str(Path(__file__).parents[2]): __import__("sys").path.append(root))
     with gq.Parameters(group, {"emb": SGD(0.5), "bias": Fragile(lambda step: rates[0])}, init={"emb": EMB}) as params:
         group.apply(ONE)

@@ -243,7 +243,7 @@ def test_two_threads_can_reclaim_an_async_take_on_a_closed_loop_at_once(make, mo
     task = loop.create_task(acc.take_grad_async(1))
     loop.run_until_complete(asyncio.sleep(0))
     loop.close()
-    (job,) = acc._client._core.coroutines
+    (job,) = acc._client.core.coroutines
     is_closed = job.is_orphan
 
     def look_while_another_thread_reclaims():
@@ -264,7 +264,7 @@ def test_take_that_timed_out_keeps_nothing_alive(make):
     gc.disable()
     try:
         acc = make.sparse("float32", (2, 1), shared_name=make.shared_name())
-        core = weakref.ref(acc._client._core)
+        core = weakref.ref(acc._client.core)
         with pytest.raises(gq.DeadlineExceededError):
             acc.take_grad(1, timeout=0)
         with pytest.raises(gq.InvalidArgumentError):

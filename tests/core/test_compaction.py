@@ -36,7 +36,7 @@ def test_server_log_uses_its_extra_mib_and_stays_within_the_memory_bound(num_row
     most_beyond_growth = 0.0
     with gq.Server() as server:
         acc = server.accumulator("float32", (None, 64), "emb")
-        round_ = acc._client._core.state
+        round_ = acc._client.core.state
         for number in range(12 + 6000 // num_rows):
             first = int(number * num_new * num_rows)
             acc.apply_grad(np.arange(first, first + num_rows), rows)

@@ -47,7 +47,7 @@ def row(name: str, gradients: list[Gradient], engine: str, copy: bool) -> list[s
     accumulator = SparseConditionalAccumulator(gradients[0][1].dtype, engine=engine)
     applies = takes = 0.0
     spent: dict[str, float] = defaultdict(float)
-    with _clocked(accumulator._client._core, spent):
+    with _clocked(accumulator._client.core, spent):
         for i in range(NUM_ROUNDS + 1):
             if i == 1:  # The first round was the warm-up.
                 applies = takes = 0.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 import concurrent.futures
 from abc import abstractmethod
 from collections.abc import Generator, Mapping
-from typing import Any, Generic, Literal, Self, SupportsFloat, TypeVar
+from typing import Any, Generic, Literal, SupportsFloat, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -22,7 +22,6 @@ from gradquorum.core.inputs.validation import check_dense, check_sparse, check_s
 from gradquorum.core.rounds.records import Merged
 from gradquorum.core.values.gradients import IndexedSlices, SparseGradient
 from gradquorum.core.values.receipts import ApplyReceipt
-from gradquorum.targets.interface import AbstractClient
 
 R = TypeVar("R")
 
@@ -41,18 +40,8 @@ class ConditionalAccumulatorBase(AbstractAccumulator[R], Generic[R]):
         self, member: SparseSpec | DenseSpec, shared_name: str | None, name: str, arguments: Mapping[str, Any]
     ) -> None:
         """Open the accumulator. `arguments` holds the arguments of the subclass's constructor, by name."""
-        self._member = member
-        options = Options.among(arguments)
-        # An `AccumulatorSpec` describes one or more tensors by name. This accumulator has one tensor, named "".
-        super().__init__(
-            AccumulatorSpec(type(self).__name__, {"": member}, options), shared_name, name, arguments["target"]
-        )
-
-    @classmethod
-    def _attached(cls, spec: AccumulatorSpec, shared_name: str | None, name: str, client: AbstractClient) -> Self:
-        self = super()._attached(spec, shared_name, name, client)
-        self._member = spec.members[""]
-        return self
+        spec = AccumulatorSpec(type(self).__name__, {"": member}, Options.among(arguments))
+        super().__init__(spec, shared_name, name, arguments["target"])
 
     @property
     def dtype(self) -> np.dtype[Any]:

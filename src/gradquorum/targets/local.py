@@ -104,7 +104,7 @@ class LocalClient(AbstractClient):
     holds_replies = False
 
     def __init__(self, core: AccumulatorCore, handle: Handle) -> None:
-        self._core = core
+        self.core = core
         self._handle = handle
         self._num_forks_at_open = _num_forks
         self.engine_name = core.engine_name
@@ -121,23 +121,11 @@ class LocalClient(AbstractClient):
                 "this accumulator belongs to the parent process, and cannot be used in a forked child; to share an "
                 "accumulator, create it with target=gradquorum.Server() before the fork"
             )
-        return self._core
+        return self.core
 
     @property
     def _state(self) -> AccumulatorState:
         return self._checked_core().state
-
-    def low_memory(self, growth: float) -> None:
-        """Favor low memory use over speed. Call this before the first gradient arrives.
-
-        The stored gradients are then summed as soon as they grow to `growth` times the size of their sum. See
-        `AccumulatorCore.low_memory` for the restrictions.
-        """
-        self._core.low_memory(growth)
-
-    def make_room(self) -> None:
-        """Sum the accumulated gradients now if that frees a lot of memory."""
-        self._core.make_room()
 
     # Submitting gradients
 
@@ -147,7 +135,7 @@ class LocalClient(AbstractClient):
     def apply_plain(self, gradient: PlainGradient, options: ApplyOptions) -> ApplyReceipt | None:
         if self._num_forks_at_open != _num_forks:
             return None  # The caller falls back from this fast path to `apply`, which raises the error.
-        return self._core.apply_plain(self._handle, gradient, options)
+        return self.core.apply_plain(self._handle, gradient, options)
 
     # Takes. An interrupted take must not lose its gradients:
     # - On any exception, append the take to `state.abandoned`. The accumulator passes the gradients of those takes
@@ -156,7 +144,7 @@ class LocalClient(AbstractClient):
     #   `deliver` and `return`, because Ctrl-C can interrupt a call.
 
     def take(self, num_required: Quorum, timeout: float | None, exact: bool, build: Callable[[Merged], T]) -> T:
-        core, state = self._core, self._core.state
+        core, state = self.core, self.core.state
         # Forked children and pending `take_async` calls are rare. Test for them inline, because two extra function
         # calls would slow down small takes.
         if self._num_forks_at_open != _num_forks or core.coroutines:
@@ -186,7 +174,7 @@ class LocalClient(AbstractClient):
         self, num_required: int, timeout: float | None, exact: bool, build: Callable[[Merged], T]
     ) -> concurrent.futures.Future[T]:
         state = self._state
-        _roll_back_orphaned_takes(self._core)
+        _roll_back_orphaned_takes(self.core)
 
         def finish(take: QueuedTake, result: T | None, error: BaseException | None) -> None:
             job.stop()
@@ -204,7 +192,7 @@ class LocalClient(AbstractClient):
             elif error is not None:
                 future.set_exception(error)
 
-        job = BackgroundTake(self._core, build, finish)
+        job = BackgroundTake(self.core, build, finish)
         take = QueuedTake(
             self._handle, num_required=num_required, exact=exact, wake=functools.partial(background.jobs.put, job)
         )
@@ -229,7 +217,7 @@ class LocalClient(AbstractClient):
         import asyncio
 
         state = self._state
-        _roll_back_orphaned_takes(self._core)
+        _roll_back_orphaned_takes(self.core)
         abandon = state.abandoned.append
         loop = asyncio.get_running_loop()
         merged: asyncio.Future[T] = loop.create_future()
@@ -239,12 +227,12 @@ class LocalClient(AbstractClient):
                 abandon(take)
                 reclaim_abandoned(state)
 
-        job = BackgroundTake(self._core, build, finish, is_orphan=loop.is_closed)
+        job = BackgroundTake(self.core, build, finish, is_orphan=loop.is_closed)
         take = QueuedTake(
             self._handle, num_required=num_required, exact=exact, wake=functools.partial(background.jobs.put, job)
         )
         try:
-            self._core.coroutines.add(job)
+            self.core.coroutines.add(job)
             job.start(take, Deadline(timeout))
             result = await outcome_of(merged)
             job.stop()

@@ -142,7 +142,7 @@ class Chaos:
         maker = Worker.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node, soft=False)).remote()
         ray.get(maker.make_round.remote())
         self.acc = gq.attach("chaos", "ray")
-        assert node_of(self.acc._client.session.coordinator) == node
+        assert node_of(self.acc._client._session.coordinator) == node
         here = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
         self.board = Board.options(scheduling_strategy=here).remote()  # The head node is never killed.
         self.workers = [None] * NUM_WORKERS

@@ -89,7 +89,7 @@ class Chaos:
         return actor, actor.work.remote(self.params, index)
 
     def kill(self, kind):
-        client, which = self.group._client.session, int(self.rng.integers(2))
+        client, which = self.group._client._session, int(self.rng.integers(2))
         if kind == "node":
             self.raylets.replace_node(which)
         elif kind in ("coordinator", "shard"):

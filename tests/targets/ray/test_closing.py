@@ -42,7 +42,7 @@ def delay_updates_until_after_the_close(coordinator):
 def test_close_waits_for_a_published_update(ray_cluster, run_thread, num_shards, for_all):
     group = gq.AccumulatorGroup({"emb": gq.SparseSpec("float64", (6, 1))}, target=Target(num_shards))
     with gq.Parameters(group, gq.optim.SGD(1.0), init=np.zeros((6, 1))) as params:
-        client = group._client.session
+        client = group._client._session
         delay_updates_until_after_the_close(client.coordinator)
         group.apply({"emb": (range(6), np.ones((6, 1)))})
         update = run_thread(lambda: params.update(1))

@@ -51,7 +51,7 @@ def test_ray_tasks_example_resumes_from_the_checkpoint_when_a_shard_dies(ray_clu
     def run_and_lose_a_shard(sync, rounds):
         monkeypatch.undo()
         run(sync, 12, timeout=120)
-        shard = sync.group._client.session.shards[0]
+        shard = sync.group._client._session.shards[0]
         until_death = shard.keepalive.remote()
         ray_cluster.kill(shard, no_restart=False)
         with pytest.raises(ray_cluster.exceptions.RayActorError):
@@ -98,7 +98,7 @@ def delay_updates(shard):
 def test_node_sums_example_trains_the_same_table_as_one_accumulator(ray_cluster, capsys, monkeypatch, num_shards):
     example = load_example("ray_node_sums")
     on_ray = gq.AccumulatorGroup(example.MEMBERS, target=Target(num_shards))
-    delay_updates(on_ray._client.session.shards[-1])
+    delay_updates(on_ray._client._session.shards[-1])
     update = gq.Parameters.update
 
     def update_after_one_discard(params, num_required, timeout):

@@ -130,12 +130,12 @@ def test_training_step_makes_only_the_expected_actor_calls(group, monkeypatch):
         params.update(1)
         assert worker.begin() == 1
         assert made == {"lookup": 2, "put": 2, "offer": 1, "update": 1, "wait_published": 1}
-        assert [look_into(shard, lambda self: len(self._held)) for shard in group._client.session.shards] == [0, 0]
+        assert [look_into(shard, lambda self: len(self._held)) for shard in group._client._session.shards] == [0, 0]
 
 
 def test_one_large_gradient_leaves_the_coordinator_idle(pooled):
     with gq.SparseConditionalAccumulator("float32", (None, 64), target="ray") as acc:
-        coordinator = acc._client.session.coordinator
+        coordinator = acc._client._session.coordinator
         look_into(
             coordinator, lambda self: setattr(self._threads, "submit", lambda *call: setattr(self, "was_busy", 1))
         )
@@ -278,7 +278,7 @@ def lose_tables(group):
 
         shard._tables._allocated()["emb"].update = fail
 
-    look_into(group._client.session.shards[1], fail_once)
+    look_into(group._client._session.shards[1], fail_once)
 
 
 def test_rollback_never_loads_the_checkpoint_of_another_run(group, tmp_path):
@@ -431,7 +431,7 @@ def test_durable_group_keeps_its_gradients_for_an_update_across_a_restart(ray_cl
         step(params, 2)
         assert group.apply(ONES, 2, worker=0)
         ray_cluster.kill(coordinator, no_restart=False)
-        wait_until(lambda: group._client.session.reason)
+        wait_until(lambda: group._client._session.reason)
         assert params.update(1, timeout=TIMEOUT) == (2, 1, (0,))
         assert params.export("emb").tolist() == [[-3]] * 6
         assert group.apply(ONES, 9, worker=0).status is gq.ApplyStatus.STALE

@@ -30,7 +30,7 @@ def group(ray_cluster):
 
 
 def num_sessions(group):
-    return look_into(group._client.session.coordinator, lambda self: len(self._sessions))
+    return look_into(group._client._session.coordinator, lambda self: len(self._sessions))
 
 
 def become_another_release(monkeypatch):
@@ -56,7 +56,7 @@ def test_client_of_another_release_calls_no_method_of_the_coordinator(group, mon
 @pytest.mark.parametrize("method", ["keepalive", "open", "abandon"])
 @pytest.mark.parametrize(("first", "words"), [("99.0", BOTH), (b"token", "runs gradquorum 0.12.0 or earlier")])
 def test_coordinator_rejects_a_client_that_has_not_compared_releases(ray_cluster, group, method, first, words):
-    reply = ray_cluster.get(getattr(group._client.session.coordinator, method).remote(first, 0), timeout=TIMEOUT)
+    reply = ray_cluster.get(getattr(group._client._session.coordinator, method).remote(first, 0), timeout=TIMEOUT)
     assert re.search(words, str(reply.error))
     assert num_sessions(group) == 1
 

@@ -208,7 +208,9 @@ def _check_rows(member: AbstractSpec, parts: SparseParts) -> None:
         raise InvalidArgumentError(f"indices: expected ids below {rows}, got {parts.indices[-1]}")
 
 
-def _detached_round(step: int, workers: tuple[Worker, ...], log: list[Contribution], spec: AccumulatorSpec) -> DetachedRound:
+def _detached_round(
+    step: int, workers: tuple[Worker, ...], log: list[Contribution], spec: AccumulatorSpec
+) -> DetachedRound:
     """Validate and build the record of a log that reached its quorum, but that `take_grad` has not returned."""
     if not log:
         raise InvalidArgumentError("state: an undelivered round has no gradients")

@@ -45,7 +45,7 @@ class Rollbacks:
         """Treat whatever step each worker has read as undone."""
         self.outdated = dict.fromkeys(self.readers, -math.inf)
 
-    def must_repeat(self, worker: Worker) -> bool:
+    def must_repeat(self, worker: Worker | None) -> bool:
         """Return whether a worker has not begun a step since the parameters were edited."""
         return self.outdated.get(worker) == -math.inf
 

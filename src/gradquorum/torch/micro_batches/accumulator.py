@@ -127,8 +127,8 @@ class MicroBatchAccumulator:
         self._group = AccumulatorGroup(members, name="micro_batches", target="local", on_nonfinite=on_nonfinite)
         client = self._group._client
         assert isinstance(client, LocalClient)
-        self._client = client
-        self._client.low_memory(GROWTH)
+        self._core = client.core
+        self._core.low_memory(GROWTH)
         self._is_mean = reduction_type == "MEAN"
         self._touched: dict[int, tuple[int, Any]] = {}
         """For "MEAN", maps a parameter's index to (its number of dense gradients, how many of them touch each row)."""
@@ -198,7 +198,7 @@ class MicroBatchAccumulator:
             self._touched, self._skipped_in_a_row = touched, 0
             self._members.update(gradients)
             if receipt.num_accumulated == (self._steps + 1) // 2:
-                self._client.make_room()  # Compact halfway, so that the remaining micro-batches reuse the freed memory.
+                self._core.make_room()  # Compact halfway, so that the remaining micro-batches reuse the freed memory.
         else:
             self._count_skipped()
         return self._is_due() and self.flush()

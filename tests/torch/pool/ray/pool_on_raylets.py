@@ -55,7 +55,7 @@ def check_placement(other):
     ray.get(ray.remote(num_cpus=0, scheduling_strategy=there)(lambda: None).remote())
     for name in ("a", None, "b"):
         with gq.SparseConditionalAccumulator("float32", shared_name=name, target=Target(2)) as acc:
-            client = acc._client.session
+            client = acc._client._session
             coordinator, *shards = map(node_of, (client.coordinator, *client.shards))
             assert coordinator == here and set(shards) == {here, other}, (here, coordinator, shards)
 

@@ -109,11 +109,6 @@ class ActorClient(AbstractClient):
         self._taker = Taker(session, number, spec)
         weakref.finalize(self, drop, session, number).atexit = False
 
-    @property
-    def session(self) -> Session:
-        """This process's connection to the coordinator."""
-        return self._session
-
     def check_open(self) -> None:
         """Raise if the handle or its accumulator is closed, or the connection to Ray has ended."""
         if self._closed:
@@ -154,11 +149,7 @@ class ActorClient(AbstractClient):
         return self._taker.submit_take(num_required, timeout, exact, build)
 
     def take_shards(self, num_required: int, timeout: float | None) -> tuple[list[Any], Detached]:
-        """Take a round, but leave its result on the actors that computed it.
-
-        Returns:
-            A list with an `ObjectRef` to each actor's part of the result, and a description of the round.
-        """
+        """Take a round, but leave its result on the actors. See `Taker.take_shards`."""
         return self._taker.take_shards(num_required, timeout)
 
     def make_store(self, settings: Settings) -> ShardStore:

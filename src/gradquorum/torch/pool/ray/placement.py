@@ -175,7 +175,7 @@ class _Link(AbstractLink):
 
     def receive(self, key: Any, content: bytes) -> None:
         if key == _STAMP and self._group is not None:
-            see_stamp(cast(ActorClient, self._group._client).session.shared_name, decode(content))
+            see_stamp(cast(str, self._group._client.shared_name), decode(content))
         else:
             self._bundles[key].write(content)
 
