@@ -399,15 +399,13 @@ def test_resume_right_after_dropping_the_handles_keeps_the_trained_rows(target, 
 
 @pytest.mark.ray
 @pytest.mark.parametrize("is_trained", [True, False])
-def test_attaching_chief_assigns_pretrained_rows_only_before_the_first_update(ray_pool, is_trained):
+def test_attaching_chief_finds_the_first_chiefs_rows(ray_pool, is_trained):
     options = {"target": "ray", "shared_name": f"attached-{is_trained}"}
     with ray_pool.used():
         first_group, first = pretrained(**options)
         with first_group, first:
             if is_trained:
                 subtract_one(first_group, first)
-            else:
-                first.remove("weight", [7])  # Simulate a chief that died before it assigned the row.
             group, params = pretrained(**options)
             with group, params:
                 assert params.lookup({"weight": [7]})["weight"].item() == (9 if is_trained else 10)

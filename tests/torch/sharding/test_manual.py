@@ -105,7 +105,8 @@ def output_of_example(**options):
 @on_ranks
 def test_example_learns_a_binary_tree_and_resumes(tmp_path):
     data = tmp_path / f"{dist.get_rank()}.noun"
-    data.write_text("1\n" + "".join(f"{noun} @ {noun // 2}\n" for noun in range(2, 8192)))
+    children = "".join(f"{noun} 03 n 01 node 0 001 @ {noun // 2} n 0000 | a child\n" for noun in range(2, 8192))
+    data.write_text("1 03 n 01 node 0 000 | the root\n" + children)
     for steps in (40, 0):
         output = output_of_example(data=data, steps=steps, checkpoint=tmp_path / "checkpoint")
         assert float(re.match(r"after 40 steps, ([\d.]+)%", output)[1]) > 55
