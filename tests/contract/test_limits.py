@@ -9,6 +9,7 @@ import pytest
 import gradquorum as gq
 from gradquorum.core.errors import show
 from gradquorum.core.inputs import limits
+from gradquorum.targets.channel import MAX_MESSAGE_BYTES
 from tests.support import TIMEOUT, round_of, unchanged
 
 ROW = [1], [[1.0]]
@@ -192,6 +193,6 @@ def test_manual_states_the_limits_that_the_code_enforces():
         "characters in the name of an accumulator, a member or a worker": limits.MAX_NAME_LENGTH,
         "`num_workers`": limits.MAX_WORKERS,
         "`num_shards` on Ray": limits.MAX_SHARDS,
-        "bytes of one request to a server": messages.MAX_MESSAGE_BYTES,
+        "bytes of one request to a server": MAX_MESSAGE_BYTES,
         "bytes in a server's address": paths._MAX_PATH_BYTES - len(paths.KEY_SUFFIX),
     }

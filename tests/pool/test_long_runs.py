@@ -18,7 +18,7 @@ import os, signal, threading, time, gradquorum as gq
 chief = os.getpid()
 def gradient_of(stops):
     from gradquorum.targets.server.client import session
-    from gradquorum.targets.server.protocol import channel
+    from gradquorum.targets import channel
     if stops:
         session.ANSWER_SECONDS = channel.ANSWER_SECONDS = 0.1
         session.session_of(address)._close_idle()  # The next connection has the short limit.

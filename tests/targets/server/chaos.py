@@ -11,9 +11,9 @@ from dataclasses import dataclass
 import numpy as np
 
 import gradquorum as gq
+from gradquorum.targets.channel import ANSWER_SECONDS
 from gradquorum.targets.server.client.session import Session
 from gradquorum.targets.server.protocol import messages as m
-from gradquorum.targets.server.protocol.channel import ANSWER_SECONDS
 
 NAME = "chaos"
 NUM_WORKERS = 6

@@ -5,6 +5,7 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.core.inputs.limits import MAX_NAME_LENGTH
+from gradquorum.targets.channel import MAX_MESSAGE_BYTES
 from gradquorum.targets.server.client.apply import Sender
 from gradquorum.targets.server.protocol import messages
 from gradquorum.targets.server.protocol.layout import arrays_of
@@ -126,7 +127,7 @@ def test_gradients_reusing_one_buffer_do_not_overwrite_each_other(engine, num_ro
 
 
 @pytest.mark.parametrize("num_rows", [1, LARGE])
-@pytest.mark.parametrize("num_bytes", [MAX_NAME_LENGTH + 1, messages.MAX_TEXT_BYTES, messages.MAX_MESSAGE_BYTES])
+@pytest.mark.parametrize("num_bytes", [MAX_NAME_LENGTH + 1, messages.MAX_TEXT_BYTES, MAX_MESSAGE_BYTES])
 def test_too_long_worker_name_is_rejected_without_side_effects(server, num_rows, num_bytes):
     ids, rows = np.arange(num_rows), np.ones((num_rows, DIM), np.float32)
     with gq.SparseConditionalAccumulator("float32", (None, DIM), target=server.address) as acc:

@@ -9,10 +9,10 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.core.rounds.records import ApplyOptions
+from gradquorum.targets import channel
 from gradquorum.targets.server.client import session
 from gradquorum.targets.server.client import state as client_state
 from gradquorum.targets.server.client.apply import Sender
-from gradquorum.targets.server.protocol import channel
 from gradquorum.targets.server.service.budget import MemoryBudget
 from tests.support import TIMEOUT, accept, num_blocked, wait_until
 from tests.targets.server.rows import ROWS, sparse

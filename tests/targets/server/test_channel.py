@@ -12,8 +12,8 @@ import threading
 import pytest
 
 import gradquorum as gq
+from gradquorum.targets.channel import BrokenChannel, Channel
 from gradquorum.targets.server.protocol.address import Address
-from gradquorum.targets.server.protocol.channel import BrokenChannel, Channel
 from gradquorum.targets.server.protocol.keys import _MARK, find_key
 from gradquorum.targets.server.protocol.sockets import dial
 from tests.support import STRICT_PYTHON, TIMEOUT
@@ -168,7 +168,7 @@ WAITS = {
 def test_channel_times_out_despite_frequent_signals(wait):
     program = f"""
 import contextlib, signal, socket
-from gradquorum.targets.server.protocol import channel as module
+from gradquorum.targets import channel as module
 module.ANSWER_SECONDS = 0.1
 here, there = socket.socketpair()
 channel = module.Channel(here, timeout=0.1)
@@ -229,7 +229,7 @@ WRITES = {
 def test_write_to_a_closed_peer_does_not_raise_sigpipe(write):
     program = f"""
 import contextlib, signal, socket
-from gradquorum.targets.server.protocol.channel import BrokenChannel, Channel
+from gradquorum.targets.channel import BrokenChannel, Channel
 signal.signal(signal.SIGPIPE, signal.SIG_DFL)
 here, there = socket.socketpair()
 there.close()
@@ -243,7 +243,7 @@ with contextlib.suppress(BrokenChannel, BrokenPipeError):
 def test_channel_closes_silently_at_interpreter_shutdown():
     program = """
 import socket, time
-from gradquorum.targets.server.protocol.channel import Channel
+from gradquorum.targets.channel import Channel
 here, there = socket.socketpair()
 there.close()
 channel = Channel(here)

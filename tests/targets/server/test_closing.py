@@ -12,10 +12,10 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
+from gradquorum.targets.channel import BrokenChannel, Channel
 from gradquorum.targets.server.client.client import ServerClient
 from gradquorum.targets.server.client.session import Session
 from gradquorum.targets.server.protocol import sockets
-from gradquorum.targets.server.protocol.channel import BrokenChannel, Channel
 from gradquorum.targets.server.service.sessions import Session as ServerSession
 from gradquorum.targets.server.service.take import ServerTake
 from tests.support import TIMEOUT, accept, cut_off, servers, wait_for_waiters, wait_until

@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
+from gradquorum.targets import channel
 from gradquorum.targets.server.client import session
-from gradquorum.targets.server.protocol import channel
 from gradquorum.targets.server.service.registry import AccumulatorRegistry
 from tests.support import TIMEOUT, accept, wait_for_waiters, wait_until
 from tests.targets.server import children

@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
+from gradquorum.targets import channel
 from gradquorum.targets.server.client import session
-from gradquorum.targets.server.protocol import channel
 from tests.support import TIMEOUT, accept, wait_until
 from tests.targets.server import children
 from tests.targets.server.rows import ROWS, sparse

@@ -32,7 +32,7 @@ def test_child_threads_can_use_handles_after_the_target_function_returns(server,
 FORK_WHILE_CONNECTING = """
 import os, signal, sys, threading
 import gradquorum as gq
-from gradquorum.targets.server.protocol.channel import Channel
+from gradquorum.targets.channel import Channel
 
 connecting, forked, authenticate = threading.Event(), threading.Event(), Channel.authenticate
 

@@ -17,8 +17,8 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.core.rounds.quorum import AllBut
+from gradquorum.targets.channel import ANSWER_SECONDS, MAX_MESSAGE_BYTES
 from gradquorum.targets.server.protocol import messages
-from gradquorum.targets.server.protocol.channel import ANSWER_SECONDS
 from gradquorum.targets.server.protocol.codec import FROM_SERVER, encode
 from tests.support import TIMEOUT, wait_until
 from tests.targets.server import children
@@ -105,7 +105,7 @@ def knows_the_key_and_says_nonsense(rng, sock):
 
 def knows_the_key_and_is_too_long(rng, sock):
     authenticate(sock, sock.getpeername())
-    sock.sendall(struct.pack("!i", messages.MAX_MESSAGE_BYTES + 1) + rng.randbytes(1 << 16))
+    sock.sendall(struct.pack("!i", MAX_MESSAGE_BYTES + 1) + rng.randbytes(1 << 16))
 
 
 def knows_the_key_and_sends_odd_messages(rng, sock):

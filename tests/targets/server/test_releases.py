@@ -9,8 +9,8 @@ from click.testing import CliRunner
 
 import gradquorum as gq
 from gradquorum.cli.top import top
+from gradquorum.targets.channel import Channel
 from gradquorum.targets.server.client import session
-from gradquorum.targets.server.protocol.channel import Channel
 from gradquorum.targets.server.protocol.keys import find_key
 from gradquorum.targets.server.protocol.sockets import dial
 from gradquorum.targets.server.service import connection

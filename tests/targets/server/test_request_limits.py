@@ -3,7 +3,8 @@
 import pytest
 
 import gradquorum as gq
-from gradquorum.targets.server.protocol.messages import MAX_MEMBERS, MAX_MESSAGE_BYTES
+from gradquorum.targets.channel import MAX_MESSAGE_BYTES
+from gradquorum.targets.server.protocol.messages import MAX_MEMBERS
 from tests.support import accept
 
 

@@ -24,6 +24,7 @@ from gradquorum.core.system.background import background
 from gradquorum.core.system.memfd import map_private
 from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.core.values.text import from_text, from_worker, to_text, to_worker
+from gradquorum.targets.channel import BrokenChannel
 from gradquorum.targets.futures import LongWait, TakeFuture, log_waiting, outcome_of
 from gradquorum.targets.interface import AbstractClient
 from gradquorum.targets.server.client.apply import Sender
@@ -32,7 +33,6 @@ from gradquorum.targets.server.client.session import Session, session_of
 from gradquorum.targets.server.client.state import receive_state, send_state
 from gradquorum.targets.server.client.take import Handover, ThreadedTake
 from gradquorum.targets.server.protocol import messages as m
-from gradquorum.targets.server.protocol.channel import BrokenChannel
 from gradquorum.targets.server.protocol.codec import encode, from_spec, to_error, to_spec
 from gradquorum.targets.server.protocol.control import from_result, to_control
 from gradquorum.targets.server.protocol.layout import arrays_of

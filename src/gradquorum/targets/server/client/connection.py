@@ -9,8 +9,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradquorum.core.system.memfd import map_shared
+from gradquorum.targets.channel import Channel
 from gradquorum.targets.server.protocol import messages as m
-from gradquorum.targets.server.protocol.channel import Channel
 from gradquorum.targets.server.protocol.codec import encode
 from gradquorum.targets.server.protocol.memory import as_bytes
 

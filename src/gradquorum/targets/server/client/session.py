@@ -23,17 +23,17 @@ from gradquorum.core.system.forks import at_fork
 from gradquorum.core.system.locks import new_rlock
 from gradquorum.core.system.support import require_processes
 from gradquorum.core.system.threads import KeyLocks, after_other_threads
-from gradquorum.targets.futures import LongWait
-from gradquorum.targets.release import check_release, this_release
-from gradquorum.targets.server.client.connection import Connection
-from gradquorum.targets.server.protocol import messages as m
-from gradquorum.targets.server.protocol.channel import (
+from gradquorum.targets.channel import (
     ANSWER_SECONDS,
     AUTHENTICATE_SECONDS,
     BrokenChannel,
     Channel,
     WrongKey,
 )
+from gradquorum.targets.futures import LongWait
+from gradquorum.targets.release import check_release, this_release
+from gradquorum.targets.server.client.connection import Connection
+from gradquorum.targets.server.protocol import messages as m
 from gradquorum.targets.server.protocol.codec import FROM_SERVER, encode, encode_request, from_overviews, to_error
 from gradquorum.targets.server.protocol.keys import check_key, find_key, known_key, remember_key
 from gradquorum.targets.server.protocol.paths import as_path

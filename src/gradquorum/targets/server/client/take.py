@@ -14,11 +14,11 @@ from typing import Any, Generic, TypeVar
 from gradquorum.core.accumulator.control import IsClosed
 from gradquorum.core.system.locks import new_lock
 from gradquorum.core.system.threads import Daemon, SignalSafeEvent
+from gradquorum.targets.channel import BrokenChannel
 from gradquorum.targets.futures import try_to_resolve
 from gradquorum.targets.server.client.connection import Connection
 from gradquorum.targets.server.client.session import Session
 from gradquorum.targets.server.protocol import messages as m
-from gradquorum.targets.server.protocol.channel import BrokenChannel
 from gradquorum.targets.server.protocol.codec import encode
 from gradquorum.targets.server.protocol.control import to_control
 

@@ -19,6 +19,7 @@ from gradquorum.core.errors import GradQuorumError, InvalidArgumentError, Resour
 from gradquorum.core.inputs.specs import AccumulatorSpec, DenseSpec, Options, SparseSpec
 from gradquorum.core.inputs.staleness import deserialize_policy, serialize_policy
 from gradquorum.core.values.text import from_text, from_worker, to_text, to_worker
+from gradquorum.targets.channel import MAX_MESSAGE_BYTES
 from gradquorum.targets.server.protocol import messages as m
 from gradquorum.targets.status import AccumulatorStatus, Status
 
@@ -45,14 +46,14 @@ def encode_request(message: Struct) -> bytes:
     data = encode(message)
     if len(data) > _ALWAYS_VALID_BYTES:
         try:
-            if len(data) > m.MAX_MESSAGE_BYTES:
+            if len(data) > MAX_MESSAGE_BYTES:
                 raise msgspec.ValidationError(f"{len(data)} bytes")
             FROM_CLIENT.decode(data)
         except msgspec.ValidationError as error:
             raise InvalidArgumentError(
                 f"{type(message).__name__}: the request is too large ({error}), so nothing was sent to the server. It "
                 f"may have at most {m.MAX_TEXT_BYTES} bytes per name or worker, at most {m.MAX_MEMBERS} members, and "
-                f"at most {m.MAX_MESSAGE_BYTES} bytes in total; use shorter names, or several groups"
+                f"at most {MAX_MESSAGE_BYTES} bytes in total; use shorter names, or several groups"
             ) from None
     return data
 

@@ -13,9 +13,9 @@ import stat
 
 from gradquorum.core.errors import AuthenticationError, InvalidArgumentError, UnavailableError, no_descriptor
 from gradquorum.core.system.signals import HeldSignals
+from gradquorum.core.system.sockets import is_from_signal_handler
 from gradquorum.targets.server.protocol.paths import KEY_SUFFIX, no_server_advice
 from gradquorum.targets.server.protocol.routes import followed_route
-from gradquorum.targets.server.protocol.sockets import is_from_signal_handler
 
 _KEY_BYTES = 32
 _MARK = b"gradquorum server\n"

@@ -55,8 +55,6 @@ from gradquorum.core.rounds.records import Overview
 
 VERSION = 4
 """The version of the handshake, which never changes. It makes a server that compares no releases reject the client."""
-MAX_MESSAGE_BYTES = 1 << 20
-"""The maximum length of a request."""
 MAX_TEXT_BYTES = 1 << 18
 MAX_MEMBERS = 4096
 MAX_IDS = 4096

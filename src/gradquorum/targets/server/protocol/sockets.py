@@ -1,35 +1,18 @@
-"""Connects to a server's Unix socket, and closes the connected sockets in a forked child."""
+"""Connects to a server's Unix socket."""
 
 from __future__ import annotations
 
 import socket
 import time
-import weakref
 
 from gradquorum.core.errors import UnavailableError, no_descriptor
 from gradquorum.core.system.clock import monotonic
-from gradquorum.core.system.forks import at_fork
+from gradquorum.core.system.sockets import is_from_signal_handler, sockets
 from gradquorum.targets.server.protocol.paths import no_server_advice
 from gradquorum.targets.server.protocol.routes import followed_route
 
 _DIAL_SECONDS = 30.0
 _REDIAL_SECONDS = 0.01
-
-sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
-"""All connected sockets. A forked child closes them, so that the other side sees EOF when the parent ends."""
-
-
-def _after_fork() -> None:
-    for sock in list(sockets):
-        sock.close()
-
-
-at_fork(after_in_child=_after_fork)
-
-
-def is_from_signal_handler(error: BaseException) -> bool:
-    """Return whether `error` is a TimeoutError from a signal handler. Only a system call's timeout has an errno."""
-    return isinstance(error, TimeoutError) and error.errno is None
 
 
 def dial(path: str) -> socket.socket:

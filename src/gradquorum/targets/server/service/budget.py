@@ -15,7 +15,7 @@ from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.core.system.locks import new_lock, new_rlock
 from gradquorum.core.system.threads import SignalSafeEvent
-from gradquorum.targets.server.protocol.channel import BrokenChannel
+from gradquorum.targets.channel import BrokenChannel
 from gradquorum.targets.server.protocol.memory import SharedMemory
 from gradquorum.targets.server.service.buffers import BufferPool
 from gradquorum.targets.server.service.peer import Peer

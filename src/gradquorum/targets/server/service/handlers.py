@@ -13,8 +13,8 @@ from gradquorum.core.rounds.pacing import StepWait
 from gradquorum.core.rounds.quorum import AllBut
 from gradquorum.core.system.clock import Deadline
 from gradquorum.core.values.text import from_text, to_text
+from gradquorum.targets.channel import BrokenChannel
 from gradquorum.targets.server.protocol import messages as m
-from gradquorum.targets.server.protocol.channel import BrokenChannel
 from gradquorum.targets.server.protocol.codec import from_spec, to_overviews, to_spec
 from gradquorum.targets.server.protocol.control import from_control
 from gradquorum.targets.server.protocol.state import pack, unpack

@@ -8,7 +8,7 @@ from typing import Any
 
 from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.core.system.locks import new_lock
-from gradquorum.targets.server.protocol.channel import HEARTBEAT_SECONDS, BrokenChannel, Channel
+from gradquorum.targets.channel import HEARTBEAT_SECONDS, BrokenChannel, Channel
 from gradquorum.targets.server.protocol.codec import encode
 from gradquorum.targets.server.protocol.messages import Allocate, Apply, Heartbeat
 from gradquorum.targets.server.service.buffers import BufferPool

@@ -25,9 +25,9 @@ from gradquorum.core.system.forks import at_fork
 from gradquorum.core.system.limits import keep_descriptors_available
 from gradquorum.core.system.locks import new_rlock
 from gradquorum.core.system.threads import Daemon, SignalSafeEvent, after_other_threads
+from gradquorum.targets.channel import HEARTBEAT_SECONDS, Channel
 from gradquorum.targets.server.protocol import reentrancy
 from gradquorum.targets.server.protocol.address import Address
-from gradquorum.targets.server.protocol.channel import HEARTBEAT_SECONDS, Channel
 from gradquorum.targets.server.service.budget import MemoryBudget
 from gradquorum.targets.server.service.checkpoints import Checkpoints
 from gradquorum.targets.server.service.connection import Connection

@@ -9,7 +9,7 @@ from gradquorum.core.errors import ClosedError
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.locks import new_lock, new_rlock
-from gradquorum.targets.server.protocol.channel import Channel
+from gradquorum.targets.channel import Channel
 from gradquorum.targets.server.protocol.codec import encode
 from gradquorum.targets.server.protocol.messages import Bye
 from gradquorum.targets.server.service.registry import AccumulatorRegistry, HostedAccumulator

@@ -18,8 +18,8 @@ from gradquorum.core.rounds.stalls import expire
 from gradquorum.core.rounds.waiters import Handle, QueuedTake
 from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.core.values.text import to_worker
+from gradquorum.targets.channel import BrokenChannel, Channel
 from gradquorum.targets.futures import reclaim_abandoned
-from gradquorum.targets.server.protocol.channel import BrokenChannel, Channel
 from gradquorum.targets.server.protocol.codec import FROM_CLIENT, encode
 from gradquorum.targets.server.protocol.layout import result_parts, write, write_file
 from gradquorum.targets.server.protocol.memory import as_bytes

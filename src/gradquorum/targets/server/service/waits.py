@@ -14,7 +14,7 @@ from gradquorum.core.rounds.pacing import StepWait
 from gradquorum.core.rounds.state import AccumulatorState
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.clock import Deadline, monotonic
-from gradquorum.targets.server.protocol.channel import HEARTBEAT_SECONDS, BrokenChannel, Channel
+from gradquorum.targets.channel import HEARTBEAT_SECONDS, BrokenChannel, Channel
 
 T = TypeVar("T")
 

@@ -1,4 +1,6 @@
-"""Framed messages and file descriptors over a Unix socket, with size limits and timeouts.
+"""Framed messages and file descriptors over a socket, with size limits and timeouts.
+
+A server's clients send all their messages this way. A direct connection to a Ray actor uses it for the handshake.
 
 The framing and the authentication handshake are those of `multiprocessing.connection`. The framing is reimplemented
 here for speed. Nothing is ever pickled.
@@ -29,12 +31,12 @@ from gradquorum.core.errors import no_descriptor
 from gradquorum.core.system.clock import monotonic
 from gradquorum.core.system.locks import new_lock, try_acquire
 from gradquorum.core.system.signals import HeldSignals
-from gradquorum.core.system.sockets import AT_ONCE, has_unread
-from gradquorum.targets.server.protocol.messages import MAX_MESSAGE_BYTES
-from gradquorum.targets.server.protocol.sockets import is_from_signal_handler, sockets
+from gradquorum.core.system.sockets import AT_ONCE, has_unread, is_from_signal_handler, sockets
 
 T = TypeVar("T")
 
+MAX_MESSAGE_BYTES = 1 << 20
+"""The maximum length of a request."""
 ANSWER_SECONDS = 30.0
 """The peer is considered dead after this many seconds of silence."""
 AUTHENTICATE_SECONDS = 2.0
@@ -128,7 +130,7 @@ class Channel:
                     self._wait_for_room()
                     self._socket.sendmsg([b"\1"], [rights], AT_ONCE)
         except OSError as error:
-            raise _broken(error) from error
+            raise as_broken(error) from error
 
     def _write(self, data: bytes | memoryview) -> None:
         while True:
@@ -209,7 +211,7 @@ class Channel:
                 self._ahead = data[end:] if len(data) > end else b""
                 return data[_LENGTH.size : end]
         except OSError as error:
-            raise _broken(error) from error
+            raise as_broken(error) from error
         raise BrokenChannel(f"a message is too long: {length} bytes")
 
     def _read(self, size: int) -> bytes:
@@ -248,7 +250,7 @@ class Channel:
         try:
             self._wait_for_data()
         except OSError as error:
-            raise _broken(error) from error
+            raise as_broken(error) from error
         with HeldSignals() as signals:
             signals.hold()  # No object owns the descriptor, so Ctrl-C would leak it, along with its memory.
             descriptor = self._read_descriptor()
@@ -262,7 +264,7 @@ class Channel:
             size = socket.CMSG_LEN(array.array("i").itemsize)
             byte, rights, _, _ = self._socket.recvmsg(1, size, socket.MSG_CMSG_CLOEXEC)
         except OSError as error:
-            raise _broken(error) from error
+            raise as_broken(error) from error
         if not byte:
             raise BrokenChannel("the connection was closed")
         if not rights:  # Linux drops the descriptor if the process is at its limit.
@@ -324,7 +326,7 @@ class Channel:
         except AuthenticationError as error:
             raise WrongKey("the authentication key is wrong") from error
         except AssertionError as error:
-            raise _broken(error) from error
+            raise as_broken(error) from error
 
     def shut_down(self, how: int = socket.SHUT_RDWR) -> None:
         """Shut the socket down: receivers on both sides see EOF."""
@@ -345,7 +347,7 @@ class Channel:
             pass
 
 
-def _broken(error: BaseException) -> BrokenChannel:
+def as_broken(error: BaseException) -> BrokenChannel:
     """Convert an I/O error to `BrokenChannel`, but re-raise an error from the program's signal handler."""
     if is_from_signal_handler(error):
         raise error
