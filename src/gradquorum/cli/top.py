@@ -113,6 +113,8 @@ def _screen(status: Status, height: int | None) -> RenderableType:
         first, *others = table_lines(summarize(seen.recording), max_workers)
         if seen.num_failed_saves and seen.save_error is None:
             first += f"; {seen.num_failed_saves} earlier saves failed"
+        if seen.num_direct is not None:
+            first += f"; direct connections: {seen.num_direct}" if seen.num_direct else "; calls go through Ray"
         parts.append(Text.assemble("\n", (_accumulator_label(name), "bold"), f": {first}"))
         parts += [Text(line, no_wrap=True) for line in others]
     return Group(*parts)
@@ -167,6 +169,7 @@ def _accumulator_as_json(status: AccumulatorStatus) -> dict[str, Any]:
         "missing": [_json_name(worker) for worker in seen.missing],
         "num_failed_saves": status.num_failed_saves,
         "save_error": status.save_error,
+        "num_direct_connections": status.num_direct,
         **figures,
         "stale_share": stats.stale_share,
         "slowest": None if stats.slowest is None else _json_name(stats.slowest.name),

@@ -14,9 +14,10 @@ from gradquorum.pool.backend import AbstractBackend, Events
 from gradquorum.pool.pickling import decode, encode
 from gradquorum.pool.worker import Parcel, Request, Worker
 from gradquorum.targets.ray.cluster import connected_ray, connection
-from gradquorum.targets.ray.protocol.pieces import PIECE_BYTES, split
 from gradquorum.targets.ray.shutdown import while_connected
 
+_PIECE_BYTES = 100_000
+"""Ray sends an argument of up to this size with the call itself."""
 _MAX_PIECES = 64
 """The maximum number of small arguments into which a request is split. A larger request is sent as one argument.
 
@@ -106,7 +107,9 @@ class ActorBackend(AbstractBackend):
     @while_connected
     def send(self, worker: int, request: Request) -> None:
         head = encode((request.task, request.further, request.program, request.job is not None, list(request.parcels)))
-        pieces = split(head) if len(head) <= _MAX_PIECES * PIECE_BYTES else [head]
+        pieces = [head]
+        if len(head) <= _MAX_PIECES * _PIECE_BYTES:
+            pieces = [head[start : start + _PIECE_BYTES] for start in range(0, len(head), _PIECE_BYTES)]
         contents = [
             self._as_argument(parcel) for parcel in (*request.parcels.values(), request.job) if parcel is not None
         ]
@@ -114,7 +117,7 @@ class ActorBackend(AbstractBackend):
 
     def _as_argument(self, parcel: Parcel) -> Any:
         """Return a small parcel's content, or a reference to a large parcel in the object store."""
-        if parcel.reference is None and len(parcel.content) > PIECE_BYTES:
+        if parcel.reference is None and len(parcel.content) > _PIECE_BYTES:
             parcel.reference = self._ray.put(parcel.content)
         return parcel.content if parcel.reference is None else parcel.reference
 

@@ -306,23 +306,23 @@ class Channel:
         except OSError:
             return True
 
-    def challenge(self, key: bytes) -> None:
-        """Authenticate as the server. The client proves that it knows the key, and then the server does.
+    def challenge(self, key: bytes, server_key: bytes | None = None) -> None:
+        """Authenticate as the server. The client proves that it knows `key`, and then the server proves its own.
 
         Raises:
             BrokenChannel: the client does not know the key.
         """
-        self._prove(key, connection.deliver_challenge, connection.answer_challenge)
+        self._prove(connection.deliver_challenge, key)
+        self._prove(connection.answer_challenge, server_key or key)
 
-    def authenticate(self, key: bytes) -> None:
+    def authenticate(self, key: bytes, server_key: bytes | None = None) -> None:
         """Authenticate as the client: the counterpart of `challenge`."""
-        self._prove(key, connection.answer_challenge, connection.deliver_challenge)
+        self._prove(connection.answer_challenge, key)
+        self._prove(connection.deliver_challenge, server_key or key)
 
-    def _prove(self, key: bytes, *steps: Callable[[Any, bytes], None]) -> None:
-        adapter = _HandshakeAdapter(self)
+    def _prove(self, step: Callable[[Any, bytes], None], key: bytes) -> None:
         try:
-            for step in steps:
-                step(adapter, key)
+            step(_HandshakeAdapter(self), key)
         except AuthenticationError as error:
             raise WrongKey("the authentication key is wrong") from error
         except AssertionError as error:

@@ -27,6 +27,8 @@ class AccumulatorStatus(NamedTuple):
     num_failed_saves: int
     save_error: str | None
     """The error of the last save, or None if it succeeded."""
+    num_direct: int | None = None
+    """The number of direct connections to the coordinator, or None unless the accumulator is on Ray."""
 
 
 def status_of(state: AccumulatorState, num_failed_saves: int = 0, save_error: str | None = None) -> AccumulatorStatus:

@@ -8,6 +8,7 @@ Each layer imports only from the layers below it:
 * `coordinator`: accepts gradients and answers `take_grad` calls, using only the gradients' metadata.
 * `shard`: holds the rows of gradients and does the arithmetic.
 * `tables`: a shard's part of the tables that `gradquorum.Parameters` stores and trains.
+* `direct`: TCP connections that carry the calls of a step, in place of Ray's calls.
 * `protocol`, `cluster`, `options`: messages, access to Ray, and `gradquorum.ray.Target`.
 
 After each `take_grad`, the coordinator stores a copy of its state on every shard. When an actor dies, the accumulator

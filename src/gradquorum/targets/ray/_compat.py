@@ -98,16 +98,17 @@ def held_unpickling_lock() -> Any:
     return None
 
 
-def wrap_disconnect(wrapper: Callable[[Callable[[], None]], None]) -> None:
-    """Make `ray.shutdown` call `wrapper(disconnect)` instead of its own `disconnect`. Ray has no hook for this."""
+def wrap_disconnect(wrapper: Callable[[Callable[[], None]], None]) -> bool:
+    """Make `ray.shutdown` call `wrapper(disconnect)` instead of its own `disconnect`. Return whether that worked."""
     disconnect = _optional("ray._private.worker:disconnect", _UNSAFE_SHUTDOWN)
     if disconnect is None:
-        return
+        return False
 
     def wrapped(*arguments: object, **options: object) -> None:
         wrapper(lambda: disconnect(*arguments, **options))
 
     vars(sys.modules["ray._private.worker"])["disconnect"] = wrapped
+    return True
 
 
 def hide_core_worker() -> None:

@@ -45,7 +45,7 @@ from gradquorum.targets.ray.client.unpickling import attach_unpickled
 from gradquorum.targets.ray.cluster import connected_ray
 from gradquorum.targets.ray.options import Target
 from gradquorum.targets.ray.protocol.messages import Detached, Opened, Published
-from gradquorum.targets.ray.protocol.sharding import owned_copy
+from gradquorum.targets.ray.protocol.sharding import owned
 
 T = TypeVar("T")
 
@@ -221,7 +221,7 @@ class ActorClient(AbstractClient):
         self._taker.reclaim()
         self.check_open()
         state = self._session.ask(self._session.coordinator.state, self._number)
-        return {name: owned_copy(array, np.dtype(array.dtype.str)) for name, array in state.items()}
+        return {name: owned(array, np.dtype(array.dtype.str)) for name, array in state.items()}
 
     def load_state(self, state: Mapping[str, Any]) -> None:
         self._taker.reclaim()

@@ -44,8 +44,8 @@ class _Submitted(NamedTuple):
     future: PendingApply
 
 
-_Sent = tuple[list[_Submitted], int, OfferCall | None, list[Any]]
-"""A batch, its incarnation, its call to the coordinator (None if not sent) and its calls to the shards."""
+_Sent = tuple[list[_Submitted], int, OfferCall | None]
+"""A batch, its incarnation, and its call to the coordinator, or None if it was not offered."""
 
 
 class SubmittingClient:
@@ -118,13 +118,13 @@ class SubmittingClient:
                 self._finish(*sent.popleft())
 
     def _send(self, taken: list[_Submitted]) -> _Sent:
-        seen, call, put_calls = self._session.incarnation, None, list[Any]()
+        seen, call = self._session.incarnation, None
         # If this call fails, `_finish` sends each gradient separately, so that each gets its own error.
         with contextlib.suppress(Exception):
-            call = self._sender.send_together(seen, [one.prepared for one in taken], put_calls)
-        return taken, seen, call, put_calls
+            call = self._sender.send_together(seen, [one.prepared for one in taken])
+        return taken, seen, call
 
-    def _finish(self, taken: list[_Submitted], seen: int, call: OfferCall | None, put_calls: list[Any]) -> None:
+    def _finish(self, taken: list[_Submitted], seen: int, call: OfferCall | None) -> None:
         """Resolve the futures of a batch. A gradient that got no reply is retried separately."""
         answers: list[Answer] | None = None
         unsaved: UnavailableError | None = None
@@ -138,9 +138,8 @@ class SubmittingClient:
                     # Despite this error, the gradients may have been accepted. For example, the coordinator may have
                     # failed only afterward, while writing a checkpoint.
                     unsaved = error
-            except Exception:
-                if not self._sender.may_have_arrived(put_calls):
-                    call = None
+            except Exception:  # The call was lost.
+                pass
         for i, one in enumerate(taken):
             options = one.prepared.options
             try:

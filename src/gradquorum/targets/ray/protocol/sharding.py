@@ -2,35 +2,17 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from gradquorum.core.inputs.specs import AccumulatorSpec, DenseSpec
-from gradquorum.targets.ray.protocol.pieces import MAX_INLINE_BYTES
+from gradquorum.core.engine.partition import aligned
 
+SMALL_BYTES = 100_000
+"""Ray sends a message of up to about this size without its object store. An array of this size is cheap to copy."""
 _INT64 = np.dtype(np.int64)
-
-
-def holds_rows(spec: AccumulatorSpec, num_shards: int, resources: Mapping[str, object]) -> bool:
-    """Return whether the coordinator of a new accumulator should hold and merge the gradients, in place of a shard.
-
-    That saves a call for each gradient. Large dense gradients gain nothing, and a dense member of unknown shape may be
-    large. A user who passes `resources` has chosen the node for the rows. A user who sets `max_bytes` expects rounds
-    to fill the object store, which then has no room for the merged rows that an update sends to the shard.
-    """
-    if num_shards > 1 or resources or spec.options.max_bytes is not None:
-        return False
-    dense_bytes = 0
-    for member in spec.members.values():
-        if isinstance(member, DenseSpec):
-            if not member.shape or None in member.shape:
-                return False
-            dense_bytes += math.prod(member.shape) * member.dtype.itemsize  # type: ignore[arg-type]  # No None is left.
-    return dense_bytes <= MAX_INLINE_BYTES
 
 
 def dense_shard(member: int, num_shards: int) -> int:
@@ -38,14 +20,30 @@ def dense_shard(member: int, num_shards: int) -> int:
     return member % num_shards
 
 
-def owned_copy(array: NDArray[Any], dtype: np.dtype[Any]) -> NDArray[Any]:
-    """Return a writable copy of an array from Ray.
+def owned(array: NDArray[Any], dtype: np.dtype[Any]) -> NDArray[Any]:
+    """Return an array from a reply as one that the user may change and keep. A large, writable one is not copied.
 
-    The copy has the given `dtype` object, because an unpickled dtype would fail an `is` comparison with NumPy's own.
+    The result has the given `dtype` object, because an unpickled dtype would fail an `is` comparison with NumPy's own.
     """
+    if array.nbytes > SMALL_BYTES and array.flags.writeable:
+        return array.view(dtype)
     copied = np.empty(array.shape, dtype)
     copied[...] = array
     return copied
+
+
+def owned_copies(views: Mapping[str, NDArray[Any]]) -> dict[str, NDArray[Any]]:
+    """Copy arrays. The large ones share one allocation, which is twice as fast to fill because it gets huge pages.
+
+    A small array gets its own allocation, so that a caller who keeps a bias does not keep the whole model.
+    """
+    sizes = {name: aligned(view.nbytes) for name, view in views.items() if view.nbytes > SMALL_BYTES}
+    memory, copies, offset = np.empty(sum(sizes.values()), np.uint8), {}, 0
+    for name, view in views.items():
+        copies[name] = np.ndarray(view.shape, view.dtype.char, memory[offset:] if name in sizes else None)
+        copies[name][...] = view
+        offset += sizes.get(name, 0)
+    return copies
 
 
 def join_results(
@@ -57,7 +55,7 @@ def join_results(
     """
     if len(results) == 1:
         indices, values, counts = results[0]
-        return owned_copy(indices, _INT64), owned_copy(values, dtype), owned_copy(counts, _INT64)
+        return owned(indices, _INT64), owned(values, dtype), owned(counts, _INT64)
     together = np.concatenate([indices for indices, _, _ in results])
     order = np.argsort(together, kind="stable")  # Each shard's ids are sorted, which makes a stable sort fast.
     position = np.empty(len(order), np.intp)
@@ -69,4 +67,4 @@ def join_results(
         at = position[begin : begin + len(ids)]
         values[at], counts[at] = rows, touched
         begin += len(ids)
-    return owned_copy(together[order], _INT64), values, counts
+    return owned(together[order], _INT64), values, counts

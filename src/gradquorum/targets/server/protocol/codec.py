@@ -162,7 +162,7 @@ def from_json(text: str) -> AccumulatorSpec:
 def to_overviews(status: Status) -> m.Overviews:
     """Encode a server's status. The status contains an overview of each running accumulator."""
     accumulators = []
-    for name, (overview, recording, num_failed_saves, save_error) in status.accumulators.items():
+    for name, (overview, recording, num_failed_saves, save_error, _) in status.accumulators.items():
         workers, missing = tuple(map(to_worker, overview.workers)), tuple(map(to_worker, overview.missing))
         overview, error = overview._replace(workers=(), missing=()), None if save_error is None else to_text(save_error)
         accumulators.append(

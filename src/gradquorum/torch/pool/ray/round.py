@@ -10,7 +10,7 @@ from gradquorum.api.parameters import Parameters, store_of
 from gradquorum.core.accumulator.control import RollBack
 from gradquorum.tables.optimizers import RowOptimizer
 from gradquorum.targets.ray.client.store import ShardStore
-from gradquorum.targets.ray.protocol.parameters import MemberStep
+from gradquorum.targets.ray.protocol.parameters import MemberStep, pack_optimizer
 from gradquorum.torch.gradients import apply_grad, take_grad
 from gradquorum.torch.weights.ray import RayTableGradient, reporting_deaths
 
@@ -152,4 +152,4 @@ class TableRound:
 
 def _member_step(optimizer: RowOptimizer, factor: float) -> MemberStep:
     """Return the request to update one table, with its gradient scaled by `factor`."""
-    return MemberStep(optimizer.learning_rate(0), None if factor == 1 else factor, optimizer)
+    return MemberStep(optimizer.learning_rate(0), None if factor == 1 else factor, pack_optimizer(optimizer))
