@@ -11,7 +11,7 @@ from benchmarks.ray_step.chief import Chief
 from benchmarks.ray_step.pool import with_pool
 from benchmarks.step.models import Towers
 from benchmarks.step.setup import WARM_UP, Comparison
-from gradquorum.targets.ray.local_cluster import local_cluster
+from gradquorum.ray import local_cluster
 
 
 def parse() -> argparse.Namespace:

@@ -16,6 +16,7 @@ import numpy as np
 import ray
 
 import gradquorum as gq
+from benchmarks.harness.ray_actors import SHARD, actors_of
 from benchmarks.ray_step.actors import INIT, TABLES, Bare, Step, Worker, specs_of
 from benchmarks.ray_step.blocks import Block, name_of
 from benchmarks.step.models import DIM
@@ -45,7 +46,7 @@ class Chief:
     def with_parameters(self, num_required: int, num_shards: int) -> Callable[[int], Block]:
         """Return the function that runs a block with `gq.Parameters`."""
         name, sync = self._open(num_required, num_shards, gq.optim.Adagrad(self._comparison.lr))
-        return functools.partial(self._measure, functools.partial(self._train, name, sync), _actors_of(name))
+        return functools.partial(self._measure, functools.partial(self._train, name, sync), actors_of(name))
 
     def memory(self, num_shards: int) -> dict[str, int]:
         """Train for one block and save. Return the maximum resident bytes among the processes of each role."""
@@ -57,7 +58,7 @@ class Chief:
         name, sync = self._open(self._comparison.num_workers, num_shards, optimizer)
         idle = [_start(Idle)]
         self._train(name, sync, 0)
-        shards = _actors_of(name)["shard"]
+        shards = actors_of(name)[SHARD]
         training = _resident_bytes(shards, "VmRSS")
         with tempfile.TemporaryDirectory() as folder:
             sync.params.save(folder)
@@ -120,14 +121,6 @@ def _block_of(steps: list[Step], num_steps: int) -> Block:
 
 def _start(kind: type, *arguments: Any) -> Any:
     return ray.remote(kind).options(num_cpus=0).remote(*arguments)
-
-
-def _actors_of(shared_name: str) -> Roles:
-    roles: Roles = {"shard": [], "coordinator": []}
-    for one in ray.util.list_named_actors(all_namespaces=True):
-        if shared_name in one["name"]:
-            roles["shard" if ":shard:" in one["name"] else "coordinator"].append(ray.get_actor(**one))
-    return roles
 
 
 def _call_in(actors: list[Any], function: Callable[[], Any]) -> list[Any]:

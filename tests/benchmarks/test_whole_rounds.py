@@ -10,6 +10,7 @@ import pytest
 from benchmarks.accumulator.whole_rounds import benchmark, sums, timing
 from benchmarks.accumulator.whole_rounds.sums import numpy_sum
 from benchmarks.harness.network import is_confined
+from benchmarks.harness.ray_actors import COORDINATOR, SHARD
 from benchmarks.pages import readme
 from gradquorum.core.engine import available_engines
 
@@ -94,11 +95,12 @@ def test_gloo_gives_the_sum():
 
 @pytest.mark.ray
 @pytest.mark.usefixtures("ray_cluster")
-def test_systems_on_ray_give_the_sum_and_the_coordinator_has_a_clock():
+def test_systems_on_ray_give_the_sum_and_each_actor_has_a_clock():
     from benchmarks.accumulator.whole_rounds import on_ray
 
     crowded = benchmark.case_of(5, 16, 4)  # Its workers share the two processes.
     with on_ray.workers(2) as start:
         assert list(benchmark.compare_on_ray(CASE, ENGINE, ONCE, start)) == ["ours", "one actor"]
-        with benchmark.on_coordinator(crowded, ENGINE, start) as (rounds, clock):
-            assert timing.alternate({"ours": rounds}, crowded, ONCE, clock)["ours"][0] > 0
+        for role in COORDINATOR, SHARD:
+            with benchmark.on_actor(crowded, ENGINE, role, start) as (rounds, clock):
+                assert timing.alternate({"ours": rounds}, crowded, ONCE, clock)["ours"][0] > 0

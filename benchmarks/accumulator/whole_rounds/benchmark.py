@@ -18,6 +18,7 @@ from benchmarks.accumulator.whole_rounds.sums import Sum, numpy_sum
 from benchmarks.accumulator.whole_rounds.timing import Clock, Turns, alternate, waiting_load
 from benchmarks.harness import tuning
 from benchmarks.harness.network import is_confined
+from benchmarks.harness.ray_actors import COORDINATOR, SHARD
 from benchmarks.harness.report import Figure, Options, Report, figures_tables
 from benchmarks.pool_cost.processes import cpu_seconds
 
@@ -44,7 +45,7 @@ NUMS_BUSY, NUM_WAITING = (8, 256), 96
 Times = dict[str, list[float]]
 """The seconds per round in each turn, by system."""
 Host = Callable[[Case, str], contextlib.AbstractContextManager[tuple[systems.Rounds, Clock]]]
-"""A function that creates an accumulator. It gives its rounds, and the CPU clock of the process that has its state."""
+"""A function that creates an accumulator. It gives its rounds, and the CPU clock of one process that serves it."""
 
 
 def missing() -> dict[str, str]:
@@ -71,7 +72,8 @@ def run(options: Options) -> Report:
         times[SERVER][case.name] = call_tuned(compare_processes, case, engine, turns, with_gloo, best[case.name])
     costs = {SERVER: call_tuned(measure_costs, on_server, engine, long_turns)}
     if RAY not in skipped:
-        times[RAY], costs["Ray's coordinator"] = call_tuned(_measure_ray, engine, long_turns, best)
+        times[RAY], costs_on_ray = call_tuned(_measure_ray, engine, long_turns, best)
+        costs |= costs_on_ray
     figures = [*round_figures(times), *cost_figures(costs)]
     chosen = {name: sum_of.__name__ for name, sum_of in best.items()}
     lines = [*skipped.values(), f"the rivals' sums: {chosen}", figures_tables(figures)]
@@ -113,7 +115,8 @@ def _measure_ray(engine: str, turns: Turns, best: dict[str, Sum]) -> tuple[dict[
 
     with gq.ray.local_cluster(num_cpus=2, object_store_memory=1 << 30), on_ray.workers(NUM_RAY_PROCESSES) as start:
         times = {case.name: compare_on_ray(case, engine, turns, start, best[case.name]) for case in RAY_CASES}
-        return times, measure_costs(partial(on_coordinator, start=start), engine, turns)
+        hosts = {f"Ray's {role}": partial(on_actor, role=role, start=start) for role in (COORDINATOR, SHARD)}
+        return times, {name: measure_costs(host, engine, turns) for name, host in hosts.items()}
 
 
 @contextlib.contextmanager
@@ -123,11 +126,11 @@ def on_server(case: Case, engine: str) -> Iterator[tuple[systems.Rounds, Clock]]
 
 
 @contextlib.contextmanager
-def on_coordinator(case: Case, engine: str, start: systems.Start) -> Iterator[tuple[systems.Rounds, Clock]]:
+def on_actor(case: Case, engine: str, role: str, start: systems.Start) -> Iterator[tuple[systems.Rounds, Clock]]:
     from benchmarks.accumulator.whole_rounds import on_ray
 
     with systems.accumulator(case, engine, "ray") as acc:
-        process = on_ray.coordinator_process(case.name)
+        process = on_ray.process_of(case.name, role)
         yield systems.rounds_of(acc, case, start), lambda: cpu_seconds([process])[process]
 
 

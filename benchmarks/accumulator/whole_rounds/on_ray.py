@@ -14,7 +14,7 @@ import ray
 from benchmarks.accumulator.cases import Case, Gradient
 from benchmarks.accumulator.whole_rounds.sums import Sum
 from benchmarks.accumulator.whole_rounds.systems import TIMEOUT, Rounds, Start, accumulator, rounds_of
-from gradquorum.targets.ray.cluster import actor_name
+from benchmarks.harness.ray_actors import actors_of
 
 
 class _Runner:
@@ -49,9 +49,10 @@ def ours(case: Case, engine: str, start: Start) -> Rounds:
     yield from rounds_of(accumulator(case, engine, "ray"), case, start)
 
 
-def coordinator_process(shared_name: str) -> int:
-    """Return the process id of an accumulator's coordinator."""
-    return ray.get(ray.get_actor(**actor_name(shared_name)).__ray_call__.remote(lambda _: os.getpid()))
+def process_of(shared_name: str, role: str) -> int:
+    """Return the process id of an accumulator's coordinator, or of its only shard."""
+    (actor,) = actors_of(shared_name)[role]
+    return ray.get(actor.__ray_call__.remote(lambda _: os.getpid()))
 
 
 class _Summer:
