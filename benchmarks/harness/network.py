@@ -9,6 +9,11 @@ _IDLE_TUNNELS = {"erspan0", "gre0", "gretap0", "ip6_vti0", "ip6gre0", "ip6tnl0",
 """Some kernels add these to every namespace. They lead nowhere without another interface."""
 
 
+def interfaces() -> set[str]:
+    """Return the names of the network interfaces that could carry this process's packets."""
+    return {name for _, name in socket.if_nameindex()} - _IDLE_TUNNELS
+
+
 def is_confined() -> bool:
     """Return whether this process has no network but loopback."""
-    return sys.platform == "linux" and {name for _, name in socket.if_nameindex()} - _IDLE_TUNNELS == {"lo"}
+    return sys.platform == "linux" and interfaces() == {"lo"}

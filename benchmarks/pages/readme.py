@@ -46,6 +46,7 @@ _ROUNDS_ON_RAY = Source("whole_rounds", column="ours vs. one actor")
 _STEPS_ON_RAY = (
     Source("dense_steps", column="ours vs. one actor"),
     Source("ray_step", column="ours / bare actor", is_inverse=True),
+    Source("ray_hosts", column="ours vs. one actor"),
 )
 _DROP_IN_STEPS = Source("session_steps", column="ours vs. .*"), Source("tf_cluster", column="speedup")
 _PYTORCH_RUNS = Source("real_data", "(?!.*recipe).*", f"vs. {TUNED}")  # This leaves out the program that we edited.
@@ -64,6 +65,8 @@ OVERVIEW: Rows = [
     ("whole rounds on one machine", "queues or pipes", [_LOCAL_ROUNDS]),
     ("dense steps on a server", "Gloo", [Source("dense_steps", column="ours vs. Gloo")]),
     ("rounds and steps on Ray", "one bare actor", [_ROUNDS_ON_RAY, *_STEPS_ON_RAY]),
+    ("steps on Ray with `direct=False`", "one bare actor", [Source("ray_hosts", column="`direct=False` vs. .*")]),
+    ("steps on Ray", "Gloo", [Source("ray_hosts", column="ours vs. Gloo")]),
     ("the drop-in alone", "TensorFlow", [Source("drop_in", column="(eager|`tf.function`|session) vs. .*")]),
     ("the drop-in: training steps", "TensorFlow", _DROP_IN_STEPS),
     ("the drop-in: checkpoints with data", "without gradquorum", [Source("tf_checkpoint", corner="speedup")]),
