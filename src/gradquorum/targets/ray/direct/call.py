@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import math
 from collections.abc import Callable, Generator, Sequence
 from typing import Any, Protocol
@@ -11,6 +12,7 @@ from gradquorum.core.system.clock import monotonic
 from gradquorum.targets.channel import BrokenChannel
 from gradquorum.targets.ray.direct.frames import REPLIES, AskRay, Connection
 from gradquorum.targets.ray.direct.listener import Forgotten, Listener
+from gradquorum.targets.ray.protocol.messages import Failure
 
 SILENCE_SECONDS = 1.0
 """After this much silence, a caller waits for the reply in a call through Ray, which fails if the actor dies."""
@@ -87,7 +89,9 @@ class DirectCall:
                 self._probe()
             elif monotonic() >= until:
                 raise GetTimeoutError(f"no answer within {timeout} s")
-        return self._answer[0]
+        answer = self._answer[0]
+        # Return a copy of an error, because its traceback will refer to this call. That would be a reference cycle.
+        return Failure(copy.copy(answer.error)) if isinstance(answer, Failure) else answer
 
     def __await__(self) -> Generator[Any, None, object]:
         while not self._answer:
@@ -155,13 +159,18 @@ async def _poll(connection: Connection, seconds: float) -> bool:
     """Do the same as `Connection.poll` without blocking the event loop."""
     if connection.poll(0):
         return True
-    loop, woken = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    woken: asyncio.Future[bool] = loop.create_future()
+
+    def wake(is_ready: bool) -> None:
+        if not woken.done():
+            woken.set_result(is_ready)
+
     watch, stop = (loop.add_writer, loop.remove_writer) if connection.unsent else (loop.add_reader, loop.remove_reader)
-    watch(connection.descriptor, woken.set)
-    timer = loop.call_later(seconds, woken.set)
+    watch(connection.descriptor, wake, True)
+    timer = loop.call_later(seconds, wake, False)
     try:
-        await woken.wait()
+        return await woken
     finally:
         timer.cancel()
         stop(connection.descriptor)
-    return connection.poll(0)

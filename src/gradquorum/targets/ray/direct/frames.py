@@ -43,6 +43,7 @@ SHARD_METHODS: dict[str, object] = {
     "free": tuple[list[m.Key]],
     "record": tuple[m.RollbackPoint],
     "merge": tuple[int, _Plans],
+    "compact": tuple[int, _Plans, m.Key, float | None],
     "lookup": tuple[p.Lookup, m.Stamp, float | None, bool],
     "reserve": tuple[int, _Plans],
     "norm": tuple[int, _Plans],
@@ -57,14 +58,14 @@ class AskRay(NamedTuple):
 
 
 _PLAIN = AskRay, type(None), bool, int, bytes, Norm, Update, SkippedUpdate
-_RECORDS = m.Aborted, m.Detached, m.MergedRows, m.Published, p.Found, p.LearningRatesNeeded
+_RECORDS = m.Aborted, m.Compacted, m.Detached, m.MergedRows, m.Published, p.Found, p.LearningRatesNeeded
 REPLIES: dict[type, object] = {one: one for one in (*_PLAIN, *_RECORDS)} | {dict: dict[str, float]}
 """The classes of the replies that a connection can carry, with their types on the wire."""
 
 MAX_FRAME_BYTES = 1 << 30
 _HEADER = struct.Struct("<QQQ")
 """A frame's kind, the end of its msgpack, and its size. The kind is the position of a method or of a reply's class."""
-_FIRST_READ_BYTES = 1 << 12
+_FIRST_READ_BYTES = 1 << 16
 _MAX_PARTS = 1024
 """The most buffers that one `sendmsg` accepts."""
 _PADDING = bytes(ALIGNMENT)
@@ -84,7 +85,9 @@ def encode(kind: int, message: object, max_bytes: int = MAX_FRAME_BYTES) -> Fram
             raise TypeError
         begin, size = offset, array.nbytes
         offset += aligned(size)
-        frame.extend((array.ravel().view(np.uint8), _PADDING[: offset - begin - size]))
+        frame.append(array.ravel().view(np.uint8))
+        if size % ALIGNMENT:
+            frame.append(_PADDING[size % ALIGNMENT :])
         return _name_of(array.dtype), array.shape, begin
 
     try:
@@ -92,8 +95,9 @@ def encode(kind: int, message: object, max_bytes: int = MAX_FRAME_BYTES) -> Fram
     except (TypeError, OverflowError, UnicodeError):
         return None
     end = _HEADER.size + len(text)
-    size = aligned(end) + offset
-    frame[0] = _HEADER.pack(kind, end, size) + text + _PADDING[: aligned(end) - end]
+    padding = _PADDING[: -end % ALIGNMENT]
+    size = end + len(padding) + offset
+    frame[0] = _HEADER.pack(kind, end, size) + text + padding
     return frame if size <= max_bytes else None
 
 
