@@ -166,6 +166,8 @@ class _Pool:
 def _dial(announcement: Announcement) -> Line:
     sock = socket.create_connection((announcement.host, announcement.port), AUTHENTICATE_SECONDS)
     channel = Channel(sock, _RETRY_SECONDS)
+    # In a reference cycle, the socket could otherwise be finalized before the channel, and warn that it is open.
+    weakref.finalize(channel, sock.close).atexit = False
     channel.authenticate(*announcement.keys)
     name = channel.receive(64)
     return Line(Connection(channel, sock, tuple(REPLIES.values())), name)
