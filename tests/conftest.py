@@ -25,6 +25,7 @@ from gradquorum.targets.ray.local_cluster import local_cluster
 from gradquorum.targets.ray.options import Target
 from tests.interpreters import RAY, TORCH, disable_fork_servers, preloaded, share_fork_servers
 from tests.support import TARGETS, TIMEOUT, available_engines, servers
+from tests.targets.ray import paths
 from tests.targets.ray.support import silence_sessions
 
 pytest_plugins = ["pytester", "tests.tiers", "tests.systems.selection"]
@@ -34,9 +35,10 @@ GUARANTEE_TESTS = [
     Path(__file__).parent / "targets/ray/test_durability.py",
     Path(__file__).parent / "targets/ray/test_failures.py",
     Path(__file__).parent / "targets/ray/test_interrupt.py",
+    Path(__file__).parent / "targets/ray/test_paths.py",
     Path(__file__).parent / "targets/ray/test_pipelines_shards_and_watch.py",
 ]
-"""On Ray, these run on the default target, whose coordinator holds the rows. `--several-shards` repeats them."""
+"""On Ray, these run on the default target, with direct calls. `--through-ray` repeats them on the other path."""
 
 settings.register_profile(
     "quick", max_examples=150, stateful_step_count=40, derandomize=True, deadline=None, print_blob=True,
@@ -83,7 +85,7 @@ def pytest_addoption(parser):
     parser.addoption("--require-all", action="store_true", help="count a skipped test as failed")
     parser.addoption("--no-fork-server", action="store_true", help="start each program in a new interpreter")
     parser.addoption(
-        "--several-shards", action="store_true", help="run only Ray's cases of the default target, but on two shards"
+        "--through-ray", action="store_true", help="run only Ray's guarantees, on two shards with direct=False"
     )
 
 
@@ -114,17 +116,16 @@ def pytest_collection():
         gc.enable()
 
 
-def _is_for_default_target(case):
-    from tests.tiers import target_of  # pytest must be the first to import a plugin.
-
-    uses_shards = "ray_shards" in case.fixturenames or target_of(case) == "ray"
-    return uses_shards and any(case.path.is_relative_to(path) for path in GUARANTEE_TESTS)
+def _is_guarantee_on_ray(case):
+    return case.get_closest_marker("ray") is not None and any(
+        case.path.is_relative_to(path) for path in GUARANTEE_TESTS
+    )
 
 
 def pytest_collection_modifyitems(config, items):
-    if config.getoption("--several-shards"):
-        config.hook.pytest_deselected(items=[case for case in items if not _is_for_default_target(case)])
-        items[:] = filter(_is_for_default_target, items)
+    if config.getoption("--through-ray"):
+        config.hook.pytest_deselected(items=[case for case in items if not _is_guarantee_on_ray(case)])
+        items[:] = filter(_is_guarantee_on_ray, items)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -205,6 +206,7 @@ def ray_cluster():
             ray = stack.enter_context(local_cluster(num_cpus=3, object_store_memory=256 << 20))
             # The log monitor polls every actor's log ten times a second, and no test reads its output.
             ray._private.worker._global_node.kill_log_monitor()
+        ray.cloudpickle.register_pickle_by_value(paths)  # Ray's workers cannot import the tests.
         yield ray
         with warnings.catch_warnings(action="ignore", category=ResourceWarning):  # Ray 2.41 leaves children unreaped.
             stack.close()
@@ -219,10 +221,18 @@ def ray_pool(ray_cluster):
     return pool.Pool(ray_cluster)
 
 
+@pytest.fixture(autouse=True)
+def _ray_path(request):
+    """Keep a test of a guarantee on one path. Other tests change paths as a user's program does."""
+    is_direct = not request.config.getoption("--through-ray")
+    with paths.only(direct=is_direct) if _is_guarantee_on_ray(request.node) else contextlib.nullcontext():
+        yield
+
+
 @pytest.fixture
 def ray_shards(request):
     """Return the number of shards of an accumulator on Ray, unless the test chooses."""
-    if _is_for_default_target(request.node) and not request.config.getoption("--several-shards"):
+    if _is_guarantee_on_ray(request.node) and not request.config.getoption("--through-ray"):
         return Target().num_shards
     return 2
 

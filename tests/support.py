@@ -357,7 +357,7 @@ def _failing_joins(error, left):
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(take, "join_results", failing(take.join_results))
-        patch.setattr(take, "owned_copy", failing(take.owned_copy))
+        patch.setattr(take, "owned", failing(take.owned))
         yield
 
 

@@ -12,6 +12,7 @@ from gradquorum.targets.ray.client.status import fetch_status
 from gradquorum.targets.ray.local_cluster import confined
 from tests import terminal
 from tests.support import accept, wait_until
+from tests.targets.ray import paths
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
 
@@ -24,6 +25,17 @@ def test_top_names_the_slow_worker_within_five_screens_and_the_report_agrees(ray
     wait_until(
         lambda: "watched" not in {**fetch_status().accumulators, **fetch_status().unavailable}, "the round's end"
     )
+
+
+@pytest.mark.parametrize(("direct", "words"), [(True, "direct connections: 1"), (False, "calls go through Ray")])
+def test_top_shows_the_path_of_the_calls(ray_cluster, capsys, direct, words):
+    name = f"path-{direct}"
+    with paths.only(direct=direct), gq.SparseConditionalAccumulator("float32", (5, 1), name, target="ray") as acc:
+        accept(acc, [0], [1.0])
+        assert main(["top", "--address", "ray", "--json"]) == 0
+        assert json.loads(capsys.readouterr().out)["rounds"][name]["num_direct_connections"] == int(direct)
+        assert main(["top", "--address", "ray"]) == 0
+        assert f"; {words}" in " ".join(capsys.readouterr().out.split())
 
 
 def test_top_shows_a_failed_save_until_a_save_succeeds(ray_cluster, tmp_path, capsys):
@@ -55,11 +67,11 @@ def test_status_lists_an_accumulator_that_failed_to_restore_after_a_restart(ray_
         acc._client._session._try_to_reconnect = lambda: None  # A reconnect would close the accumulator.
     try:
         (tmp_path / "damaged.safetensors").write_bytes(b"")
-        ray_cluster.kill(coordinator, no_restart=False)
+        ray_cluster.kill(coordinator.actor, no_restart=False)
         wait_until(lambda: "could not be" in fetch_status().unavailable.get("damaged", ""), "the failure")
         assert "damaged.safetensors" in fetch_status().unavailable["damaged"]
     finally:
-        ray_cluster.kill(coordinator)
+        ray_cluster.kill(coordinator.actor)
 
 
 def test_top_starts_no_cluster(monkeypatch, capsys):

@@ -22,6 +22,11 @@ def waits(caplog):
     return [record for record in caplog.records if "waited" in record.getMessage()]
 
 
+def besides_the_path(caplog):
+    """Return the messages, except the one line in which a handle on Ray says which path its calls take."""
+    return [record.getMessage() for record in caplog.records if record.msg != "the calls to %r %s"]
+
+
 def test_waits_are_logged_after_60_seconds_and_then_every_10_minutes():
     assert waits_module.FIRST_LOG_SECONDS == 60
     assert waits_module.NEXT_LOG_SECONDS == 600
@@ -58,7 +63,7 @@ def test_short_wait_logs_nothing(acc, caplog):
     acc.take_grad(1)
     with pytest.raises(gq.DeadlineExceededError):
         acc.take_grad(1, timeout=0.05)
-    assert not caplog.records
+    assert not besides_the_path(caplog)
 
 
 def test_take_that_logs_still_ends_at_its_deadline(acc, caplog, monkeypatch):
@@ -101,4 +106,4 @@ def test_long_wait_for_workers_logs_the_worker_count(acc, monkeypatch, caplog, r
 def test_short_wait_for_workers_logs_nothing(acc, caplog):
     with pytest.raises(gq.DeadlineExceededError):
         acc.wait_for_workers(1, timeout=0.05)
-    assert not caplog.records
+    assert not besides_the_path(caplog)

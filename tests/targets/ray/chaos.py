@@ -20,7 +20,6 @@ from gradquorum.targets.ray.local_cluster import confined
 NUM_WORKERS = 3
 ROWS = 4  # Each gradient has this many rows, spread over both shards. No two gradients share a row.
 SPACE = 1_000_000  # Each worker has this many ids.
-SHARDS = Target(2, resources={"shard": 1})
 FAST_HEALTH_CHECKS = {
     "health_check_initial_delay_ms": 0,
     "health_check_period_ms": 500,
@@ -65,8 +64,8 @@ class Board:
 
 @ray.remote(num_cpus=0)
 class Worker:
-    def make_round(self):
-        self.acc = gq.SparseConditionalAccumulator("int64", (None, 1), "chaos", reduction_type="SUM", target=SHARDS)
+    def make_round(self, target):
+        self.acc = gq.SparseConditionalAccumulator("int64", (None, 1), "chaos", reduction_type="SUM", target=target)
 
     def work(self, name, board, worker):
         """Apply gradients until told to stop. A replacement worker resumes where the killed worker stopped."""
@@ -95,6 +94,19 @@ def offer(acc, worker, sequence):
 
 def node_of(actor):
     return ray.get(actor.__ray_call__.remote(lambda self: ray.get_runtime_context().get_node_id()))
+
+
+def two_shards(direct):
+    return Target(2, resources={"shard": 1}, direct=direct)
+
+
+def check_path(acc, direct):
+    """Check that a running job has connected directly to its coordinator and shards, or that it has not."""
+    client, deadline = acc._client._session, time.monotonic() + WAIT_SECONDS
+    for actor in client.coordinator, *client.shards:
+        while ray.get(actor.__ray_call__.remote(lambda self: self._listener.num_connections > 0)) != direct:
+            assert time.monotonic() < deadline, "the calls take the wrong path"
+            time.sleep(0.1)
 
 
 def patiently(start):
@@ -135,12 +147,12 @@ class Raylets:
 
 
 class Chaos:
-    def __init__(self, seed):
-        self.rng = np.random.default_rng(seed)
+    def __init__(self, seed, direct):
+        self.rng, self.direct = np.random.default_rng(seed), direct
         self.raylets = Raylets()
         node = self.raylets.nodes[0].node_id  # The coordinator starts on this node, which is killed later.
         maker = Worker.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node, soft=False)).remote()
-        ray.get(maker.make_round.remote())
+        ray.get(maker.make_round.remote(two_shards(direct)))
         self.acc = gq.attach("chaos", "ray")
         assert node_of(self.acc._client._session.coordinator) == node
         here = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
@@ -183,9 +195,9 @@ class Chaos:
             self.replaced[worker] += 1
             self.start(worker)
         elif kind == "shard":
-            ray.kill(client.shards[int(self.rng.integers(2))], no_restart=False)
+            ray.kill(client.shards[int(self.rng.integers(2))].actor, no_restart=False)
         elif kind == "coordinator":
-            ray.kill(client.coordinator, no_restart=False)
+            ray.kill(client.coordinator.actor, no_restart=False)
         else:
             self.raylets.replace_node(0)  # Node 0 is the older node.
             self.revive()
@@ -202,6 +214,8 @@ class Chaos:
 
     def run(self, num_kills):
         kinds = ["worker", "shard", "coordinator", "worker", "raylet"]
+        assert self.take(3)
+        check_path(self.acc, self.direct)
         for number in range(num_kills):
             kind = kinds[number % len(kinds)] if number < len(kinds) else kinds[int(self.rng.integers(len(kinds)))]
             since, aborts = time.monotonic(), self.aborts
@@ -239,9 +253,10 @@ def main():
     parser = argparse.ArgumentParser()
     parser.add_argument("--kills", type=int, default=30)
     parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--through-ray", action="store_true", help="use no direct connections")
     arguments = parser.parse_args()
     with confined():
-        chaos = Chaos(arguments.seed)
+        chaos = Chaos(arguments.seed, not arguments.through_ray)
         try:
             chaos.run(arguments.kills)
         finally:

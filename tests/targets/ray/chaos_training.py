@@ -13,7 +13,7 @@ import ray
 import gradquorum as gq
 from gradquorum.targets.ray.local_cluster import confined
 from tests.tables import training
-from tests.targets.ray.chaos import SHARDS, WAIT_SECONDS, Raylets
+from tests.targets.ray.chaos import WAIT_SECONDS, Raylets, check_path, two_shards
 
 KINDS = ("worker", "chief", "coordinator", "shard", "node")
 NUM_WORKERS = 2
@@ -44,8 +44,8 @@ def undisturbed(num_steps, is_scheduled):
 
 @ray.remote(num_cpus=0)
 class Chief:
-    def __init__(self, folder, is_scheduled):
-        group = make_group(SHARDS)
+    def __init__(self, folder, is_scheduled, target):
+        group = make_group(target)
         self.params = make_parameters(group, is_scheduled, checkpoint=folder, checkpoint_every=7)
         self.sync = gq.SyncReplicas(group, NUM_WORKERS, num_workers=NUM_WORKERS, update=self.params)
 
@@ -70,30 +70,31 @@ class Chief:
 
 @ray.remote(num_cpus=0)
 class Worker:
-    def work(self, params, index):
+    def work(self, params, index, target):
         """Run the standard worker loop, which handles no errors."""
-        sync = gq.SyncReplicas(make_group(SHARDS), NUM_WORKERS, num_workers=NUM_WORKERS, update=None)
+        sync = gq.SyncReplicas(make_group(target), NUM_WORKERS, num_workers=NUM_WORKERS, update=None)
         training.work(sync, params, index)
 
 
 class Chaos:
-    def __init__(self, seed, folder):
-        self.rng, self.options = np.random.default_rng(seed), (folder, seed % 2 == 1)
+    def __init__(self, seed, folder, direct):
+        self.target = two_shards(direct)
+        self.rng, self.options = np.random.default_rng(seed), (folder, seed % 2 == 1, self.target)
         self.raylets = Raylets()
-        self.group, self.chief = make_group(SHARDS), Chief.remote(*self.options)
+        self.group, self.chief = make_group(self.target), Chief.remote(*self.options)
         self.params = ray.get(self.chief.handle.remote())  # This handle outlives the first chief.
         self.workers = [self.start_worker(index) for index in range(NUM_WORKERS)]
 
     def start_worker(self, index):
         actor = Worker.remote()
-        return actor, actor.work.remote(self.params, index)
+        return actor, actor.work.remote(self.params, index, self.target)
 
     def kill(self, kind):
         client, which = self.group._client._session, int(self.rng.integers(2))
         if kind == "node":
             self.raylets.replace_node(which)
         elif kind in ("coordinator", "shard"):
-            ray.kill(client.coordinator if kind == "coordinator" else client.shards[which], no_restart=False)
+            ray.kill((client.coordinator if kind == "coordinator" else client.shards[which]).actor, no_restart=False)
         else:
             ray.kill(self.chief if kind == "chief" else self.workers[which][0])
 
@@ -121,8 +122,9 @@ class Chaos:
                 return answer
 
     def run(self, num_kills):
-        step = 3
+        step = 10
         tables, _ = self.train(step)
+        check_path(self.group, self.target.direct)
         for number in range(num_kills):
             kind, since = KINDS[number] if number < len(KINDS) else self.rng.choice(KINDS), time.monotonic()
             step += STEPS_PER_KILL
@@ -136,9 +138,10 @@ def main():
     parser = argparse.ArgumentParser()
     parser.add_argument("--kills", type=int, default=20)
     parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--through-ray", action="store_true", help="use no direct connections")
     arguments = parser.parse_args()
     with confined(), tempfile.TemporaryDirectory() as folder:
-        chaos = Chaos(arguments.seed, folder)
+        chaos = Chaos(arguments.seed, folder, not arguments.through_ray)
         try:
             chaos.run(arguments.kills)
         finally:

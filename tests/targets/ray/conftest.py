@@ -22,13 +22,13 @@ def pooled(ray_pool):
 
 @pytest.fixture
 def actors(ray_cluster):
-    """Return a function that finds an accumulator's coordinator and shards. These actors end with the test."""
+    """Return a function that finds Ray's handles of a coordinator and its shards. These actors end with the test."""
     opened = []
 
     def find(acc):
         opened.append(acc)
         client = acc._client._session
-        return client.coordinator, client.shards
+        return client.coordinator.actor, [shard.actor for shard in client.shards]
 
     yield find
     for acc in opened:

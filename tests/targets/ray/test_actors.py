@@ -130,7 +130,7 @@ def test_log_is_compacted_on_all_shards_or_on_none(monkeypatch, growth, asked):
     assert (compact is not None) == is_worth_it
     if is_worth_it:
         plan = reducer.merge(compact, (1,), 2)
-        merged = [result[0] for result in wait([shard.merge(1, [plan]) for shard in shards])]
+        merged = [result.members[0] for result in wait([shard.merge(1, [plan]) for shard in shards])]
         np.testing.assert_array_equal(
             np.concatenate([values for _, values, _ in merged]).ravel(), [2] * 100 + [1] * 200
         )
@@ -161,7 +161,7 @@ class Sender(apply.Sender):
     def renewed(self, prepared):
         return prepared
 
-    def send(self, seen, prepared, held):
+    def _send_rows(self, seen, prepared):
         self.offered.append([one.options.sequence for one in prepared])
         raise RuntimeError("no coordinator")
 
@@ -240,13 +240,13 @@ def test_delivery_interrupted_during_a_save_is_retried_in_the_next_incarnation(m
 
 @pytest.mark.parametrize("is_held", [False, True])
 def test_unnamed_gradient_is_resubmitted_only_if_its_rows_never_arrived(monkeypatch, is_held):
-    """Ray runs the coordinator's `offer` only if the calls to the shards have succeeded."""
+    """The client offers a gradient only if its calls to the shards have succeeded."""
     monkeypatch.setitem(sys.modules, "ray", SimpleNamespace())
     monkeypatch.setitem(sys.modules, "ray.exceptions", SimpleNamespace(RayError=RuntimeError))
     accepted = pack_replies([ApplyReply(ApplyReceipt(ApplyStatus.ACCEPTED, 0, 0, 1), 0, 0, None)])
     puts, offers = (
         iter([None if is_held else RuntimeError("the shard has died"), None]),
-        iter([RuntimeError(), accepted]),
+        iter([RuntimeError() if is_held else accepted]),
     )
 
     def wait(answer):
@@ -259,7 +259,7 @@ def test_unnamed_gradient_is_resubmitted_only_if_its_rows_never_arrived(monkeypa
     sender._session = stand_in(
         shards=[SimpleNamespace(put=SimpleNamespace(remote=lambda *_: next(puts)))],
         coordinator=SimpleNamespace(offer=SimpleNamespace(remote=lambda *_: next(offers))),
-        wait=wait, token=TOKEN, incarnation=1, reason="it died", in_flight=InFlight(), check=lambda: None,
+        wait=wait, get=wait, token=TOKEN, incarnation=1, reason="it died", in_flight=InFlight(), check=lambda: None,
         resume=lambda seen, error: None, new_number=lambda: 1, submit=submit,
     )  # fmt: skip
     prepared = Prepared(0, (), ApplyOptions(None), {0: {}})
@@ -331,6 +331,7 @@ def test_reconnect_interrupted_by_shutdown_does_not_restart_ray(monkeypatch):
     client = object.__new__(Session)
     client.shared_name, client.incarnation, client._register = "emb", 1, shut_down
     client._lock, client._pid, client._over = threading.RLock(), os.getpid(), False
+    client._disconnect = lambda: None
     with pytest.raises(gq.UnavailableError, match="connection to Ray has ended"):
         client.resume(1)
 
@@ -367,7 +368,7 @@ def test_failed_compaction_is_logged_and_tried_again_with_the_next_gradient(monk
 
     compactor = RemoteCompactor(SPEC, [], None, SimpleNamespace(submit=lambda call, state: call(state)))
     monkeypatch.setattr(compactor, "compact", fail)
-    state = SimpleNamespace(is_log_large=lambda: True, num_gradients=100)
+    state = SimpleNamespace(is_log_large=lambda: True, is_awaited=False, num_gradients=100)
     with caplog.at_level("INFO", "gradquorum"):
         compactor.compact_if_large(state)
         compactor.compact_if_large(state)

@@ -29,7 +29,7 @@ def ray(monkeypatch):
         ("ray._raylet.IMPLICIT_RESOURCE_PREFIX", lambda: cluster.placed("SPREAD", {"a": 1})["resources"], {"a": 1}),
         ("ray._private.state.actors", lambda: _compat.may_be_running(object()), True),
         ("ray._private.worker.global_worker.function_actor_manager.lock", _compat.held_unpickling_lock, None),
-        ("ray._private.worker.disconnect", lambda: _compat.wrap_disconnect(print), None),
+        ("ray._private.worker.disconnect", lambda: _compat.wrap_disconnect(print), False),
     ],
     ids=["resource", "state", "lock", "disconnect"],
 )

@@ -53,7 +53,7 @@ def test_ray_tasks_example_resumes_from_the_checkpoint_when_a_shard_dies(ray_clu
         run(sync, 12, timeout=120)
         shard = sync.group._client._session.shards[0]
         until_death = shard.keepalive.remote()
-        ray_cluster.kill(shard, no_restart=False)
+        ray_cluster.kill(shard.actor, no_restart=False)
         with pytest.raises(ray_cluster.exceptions.RayActorError):
             ray_cluster.get(until_death, timeout=120)
         return run(sync, rounds - 12, timeout=120)

@@ -12,6 +12,7 @@ from gradquorum.targets.ray.coordinator.committed import CommittedState
 from gradquorum.targets.ray.protocol.codec import pack_rows
 from gradquorum.targets.ray.protocol.messages import Part
 from tests.support import Call, assert_rows, look_into, wait_for_waiters, wait_until
+from tests.targets.ray.paths import connect_at_once
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
 
@@ -135,11 +136,15 @@ def test_shards_free_the_rows_of_a_process_that_dies_mid_apply(ray_cluster, make
 
     @ray_cluster.remote(num_cpus=0)
     class Worker:
+        def __init__(self):
+            connect_at_once()
+
         def die_halfway(self, acc):
             client = acc._client._session
             item = client.new_number(), {0: Part(1, (1,), (np.array([1]), np.array([1.0])))}
             packed = client.token, *pack_rows([item])
-            ray_cluster.get([shard.put.remote(client.incarnation, *packed) for shard in client.shards])
+            for shard in client.shards:
+                client.get(shard.put.remote(client.incarnation, *packed))
 
         def die(self):
             os._exit(1)
@@ -161,8 +166,11 @@ def test_accepted_gradient_outlives_the_process_that_applied_it(ray_cluster, mak
 
     @ray_cluster.remote(num_cpus=0)
     class Worker:
+        def __init__(self):
+            connect_at_once()
+
         def offer(self, acc):
-            rows = np.arange(64 * 1024, dtype=np.float64).reshape(-1, 1)  # This process owns their shared memory.
+            rows = np.arange(64 * 1024, dtype=np.float64).reshape(-1, 1)  # Ray would share their memory.
             acc.apply_grad(np.arange(64 * 1024) % 100, rows)
 
         def die(self):
@@ -190,6 +198,9 @@ def test_taker_that_dies_loses_no_round(ray_cluster, make):
 
     @ray_cluster.remote(num_cpus=0)
     class Taker:
+        def __init__(self):
+            connect_at_once()
+
         def take(self, acc):
             acc._client.take(1, None, False, lambda merged: os._exit(1))
 
@@ -205,6 +216,9 @@ def test_delivered_round_is_not_taken_again_after_its_taker_dies(ray_cluster, ma
 
     @ray_cluster.remote(num_cpus=0)
     class Taker:
+        def __init__(self):
+            connect_at_once()
+
         def take(self, acc):  # The main thread may still give the round back until its next take.
             return acc.take_grad(1).num_gradients, acc._client._session.token
 
@@ -231,6 +245,9 @@ def test_replacement_worker_is_told_about_its_predecessors_lost_gradients(ray_cl
 
     @ray_cluster.remote(num_cpus=0)
     class Worker:
+        def __init__(self):
+            connect_at_once()
+
         def work(self, acc):
             assert offer(acc, 1, 0)
             assert offer(acc, 1, 1)
@@ -296,6 +313,9 @@ def test_take_raises_when_too_few_workers_remain(ray_cluster, make):
 
     @ray_cluster.remote(num_cpus=0)
     class Worker:
+        def __init__(self):
+            connect_at_once()
+
         def join(self, acc, name):
             self.worker = acc.worker(name)
 

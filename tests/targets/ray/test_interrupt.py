@@ -11,7 +11,7 @@ from gradquorum.targets.ray.client import apply
 from gradquorum.targets.ray.client.session import Session
 from gradquorum.targets.ray.client.take import Taker
 from tests.support import TIMEOUT, Call, assert_rows, num_blocked, wait_until
-from tests.targets.ray.support import num_held
+from tests.targets.ray.support import name_of, num_held
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.usefixtures("pooled")]
 
@@ -43,7 +43,7 @@ def test_ctrl_c_during_a_blocked_apply_withdraws_its_gradient(make):
 
 
 def test_ctrl_c_before_a_gradient_is_submitted_leaves_nothing_on_the_shards(make, monkeypatch):
-    acc = make(2)  # With one shard, the rows travel with the offer.
+    acc = make()
 
     def interrupt(prepared):
         wait_for_held(acc, 1)
@@ -89,7 +89,7 @@ def interrupt_take(acc, error):
         raise KeyboardInterrupt
 
     def failing(self, method, *arguments):
-        if method._method_name == "give_back":
+        if name_of(method) == "give_back":
             raise errors.pop()
         return call(self, method, *arguments)
 

@@ -20,6 +20,7 @@ from gradquorum.targets.ray.protocol.parameters import TableStatus, Version
 from tests.sending import received
 from tests.support import TIMEOUT, look_into, wait_for_waiters, wait_until
 from tests.tables import test_checkpoints, test_keyed_checkpoints, training
+from tests.targets.ray.support import name_of
 
 pytestmark = pytest.mark.ray
 
@@ -118,7 +119,7 @@ def test_training_step_makes_only_the_expected_actor_calls(group, monkeypatch):
     made, submit = collections.Counter(), calls.Caller.submit
 
     def counting(self, method, *arguments):
-        made[method._method_name] += 1
+        made[name_of(method)] += 1
         return submit(self, method, *arguments)
 
     with gq.Parameters(group, SGD()) as params, gq.SyncReplicas(group, 1, num_workers=1, update=params) as sync:

@@ -14,6 +14,7 @@ from gradquorum.targets.ray.client.status import fetch_status
 from gradquorum.targets.ray.shard import Shard
 from tests.sending import sent
 from tests.support import TIMEOUT, look_into, wait_until
+from tests.targets.ray.support import name_of
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
 
@@ -47,7 +48,7 @@ def test_client_of_another_release_calls_no_method_of_the_coordinator(group, mon
         "pickle": lambda: pickle.loads(pickled),
     }
     become_another_release(monkeypatch)
-    monkeypatch.setattr(Caller, "submit", lambda self, method, *_: pytest.fail(f"{method._method_name} was called"))
+    monkeypatch.setattr(Caller, "submit", lambda self, method, *_: pytest.fail(f"{name_of(method)} was called"))
     with pytest.raises(gq.GradQuorumError, match=BOTH):
         ways[way]()
     assert num_sessions(group) == 1

@@ -42,6 +42,7 @@ def client(ray):
     client.coordinator = SimpleNamespace(withdraw=method, deliver=method, close=method)
     client._ray, client._is_in_task, client._keepalive = ray, True, object()
     client.token, client.incarnation = b"me", 1
+    client._num_disconnects, client._disconnect = None, lambda: None
     return client
 
 
@@ -99,9 +100,8 @@ def test_constructor_starts_no_threads_while_it_retries_a_dead_coordinator(ray, 
 
     method = SimpleNamespace(remote=remote)
     coordinator = SimpleNamespace(_actor_id=b"1", __ray_call__=method, abandon=method)
-    context = SimpleNamespace(
-        get_job_id=str, get_node_id=str, namespace="mine", worker=SimpleNamespace(mode=ray.WORKER_MODE)
-    )
+    worker = SimpleNamespace(mode=ray.WORKER_MODE)
+    context = SimpleNamespace(get_job_id=str, get_node_id=str, get_actor_id=str, namespace="mine", worker=worker)
     monkeypatch.setattr(ray, "is_initialized", lambda: True)
     monkeypatch.setattr(ray, "get_runtime_context", lambda: context)
     monkeypatch.setattr(ray, "get_actor", lambda **_: coordinator)
@@ -117,12 +117,12 @@ def test_constructor_starts_no_threads_while_it_retries_a_dead_coordinator(ray, 
     assert started == []
 
 
-def test_target_pickled_without_a_start_timeout_gets_the_default(monkeypatch):
+def test_target_pickled_without_newer_options_gets_the_defaults(monkeypatch):
     _, state = Target(3).__getstate__()
-    del state["start_timeout"]
+    del state["start_timeout"], state["direct"]
     monkeypatch.setattr(Target, "__getstate__", lambda self: (None, state))
     target = pickle.loads(pickle.dumps(Target()))
-    assert (target.num_shards, target.start_timeout) == (3, 60.0)
+    assert (target.num_shards, target.start_timeout, target.direct) == (3, 60.0, True)
 
 
 @pytest.mark.parametrize("error", [ConnectionError, RuntimeError])

@@ -1,6 +1,5 @@
-"""With one shard the coordinator holds and merges the rows, and a round takes few calls."""
+"""A round on one shard takes few calls, frees its rows, and is kept if a merge fails."""
 
-import asyncio
 import collections
 import os
 
@@ -9,28 +8,23 @@ import pytest
 
 import gradquorum as gq
 import gradquorum.ray as gqr
-from gradquorum.core.inputs.specs import AccumulatorSpec, Options
-from gradquorum.ray import Target
 from gradquorum.targets.ray.client.calls import Caller
-from gradquorum.targets.ray.protocol.pieces import MAX_INLINE_BYTES, PIECE_BYTES
-from gradquorum.targets.ray.protocol.sharding import holds_rows
 from tests.support import TIMEOUT, Call, assert_rows, look_into, wait_until
-from tests.targets.ray.support import num_held
+from tests.targets.ray.support import name_of, num_held
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
 
-SPARSE = gq.SparseSpec("float32", (10**9, 64))
-WIDE = MAX_INLINE_BYTES // 8 + 1
-"""The width of a float64 row that is too large to travel in pieces."""
+WIDE = 1 << 17
+"""The width of a float64 row that Ray would send through its object store."""
 
 
 @pytest.fixture
 def calls(monkeypatch):
-    """Return a list that receives the method's name and the arguments of each call from this process to an actor."""
+    """Return a list that receives the method's name of each call from this process to an actor."""
     made, submit = [], Caller.submit
 
     def record(self, method, *arguments):
-        made.append((getattr(method, "_method_name", None), arguments))
+        made.append(name_of(method))
         return submit(self, method, *arguments)
 
     monkeypatch.setattr(Caller, "submit", record)
@@ -41,32 +35,11 @@ def coordinator_of(acc):
     return acc._client._session.coordinator
 
 
-@pytest.mark.parametrize(
-    ("dense", "target", "expected"),
-    [
-        (None, Target(), True),
-        ((512, 512), Target(lifetime="detached"), True),
-        ((512, 513), Target(), False),
-        ((None, 2), Target(), False),
-        ((), Target(), False),
-        (None, Target(2), False),
-        (None, Target(resources={"memory": 1}), False),
-    ],
-)
-def test_coordinator_holds_rows_only_for_one_plain_shard_without_large_dense_members(dense, target, expected):
-    members = {"emb": SPARSE} if dense is None else {"emb": SPARSE, "dense": gq.DenseSpec("float32", dense)}
-    assert holds_rows(AccumulatorSpec("group", members, Options()), target.num_shards, target.resources) is expected
-
-
-def test_shard_holds_the_rows_of_an_accumulator_with_a_memory_budget():
-    assert not holds_rows(AccumulatorSpec("group", {"emb": SPARSE}, Options(max_bytes=1 << 30)), 1, {})
-
-
 @pytest.mark.usefixtures("pooled")
 @pytest.mark.parametrize(
     ("num_shards", "expected"),
     [
-        (1, {"offer": 3, "control": 1, "take": 1, "deliver": 1}),
+        (1, {"put": 3, "offer": 3, "control": 1, "take": 1, "merge": 1, "deliver": 1}),
         (2, {"put": 6, "offer": 3, "control": 1, "take": 1, "merge": 2, "deliver": 1}),
     ],
 )
@@ -78,21 +51,8 @@ def test_round_takes_these_calls(make, calls, num_shards, expected):
         for _ in range(3):
             acc.apply_grad(np.arange(100), np.ones((100, 1)), local_step=step)
         assert_rows(next(rounds), range(100), [3] * 100)
-    assert collections.Counter(name for name, _ in calls) == expected
+    assert collections.Counter(calls) == expected
     assert acc.published_step == 1
-
-
-@pytest.mark.usefixtures("pooled")
-@pytest.mark.parametrize("num_shards", [1, 2])
-@pytest.mark.parametrize("width", [1, PIECE_BYTES // 8, WIDE - 10, WIDE])
-def test_rows_of_up_to_a_megabyte_travel_in_pieces(make, calls, num_shards, width):
-    acc, row = make(num_shards, (width,)), np.random.default_rng(0).normal(size=(1, width))
-    calls.clear()
-    assert acc.apply_grad([7], row)
-    arguments = [argument for _, arguments in calls for argument in arguments]
-    assert any(isinstance(argument, list) for argument in arguments) is (width == WIDE)
-    assert max(len(argument) for argument in arguments if isinstance(argument, bytes)) <= PIECE_BYTES
-    np.testing.assert_array_equal(acc.take_grad(1).values, row)
 
 
 @pytest.mark.usefixtures("pooled")
@@ -144,16 +104,14 @@ def test_repeated_ids_are_compacted(make):
 
 
 def fail_next_merge(acc):
-    def patch(self):
-        shard = self.recovery.local_shard
-
+    def patch(shard):
         def fail(logs):
             del shard._merged
             raise MemoryError
 
         shard._merged = fail
 
-    look_into(coordinator_of(acc), patch)
+    look_into(acc._client._session.shards[0], patch)
 
 
 @pytest.mark.usefixtures("pooled")
@@ -164,31 +122,6 @@ def test_failed_merge_keeps_its_round(make):
     with pytest.raises(gq.ResourceExhaustedError, match="nothing is lost"):
         acc.take_grad(1)
     assert_rows(acc.take_grad(1, timeout=TIMEOUT), [1], [2])
-
-
-@pytest.mark.usefixtures("pooled")
-def test_rollback_during_the_merge_fails_the_take(make):
-    acc = make(1)
-    acc.apply_grad([1], [[2.0]], worker=0, sequence=0)
-
-    def patch(self):
-        shard, merge = self.recovery.local_shard, self.recovery.local_shard.merge
-
-        async def merge_and_roll_back(*arguments):
-            del shard.merge
-            results = await merge(*arguments)
-            self.recovery.roll_back("a test")
-            await asyncio.sleep(0)
-            return results
-
-        shard.merge = merge_and_roll_back
-
-    look_into(coordinator_of(acc), patch)
-    with pytest.raises(gq.UnavailableError, match="the current round was lost"):
-        acc._client.take(1, TIMEOUT, False, lambda merged: pytest.fail("a lost round was built"))
-    with pytest.raises(gq.UnavailableError) as caught:
-        acc.last_sequence(0)
-    assert (caught.value.resend, acc.global_step, num_held(acc)) == (((0, 0),), 0, 0)
 
 
 # Parameters
@@ -212,11 +145,6 @@ def check_round_is_kept(group, params, words):
     wait_until(lambda: num_held(group) == 0, "the rows to be freed")
 
 
-def test_update_keeps_its_round_if_the_merge_fails(table):
-    fail_next_merge(table[0])
-    check_round_is_kept(*table, "nothing is lost")
-
-
 def test_update_keeps_its_round_if_a_keyed_table_cannot_grow(table):
     def patch(self):
         emb = self._tables._tables["emb"]
@@ -229,22 +157,6 @@ def test_update_keeps_its_round_if_a_keyed_table_cannot_grow(table):
 
     look_into(table[0]._client._session.shards[0], patch)
     check_round_is_kept(*table, "1 rows")
-
-
-def test_update_keeps_its_round_if_the_object_store_is_full(table):
-    def patch(self):
-        import ray
-
-        put = ray.put
-
-        def fail(value):
-            ray.put = put
-            raise ray.exceptions.ObjectStoreFullError("no room")
-
-        ray.put = fail
-
-    look_into(coordinator_of(table[0]), patch)
-    check_round_is_kept(*table, "object store is full")
 
 
 @pytest.mark.usefixtures("pooled")
@@ -272,7 +184,7 @@ def test_rounds_continue_if_the_coordinator_dies_between_two_takes(ray_cluster, 
     rounds = acc.rounds(1, timeout=TIMEOUT)
     next(rounds)
     keepalive = acc._client._session._keepalive
-    ray_cluster.kill(coordinator_of(acc), no_restart=False)
+    ray_cluster.kill(coordinator_of(acc).actor, no_restart=False)
     ray_cluster.wait([keepalive], timeout=TIMEOUT)
     second = Call(next, rounds)
     assert acc.wait_published(1, timeout=TIMEOUT) == 1

@@ -50,16 +50,16 @@ def test_invalid_ray_resources_raise_invalid_argument(ray_cluster, name):
 
 def test_killing_the_coordinator_or_a_shard_for_good_ends_all_actors(ray_cluster, name):
     killed = sparse(name, lifetime="detached")
-    ray_cluster.kill(killed._client._session.coordinator)
+    ray_cluster.kill(killed._client._session.coordinator.actor)
     # `kill` returns before the actor has died, and a live coordinator would reject another spec.
     wait_until(lambda: len(named(ray_cluster, name)) < 2, "the end of the coordinator")
     with sparse(name, "MEAN") as acc:
         check_mean(acc)
-        ray_cluster.kill(acc._client._session.coordinator)
+        ray_cluster.kill(acc._client._session.coordinator.actor)
         wait_until(lambda: not named(ray_cluster, name), "the end of the shard")
     with sparse(name) as acc:
-        ray_cluster.kill(acc._client._session.shards[0])
-        # An apply does not call the only shard, so it would succeed until the coordinator has noticed.
+        ray_cluster.kill(acc._client._session.shards[0].actor)
+        # `kill` returns before the actor has died, so an apply could still succeed.
         coordinator = acc._client._session.coordinator
         wait_until(lambda: look_into(coordinator, lambda self: self.recovery.is_lost), "the loss of the shard")
         with pytest.raises((gq.UnavailableError, gq.ClosedError), match=r"cannot run shard 0|has been closed"):

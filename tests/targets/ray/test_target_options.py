@@ -25,6 +25,7 @@ def test_second_handle_with_a_different_option_raises_and_changes_nothing(pooled
         "num_shards=2, .* got num_shards=1": pickle.loads(pickle.dumps(Target(1))),
         r"bounds=None, .* got bounds=\(0,\)": Target(2, bounds=[0]),
         "resources={}, .* got resources={'memory': 1}": Target(resources={"memory": 1}),
+        "direct=True, .* got direct=False": Target(direct=False),
     }
     with open_with(name, Target(2)) as first:
         accept(first, [3], [1.0])
@@ -70,7 +71,9 @@ def test_folder_is_a_local_path(monkeypatch, tmp_path):
         Target(durability="checkpoint", folder="gs://bucket/run")
 
 
-@pytest.mark.parametrize("option", ["num_shards", "resources", "lifetime", "bounds", "folder", "start_timeout"])
+@pytest.mark.parametrize(
+    "option", ["num_shards", "resources", "lifetime", "bounds", "folder", "start_timeout", "direct"]
+)
 def test_deeply_nested_option_is_refused(option):
     nested = []
     for _ in range(100_000):

@@ -15,6 +15,7 @@ from gradquorum.pool.backend import InlineBackend
 from gradquorum.ray import Target
 from gradquorum.targets.ray.client.apply import Sender
 from gradquorum.targets.ray.client.calls import Caller
+from tests.targets.ray.support import name_of
 
 torch = pytest.importorskip("torch")
 gqt = pytest.importorskip("gradquorum.torch")
@@ -60,7 +61,7 @@ def test_step_with_eight_tables_makes_one_lookup_call_per_shard(monkeypatch, bat
     made = Counter()
 
     def count(caller, method, *arguments, submit=Caller.submit):
-        made[method._method_name] += 1
+        made[name_of(method)] += 1
         return submit(caller, method, *arguments)
 
     monkeypatch.setattr(Caller, "submit", count)

@@ -145,7 +145,7 @@ def test_dead_shard_ends_the_loop_and_leaves_the_model_loadable(ray_cluster, whe
     def kill_the_shard():
         [shard] = pool.parameters._store._session.shards
         until_death = shard.keepalive.remote()
-        ray_cluster.kill(shard, no_restart=False)
+        ray_cluster.kill(shard.actor, no_restart=False)
         with pytest.raises(ray_cluster.exceptions.RayActorError):
             ray_cluster.get(until_death, timeout=TIMEOUT)
 

@@ -14,6 +14,7 @@ import pytest
 import gradquorum as gq
 from gradquorum.ray import Target
 from gradquorum.targets.ray.client import calls, reader
+from tests.targets.ray.support import name_of
 
 torch = pytest.importorskip("torch")
 gqt = pytest.importorskip("gradquorum.torch")
@@ -310,7 +311,7 @@ def test_step_makes_only_the_expected_remote_calls(monkeypatch):
     model, made, submit = Model(), [], calls.Caller.submit
 
     def record(caller, method, *arguments):
-        made.append(method._method_name)
+        made.append(name_of(method))
         return submit(caller, method, *arguments)
 
     def loss_of(model, ids):
