@@ -1,12 +1,12 @@
 """If any process dies, each accepted gradient is either taken once or reported lost once, and no call hangs."""
 
 import os
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
 import gradquorum as gq
+from gradquorum.core.accumulator import control
 from gradquorum.ray import watch
 from gradquorum.targets.ray.coordinator.committed import CommittedState
 from gradquorum.targets.ray.protocol.codec import pack_rows
@@ -334,9 +334,12 @@ def test_take_raises_when_too_few_workers_remain(ray_cluster, make):
 
 @pytest.mark.usefixtures("pooled")
 def test_internal_actor_error_raises_instead_of_hanging(make):
+    class Unknown(control.GlobalStep, frozen=True):
+        """An operation that the coordinator does not know."""
+
     acc = make()
-    with pytest.raises(gq.GradQuorumError, match="AttributeError"):
-        acc._client.control(SimpleNamespace(is_idempotent=True))  # This operation has no `run` method.
+    with pytest.raises(gq.GradQuorumError, match="KeyError"):
+        acc._client.control(Unknown())
 
 
 def test_finished_worker_does_not_rejoin_when_a_shard_dies(ray_cluster, make, actors):

@@ -67,7 +67,8 @@ def test_ctrl_c_after_submission_adds_the_outcome_as_a_note(make, monkeypatch, i
 
     def interrupted(self, call, timeout=None):
         answer = wait(self, call, timeout)
-        if left[0] and threading.current_thread() is threading.main_thread():  # Skip the release thread.
+        # Skip the release thread, and the shards, which reply with None.
+        if left[0] and threading.current_thread() is threading.main_thread() and answer is not None:
             left[0] -= 1
             raise KeyboardInterrupt
         return answer
