@@ -1,5 +1,6 @@
 """No result depends on the order in which calls on different connections, or through Ray, arrive."""
 
+import threading
 import time
 
 import pytest
@@ -23,8 +24,10 @@ def test_close_that_overtakes_the_wait_of_a_take_ends_that_take(relays, for_all)
     acc = counting()
     between = relays(acc)
     connect(acc)
-    reached = between.coordinator.halfway("await_take", REQUEST, delay)
+    ended = threading.Event()
+    reached = between.coordinator.halfway("await_take", REQUEST, lambda pipe: ended.wait(TIMEOUT))
     future = acc.submit_take(1)
+    future.add_done_callback(lambda _: ended.set())
     assert reached.wait(TIMEOUT)
     acc.close(for_all=for_all)
     assert isinstance(future.exception(TIMEOUT), gq.CancelledError)
