@@ -141,7 +141,10 @@ def test_finalizer_in_rays_callback_thread_can_leave_and_close(ray_cluster, make
     # The garbage collector may run in any thread. A pending call's callback runs our code in Ray's callback thread.
     pending = coordinator.keepalive.remote(this_release(), b"test")
     pending.future().add_done_callback(finalize)
-    coordinator.__ray_call__.remote(lambda self: self._session(b"test").ended.set())
+    # `__ray_call__` runs outside the actor's event loop, where setting the event would not wake the loop.
+    coordinator.__ray_call__.remote(
+        lambda self: self._leaving.get_loop().call_soon_threadsafe(lambda: self._session(b"test").ended.set())
+    )
     assert isinstance(take.error(), gq.CancelledError)
     wait_until(lambda: live_workers() == [], "the worker's leaving")
 

@@ -323,7 +323,7 @@ def test_step_makes_only_the_expected_remote_calls(monkeypatch):
         for _ in pool.backward(loss_of, BATCHES[:4]):
             step_all(optimizers)
             last, made = made, []
-    assert last == ["lookup", "offer"] * 2 + ["update"]  # With one shard, the rows travel with the offer.
+    assert last == ["lookup", "put", "offer"] * 2 + ["update"]
 
 
 def test_direct_use_of_a_sharded_table_is_rejected():
