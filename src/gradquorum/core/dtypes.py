@@ -31,6 +31,7 @@ _ACCUMULATE: dict[str, tuple[str, ...]] = {
     "int32": ("int64",),
     "int64": ("int64",),
 }
+DTYPE_NAMES = tuple(_ACCUMULATE)
 
 
 P = ParamSpec("P")

@@ -24,15 +24,15 @@ from gradquorum.targets.ray.client.take import Taker
 from gradquorum.targets.ray.coordinator.committed import CommittedState
 from gradquorum.targets.ray.coordinator.reducers import RemoteCompactor, RemoteReducer, Shards, compacted
 from gradquorum.targets.ray.coordinator.take import TakeQueue
-from gradquorum.targets.ray.protocol.codec import pack_replies, pack_rows
+from gradquorum.targets.ray.protocol.codec import pack_replies
 from gradquorum.targets.ray.protocol.messages import (
     Aborted,
     ApplyReply,
     OfferedContent,
-    Part,
     Prepared,
     Resumed,
     RollbackPoint,
+    Rows,
 )
 from gradquorum.targets.ray.shard import Shard
 from tests.support import TIMEOUT, Call, cut_off
@@ -52,8 +52,8 @@ def recorded(incarnation):
 
 def put(shard, incarnation, number, *ids):
     """Put a gradient of ones on a shard."""
-    rows = Part(len(ids), (1,), (np.array(ids), np.ones(len(ids))))
-    return shard.put(incarnation, TOKEN, *pack_rows([(number, {0: rows})]))
+    rows = Rows(np.array(ids), np.ones((len(ids), 1)))
+    return shard.put(incarnation, TOKEN, {number: {0: rows}})
 
 
 def test_shard_ignores_a_late_begin_of_an_older_incarnation():

@@ -9,8 +9,7 @@ import gradquorum as gq
 from gradquorum.core.accumulator import control
 from gradquorum.ray import watch
 from gradquorum.targets.ray.coordinator.committed import CommittedState
-from gradquorum.targets.ray.protocol.codec import pack_rows
-from gradquorum.targets.ray.protocol.messages import Part
+from gradquorum.targets.ray.protocol.messages import Rows
 from tests.support import Call, assert_rows, look_into, wait_for_waiters, wait_until
 from tests.targets.ray.paths import connect_at_once
 
@@ -141,10 +140,9 @@ def test_shards_free_the_rows_of_a_process_that_dies_mid_apply(ray_cluster, make
 
         def die_halfway(self, acc):
             client = acc._client._session
-            item = client.new_number(), {0: Part(1, (1,), (np.array([1]), np.array([1.0])))}
-            packed = client.token, *pack_rows([item])
+            rows = {client.new_number(): {0: Rows(np.array([1]), np.ones((1, 1)))}}
             for shard in client.shards:
-                client.get(shard.put.remote(client.incarnation, *packed))
+                client.get(shard.put.remote(client.incarnation, client.token, rows))
 
         def die(self):
             os._exit(1)

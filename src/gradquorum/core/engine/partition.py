@@ -28,6 +28,11 @@ class PackedRows(NamedTuple):
     memory: Any
     """A buffer with the int64 ids, followed by the values at the next multiple of 64 bytes."""
 
+    def arrays(self, values: NDArray[Any]) -> tuple[NDArray[np.int64], NDArray[Any]]:
+        """Return views of the ids and the rows. The rows have the dtype and the row shape of `values`."""
+        count, shape = self.num_rows, (self.num_rows, *values.shape[1:])
+        return np.ndarray(count, _INT64, self.memory), np.ndarray(shape, values.dtype, self.memory, values_at(count))
+
 
 def aligned(num_bytes: int) -> int:
     """Round a size up to a multiple of `ALIGNMENT`."""

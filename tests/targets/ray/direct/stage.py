@@ -54,7 +54,7 @@ class Counter:
 
     async def rows(self, size):
         self.runs.append("rows")
-        return MergedRows([(np.ones(size, np.uint8),)])
+        return MergedRows([(np.ones(size // 4, np.int32),)])
 
     async def echo(self, arrays):
         return MergedRows([tuple(arrays)])

@@ -59,7 +59,7 @@ def test_call_runs_once_although_its_frame_is_lost_halfway(stage, relay, wait, s
 def test_rows_whose_reply_is_lost_are_read_again(stage, relay, fault):
     handle = stage.connected()
     relay.halfway("rows", REPLY, fault)
-    assert wait_in_thread(handle.rows.remote(100_000)).members[0][0].sum() == 100_000
+    assert wait_in_thread(handle.rows.remote(100_000)).members[0][0].tolist() == [1] * 25_000
 
 
 def test_waiting_call_keeps_waiting_after_its_connection_is_cut(stage, relay, run_thread):

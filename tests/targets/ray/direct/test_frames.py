@@ -6,7 +6,7 @@ import socket
 import numpy as np
 import pytest
 
-from gradquorum.core.dtypes import _ACCUMULATE, as_dtype
+from gradquorum.core.dtypes import DTYPE_NAMES, as_dtype
 from gradquorum.core.rounds.quorum import AllBut
 from gradquorum.core.values.norms import Norm
 from gradquorum.targets.channel import BrokenChannel, Channel
@@ -54,9 +54,9 @@ def assert_arrays_survive(arrays):
     assert all(array.flags.aligned and array.flags.writeable for array in received)
 
 
-@pytest.mark.parametrize("name", [*_ACCUMULATE, "uint8"])
+@pytest.mark.parametrize("name", DTYPE_NAMES)
 def test_every_dtype_keeps_its_bits(name):
-    dtype = np.dtype(name) if name == "uint8" else as_dtype(name)
+    dtype = as_dtype(name)
     values = np.frombuffer(np.random.default_rng(0).bytes(15 * dtype.itemsize), dtype).reshape(5, 3)
     assert_arrays_survive([values[0], values, values.T, values[::2, 1], values[::-1], values[0, :1].reshape(())])
 

@@ -8,6 +8,7 @@ import time
 from multiprocessing import connection
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 
 from gradquorum.targets.channel import BrokenChannel, Channel, WrongKey, frame
@@ -20,7 +21,7 @@ from tests.targets.ray.direct.stage import ADD, ROWS, ones, result, wait_for_con
 
 pytestmark = pytest.mark.frameworks
 
-ADD_ONE = frame_of(ADD, [[["uint8", [1], 0]]], b"\1")
+ADD_ONE = frame_of(ADD, [[["int32", [1], 0]]], np.int32(1).tobytes())
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""Pipelined `apply_grad` calls: a background thread sends gradients in batches while earlier calls are in flight.
+"""Pipelined `apply_grad` calls: a background thread sends in one batch all gradients that have queued up.
 
 If a batch gets the reply `Aborted`, its gradients are resent one by one.
 """
@@ -20,13 +20,10 @@ from gradquorum.core.system.locks import Condition
 from gradquorum.core.system.threads import Daemon
 from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.targets.futures import BackgroundFuture
-from gradquorum.targets.ray.client.apply import OfferCall, Sender
+from gradquorum.targets.ray.client.apply import Sender
 from gradquorum.targets.ray.client.session import Session
 from gradquorum.targets.ray.protocol.codec import unpack_replies
 from gradquorum.targets.ray.protocol.messages import Aborted, Answer, Prepared
-
-_MAX_CALLS = 2
-"""The maximum number of concurrent calls. The coordinator handles one batch while the next is assembled."""
 
 
 class PendingApply(BackgroundFuture[ApplyReceipt]):
@@ -42,10 +39,6 @@ class _Submitted(NamedTuple):
     prepared: Prepared
     thread: int
     future: PendingApply
-
-
-_Sent = tuple[list[_Submitted], int, OfferCall | None]
-"""A batch, its incarnation, and its call to the coordinator, or None if it was not offered."""
 
 
 class SubmittingClient:
@@ -102,30 +95,20 @@ class SubmittingClient:
         self._thread.join()
 
     def _run(self) -> None:
-        sent: deque[_Sent] = deque()
         while True:
             with self._changed:
-                if not sent:
-                    self._changed.wait_for(lambda: self._closed or bool(self._waiting))
-                taken = list(self._waiting) if len(sent) < _MAX_CALLS else []
-                if taken:
-                    self._waiting.clear()
-                if not taken and not sent:
-                    return
-            if taken:
-                sent.append(self._send(taken))
-            if sent and (len(sent) == _MAX_CALLS or not self._waiting):
-                self._finish(*sent.popleft())
+                self._changed.wait_for(lambda: self._closed or bool(self._waiting))
+                taken = list(self._waiting)
+                self._waiting.clear()
+            if not taken:
+                return
+            self._send(taken)
 
-    def _send(self, taken: list[_Submitted]) -> _Sent:
+    def _send(self, taken: list[_Submitted]) -> None:
+        """Send a batch, and resolve its futures. A gradient that got no reply is retried separately."""
         seen, call = self._session.incarnation, None
-        # If this call fails, `_finish` sends each gradient separately, so that each gets its own error.
-        with contextlib.suppress(Exception):
+        with contextlib.suppress(Exception):  # Each gradient then gets its own error.
             call = self._sender.send_together(seen, [one.prepared for one in taken])
-        return taken, seen, call
-
-    def _finish(self, taken: list[_Submitted], seen: int, call: OfferCall | None) -> None:
-        """Resolve the futures of a batch. A gradient that got no reply is retried separately."""
         answers: list[Answer] | None = None
         unsaved: UnavailableError | None = None
         if call is not None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import operator
 import select
 import socket
 import struct
@@ -13,7 +14,7 @@ import numpy as np
 from msgspec import MsgspecError, msgpack
 from numpy.typing import NDArray
 
-from gradquorum.core.dtypes import as_dtype
+from gradquorum.core.dtypes import DTYPE_NAMES, as_dtype
 from gradquorum.core.engine.partition import ALIGNMENT, aligned
 from gradquorum.core.rounds.quorum import Quorum
 from gradquorum.core.system.sockets import AT_ONCE
@@ -39,7 +40,7 @@ COORDINATOR_METHODS: dict[str, object] = {
 }
 """The only methods of a coordinator that a connection can call, with the types of their arguments."""
 SHARD_METHODS: dict[str, object] = {
-    "put": tuple[int, bytes, bytes, list[np.ndarray]],
+    "put": tuple[int, bytes, dict[int, dict[int, m.Rows]]],
     "free": tuple[list[m.Key]],
     "record": tuple[m.RollbackPoint],
     "merge": tuple[int, _Plans],
@@ -69,6 +70,8 @@ _FIRST_READ_BYTES = 1 << 16
 _MAX_PARTS = 1024
 """The most buffers that one `sendmsg` accepts."""
 _PADDING = bytes(ALIGNMENT)
+_name_of = functools.cache(operator.attrgetter("name"))
+_dtype_named = functools.cache(as_dtype)
 
 Frame = list[bytes | NDArray[np.uint8]]
 """The consecutive parts of a frame. The large ones are views of the message's arrays."""
@@ -183,21 +186,11 @@ def _decoder(types: tuple[object, ...], arrays: list[NDArray[np.uint8]], kind: i
 
     def view(_: type, fields: Any) -> NDArray[Any]:
         dtype, shape, begin = fields
-        if begin < 0:  # NumPy checks the other bounds.
-            raise ValueError("an array begins outside its frame")
+        if dtype not in DTYPE_NAMES or not 0 <= begin <= len(arrays[0]):  # NumPy checks where the array ends.
+            raise ValueError("an array has an unknown dtype, or begins outside its frame")
         return np.ndarray(shape, _dtype_named(dtype), arrays[0], begin)
 
     return msgpack.Decoder(types[kind], dec_hook=view).decode
-
-
-@functools.cache
-def _name_of(dtype: np.dtype[Any]) -> str:
-    return dtype.name
-
-
-@functools.lru_cache(32)
-def _dtype_named(name: str) -> np.dtype[Any]:
-    return np.dtype(np.uint8) if name == "uint8" else as_dtype(name)
 
 
 def _closed() -> Any:
