@@ -139,6 +139,6 @@ def test_nothing_else_starts_a_cluster():
     files = [file for folder in ("src", "tests", "benchmarks") for file in (ROOT / folder).rglob("*.py")]
     starts = re.compile(r"^\s*(\w+ = )?ray\.init\(|cluster_utils", re.MULTILINE)
     found = {file.name for file in files if starts.search(file.read_text()) and file != Path(__file__)}
-    starts_confined = {"local_cluster.py", "chaos.py", "hosts.py", "two_hosts.py", "pool_on_raylets.py", "two_hosts.py"}
+    starts_confined = {"local_cluster.py", "chaos.py", "hosts.py", "two_hosts.py", "pool_on_raylets.py"}
     only_joins = {"cluster.py", "status.py", "test_connections.py", "test_leaks.py"}
     assert found == {*starts_confined, *only_joins}
