@@ -30,8 +30,8 @@ _IDLE_SECONDS = 60.0
 """A connection is not used after this long a pause, because a firewall or the actor may have forgotten it."""
 _RETRY_SECONDS = 10.0
 """The time from a failed connection to the next attempt."""
-_MAX_LOCAL_BYTES = 1 << 22
-"""Within a node, a larger message is faster through Ray's object store."""
+_MAX_LOCAL_BYTES = 1 << 25
+"""Within a node, a larger message is faster through Ray's object store. `malloc` would map new pages for it."""
 
 _logger = logging.getLogger("gradquorum")
 _pools: weakref.WeakValueDictionary[int, _Pool] = weakref.WeakValueDictionary()
