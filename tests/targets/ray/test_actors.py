@@ -71,6 +71,18 @@ def test_shard_ignores_a_late_begin_of_an_older_incarnation():
     asyncio.run(run())
 
 
+def test_shard_drops_rows_that_arrive_after_they_were_withdrawn():
+    async def run():
+        shard = Shard(SPEC, 0, 1)
+        await shard.begin(recorded(7))
+        await shard.free([(TOKEN, 0)])
+        for number in 0, 1:
+            assert await put(shard, 7, number, 1) is None
+        assert list(shard._held) == [(TOKEN, 1)]
+
+    asyncio.run(run())
+
+
 def test_compaction_keys_differ_between_incarnations():
     # Incarnation numbers are timestamps in nanoseconds, so these two are a millisecond apart.
     before, after = (Shards((), incarnation, None, None) for incarnation in (10**18, 10**18 + 10**6))

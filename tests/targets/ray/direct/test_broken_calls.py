@@ -62,6 +62,16 @@ def test_rows_whose_reply_is_lost_are_read_again(stage, relay, fault):
     assert wait_in_thread(handle.rows.remote(100_000)).members[0][0].tolist() == [1] * 25_000
 
 
+def test_late_repetition_of_a_finished_call_does_not_run(stage):
+    handle = stage.connected()
+    first = handle.add.remote(ones())
+    assert result(first) == 1
+    result(handle.rows.remote(4))
+    answer = result(handle.pool.ask_ray(listener.Listener.finish, *first._request))
+    assert isinstance(answer, listener.Forgotten)
+    assert stage.actor.runs == ["add", "rows"]
+
+
 def test_waiting_call_keeps_waiting_after_its_connection_is_cut(stage, relay, run_thread):
     handle = stage.connected()
     waiting = run_thread(result, handle.hold.remote())

@@ -131,13 +131,6 @@ def test_quorum_keeps_its_class(quorum):
     assert repr(again(arguments, COORDINATOR_METHODS["take"])) == repr(arguments)
 
 
-@pytest.mark.parametrize("kind", [Update, SkippedUpdate])
-def test_order_tells_a_shard_whether_the_update_was_skipped(kind):
-    order = p.Order((1, 2), 3, (PLAN,), {}, ((b"token", 4), kind(2, 1, (0,))), None, kind is SkippedUpdate)
-    received, _ = again((order, []), SHARD_METHODS["update"])
-    assert type(received.last_update[1]) is kind
-
-
 @pytest.mark.parametrize(
     "value", [2**64, -(2**63) - 1, "\ud800", m.Failure(KeyError()), print, np.ones(2, ">f4")], ids=ascii
 )

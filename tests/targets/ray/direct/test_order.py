@@ -7,7 +7,11 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.ray import Pipeline, Target
-from tests.support import TIMEOUT, wait_until
+from gradquorum.targets.ray.coordinator import actor
+from gradquorum.targets.ray.direct.handle import _Pool
+from gradquorum.targets.ray.direct.listener import Listener
+from gradquorum.targets.store import SkippedUpdate
+from tests.support import TIMEOUT, look_into, num_waiting, wait_until
 from tests.targets.ray.direct.cluster import IDS, ONES, connect, counting, num_held, step_until
 from tests.targets.ray.direct.relay import REQUEST
 
@@ -31,6 +35,43 @@ def test_close_that_overtakes_the_wait_of_a_take_ends_that_take(relays, for_all)
     assert reached.wait(TIMEOUT)
     acc.close(for_all=for_all)
     assert isinstance(future.exception(TIMEOUT), gq.CancelledError)
+
+
+def test_closed_coordinator_stays_until_a_slow_caller_has_fetched_its_error(ray_cluster, run_thread, monkeypatch):
+    def slow(self, method, *arguments):
+        if method is Listener.finish:
+            time.sleep(5 * actor._END_SECONDS)
+        return ask_ray(self, method, *arguments)
+
+    acc, ask_ray = counting(), _Pool.ask_ray
+    connect(acc)
+    monkeypatch.setattr(_Pool, "ask_ray", slow)
+    take = run_thread(acc.take_grad, 1)
+    wait_until(lambda: num_waiting(acc) == 1)
+    acc.close(for_all=True)
+    with pytest.raises(gq.CancelledError):
+        take.result()
+
+
+def test_kept_error_of_a_refused_gradient_does_not_keep_its_rows(ray_cluster):
+    with gq.SparseConditionalAccumulator("float64", target="ray", on_nonfinite="raise") as acc:
+        connect(acc)
+        with pytest.raises(gq.InvalidArgumentError):
+            acc.apply_grad(IDS, ONES * float("nan"))
+        wait_until(lambda: num_held(acc) == 0, "the rows to be freed")
+
+
+def test_shard_remembers_that_an_update_was_skipped(ray_cluster):
+    members = {"emb": gq.SparseSpec("float64", (16, 2))}
+    with gq.AccumulatorGroup(members, target="ray") as group:
+        with gq.Parameters(group, gq.optim.SGD(1.0), max_norm=1.0) as params:
+            connect(group)
+            for _ in range(20):
+                group.apply({"emb": (IDS, ONES * float("nan"))}, local_step=None)
+                with pytest.raises(gq.GradQuorumError):
+                    params.update(1)
+            (shard,) = group._client._session.shards
+            assert type(look_into(shard, lambda self: self._tables.status.last_update[1])) is SkippedUpdate
 
 
 def test_cancel_that_overtakes_the_wait_of_a_take_loses_no_round(relays):

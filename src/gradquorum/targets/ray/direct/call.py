@@ -140,13 +140,13 @@ class DirectCall:
         """Handle the result of `_on_ray`."""
         from ray.exceptions import RayActorError
 
-        if not self._needs_ray:
+        if isinstance(answer, Forgotten):
+            raise RayActorError(error_msg="The actor was restarted during the call.")
+        if self._needs_ray:
+            self._end(answer)
+        else:
             self._on_ray, self._heard_at = None, monotonic()
             self._num_probes += 1
-        elif isinstance(answer, Forgotten):
-            raise RayActorError(error_msg="The actor was restarted during the call.")
-        else:
-            self._end(answer)
 
     def _end(self, answer: object) -> None:
         self._answer.append(answer)

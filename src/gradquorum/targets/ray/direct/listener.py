@@ -43,7 +43,7 @@ class Announcement(NamedTuple):
 
 
 class Forgotten(NamedTuple):
-    """The reply to a call that was sent again, if this process does not know its connection."""
+    """The reply to a question about a call that this process does not know."""
 
 
 class Listener:
@@ -65,6 +65,11 @@ class Listener:
         """The number of open, authenticated connections."""
         return sum(not link.closed.is_set() for link in self._links.values())
 
+    @property
+    def is_awaited(self) -> bool:
+        """Whether a connected caller has yet to fetch a result through Ray."""
+        return any(link.is_awaited for link in self._links.values())
+
     async def announce(self) -> Announcement | None:
         """Open the port if it is not open yet. Return None if this actor takes no direct connections."""
         if self._announcement is None and self._is_enabled:
@@ -78,10 +83,12 @@ class Listener:
                 self._spawn(self._accept(port, keys))
         return self._announcement
 
-    async def wait(self, link: bytes) -> None:
+    async def wait(self, link: bytes) -> Forgotten | None:
         """Return once no call of a connection is running."""
-        if link in self._links:
-            await self._links[link].wait()
+        if link not in self._links:
+            return Forgotten()
+        await self._links[link].wait()
+        return None
 
     async def finish(self, link: bytes, number: int, name: str, arguments: Sequence[object]) -> object:
         """Return the result of a call that was sent on a connection. Run the call only if it has not run."""
@@ -138,13 +145,16 @@ class _Link:
         self._num_calls = 0
         self._call: asyncio.Task[object] | None = None
         self.closed = asyncio.Event()
+        self.is_awaited = False
 
     async def wait(self) -> None:
         if self._call is not None:
             await asyncio.wait([self._call])
 
     async def finish(self, number: int, name: str, arguments: Sequence[object]) -> object:
-        call = self._call
+        if number < self._num_calls:  # Ctrl-C has made the caller ask twice, and it has moved on.
+            return Forgotten()
+        call, self.is_awaited = self._call, False
         if call is None or self._num_calls < number:
             self._close()  # The request may still be on its way, and must not run again.
             self._num_calls = number
@@ -177,6 +187,7 @@ class _Link:
 
     def _reply(self, connection: Connection, answer: object) -> None:
         frame = encode(_KINDS[type(answer)], answer) if type(answer) in _KINDS else None
+        self.is_awaited = frame is None
         connection.unsent = frame or encode(_KINDS[AskRay], AskRay()) or []
         self._write(connection, is_waiting=False)
 
@@ -196,5 +207,5 @@ class _Link:
         if self._connection is not None:
             self._loop.remove_reader(self._connection.descriptor)
             self._loop.remove_writer(self._connection.descriptor)
-            self._connection = None
+            self._connection, self.is_awaited = None, False
             self.closed.set()
