@@ -139,7 +139,12 @@ def test_first_import_after_a_fork_trains(starter):
             from tests.keras.support import *
             from gradquorum.keras import explain
             tf.config.run_functions_eagerly({starter == "parent"})
-            ours, theirs = both(lambda module: Loop(module.Adam(), (1 << 16, 4)).train(3))
+            ours, theirs = both(lambda module: Loop(module.Adam(), (1 << 16, 4)))
+            for loop in ours, theirs:
+                # A variable borrows a NumPy array that happens to be aligned, and its first update then copies it.
+                # TensorFlow gives so large a copy to the threads that the fork has lost. A sum has its own memory.
+                loop.table.assign(loop.table + 0)
+                loop.train(3)
             assert_close(ours.state(), theirs.state())
             print(explain(ours.optimizer), flush=True)
             os._exit(0)
