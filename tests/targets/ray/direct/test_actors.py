@@ -66,6 +66,31 @@ def test_actors_without_direct_open_no_port_for_anyone(ray_cluster):
 
 
 @pytest.mark.ray
+def test_task_whose_calls_are_all_quick_lets_a_queued_task_run(ray_cluster):
+    needs_all_cpus = ray_cluster.remote(num_cpus=ray_cluster.cluster_resources()["CPU"], max_retries=0)
+
+    @needs_all_cpus
+    def produce(acc):
+        acc.apply_grad(IDS, ONES)
+
+    @needs_all_cpus
+    def poll(acc):
+        from gradquorum.targets.ray.client import calls
+
+        acc._client._session._patience = calls.SILENCE_SECONDS  # A slow reply must not free the CPU instead.
+        while not acc._client._session.coordinator.pool.carries(0):
+            acc.num_accumulated()
+        produced = produce.remote(acc)
+        while not acc.num_accumulated():
+            pass
+        return [produced]
+
+    with gq.SparseConditionalAccumulator("float64", target="ray") as acc:
+        ray_cluster.get(poll.remote(acc), timeout=TIMEOUT)
+        assert acc.num_accumulated() == 1
+
+
+@pytest.mark.ray
 def test_tasks_that_wait_on_direct_connections_free_their_cpu(ray_cluster):
     # Each task needs all CPUs. It starts when the one before it is waiting, so no earlier call frees them.
     @ray_cluster.remote(num_cpus=ray_cluster.cluster_resources()["CPU"], max_retries=0)

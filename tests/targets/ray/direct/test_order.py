@@ -62,16 +62,15 @@ def test_kept_error_of_a_refused_gradient_does_not_keep_its_rows(ray_cluster):
 
 
 def test_shard_remembers_that_an_update_was_skipped(ray_cluster):
-    members = {"emb": gq.SparseSpec("float64", (16, 2))}
-    with gq.AccumulatorGroup(members, target="ray") as group:
-        with gq.Parameters(group, gq.optim.SGD(1.0), max_norm=1.0) as params:
-            connect(group)
-            for _ in range(20):
-                group.apply({"emb": (IDS, ONES * float("nan"))}, local_step=None)
-                with pytest.raises(gq.GradQuorumError):
-                    params.update(1)
-            (shard,) = group._client._session.shards
-            assert type(look_into(shard, lambda self: self._tables.status.last_update[1])) is SkippedUpdate
+    group = gq.AccumulatorGroup({"emb": gq.SparseSpec("float64", (16, 2))}, target="ray")
+    with group, gq.Parameters(group, gq.optim.SGD(1.0), max_norm=1.0) as params:
+        connect(group)
+        for _ in range(20):
+            group.apply({"emb": (IDS, ONES * float("nan"))}, local_step=None)
+            with pytest.raises(gq.GradQuorumError):
+                params.update(1)
+        (shard,) = group._client._session.shards
+        assert type(look_into(shard, lambda self: self._tables.status.last_update[1])) is SkippedUpdate
 
 
 def test_cancel_that_overtakes_the_wait_of_a_take_loses_no_round(relays):

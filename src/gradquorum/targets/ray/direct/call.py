@@ -86,7 +86,7 @@ class DirectCall:
             elif connection.poll(max(min(self._silent_at(patience), until) - monotonic(), 0.0)):
                 self._advance(connection)
             elif monotonic() >= self._silent_at(patience):
-                self._probe()
+                self.probe()
             elif monotonic() >= until:
                 raise GetTimeoutError(f"no answer within {timeout} s")
         answer = self._answer[0]
@@ -100,7 +100,7 @@ class DirectCall:
             elif (yield from _poll(connection, self._silent_at(SILENCE_SECONDS) - monotonic()).__await__()):
                 self._advance(connection)
             else:
-                self._probe()
+                self.probe()
         return self._answer[0]
 
     def _silent_at(self, patience: float) -> float:
@@ -129,7 +129,10 @@ class DirectCall:
         if reply[0] != _ASK_RAY:
             self._end(reply[1])
 
-    def _probe(self) -> None:
+    def probe(self) -> None:
+        """Make the next wait go through Ray, or give up on the connection if that has happened too often."""
+        if self._on_ray is not None or self._needs_ray:
+            return
         if self._num_probes < _MAX_PROBES:
             self._on_ray = self._owner.ask_ray(Listener.wait, self._request[0])
         else:
