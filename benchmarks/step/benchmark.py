@@ -94,10 +94,14 @@ def compare(*arguments: str) -> Blocks:
 
 
 def output_of(module: str, *arguments: str) -> Any:
-    """Run a module in a subprocess, and decode the last line of its output as JSON."""
+    """Run a module in a subprocess, and decode the last line of JSON in its output."""
     command = [sys.executable, "-m", module, *arguments]
     done = subprocess.run(command, cwd=Path(__file__).parents[2], stdout=subprocess.PIPE, text=True, check=True)
-    return json.loads(done.stdout.splitlines()[-1])
+    lines = done.stdout.splitlines()
+    last = max(i for i, line in enumerate(lines) if line.startswith(("{", "[")))
+    for line in lines[last + 1 :]:  # Ray prints its own messages there at any time.
+        print(line, file=sys.stderr)
+    return json.loads(lines[last])
 
 
 def figures_of(column: str, blocks: Blocks, rows: dict[str, tuple[str, str]]) -> list[Figure]:
