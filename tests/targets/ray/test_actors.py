@@ -28,7 +28,9 @@ from gradquorum.targets.ray.protocol.codec import pack_replies
 from gradquorum.targets.ray.protocol.messages import (
     Aborted,
     ApplyReply,
+    Entry,
     OfferedContent,
+    Plan,
     Prepared,
     Resumed,
     RollbackPoint,
@@ -385,3 +387,25 @@ def test_failed_compaction_is_logged_and_tried_again_with_the_next_gradient(monk
         compactor.compact_if_large(state)
         compactor.compact_if_large(state)
     assert caplog.messages.count("a round was not compacted: a shard has died") == 2
+
+
+@pytest.mark.parametrize(
+    ("is_awaited", "log_bytes", "compacts"), [(True, 2 << 20, False), (True, 64 << 20, True), (False, 2 << 20, True)]
+)
+def test_small_round_is_not_compacted_while_a_take_waits(is_awaited, log_bytes, compacts):
+    started = []
+    compactor = RemoteCompactor(SPEC, [], None, SimpleNamespace(submit=lambda call, state: started.append(call)))
+    compactor.compact_large(SimpleNamespace(is_awaited=is_awaited, log_bytes=log_bytes, num_gradients=100))
+    assert bool(started) == compacts
+
+
+@pytest.mark.parametrize(("num_rows", "is_in_loop"), [(10, True), (1 << 20, False)])
+def test_shard_uses_a_thread_only_for_many_rows(num_rows, is_in_loop):
+    async def run():
+        shard = Shard(SPEC, 0, 1)
+        await shard.begin(recorded(7))
+        await shard.put(7, TOKEN, {0: {0: Rows(np.zeros(num_rows, np.int64), np.ones((num_rows, 1)))}})
+        plan = Plan(0, (Entry((TOKEN, 0), 1.0, None),), (1,), 1)
+        return await shard._run_on_blocks(7, [plan], lambda logs: threading.get_ident())
+
+    assert (asyncio.run(run()) == threading.get_ident()) == is_in_loop
