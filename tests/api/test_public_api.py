@@ -234,6 +234,7 @@ SHOWN = {
         "contains",
         "export",
         "export_rows",
+        "extra",
         "load",
         "lookup",
         "num_rows",

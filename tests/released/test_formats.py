@@ -2,7 +2,8 @@
 
 They hold the accumulators of `samples.fill` in three forms: written by `save`, left by an interrupted server with
 ``checkpoint_every=0``, and saved on Ray. The other files of format 1 are in the record of release 0.1.0.
-`save_checkpoint` writes format 3, and `format_3.py` describes the contents of that folder.
+`save_checkpoint` writes format 3, and `format_3.py` describes the contents of that folder. `format_4.py` does so
+for `Parameters` with `extra` and positions.
 """
 
 import io
@@ -21,9 +22,10 @@ from gradquorum.core.checkpoint.files import read_checkpoint
 from gradquorum.core.checkpoint.spec import to_saved
 from gradquorum.core.inputs.specs import AbstractSpec, Options
 from gradquorum.ray import Target
+from gradquorum.tables.checkpoint import read_manifest
 from gradquorum.targets.ray.coordinator.checkpoints import CheckpointFile
 from gradquorum.targets.server.protocol.codec import to_spec
-from tests.released import samples
+from tests.released import format_4, samples
 from tests.support import unchanged
 
 HERE = Path(__file__).parent
@@ -148,6 +150,13 @@ def test_format_3_folder_restores_each_kind_of_value(tmp_path):
     torch.testing.assert_close([extra["arrays"], extra["large"]], [saved.ARRAYS, expected.large])
     torch.testing.assert_close(model.state_dict(), expected.state_dict())
     assert (optimizer.count, optimizer.optimizer.param_groups[0]["lr"]) == (2, 2)
+
+
+def test_format_4_folder_restores_extra_and_has_the_positions(tmp_path):
+    folder = shutil.copytree(FORMATS / "4" / "folder", tmp_path / "copy")
+    with format_4.make(checkpoint=folder) as params:
+        assert (repr(params.extra), params.export("emb").tolist()) == (repr(format_4.EXTRA), [[1], [2], [3]])
+    assert read_manifest(folder).positions == format_4.POSITIONS
 
 
 def add_option(monkeypatch, value):

@@ -77,6 +77,7 @@ def save(
     *,
     is_automatic: bool,
     rest: Mapping[str, NDArray[Any]] | None = None,
+    extra: Mapping[str, NDArray[Any]] | None = None,
 ) -> None:
     """Replace the checkpoint in a folder, creating the folder if necessary.
 
@@ -90,6 +91,7 @@ def save(
         is_automatic: True unless the user requested this save. An automatic save fails if the checkpoint belongs to
             another run, or if a table has gained NaNs or infinities since the checkpoint.
         rest: other arrays to save with the tables, such as a model's dense parameters.
+        extra: the result of `checkpoint.encode_extra`.
 
     Raises:
         OSError: the checkpoint could not be written, or an automatic save was rejected (the subclass
@@ -109,6 +111,8 @@ def save(
                 manifest = write()
                 if rest is not None:
                     checkpoint.write_rest(folder, rest, manifest)
+                if extra:
+                    manifest.extra = checkpoint.write_part(folder, extra)
                 manifest.training, manifest.writer = history.training, _this_process()
                 if is_automatic:
                     _check_finite(folder, _own_manifest(folder, history), manifest)

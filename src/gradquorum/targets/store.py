@@ -48,6 +48,13 @@ class AbstractTableStore(ABC):
 
     reader: AbstractReader
     """The interface for reading the same tables."""
+    extra: dict[Any, Any]
+    """`Parameters.extra`. Every save stores it, and every load replaces its items."""
+
+    def _restore_extra(self, saved: dict[Any, Any]) -> None:
+        """Replace the items of `extra` in place, because the program may hold a reference to it."""
+        self.extra.clear()
+        self.extra.update(saved)
 
     @abstractmethod
     def start(self, inits: Mapping[str, Init], seed: int, rows: InitialRows) -> bool:

@@ -294,6 +294,32 @@ def test_rollback_never_loads_the_checkpoint_of_another_run(group, tmp_path):
         assert params.export("bias").tolist() == [9]
 
 
+def test_rollback_restores_extra_even_if_it_changed_before_the_report(group, tmp_path):
+    with gq.Parameters(group, SGD(1.0), checkpoint=tmp_path) as params:
+        params.extra["steps"] = 0
+        step(params)
+        look_into(group._client._session.shards[1], lambda shard: shard._tables._set(version=None))
+        assert params.lookup({"emb": None}, timeout=TIMEOUT).step == 0  # A lookup rolls back without a report.
+        params.extra["steps"] += 1
+        with pytest.raises(gq.UnavailableError, match="checkpoint of step 0"):
+            step(params)
+        assert params.extra == {"steps": 0}
+
+
+def test_chief_that_finds_live_tables_gets_the_extra_of_the_last_checkpoint(group, tmp_path, caplog):
+    with gq.Parameters(group, SGD(1.0), checkpoint=tmp_path) as first:
+        first.extra["steps"] = 0
+        step(first)
+        first.extra["steps"] += 1
+        second = gq.Parameters(group, SGD(1.0), checkpoint=tmp_path)
+        assert (second.step, second.extra) == (1, {"steps": 0})
+        second.close()
+        next(tmp_path.glob("rest-*")).unlink()
+        with gq.Parameters(group, SGD(1.0), checkpoint=tmp_path) as third:
+            assert (third.step, third.extra) == (1, {})
+        assert "extra starts empty" in caplog.text
+
+
 def test_failed_shard_update_rolls_back_and_lookups_still_work(group, tmp_path):
     with gq.Parameters(group, SGD(1.0), checkpoint=tmp_path) as params:
         step(params)

@@ -20,9 +20,9 @@ from torch.optim import Optimizer
 from gradquorum.api.parameters import store_of
 from gradquorum.tables.keyed import KeyedTable
 from gradquorum.tables.share import slices
+from gradquorum.tables.trees import bytes_of, has_plain_values
 from gradquorum.targets.ray.client.store import ShardStore
 from gradquorum.torch.checkpoints import custom
-from gradquorum.torch.checkpoints.trees import bytes_of, has_plain_values
 from gradquorum.torch.sharding.weight import ShardedTable
 from gradquorum.torch.weights.base import MemberWeight
 from gradquorum.torch.weights.keyed import KeyedWeight

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
 from gradquorum.torch.checkpoints import custom
-from gradquorum.torch.checkpoints.trees import Decoder, OwnRows
+from gradquorum.torch.checkpoints.trees import ModelDecoder, OwnRows
 from gradquorum.torch.modules import Usage
 from gradquorum.torch.nn.keyed import AbstractKeyedEmbedding
 from gradquorum.torch.sharding.shard import FixedShard
@@ -30,8 +30,8 @@ class ModelState:
     """Saves a model, or loads it with one call of its `load_state_dict`.
 
     A load has two phases: `read` validates without changing the model, and `apply` changes it. Between the two, the
-    caller runs `Decoder.fill`, which loads the data of large tensors. To save memory, `fill` overwrites the model's
-    tensors in place if it can.
+    caller runs `ModelDecoder.fill`, which loads the data of large tensors. To save memory, `fill` overwrites the
+    model's tensors in place if it can.
 
     Attributes:
         current: the model's `state_dict` before the load.
@@ -67,7 +67,7 @@ class ModelState:
                 tables[usage.name] = rows
         return tables
 
-    def read(self, folder: str, decoder: Decoder, shards: Mapping[int, FixedShard]) -> None:
+    def read(self, folder: str, decoder: ModelDecoder, shards: Mapping[int, FixedShard]) -> None:
         """Read the saved state, and raise if the model would certainly reject it. The model is not modified.
 
         `shards` has the sharded tables that were saved whole, by the Python `id` of their parameters.

@@ -14,7 +14,7 @@ from gradquorum.core.system.signals import HeldSignals
 from gradquorum.tables.checkpoint import Manifest
 from gradquorum.torch.checkpoints.optimizers import has_own_state, innermost_of, with_hooks
 from gradquorum.torch.checkpoints.ranks import Ranks
-from gradquorum.torch.checkpoints.trees import Decoder
+from gradquorum.torch.checkpoints.trees import ModelDecoder
 from gradquorum.torch.sharding.group import GROUPS
 from gradquorum.torch.sharding.optimizers import ShardState, set_shard_state, shard_state
 from gradquorum.torch.sharding.shard import AbstractShard
@@ -70,7 +70,7 @@ def as_saved(model: nn.Module, folder: str, manifest: Manifest) -> nn.Module:
     module = unwrapped(model)
     if module is model or hasattr(module, "module"):
         return module
-    saved_modules = Decoder(folder, manifest).read(versions=None)["versions"] or {}
+    saved_modules = ModelDecoder(folder, manifest).read(versions=None)["versions"] or {}
     return model if "module" in saved_modules else module
 
 

@@ -1,0 +1,36 @@
+"""The contents of `formats/4/folder`: `Parameters` with `extra` and workers' positions.
+
+``python -m tests.released.format_4 FOLDER`` writes such a folder.
+"""
+
+import math
+import sys
+from collections import Counter, deque
+from pathlib import Path
+
+import numpy as np
+
+import gradquorum as gq
+from gradquorum.tables import checkpoint
+
+EXTRA = {"epoch": 2, "best": -math.inf, 7: (b"\xff", {1}), "seen": Counter("aab"), "last": deque([np.arange(3)], 2)}
+POSITIONS = [(0, 3), (1, 0), ("0", 2**40)]
+
+
+def make(**options):
+    group = gq.AccumulatorGroup({"emb": gq.SparseSpec("float32", (3, 1))})
+    return gq.Parameters(group, gq.optim.SGD(1.0), **options)
+
+
+def record(folder):
+    with make(init=[[1.0], [2.0], [3.0]]) as params:
+        params.extra = dict(EXTRA)
+        params.save(folder)
+    manifest = checkpoint.read_manifest(folder)
+    manifest.positions, manifest.writer = POSITIONS, "tests/released/format_4.py"
+    with Path(folder, checkpoint.MANIFEST).open("wb") as file:
+        checkpoint.write_manifest(file, manifest)
+
+
+if __name__ == "__main__":
+    record(sys.argv[1])
