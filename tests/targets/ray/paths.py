@@ -26,10 +26,10 @@ def connect_at_once(replace=setattr):
 
     @functools.wraps(take)
     def take_or_connect(pool):
-        line = take(pool)
-        while line is None and pool._idle:
-            line = take(pool)
-        return line
+        connection = take(pool)
+        while connection is None and pool._idle:
+            connection = take(pool)
+        return connection
 
     replace(handle._Pool, "_miss", connect)
     replace(handle._Pool, "take", take_or_connect)

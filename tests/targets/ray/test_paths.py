@@ -4,8 +4,7 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.ray import Target
-from gradquorum.targets.ray.direct.call import DirectCall
-from gradquorum.targets.ray.direct.handle import DirectMethod
+from gradquorum.targets.ray.direct.handle import DirectCall, DirectMethod
 from tests.support import TIMEOUT, look_into
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]

@@ -8,7 +8,7 @@ import numpy as np
 
 import gradquorum as gq
 from gradquorum.targets.ray.client import calls
-from gradquorum.targets.ray.direct import call, handle
+from gradquorum.targets.ray.direct import handle
 from gradquorum.targets.ray.direct.frames import COORDINATOR_METHODS, SHARD_METHODS
 from gradquorum.targets.ray.direct.listener import Listener
 from tests.support import TIMEOUT, look_into, wait_until
@@ -111,7 +111,7 @@ class Relays:
             dial = handle._dial
             assign(handle, "_dial", lambda to: dial(to._replace(port=ports.get(to.port, to.port))))
             if is_impatient:
-                assign(call, "SILENCE_SECONDS", 0.05)
+                assign(handle, "SILENCE_SECONDS", 0.05)
                 assign(calls, "SILENCE_SECONDS", 0.05)
                 assign(handle, "_RETRY_SECONDS", 0.25)
             handle._disconnect_all()

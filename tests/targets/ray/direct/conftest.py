@@ -18,7 +18,7 @@ def make_stage(monkeypatch):
     monkeypatch.setattr(listener, "node_address", lambda: "127.0.0.1")
     monkeypatch.setattr(handle, "node_address", lambda: "another node")
     monkeypatch.setattr(handle, "while_connected", lambda function: function)
-    monkeypatch.setattr(handle, "_call_ray", lambda actor, name, *arguments: getattr(actor, name).remote(*arguments))
+    monkeypatch.setattr(handle, "call_ray", lambda method, *arguments: method.remote(*arguments))
     stages = []
 
     def start(**options):

@@ -9,8 +9,7 @@ from types import SimpleNamespace
 import numpy as np
 
 from gradquorum.targets.channel import Channel
-from gradquorum.targets.ray.direct.call import DirectCall
-from gradquorum.targets.ray.direct.handle import DirectHandle
+from gradquorum.targets.ray.direct.handle import DirectCall, DirectHandle
 from gradquorum.targets.ray.direct.listener import Listener
 from gradquorum.targets.ray.protocol.messages import Failure, MergedRows
 from gradquorum.targets.store import SkippedUpdate, Update

@@ -11,8 +11,8 @@ import pytest
 from msgspec import msgpack
 
 from gradquorum.targets.channel import Channel
-from gradquorum.targets.ray.direct.call import DirectCall
 from gradquorum.targets.ray.direct.frames import MAX_FRAME_BYTES
+from gradquorum.targets.ray.direct.handle import DirectCall
 from tests.support import TIMEOUT, wait_until
 from tests.targets.ray.direct.relay import HEADER, read
 from tests.targets.ray.direct.sockets import frame_of, read_to_end

@@ -9,9 +9,9 @@ import threading
 
 import pytest
 
-from gradquorum.targets.ray.direct import call as calls
+from gradquorum.targets.ray.direct import handle as handles
 from gradquorum.targets.ray.direct import listener
-from gradquorum.targets.ray.direct.call import DirectCall
+from gradquorum.targets.ray.direct.handle import DirectCall
 from tests.support import TIMEOUT, cut_off, wait_until
 from tests.targets.ray.direct.relay import REPLY, REQUEST, SIDES, Pipe
 from tests.targets.ray.direct.stage import ones, result
@@ -37,7 +37,7 @@ either_wait = pytest.mark.parametrize("wait", [wait_in_thread, wait_in_loop])
 
 @pytest.fixture(autouse=True)
 def short_silence(monkeypatch):
-    monkeypatch.setattr(calls, "SILENCE_SECONDS", SILENCE)
+    monkeypatch.setattr(handles, "SILENCE_SECONDS", SILENCE)
 
 
 @either_wait
@@ -104,7 +104,7 @@ def test_stalled_handle_uses_ray_for_a_while_and_says_so(stage, relay, caplog, m
 
 @either_wait
 def test_long_wait_moves_to_ray_and_keeps_its_connection(stage, run_thread, monkeypatch, wait):
-    monkeypatch.setattr(calls, "_MAX_PROBES", 1000)  # On a busy machine, probes may overtake the request.
+    monkeypatch.setattr(handles, "_MAX_PROBES", 1000)  # On a busy machine, probes may overtake the request.
     handle = stage.connected()
     waiting = run_thread(wait, handle.hold.remote())
     wait_until(lambda: stage.ray_calls and stage.actor.runs)
@@ -157,7 +157,7 @@ def test_call_that_the_actor_has_forgotten_is_lost_and_does_not_run_again(stage,
 def test_idle_connection_to_a_restarted_actor_loses_no_call(stage):
     handle, keys = stage.connected(), stage.announce().keys
     stage.restart()
-    wait_until(lambda: handle.pool._idle[0].connection.poll(0), "the end of the connection")
+    wait_until(lambda: handle.pool._idle[0].poll(0), "the end of the connection")
     assert result(handle.add.remote(ones())) == 1
     assert isinstance(call := stage.connected(handle).add.remote(ones()), DirectCall)
     assert result(call) == 2
@@ -202,7 +202,7 @@ def test_timeout_from_a_signal_handler_is_not_mistaken_for_a_broken_connection(s
             return run
 
     call = stage.connected().add.remote(ones(5_000_000))
-    connection = call._line.connection
+    connection = call._connection
     sock, connection._socket = connection._socket, Interrupted()
     with pytest.raises(TimeoutError, match="the alarm"):
         result(call)
@@ -244,5 +244,5 @@ def test_canceled_await_can_be_continued(stage, monkeypatch):
         stage.release()
         return await call
 
-    monkeypatch.setattr(calls, "SILENCE_SECONDS", TIMEOUT)
+    monkeypatch.setattr(handles, "SILENCE_SECONDS", TIMEOUT)
     assert asyncio.run(main()) == 1

@@ -27,7 +27,7 @@ def connect(wire_type):
     """Return a sending and a receiving connection."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         pair = socket.create_connection(server.getsockname()), server.accept()[0]
-    return [Connection(Channel(sock), sock, (wire_type,)) for sock in pair]
+    return [Connection(Channel(sock), sock, (wire_type,), b"name") for sock in pair]
 
 
 def transmit(frame, wire_type):

@@ -78,7 +78,7 @@ ray.init(sys.argv[1], log_to_driver=False)
 acc = counting()
 run_round(acc)
 connect(acc)
-ours = {os.readlink(f"/proc/self/fd/{one.pool._idle[0].connection.descriptor}") for one in handles_of(acc)}
+ours = {os.readlink(f"/proc/self/fd/{one.pool._idle[0].descriptor}") for one in handles_of(acc)}
 if not (child := os.fork()):
     try:
         acc.num_accumulated()

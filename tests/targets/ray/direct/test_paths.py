@@ -10,7 +10,7 @@ import pytest
 
 from gradquorum.targets.ray.direct import handle as handles
 from gradquorum.targets.ray.direct import listener
-from gradquorum.targets.ray.direct.call import DirectCall
+from gradquorum.targets.ray.direct.handle import DirectCall
 from gradquorum.targets.store import SkippedUpdate, Update
 from tests.support import TIMEOUT, assert_same_bits, wait_until
 from tests.targets.ray.direct.sockets import listening

@@ -13,7 +13,7 @@ import pytest
 
 from gradquorum.targets.channel import BrokenChannel, Channel, WrongKey, frame
 from gradquorum.targets.ray.direct import listener
-from gradquorum.targets.ray.direct.call import DirectCall
+from gradquorum.targets.ray.direct.handle import DirectCall
 from tests.support import TIMEOUT, Call, wait_until
 from tests.targets.ray.direct.relay import REPLY, REQUEST
 from tests.targets.ray.direct.sockets import frame_of, read_to_end

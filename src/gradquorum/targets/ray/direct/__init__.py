@@ -8,6 +8,5 @@ A connection carries one call at a time. Calls on different connections, or thro
 
 * `frames`: the methods and types that a connection can carry, and their encoding.
 * `listener`: the actor's side.
-* `call`: one call, from the caller's side.
-* `handle`: an actor handle with a pool of connections.
+* `handle`: the caller's side, which is an actor handle with a pool of connections.
 """

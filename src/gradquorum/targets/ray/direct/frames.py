@@ -110,12 +110,16 @@ class Connection:
     The socket closes with this object. After `BrokenChannel` or an interrupted method, the object is unusable.
     """
 
-    def __init__(self, channel: Channel, sock: socket.socket, types: tuple[object, ...]) -> None:
+    def __init__(self, channel: Channel, sock: socket.socket, types: tuple[object, ...], name: bytes) -> None:
         """Take over `channel`, which owns `sock`. `types` has the type of each kind of frame that may arrive."""
         sock.setblocking(False)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         self.descriptor = sock.fileno()
+        self.name = name
+        """The actor's name for this connection."""
+        self.num_calls, self.used_at = 0, 0.0
+        """The caller's count of its calls, and the time at which the last one ended."""
         self.unsent: Frame = []
         self._channel, self._socket = channel, sock
         self._poll = select.poll()

@@ -53,7 +53,7 @@ class Listener:
     """
 
     def __init__(self, actor: object, methods: Mapping[str, object], *, is_enabled: bool) -> None:
-        self._actor, self._methods = actor, methods
+        self._actor, self._names, self._types = actor, tuple(methods), tuple(methods.values())
         self._is_enabled = is_enabled and not uses_tls()  # Our connections are not encrypted.
         self._announcement: Announcement | None = None
         self._links: dict[bytes, _Link] = {}
@@ -119,7 +119,7 @@ class Listener:
                 raise BrokenChannel("the remaining descriptors are for Ray and for checkpoints")
             await loop.run_in_executor(self._threads, channel.challenge, *keys)
             channel.send(name)
-            link = _Link(Connection(channel, sock, tuple(self._methods.values())), self._actor, tuple(self._methods))
+            link = _Link(Connection(channel, sock, self._types, name), self._actor, self._names)
         except (BrokenChannel, OSError):
             channel.close()
             return
