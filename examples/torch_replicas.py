@@ -1,16 +1,21 @@
-"""Train a click model on two worker processes, with its eight tables in `Parameters`.
+"""Train a click model on four worker processes, one of them a backup, with its eight tables in `Parameters`.
 
     OMP_NUM_THREADS=1 python examples/torch_replicas.py
 
-docs/pytorch-and-jax.md shows how this program differs from its single-process version.
+If you kill the program, start it again: it resumes from the folder `checkpoint`, and no batch counts twice or is lost.
 """
+
+from concurrent.futures import ProcessPoolExecutor
+from multiprocessing import get_context
 
 import torch
 from torch import nn
 
 import gradquorum as gq
 
-TABLES, ROWS, DIM, STEPS = 8, 200, 8, 150
+TABLES, ROWS, DIM = 8, 200, 8
+SHARDS = [range(40), range(40, 70), range(70, 105), range(105, 120)]  # the batches of each worker
+MAX_EPOCHS, PATIENCE = 20, 2
 
 
 class ClickModel(nn.Module):
@@ -43,26 +48,48 @@ def accuracy(model):
     return ((model(dense, sparse) > 0) == labels).float().mean().item()
 
 
-def train(rank, model, sync):
-    with sync.worker(rank) as worker:
-        for step in worker:
-            dense, sparse, labels = batch(2 * step + rank)
+def work(sync, index, model, epoch):
+    """Compute the gradient of each batch of this worker's shard that the epoch still lacks."""
+    shard = SHARDS[index]
+    with sync.worker(index) as worker:
+        for _ in worker:
+            if worker.position == (epoch + 1) * len(shard):
+                break
+            dense, sparse, labels = batch(shard[worker.position % len(shard)])
             with gq.torch.fetch(model, zip(model.bags, sparse, strict=True)):
                 loss = nn.functional.binary_cross_entropy_with_logits(model(dense, sparse), labels)
             model.zero_grad()
             loss.backward()
-            gq.torch.apply_grad(worker, model, wait=True)
+            gq.torch.apply_grad(worker, model, metrics={"loss": loss}, wait=True)
+
+
+def train(model, server, processes):
+    """Train until the accuracy stops improving, and leave the best parameters in `model`."""
+    optimizer = gq.optim.Adagrad(lambda step: 0.1 / (1 + step / 200))
+    group, params = gq.torch.make_parameters(
+        model, optimizer, target=server, num_workers=len(SHARDS), checkpoint="checkpoint", checkpoint_every=25
+    )
+    replica, state = gq.torch.make_replica(model, params), params.extra
+    with params, gq.SyncReplicas(group, len(SHARDS) - 1, num_workers=len(SHARDS), update=params) as sync:
+        scores = state.setdefault("scores", [])  # of each finished epoch
+        while (epoch := len(scores)) < MAX_EPOCHS and (epoch < PATIENCE or max(scores) in scores[-PATIENCE:]):
+            calls = [processes.submit(work, sync, index, replica, epoch) for index in range(len(SHARDS))]
+            for update in sync.rounds(timeout=120):
+                if update.step % 25 == 0:
+                    print(f"step {update.step}: loss {update.metrics['loss']:.3f}")
+            for call in calls:
+                call.result()
+            gq.torch.load_parameters(model, params)
+            score = accuracy(model)
+            if score > max(scores, default=0):
+                state["best"] = {name: value.clone() for name, value in model.state_dict().items()}
+            scores.append(score)
+    model.load_state_dict(state["best"])
 
 
 if __name__ == "__main__":
     torch.manual_seed(0)
     model = ClickModel()
-    with gq.Server() as server:
-        group, params = gq.torch.make_parameters(model, gq.optim.Adagrad(0.05), target=server, num_workers=2)
-        with gq.SyncReplicas(group, 2, num_workers=2, update=params) as sync:
-            workers = torch.multiprocessing.spawn(train, (gq.torch.make_replica(model, params), sync), 2, join=False)
-            group.wait_for_workers(2, timeout=60)
-            sync.run(STEPS - params.step, timeout=60)
-        workers.join()
-    gq.torch.load_parameters(model, params)
+    with gq.Server() as server, ProcessPoolExecutor(len(SHARDS), get_context("spawn")) as processes:
+        train(model, server, processes)
     print(f"accuracy {accuracy(model):.2f}")

@@ -22,10 +22,9 @@ from gradquorum.core.checkpoint.files import read_checkpoint
 from gradquorum.core.checkpoint.spec import to_saved
 from gradquorum.core.inputs.specs import AbstractSpec, Options
 from gradquorum.ray import Target
-from gradquorum.tables.checkpoint import read_manifest
 from gradquorum.targets.ray.coordinator.checkpoints import CheckpointFile
 from gradquorum.targets.server.protocol.codec import to_spec
-from tests.released import format_4, samples
+from tests.released import format_4, rounds_3, samples
 from tests.support import unchanged
 
 HERE = Path(__file__).parent
@@ -66,6 +65,28 @@ def test_spec_without_keyed_members_is_encoded_as_in_the_stored_files(name):
         saved, sent = (msgspec.json.encode(convert(acc._spec)) for convert in (to_saved, to_spec))
     assert saved in (FILES[2] / f"{name}.safetensors").read_bytes()
     assert msgspec.json.encode(sent.decode()) in (FORMATS / "2" / "server" / f"{name}.safetensors").read_bytes()
+
+
+def test_format_3_file_has_positions_weights_and_metrics(engine):
+    with rounds_3.make(engine=engine) as group:
+        group.load(FORMATS / "3" / "rounds" / "group.safetensors")
+        rounds_3.check(group)
+
+
+@pytest.mark.linux
+def test_format_3_journal_has_positions_weights_and_metrics(tmp_path):
+    folder = shutil.copytree(FORMATS / "3" / "rounds" / "server", tmp_path / "rounds")
+    assert (folder / "group.journal").stat().st_size
+    with gq.Server(checkpoint=folder) as server, gq.attach("group", server) as group:
+        rounds_3.check(group)
+
+
+def test_format_2_file_loads_with_positions_of_zero():
+    with samples.make("sparse") as acc:
+        acc.load(FILES[2] / "sparse.safetensors")
+        assert acc.worker(2).position == 0
+        acc.discard()
+        assert acc.worker(2).position == 0
 
 
 def check_keyed_group(group):
@@ -156,7 +177,7 @@ def test_format_4_folder_restores_extra_and_has_the_positions(tmp_path):
     folder = shutil.copytree(FORMATS / "4" / "folder", tmp_path / "copy")
     with format_4.make(checkpoint=folder) as params:
         assert (repr(params.extra), params.export("emb").tolist()) == (repr(format_4.EXTRA), [[1], [2], [3]])
-    assert read_manifest(folder).positions == format_4.POSITIONS
+        assert [(name, params._group.worker(name).position) for name, _ in format_4.POSITIONS] == format_4.POSITIONS
 
 
 def add_option(monkeypatch, value):

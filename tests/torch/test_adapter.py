@@ -361,3 +361,12 @@ def test_memory_of_a_gradient_may_be_freed_before_it_is_merged(make):
     assert gqt.apply_grad(acc, grad, copy=False)
     rows.share_memory_().zero_()
     assert acc.take_grad(1).values.sum() == 2000 * 64
+
+
+def test_loss_that_requires_grad_is_a_metric():
+    weight = torch.nn.Parameter(torch.ones(2))
+    loss = (3 * weight).sum()
+    loss.backward()
+    with gq.AccumulatorGroup({"weight": gq.DenseSpec("float32", (2,))}) as group:
+        gqt.apply_grad(group.worker(0), {"weight": weight}, metrics={"loss": loss, "half": loss.bfloat16()})
+        assert group.take(1).metrics == {"loss": 6.0, "half": 6.0}

@@ -1,6 +1,5 @@
 """The examples and the manual's snippets work as described, and the adapters are imported lazily."""
 
-import functools
 import re
 import signal
 import textwrap
@@ -9,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import gradquorum as gq
+from gradquorum.tables.checkpoint import read_extra, read_manifest
 from tests.interpreters import TORCH, run_python
 from tests.manual import block
 from tests.resuming import steps_after_kill
@@ -131,39 +131,22 @@ def test_documented_update_clips_gradients_and_steps_the_scheduler():
 
 @pytest.mark.timeout(300)
 @pytest.mark.linux
-def test_torch_replicas_learns():
+def test_torch_replicas_resumes_after_a_kill_and_learns(tmp_path):
     pytest.importorskip("torch")
-    output = output_of(ROOT / "examples" / "torch_replicas.py", OMP_NUM_THREADS="1")
-    assert float(output.removeprefix("accuracy ")) > 0.85  # The dense features alone give 0.62.
+    example = ROOT / "examples" / "torch_replicas.py"
+    steps = steps_after_kill(example, tmp_path, 60, preload=TORCH)
+    assert steps == list(range(50, steps[-1] + 1))
+    manifest = read_manifest(tmp_path / "checkpoint")
+    scores = read_extra(tmp_path / "checkpoint", manifest)["scores"]
+    assert max(scores) > 0.85  # The dense features alone give 0.62.
+    assert dict(manifest.positions) == {index: len(scores) * size for index, size in enumerate((40, 30, 35, 15))}
 
 
-@pytest.mark.linux
-@pytest.mark.soak_only
-def test_torch_replicas_resumes_after_a_kill_with_the_documented_checkpoint(tmp_path):
-    pytest.importorskip("torch")
-    page = (ROOT / "docs" / "pytorch-and-jax.md").read_text(encoding="utf-8")
-    advice = re.search(r"`(checkpoint=[^`]+)`", page)[1]
-    code = (ROOT / "examples" / "torch_replicas.py").read_text(encoding="utf-8")
-    (tmp_path / "program.py").write_text(code.replace("target=server,", f"target=server, {advice},"))
-    assert steps_after_kill("program.py", tmp_path, 70, preload=TORCH) == list(range(50, 150))
-
-
-@pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled")
-def test_torch_replicas_trains_in_one_process_with_the_documented_diff_reverted(capsys, request):
-    torch = pytest.importorskip("torch")
-    request.addfinalizer(functools.partial(torch.set_num_threads, torch.get_num_threads()))
-    torch.set_num_threads(1)  # With other tests running, more threads would only wait for each other.
-    ported = (ROOT / "examples" / "torch_replicas.py").read_text(encoding="utf-8")
-    original = ported
-    for hunk in block("torch-replicas").split(" ...\n"):
-        old, new = (re.findall(rf"^\{sign}(.*\n)", hunk, re.MULTILINE) for sign in "-+")
-        assert original.count("".join(new)) == 1
-        original = original.replace("".join(new), "".join(old))
-    head, start, loop = original.partition("def train(")
-    original = head + start + re.sub(r"(?m)^ {9,}", 8 * " ", loop)  # Dedent the body, which has no `with` now.
-    assert "gq" not in original
-    exec(original, {"__name__": "__main__"})
-    assert float(capsys.readouterr().out.removeprefix("accuracy ")) > 0.8
+@pytest.mark.parametrize("name", ["epochs-worker", "epochs-chief"])
+def test_manual_quotes_torch_replicas(name):
+    example = (ROOT / "examples" / "torch_replicas.py").read_text(encoding="utf-8")
+    for excerpt in block(name).split("...\n"):
+        assert " ".join(excerpt.split()) in " ".join(example.split())
 
 
 @pytest.mark.timeout(300)

@@ -356,7 +356,7 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase[SparseGradient]):
         *,
         worker: int | str | None = None,
         sequence: int | None = None,
-        weight: SupportsFloat = 1.0,
+        weight: SupportsFloat | None = None,
         copy: bool = True,
         timeout: float | None = None,
     ) -> ApplyReceipt:
@@ -372,6 +372,7 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase[SparseGradient]):
             worker: the worker's name.
             sequence: the worker's sequence number for this gradient.
             weight: the weight for ``"MEAN_BY_WEIGHT"``: a finite, non-negative number, or a 0-d array or tensor.
+                None means 1 or, for the result of `take_grad`, its `weight`.
             copy: if False, borrow the values (zero-copy). A list of several parts is always copied.
             timeout: the maximum wait for memory, in seconds.
 
@@ -391,6 +392,8 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase[SparseGradient]):
             >>> acc.take_grad(1).values.ravel()
             array([1., 2., 1.], dtype=float32)
         """
+        if weight is None:
+            weight = self._weight_of(grad) if self._weight_dtypes else 1.0
         if not isinstance(grad, list):
             grad = split_slices("", grad)
             plain = plain_gradient(self._member, *grad)
@@ -558,4 +561,6 @@ def build_sparse(
     indices, values, counts = member
     rows = spec.shape[0] if spec.shape else None
     shape = -1 if rows is None else rows, values.shape
-    return SparseGradient(indices, values, shape, merged.num_gradients, merged.step, counts, merged.workers)
+    return SparseGradient(
+        indices, values, shape, merged.num_gradients, merged.step, counts, merged.workers, merged.weight, merged.metrics
+    )

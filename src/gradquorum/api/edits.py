@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradquorum.api.groups import AccumulatorGroup
-from gradquorum.core.accumulator.control import Outdate, PublishedStep
+from gradquorum.core.accumulator.control import Begin, Outdate
 
 _logger = logging.getLogger("gradquorum")
 
@@ -32,7 +32,7 @@ def repeat_step(group: AccumulatorGroup, call: str) -> bool:
         return False
     _logger.info("%s: dropped %d gradient(s), and the workers repeat their step", call, num_dropped)
     for name in own:
-        group._client.control(PublishedStep(name))
+        group._client.control(Begin(name))
     return True
 
 

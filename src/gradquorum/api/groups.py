@@ -99,7 +99,7 @@ class AccumulatorGroup(AbstractAccumulator[GroupGradient]):
         *,
         worker: int | str | None = None,
         sequence: int | None = None,
-        weight: SupportsFloat = 1.0,
+        weight: SupportsFloat | None = None,
         copy: bool = True,
         timeout: float | None = None,
     ) -> ApplyReceipt:
@@ -116,7 +116,7 @@ class AccumulatorGroup(AbstractAccumulator[GroupGradient]):
             worker: the worker's name.
             sequence: the worker's number for this gradient. A gradient that repeats a number does not count again.
             weight: this gradient's weight in a weighted mean (``"MEAN_BY_WEIGHT"``). It must be a finite, non-negative
-                number or 0-d tensor.
+                number or 0-d tensor. None means 1 or, for the result of a `take`, its `weight`.
             copy: if False, keep references to the arrays instead of copying them.
             timeout: the maximum wait for memory under ``on_full="block"``, in seconds.
 
@@ -128,6 +128,8 @@ class AccumulatorGroup(AbstractAccumulator[GroupGradient]):
                 has changed for any member.
         """
         step = check_step(local_step)
+        if weight is None:
+            weight = 1.0 if type(gradients) is dict else self._weight_of(gradients)
         plain = plain_group(self._spec.members, gradients)
         receipt = self._apply_plain(plain, step, worker, sequence, weight, copy, timeout)
         if receipt is not None:
@@ -188,4 +190,6 @@ class AccumulatorGroup(AbstractAccumulator[GroupGradient]):
         }
         names = tuple(members) if merged.left_out else ()
         untouched = frozenset([names[i] for i in merged.left_out])
-        return GroupGradient(members, merged.num_gradients, merged.step, merged.workers, untouched)
+        return GroupGradient(
+            members, merged.num_gradients, merged.step, merged.workers, untouched, merged.weight, merged.metrics
+        )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 
-from gradquorum.core.accumulator.control import GlobalStep, NumAccepted, PublishedStep
+from gradquorum.core.accumulator.control import Begin, GlobalStep, NumAccepted
 from gradquorum.core.errors import (
     CancelledError,
     ClosedError,
@@ -15,7 +15,7 @@ from gradquorum.core.errors import (
 )
 from gradquorum.core.inputs.specs import AccumulatorSpec
 from gradquorum.core.rounds.pacing import step_after
-from gradquorum.core.rounds.records import Hold, Quota
+from gradquorum.core.rounds.records import Hold, Quota, Start
 from gradquorum.core.rounds.state import MAX_STEP
 from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
@@ -31,7 +31,7 @@ class Pacer:
 
     Attributes:
         awaited: the step to wait for before the next gradient, or None if the worker need not wait.
-        ready: the step that an apply with ``wait=True`` has found published, until the worker begins.
+        ready: the step and the position that an apply with ``wait=True`` has found, until the worker begins.
         failure: an error that ended the wait of such an apply. The worker's next call raises it.
         is_outdated: whether the round may have a gradient of this worker whose receipt was not recorded.
     """
@@ -40,7 +40,7 @@ class Pacer:
         self._client, self._spec, self._worker = client, spec, worker
         self._quota = Quota()
         self.awaited: int | None = None
-        self.ready: int | None = None
+        self.ready: Start | None = None
         self.failure: GradQuorumError | None = None
         self.is_outdated = False
 
@@ -57,8 +57,8 @@ class Pacer:
         self.awaited, self.ready = awaited, None
         # The receipt of a late retry does not tell whether the original is in this round or in an earlier one.
         self.is_outdated = receipt.lag > 0 and receipt.status is ApplyStatus.DUPLICATE
-        if hold is not None and hold.published is not None:
-            self.ready, self.awaited = hold.published, None
+        if hold is not None and hold.start is not None:
+            self.ready, self.awaited = hold.start, None
         elif since is not None and (timeout is None or monotonic() < since + timeout):
             try:
                 self.ready = self._wait(awaited, since, timeout)
@@ -76,16 +76,16 @@ class Pacer:
             finally:
                 self.failure = None
 
-    def next_step(self, timeout: float | None) -> int:
-        """Wait until the worker may begin, and return the published step."""
+    def next_step(self, timeout: float | None) -> Start:
+        """Wait until the worker may begin, and return the published step and the worker's position."""
         if self.is_outdated:
             self._catch_up()
-        step, self.ready = self.ready, None
-        if step is None and self.awaited is not None:
-            step = self._wait(self.awaited, monotonic(), timeout)
-        elif step is None:
-            step = self._client.control(PublishedStep(self._worker))
-        return step
+        start, self.ready = self.ready, None
+        if start is None and self.awaited is not None:
+            start = self._wait(self.awaited, monotonic(), timeout)
+        elif start is None:
+            start = self._client.control(Begin(self._worker))
+        return start
 
     def _catch_up(self) -> None:
         """Find out which step to wait for, without a receipt."""
@@ -97,13 +97,13 @@ class Pacer:
         self.awaited = min(earlier + 1, MAX_STEP) if is_full else control(GlobalStep())
         self._quota, self.ready, self.is_outdated = Quota(earlier, used), None, False
 
-    def _wait(self, step: int, since: float, timeout: float | None) -> int:
+    def _wait(self, step: int, since: float, timeout: float | None) -> Start:
         """Wait for a step, until `timeout` seconds after the time `since`."""
         wait, end = None, math.inf if timeout is None else since + timeout
         seconds = since + _first_slice(timeout) - monotonic()
         while True:
             try:
-                published = self._client.wait_published(step, max(seconds, 0.0), self._worker)
+                start = self._client.wait_to_begin(self._worker, step, max(seconds, 0.0))
             except DeadlineExceededError as error:
                 need = max(step, error.have + 1)  # If `step` is published, the round has no room for the worker.
                 if monotonic() >= end:
@@ -121,7 +121,7 @@ class Pacer:
                 raise
             else:
                 self.awaited = None
-                return published
+                return start
 
 
 def _first_slice(timeout: float | None) -> float:

@@ -16,10 +16,15 @@ _outside: Any = None
 """JAX's trace state outside traced functions, cached when it is first seen."""
 
 
+def has_tracer(tree: object) -> bool:
+    """Return whether any leaf of a tree is a tracer."""
+    return any(isinstance(leaf, jax.core.Tracer) for leaf in jax.tree.leaves(tree))
+
+
 def is_tracing(tree: Any = None) -> bool:
     """Return whether JAX is tracing: either the tree contains a tracer, or a new `jax.numpy` array is a tracer."""
     global _outside
-    if any(isinstance(leaf, jax.core.Tracer) for leaf in jax.tree.leaves(tree)):
+    if has_tracer(tree):
         return True
     state = get_opaque_trace_state()
     if state == _outside:

@@ -21,7 +21,7 @@ from gradquorum.core.inputs.specs import AccumulatorSpec
 from gradquorum.core.inputs.validation import CheckedGradient
 from gradquorum.core.rounds.pacing import StepWait
 from gradquorum.core.rounds.quorum import Quorum
-from gradquorum.core.rounds.records import ApplyOptions, Merged, Snapshot
+from gradquorum.core.rounds.records import ApplyOptions, Merged, Snapshot, Start
 from gradquorum.core.rounds.stalls import expire
 from gradquorum.core.rounds.state import AccumulatorState
 from gradquorum.core.rounds.waiters import Handle, QueuedTake
@@ -253,18 +253,22 @@ class LocalClient(AbstractClient):
         _roll_back_orphaned_takes(core)
         return operation.run(core.state, self._handle)
 
-    def wait_published(self, step: int, timeout: float | None, worker: int | str | None = None) -> int:
+    def wait_published(self, step: int, timeout: float | None) -> int:
+        return self._state.publication.wait(self._handle, step, Deadline(timeout))
+
+    def wait_to_begin(self, worker: int | str, step: int, timeout: float | None) -> Start:
         state, deadline = self._checked_core().state, Deadline(timeout)
-        seconds_left = None if worker is None else StepWait(state, worker, step, deadline).seconds_left
-        return state.publication.wait(self._handle, step, deadline, seconds_left)
+        wait = StepWait(state, worker, step, deadline)
+        state.publication.wait(self._handle, step, deadline, wait.seconds_left)
+        return wait.start
 
     def join(self, worker: int | str) -> bool:
         self._state.join(self._handle, worker)
         return False  # True would mean that the same worker has also joined from another process.
 
-    def leave(self, worker: int | str) -> None:
+    def leave(self, worker: int | str, has_finished: bool) -> None:
         if not self._is_foreign:
-            self._state.leave(worker)
+            self._state.leave(worker, has_finished=has_finished)
 
     def state(self) -> dict[str, NDArray[Any]]:
         core = self._checked_core()

@@ -86,9 +86,9 @@ class PendingClient:
     def apply_plain(self, gradient: PlainGradient, options: ApplyOptions) -> ApplyReceipt | None:
         return None if self._client is None else self._client.apply_plain(gradient, options)
 
-    def leave(self, worker: int | str) -> None:
+    def leave(self, worker: int | str, has_finished: bool) -> None:
         if self._client is not None:
-            self._client.leave(worker)
+            self._client.leave(worker, has_finished)
 
     def close(self, for_all: bool) -> int:
         with self._lock:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
+from types import MappingProxyType
 from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
@@ -15,6 +16,7 @@ from numpy.typing import NDArray
 
 from gradquorum.core.errors import InvalidArgumentError, ResourceExhaustedError
 from gradquorum.core.rounds.quorum import Quorum
+from gradquorum.core.rounds.records import Summary
 from gradquorum.tables.settings import Init, InitialRows
 from gradquorum.tables.table_set import Wanted
 from gradquorum.tables.view import AbstractReader, Rows
@@ -22,25 +24,33 @@ from gradquorum.tables.view import AbstractReader, Rows
 R = TypeVar("R")
 
 
-class Update(NamedTuple):
-    """The record of one update.
+class _UpdateFields(NamedTuple):
+    step: int
+    num_gradients: int
+    workers: tuple[int | str, ...]
+
+
+class Update(_UpdateFields):
+    """The record of one update. It unpacks as `(step, num_gradients, workers)`.
 
     Attributes:
         step: the step of the parameters before the update.
         num_gradients: the number of gradients in the update.
         workers: the names of the workers that sent those gradients, as passed to `apply_grad`. The names are sorted,
             with integers before strings.
+        metrics: the weighted mean of each of the workers' `metrics`, over the gradients that have it.
+        norm: the norm of the round's gradient before clipping, or None without `max_norm`.
     """
 
-    step: int
-    num_gradients: int
-    workers: tuple[int | str, ...]
+    metrics: Mapping[str, float] = MappingProxyType({})
+    norm: float | None = None
 
 
-class SkippedUpdate(Update):
-    """The record of a round that ended without a write, because its gradient had no finite norm to clip."""
-
-    __slots__ = ()
+def to_update(summary: Summary) -> Update:
+    """Return the public record of a round."""
+    update = Update(summary.step, summary.num_gradients, summary.workers)
+    update.metrics, update.norm = summary.metrics or {}, summary.norm
+    return update
 
 
 class AbstractTableStore(ABC):
@@ -82,10 +92,10 @@ class AbstractTableStore(ABC):
         """Call `read`, which uses `reader`, while no update can change the tables."""
 
     @abstractmethod
-    def update(self, num_required: Quorum, timeout: float | None) -> Update:
+    def update(self, num_required: Quorum, timeout: float | None) -> Summary:
         """Wait for `num_required` gradients, update the tables with them, and publish the next step.
 
-        If the gradient must be clipped but is not finite, only publish the step, and return a `SkippedUpdate`.
+        If the gradient must be clipped but is not finite, only publish the step.
 
         Calls must not overlap.
         """

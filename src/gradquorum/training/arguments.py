@@ -7,10 +7,10 @@ import re
 from gradquorum.core.errors import InvalidArgumentError, show
 from gradquorum.core.inputs.arrays import as_integer
 from gradquorum.core.inputs.specs import Options
-from gradquorum.core.rounds.quorum import AllBut, Quorum
+from gradquorum.core.rounds.quorum import LiveQuorum
 
 
-def check_quorum(num_required: object, num_workers: int, max_per_worker: int) -> Quorum:
+def check_quorum(num_required: object, num_workers: int, max_per_worker: int) -> LiveQuorum:
     """Parse `num_required`. Each worker can contribute up to `max_per_worker` gradients to a round.
 
     Raises:
@@ -32,7 +32,7 @@ def check_quorum(num_required: object, num_workers: int, max_per_worker: int) ->
             raise InvalidArgumentError(
                 f"num_required: expected 'all-b' with b less than num_workers={num_workers}, got {num_required!r}"
             )
-        return AllBut(number)
+        return LiveQuorum(number)
     number = as_integer("num_required", num_required)
     most = num_workers * max_per_worker
     if not 1 <= number <= most:
@@ -40,7 +40,7 @@ def check_quorum(num_required: object, num_workers: int, max_per_worker: int) ->
         raise InvalidArgumentError(
             f"num_required: expected 1 to num_workers x max_per_worker = {most}, got {number}{more}"
         )
-    return number
+    return LiveQuorum(fixed=number)
 
 
 def check_membership(options: Options, num_workers: int, max_per_worker: int) -> None:

@@ -67,7 +67,7 @@ def make_update(group: AbstractAccumulator[Any], update: Any, params: Any) -> Ab
     if torch is not None and optimizers and all(isinstance(one, torch.optim.Optimizer) for one in optimizers):
         return _TorchUpdate(group, list(optimizers), params)
     if isinstance(update, tuple) and callable(getattr(update, "init", None)) and hasattr(update, "update"):
-        return _OptaxUpdate(group, update, params)
+        return OptaxUpdate(group, update, params)
     if not callable(update):
         raise InvalidArgumentError(
             "update: expected a function of the gradient, Parameters, a torch optimizer or a list of them, or an optax "
@@ -179,7 +179,7 @@ def _torch_params(group: AbstractAccumulator[Any], param_groups: list[dict[str, 
     }
 
 
-class _OptaxUpdate(AbstractUpdate):
+class OptaxUpdate(AbstractUpdate):
     """Passes dense gradients to the transformation, and adds its updates to the parameters.
 
     NumPy arrays are updated in place, so workers see the changes. Other arrays, such as JAX's, are replaced with new
@@ -197,6 +197,7 @@ class _OptaxUpdate(AbstractUpdate):
         self._state = transformation.init(self._snapshot())
 
     def __call__(self, gradient: Any, step: int) -> None:
+        """Update the parameters with the gradient of one step."""
         dense = {name: _dense(_member(gradient, name), old) for name, old in self._params.items()}
         updates, self._state = self._transformation.update(
             _in_user_structure(self._group, dense), self._state, self._snapshot()
@@ -212,10 +213,64 @@ class _OptaxUpdate(AbstractUpdate):
         self._params = changed
         self.params = _in_user_structure(self._group, changed)
 
+    def state_dict(self) -> dict[str, NDArray[np.generic]]:
+        """Return copies of the leaves of the transformation's state, by path."""
+        return {path: _as_stored(leaf) for path, leaf in _leaves(self._state).items()}
+
+    def load_state_dict(self, state: Mapping[str, object]) -> None:
+        """Replace the transformation's state with a result of `state_dict`, or raise and change nothing."""
+        import jax
+
+        leaves = _leaves(self._state)
+        if not isinstance(state, Mapping) or set(state) != set(leaves):
+            raise InvalidArgumentError(
+                f"state: expected the arrays {show(list(leaves))}, got "
+                f"{show(list(state) if isinstance(state, Mapping) else state)}; load it into a SyncReplicas with the "
+                "same transformation and members"
+            )
+        restored = [_from_stored(f"state[{path!r}]", state[path], leaf) for path, leaf in leaves.items()]
+        self._state = jax.tree.unflatten(jax.tree.structure(self._state), restored)
+
     def _snapshot(self) -> Any:
         """Copy the NumPy parameters. JAX reads asynchronously, so without a copy it could see a later update."""
         copies = {name: np.array(old) if isinstance(old, np.ndarray) else old for name, old in self._params.items()}
         return _in_user_structure(self._group, copies)
+
+
+def _leaves(tree: object) -> dict[str, Any]:
+    """Return the leaves of a JAX tree, by path."""
+    import jax
+
+    return {jax.tree_util.keystr(path): leaf for path, leaf in jax.tree_util.tree_leaves_with_path(tree)}
+
+
+def _is_key(leaf: object) -> bool:
+    import jax
+
+    return isinstance(leaf, jax.Array) and jax.dtypes.issubdtype(leaf.dtype, jax.dtypes.prng_key)
+
+
+def _as_stored(leaf: Any) -> NDArray[np.generic]:
+    """Copy a leaf to an array that any format can store. A random key becomes its data, and bfloat16 float32."""
+    import jax
+
+    array = np.array(jax.random.key_data(leaf) if _is_key(leaf) else leaf)
+    return array.astype(np.float32) if array.dtype.kind == "V" else array
+
+
+def _from_stored(what: str, stored: object, leaf: Any) -> object:
+    """Return the successor of `leaf` for a result of `_as_stored`."""
+    import jax
+
+    array, expected = np.asarray(stored), _as_stored(leaf)
+    if array.shape != expected.shape or array.dtype.kind not in "biufc":
+        raise InvalidArgumentError(
+            f"{what}: expected an array {list(expected.shape)} of {expected.dtype}, got {list(array.shape)} of "
+            f"{array.dtype}"
+        )
+    if _is_key(leaf):
+        return jax.random.wrap_key_data(array, impl=jax.random.key_impl(leaf))
+    return jax.numpy.array(array, jax.numpy.result_type(leaf))
 
 
 def _log_cost_of_dense(group: AbstractAccumulator[Any], params: dict[str, Any]) -> None:

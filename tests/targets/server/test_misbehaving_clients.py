@@ -16,7 +16,7 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from gradquorum.core.rounds.quorum import AllBut
+from gradquorum.core.rounds.quorum import LiveQuorum
 from gradquorum.targets.channel import ANSWER_SECONDS, MAX_MESSAGE_BYTES
 from gradquorum.targets.server.protocol import messages
 from gradquorum.targets.server.protocol.codec import FROM_SERVER, encode
@@ -293,11 +293,11 @@ def test_server_resolves_a_quorum_of_all_but_some(server, name):
         worker.apply_grad([0], [[1.0]])
     client = gq.attach(name, server.address)._client
     with pytest.raises(gq.DeadlineExceededError, match="have 2, need 3"):
-        client.take(AllBut(0), 0.0, False, lambda merged: merged)
-    assert client.take(AllBut(1), 0.0, False, lambda merged: merged.num_gradients) == 2
+        client.take(LiveQuorum(0), 0.0, False, lambda merged: merged)
+    assert client.take(LiveQuorum(1), 0.0, False, lambda merged: merged.num_gradients) == 2
 
 
-@pytest.mark.parametrize("quorum", [0, -1, AllBut(-1)], ids=repr)
+@pytest.mark.parametrize("quorum", [0, -1, LiveQuorum(-1)], ids=repr)
 def test_invalid_quorum_is_rejected_and_takes_nothing(server, name, quorum):
     acc = server.accumulator("float32", (None, 1), name, expected_workers=2, max_per_worker=1)
     acc.worker(0).apply_grad([0], [[1.0]])

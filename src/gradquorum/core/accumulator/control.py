@@ -5,7 +5,7 @@ process that holds the accumulator's state, an `AccumulatorState`.
 
 If the accumulator lives in a server process, a client sends the operation as a message. The server validates the fields
 against their type annotations, so give each field the narrowest type. A field holds a number, a bool, None, a
-string or a worker's id. The client decodes the reply as the return type of `run`.
+string, a worker's id, or the workers' positions. The client decodes the reply as the return type of `run`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from gradquorum.core.rounds import monitoring, stalls
 from gradquorum.core.rounds.activity import Recording
 from gradquorum.core.rounds.arrivals import ArrivalReport, arrival_report
 from gradquorum.core.rounds.membership import Worker
-from gradquorum.core.rounds.records import WaitStats
+from gradquorum.core.rounds.records import Start, WaitStats
 from gradquorum.core.rounds.state import MAX_STEP, AccumulatorState
 from gradquorum.core.rounds.waiters import Handle
 
@@ -116,12 +116,38 @@ class SetGlobalStep(Operation[int], frozen=True):
 
 
 class PublishedStep(Operation[int], frozen=True):
-    """The step of the parameters that workers can read. A `worker` that asks is about to begin that step."""
-
-    worker: Worker | None = None
+    """The step of the parameters that workers can read."""
 
     def run(self, state: AccumulatorState, handle: Handle) -> int:
-        return state.read_published(self.worker)
+        return state.publication.read()
+
+
+class Begin(Operation[Start], frozen=True):
+    """The published step and the position of a worker that is about to begin that step."""
+
+    worker: Worker
+
+    def run(self, state: AccumulatorState, handle: Handle) -> Start:
+        return state.begin(self.worker)
+
+
+class Position(Operation[int], frozen=True):
+    """The number of gradients of one worker that were used or skipped, or that wait for a take."""
+
+    worker: Worker
+
+    def run(self, state: AccumulatorState, handle: Handle) -> int:
+        return state.position(self.worker)
+
+
+class EndEpoch(Operation[str], frozen=True):
+    """Expect the workers that have finished to join again. Return the names of the dead ones, for a message."""
+
+    mutates = True
+    is_idempotent = False
+
+    def run(self, state: AccumulatorState, handle: Handle) -> str:
+        return state.end_epoch(handle)
 
 
 class Publish(Operation[int], frozen=True):
@@ -189,9 +215,11 @@ class RollBack(Operation[None], frozen=True):
     mutates = True
     is_idempotent = False
     step: Step
+    positions: tuple[tuple[Worker, Annotated[int, Meta(ge=0, le=MAX_STEP)]], ...] | None = None
+    """The positions of all workers at that step. None only takes back the dropped gradients."""
 
     def run(self, state: AccumulatorState, handle: Handle) -> None:
-        state.roll_back(handle, self.step)
+        state.roll_back(handle, self.step, None if self.positions is None else dict(self.positions))
 
 
 class ObserveArrivals(Operation[None], frozen=True):

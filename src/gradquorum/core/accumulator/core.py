@@ -41,6 +41,7 @@ from gradquorum.core.rounds.records import (
     Snapshot,
 )
 from gradquorum.core.rounds.state import AccumulatorState
+from gradquorum.core.rounds.tally import add_up, tally_of_one
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.clock import Deadline
 from gradquorum.core.values.receipts import ApplyReceipt
@@ -218,7 +219,9 @@ class AccumulatorCore:
         self, handle: Handle, blocks: tuple[Block, ...], row_shapes: RowShapes, num_bytes: int, options: ApplyOptions
     ) -> ApplyReceipt | None:
         """Submit the blocks of the fast path. Return None if the gradient is invalid, so that `apply` reports why."""
-        contribution = Contribution(blocks, row_shapes, num_bytes, options.worker, options.sequence)
+        contribution = Contribution(blocks, row_shapes, num_bytes, options.worker, options.sequence, options.position)
+        if options.metrics is not None or options.weight != 1.0:
+            contribution.tally = tally_of_one(options.weight, options.metrics)
         if self._check_finite and not all(block.finite for block in blocks):
             if self._raises_nonfinite:
                 return None
@@ -271,10 +274,13 @@ class AccumulatorCore:
             finite = finite and block.finite
             is_zero_copy = is_zero_copy or (block.is_zero_copy and gradient.borrowed)
         row_shapes = tuple([gradient.row_shape for gradient in gradients])
-        names = options.worker, options.sequence
-        return Contribution(
-            tuple(blocks), row_shapes, num_bytes, *names, finite, is_zero_copy, lag=lag, vanishes=vanishes
+        origin = options.worker, options.sequence, options.position
+        contribution = Contribution(
+            tuple(blocks), row_shapes, num_bytes, *origin, finite, is_zero_copy, lag=lag, vanishes=vanishes
         )
+        if options.metrics is not None or options.weight != 1.0 or lag:
+            contribution.tally = tally_of_one(lateness * options.weight, options.metrics)
+        return contribution
 
     def _lag_weight(self, options: ApplyOptions, lag: int) -> float:
         """Return the weight of a late gradient. The value is arbitrary if the gradient will be dropped."""
@@ -381,7 +387,18 @@ class AccumulatorCore:
         if self._defers:
             self._compactor.compact_if_large(self.state)
         workers = sort_workers(detached.workers) if detached.workers else ()
-        return Merged(members, detached.num_gradients, detached.step, workers, tuple(left_out))
+        needs_tally = self.state.has_parameters
+        for contribution in contributions:
+            if contribution.tally is not None:
+                needs_tally = True
+        if not needs_tally:
+            return Merged(members, detached.num_gradients, detached.step, workers, tuple(left_out))
+        tally = add_up(contributions)
+        metrics = {name: total / weight for name, (total, weight) in tally.sums.items()}
+        positions = {worker: stop for worker, (_, stop) in tally.spans.items()}
+        return Merged(
+            members, detached.num_gradients, detached.step, workers, tuple(left_out), tally.weight, metrics, positions
+        )
 
 
 def _worker_order(contribution: Contribution) -> tuple[tuple[bool, int, str], bool, int]:

@@ -14,13 +14,23 @@ from gradquorum.core.rounds.membership import Worker
 
 HEADER = "header"
 """The name of the array that holds the header."""
-VERSION = 2
+VERSION = 3
 """The format version. Increase it if an older release would misread new files. All earlier versions stay readable."""
 
 Int64 = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
 Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 RowShape = Annotated[tuple[Count, ...], msgspec.Meta(max_length=64)] | None
 S = TypeVar("S")
+
+
+class TallyHeader(msgspec.Struct, forbid_unknown_fields=True):
+    """What an entry of a log carries beside its rows. The reals are text, because JSON has no NaN or infinity."""
+
+    weight: str
+    sums: dict[str, tuple[str, str]]
+    """For each metric, its weighted sum and the weight of the gradients that have it."""
+    spans: list[tuple[Worker, Count, Count]]
+    """For a sum of gradients, each worker's position before its first gradient and after its last one."""
 
 
 class ContributionHeader(msgspec.Struct, forbid_unknown_fields=True):
@@ -37,6 +47,9 @@ class ContributionHeader(msgspec.Struct, forbid_unknown_fields=True):
 
     The field has no upper bound, because the difference of two int64 step numbers can exceed int64.
     """
+    position: Count | None = None
+    """The worker's position before this gradient."""
+    tally: TallyHeader | None = None
 
 
 class RoundHeader(msgspec.Struct, forbid_unknown_fields=True):
@@ -78,6 +91,10 @@ class Header(msgspec.Struct, forbid_unknown_fields=True):
     marks: list[MarksHeader]
     members: list[tuple[Worker, bool]]
     """Each worker that ever joined, and whether it is still live."""
+    positions: list[tuple[Worker, Count]] = []
+    """The number of each worker's gradients that were used or skipped, or are in this state. Version 3 added it."""
+    finishes: list[tuple[Worker, Count]] = []
+    """How often each worker has finished since the last epoch ended."""
     version: int = VERSION
 
 

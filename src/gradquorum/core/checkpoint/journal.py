@@ -90,6 +90,8 @@ class Saved(NamedTuple):
         are_single = len(log) == num_gradients_of(log) == snapshot.num_gradients - before.num_gradients
         if not are_single or Saved.of(snapshot, serial).serials != self.serials:
             return None
+        if not before.workers.keys() <= snapshot.workers.keys():  # An epoch has ended.
+            return None
         return snapshot._replace(
             log=log,
             deferred=snapshot.deferred[self.num_deferred :],
@@ -97,6 +99,7 @@ class Saved(NamedTuple):
             accepted=_changed(before.accepted, snapshot.accepted),  # each worker's number of gradients in the round
             marks=_changed(before.marks, snapshot.marks),  # each worker's recent sequence numbers, to detect duplicates
             workers=_changed(before.workers, snapshot.workers),  # whether each worker is still taking part
+            positions=_changed(before.positions, snapshot.positions),
         )
 
 
@@ -150,7 +153,7 @@ def read_records(file: IO[bytes], num_bytes: int, link: Link) -> Iterator[State]
 def replay(state: State, records: Iterable[State]) -> State:
     """Apply journal records to a state, and return the result. `decode` in state.py later validates the result."""
     header, result = header_of(state), dict(state)
-    accepted, members = dict(header.accepted), dict(header.members)
+    accepted, members, positions = dict(header.accepted), dict(header.members), dict(header.positions)
     marks = {one.worker: one for one in header.marks}
     for record in records:
         offsets = {"log": len(header.log), "deferred": len(header.deferred)}
@@ -166,6 +169,9 @@ def replay(state: State, records: Iterable[State]) -> State:
         header.step, header.published_step, header.num_stale = changes.step, changes.published_step, changes.num_stale
         accepted.update(changes.accepted)
         members.update(changes.members)
+        positions.update(changes.positions)
+        header.finishes = changes.finishes
         marks.update((one.worker, one) for one in changes.marks)
     header.accepted, header.members, header.marks = list(accepted.items()), list(members.items()), list(marks.values())
+    header.positions = list(positions.items())
     return {**result, HEADER: np.frombuffer(to_json(header), np.uint8)}

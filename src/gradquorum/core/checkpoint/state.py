@@ -36,6 +36,7 @@ from gradquorum.core.checkpoint.header import (
     Header,
     MarksHeader,
     RoundHeader,
+    TallyHeader,
     header_of,
     to_json,
 )
@@ -45,7 +46,15 @@ from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.specs import MAX_BYTES, AbstractSpec, AccumulatorSpec, SparseSpec
 from gradquorum.core.rounds.dedup import Marks, check_marks
 from gradquorum.core.rounds.membership import Worker
-from gradquorum.core.rounds.records import Contribution, DetachedRound, RowShapes, Snapshot, conflict, merged_row_shapes
+from gradquorum.core.rounds.records import (
+    Contribution,
+    DetachedRound,
+    RowShapes,
+    Snapshot,
+    Tally,
+    conflict,
+    merged_row_shapes,
+)
 
 
 def encode(snapshot: Snapshot, spec: AccumulatorSpec, reducers: Sequence[Any]) -> dict[str, NDArray[Any]]:
@@ -57,7 +66,10 @@ def encode(snapshot: Snapshot, spec: AccumulatorSpec, reducers: Sequence[Any]) -
     """
 
     def headers(log: Sequence[Contribution]) -> list[ContributionHeader]:
-        return [ContributionHeader(c.row_shapes, c.num_gradients, c.worker, c.sequence, c.lag) for c in log]
+        return [
+            ContributionHeader(c.row_shapes, c.num_gradients, c.worker, c.sequence, c.lag, c.position, _saved(c.tally))
+            for c in log
+        ]
 
     header = Header(
         spec=to_saved(spec),
@@ -74,6 +86,8 @@ def encode(snapshot: Snapshot, spec: AccumulatorSpec, reducers: Sequence[Any]) -
         # The marks are the sequence numbers of each worker's recent gradients. They identify duplicates.
         marks=[MarksHeader(worker, marks.highest, marks.window) for worker, marks in snapshot.marks.items()],
         members=list(snapshot.workers.items()),  # The file format calls the workers "members".
+        positions=list(snapshot.positions.items()),
+        finishes=list(snapshot.finishes.items()),
     )
     arrays = {HEADER: np.frombuffer(to_json(header), np.uint8).copy()}
     undelivered = [detached.contributions for detached in snapshot.undelivered]
@@ -123,7 +137,29 @@ def decode(state: Mapping[str, Any], spec: AccumulatorSpec, reducers: Sequence[A
         ],
         by_name("marks", [(marks.worker, check_marks(Marks(marks.highest, marks.window))) for marks in header.marks]),
         by_name("members", header.members),
+        by_name("positions", header.positions),
+        by_name("finishes", header.finishes),
     )
+
+
+def _saved(tally: Tally | None) -> TallyHeader | None:
+    if tally is None:
+        return None
+    sums = {name: (repr(total), repr(weight)) for name, (total, weight) in tally.sums.items()}
+    return TallyHeader(repr(tally.weight), sums, [(worker, *span) for worker, span in tally.spans.items()])
+
+
+def _tally(where: str, header: TallyHeader | None) -> Tally | None:
+    if header is None:
+        return None
+    try:
+        weight = float(header.weight)
+        sums = {name: (float(total), float(weight)) for name, (total, weight) in header.sums.items()}
+    except ValueError as error:
+        raise InvalidArgumentError(f"state: {where}: expected numbers as weights and metrics: {error}") from error
+    if not (weight >= 0 and all(weight > 0 for _, weight in sums.values())):
+        raise InvalidArgumentError(f"state: {where}: expected positive weights, got {header}")
+    return Tally(weight, sums, {worker: (start, stop) for worker, start, stop in header.spans})
 
 
 def _logs(log: Any, deferred: Any, undelivered: Sequence[Any]) -> Iterator[tuple[str, Any]]:
@@ -187,8 +223,10 @@ def _contribution(
         sum(block.num_bytes for block in blocks),
         header.worker,
         header.sequence,
+        header.position,
         num_gradients=header.num_gradients,
         lag=header.lag,
+        tally=_tally(where, header.tally),
     )
 
 

@@ -1,10 +1,10 @@
-"""Validation of scalar arguments: counts, flags, names, timeouts, and the weights of a weighted mean."""
+"""Validation of scalar arguments: counts, flags, names, timeouts, weights and metrics."""
 
 from __future__ import annotations
 
 import math
 import numbers
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -12,7 +12,7 @@ import numpy as np
 from gradquorum.core.dtypes import round_weight
 from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError, show
 from gradquorum.core.inputs.arrays import as_integer, as_real
-from gradquorum.core.inputs.limits import MAX_NAME_LENGTH
+from gradquorum.core.inputs.limits import MAX_METRIC_NAME_LENGTH, MAX_METRICS, MAX_NAME_LENGTH
 
 _REJECTED_REALS = (bool, np.bool_, np.timedelta64)
 """Numeric types that are not valid timeouts. A `timedelta64` in nanoseconds would be misread as seconds."""
@@ -104,6 +104,26 @@ def check_weight(weight: Any, dtypes: Sequence[Any]) -> float:
                 f"weight: expected 0, or a finite number above 0 in {dtype.name}, got {show(weight)}"
             )
     return number
+
+
+def check_metrics(metrics: object) -> dict[str, float]:
+    """Validate the named scalars of one gradient, and return a copy with floats. They may be NaN or infinite."""
+    if type(metrics) is not dict and not isinstance(metrics, Mapping):
+        raise InvalidDTypeError(f"metrics: expected a mapping, such as {{'loss': loss}}, got {show(metrics)}")
+    if len(metrics) > MAX_METRICS:
+        raise InvalidArgumentError(f"metrics: expected at most {MAX_METRICS} names, got {len(metrics)}")
+    checked = {}
+    for name, value in metrics.items():
+        if not (isinstance(name, str) and len(name) <= MAX_METRIC_NAME_LENGTH and name.isprintable()):
+            raise InvalidArgumentError(
+                f"metrics: expected names of at most {MAX_METRIC_NAME_LENGTH} printable characters, got {show(name)}"
+            )
+        try:
+            number = value if type(value) is float else float(as_real(f"metrics[{name!r}]", value))
+        except OverflowError:
+            raise InvalidArgumentError(f"metrics[{name!r}]: expected a float64, got {show(value)}") from None
+        checked[str.__str__(name)] = number
+    return checked
 
 
 def check_timeout(timeout: Any) -> float | None:

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from gradquorum.core.errors import InvalidArgumentError, UnavailableError, one_line
 from gradquorum.core.rounds.log import Log
-from gradquorum.core.rounds.quorum import Quorum
+from gradquorum.core.rounds.quorum import LiveQuorum, Quorum
 from gradquorum.core.values.text import in_digits
 
 Worker = int | str
@@ -43,7 +43,7 @@ class Sample(NamedTuple):
 
 
 class Membership:
-    """The workers that have joined, and which of them are still live.
+    """The workers that have joined, and which of them are still live. A worker that leaves has finished or has died.
 
     Several methods take `log`, the open round, and `deferred`, the gradients kept for the next round. Each join or
     leave updates `num_from_departed` in `log` and `deferred`, so that `max_gradients` need not recount. All state is
@@ -56,6 +56,12 @@ class Membership:
         # Unlike a dict, an `OrderedDict` finds its first keys at once, however many keys were deleted.
         self._present: OrderedDict[Worker, None] = OrderedDict()
         self._departed: OrderedDict[Worker, None] = OrderedDict()
+        self._dead: dict[Worker, None] = {}
+        self.finishes: dict[Worker, int] = {}
+        """How often each worker has finished. The end of an epoch subtracts one, and a death resets the count.
+
+        Workers may run several epochs without waiting for the chief, who must then not wait for them to come back.
+        """
         self.num_live = 0
         self.num_left = 0
         """The number of workers that have left. While it is 0, every valid quorum can be reached."""
@@ -76,13 +82,14 @@ class Membership:
         if self._reasons:
             self._reasons.pop(worker, None)
 
-    def leave(self, worker: Worker, why: str | None, log: Log, deferred: Log) -> None:
+    def leave(self, worker: Worker, has_finished: bool, why: str | None, log: Log, deferred: Log) -> None:
         if worker in self._live:
-            self._set(worker, False, log, deferred)
+            if self._live[worker]:  # A worker that has finished stays so, however its process ends.
+                self._set(worker, False, log, deferred, self.finishes.get(worker, 0) + 1 if has_finished else 0)
             if why is not None:
                 self._reasons[worker] = one_line(why, _MAX_REASON_CHARACTERS)
 
-    def _set(self, worker: Worker, is_live: bool, log: Log, deferred: Log) -> None:
+    def _set(self, worker: Worker, is_live: bool, log: Log, deferred: Log, num_finishes: int = 0) -> None:
         # Commit.
         change = is_live - (worker in self._live and self._live[worker])
         self._version += 1
@@ -95,22 +102,45 @@ class Membership:
         if worker in source:
             del source[worker]
         destination[worker] = None
+        if is_live:
+            if worker in self._dead:
+                del self._dead[worker]
+        elif num_finishes:
+            self.finishes[worker] = num_finishes
+        else:
+            self._dead[worker] = None
+            if worker in self.finishes:
+                del self.finishes[worker]
         if log.num_from_departed is not None and worker in log.by_worker:
             log.num_from_departed -= change * log.by_worker[worker]
         if deferred.num_from_departed is not None and worker in deferred.by_worker:
             deferred.num_from_departed -= change * deferred.by_worker[worker]
 
-    def replace(self, workers: dict[Worker, bool], log: Log, deferred: Log) -> None:
+    def end_epoch(self, log: Log, deferred: Log) -> Sample:
+        """Expect the workers that have finished to join again. Return those that have died instead."""
+        finishes = {worker: count - 1 for worker, count in self.finishes.copy().items() if count > 1}
+        workers = self.all
+        for worker in self.finishes.keys() - finishes.keys():
+            if not workers[worker]:
+                del workers[worker]
+        self.replace(workers, finishes, log, deferred)
+        dead = _first(NUM_NAMED, self._dead, without=())
+        return Sample({worker: self._reasons.get(worker) for worker in dead}, len(self._dead))
+
+    def replace(self, workers: dict[Worker, bool], finishes: Mapping[Worker, int], log: Log, deferred: Log) -> None:
         """Replace all workers. `workers` maps each new worker to whether it is live."""
         live, num_live = dict(workers), sum(workers.values())
         num_left = len(live) - num_live
         present = OrderedDict.fromkeys(filter(live.__getitem__, live))
         departed = OrderedDict.fromkeys(itertools.filterfalse(live.__getitem__, live))
         reasons = OrderedDict((worker, why) for worker, why in self._reasons.copy().items() if worker in departed)
+        kept = {worker: count for worker, count in finishes.items() if worker in live}
+        dead = dict.fromkeys(itertools.filterfalse(kept.__contains__, departed))
         # Commit.
         self._version += 1
         self._live, self.num_live, self.num_left = live, num_live, num_left
         self._present, self._departed, self._reasons = present, departed, reasons
+        self.finishes, self._dead = kept, dead
         log.num_from_departed = deferred.num_from_departed = None
 
     @property
@@ -144,19 +174,37 @@ class Membership:
             return quorum
         if most is None:
             raise InvalidArgumentError(f"num_required: {str(quorum)!r} needs expected_workers and max_per_worker")
-        return 1
+        return 1 if quorum.fixed is None or self._can_drain(quorum) else quorum.fixed
 
     def resolve(self, quorum: Quorum, log: Log) -> int:
         """Return how many gradients in `log` satisfy a quorum with the current workers."""
         if isinstance(quorum, int):
             return quorum
-        assert self._expected is not None and self._max_per_worker is not None
-        num_awaited = max(self._expected - len(self._live), 0)  # These have not joined yet.
-        possible = self._max_per_worker * (self.num_live + num_awaited) + self._num_from_departed(log)
-        return max(min(possible, self._max_per_worker * self._expected) - quorum.spare, 1)
+        needed = quorum.fixed
+        if needed is None or (self.num_left and self._can_drain(quorum)):
+            assert self._max_per_worker is not None and self._max_quorum is not None
+            possible = self._max_per_worker * (self.num_live + self._num_awaited) + self._num_from_departed(log)
+            needed = max(min(possible, needed or self._max_quorum) - quorum.spare, 1)
+        if log.num_gradients >= needed and not log.num_bytes and self.missing(log).total:
+            return log.num_gradients + 1
+        return needed
 
-    def unreachable_error(self, num_required: int, num_possible: int, num_arrived: int) -> UnavailableError:
+    @property
+    def _num_awaited(self) -> int:
+        """The number of expected workers that have not joined yet."""
+        return max((self._expected or 0) - len(self._live), 0)
+
+    def _can_drain(self, quorum: LiveQuorum) -> bool:
+        """Return whether a quorum is part of an epoch, and the workers that have not died would be enough for it."""
+        if not quorum.drains:
+            return False
+        num_workers = len(self._live) - len(self._dead) + self._num_awaited
+        return num_workers * (self._max_per_worker or 1) >= (quorum.fixed or 1)
+
+    def unreachable_error(self, quorum: Quorum, num_possible: int, num_arrived: int) -> UnavailableError:
         """Return the error of a take whose quorum the live workers cannot reach."""
+        is_over = isinstance(quorum, LiveQuorum) and self._can_drain(quorum)
+        num_required = 0 if is_over else self.smallest_size(quorum)
         return UnavailableError(
             f"take: {self.num_live} workers live, {num_required} gradients needed, but at most {num_possible} are "
             f"possible ({num_arrived} have arrived); left: {self.left().describe()}",

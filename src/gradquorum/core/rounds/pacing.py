@@ -10,7 +10,7 @@ import math
 
 from gradquorum.core.inputs.specs import AccumulatorSpec
 from gradquorum.core.rounds.membership import Worker
-from gradquorum.core.rounds.records import Quota
+from gradquorum.core.rounds.records import Quota, Start
 from gradquorum.core.rounds.state import MAX_STEP, AccumulatorState
 from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
@@ -54,12 +54,14 @@ def step_after(spec: AccumulatorSpec, quota: Quota, receipt: ApplyReceipt) -> tu
 class StepWait:
     """One worker's wait for a step. It also ends if the open round needs the worker again, as after `discard`."""
 
-    __slots__ = ("_needed_at", "_state", "_worker", "deadline", "step")
+    __slots__ = ("_needed_at", "_state", "_worker", "deadline", "start", "step")
 
     def __init__(self, state: AccumulatorState, worker: Worker, step: int, deadline: Deadline) -> None:
         self._state, self._worker = state, worker
         self.step = step
         self.deadline = deadline
+        self.start: Start
+        """What the worker begins with, once the wait is over."""
         self._needed_at = math.inf
         """Since when the open round has needed the worker."""
 
@@ -67,7 +69,7 @@ class StepWait:
         """Return the time until the worker may begin, unless the state changes. The caller holds the state's lock."""
         seconds = self._seconds_left()
         if not seconds:
-            self._state.read_published(self._worker)
+            self.start = self._state.begin(self._worker)
         return seconds
 
     def _seconds_left(self) -> float:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+import math
+from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec import Struct
@@ -11,6 +12,7 @@ from msgspec.structs import replace
 if TYPE_CHECKING:
     from gradquorum.core.rounds.dedup import Marks
     from gradquorum.core.system.clock import Deadline
+    from gradquorum.core.values.norms import Norm
 
 RowShapes = tuple[tuple[int, ...] | None, ...]
 """The shape of a row for each member, or None if it is unknown. For a dense member, it is the array's shape."""
@@ -71,6 +73,22 @@ CONTRIBUTION_BYTES = 1 << 10
 """The approximate memory that a log entry needs for Python and C++ objects, in addition to its rows."""
 
 
+Start = tuple[int, int]
+"""What a worker begins a step with: the published step, and the worker's position."""
+Span = tuple[int, int]
+"""The position of a worker's first gradient in a list, and its position after the last one."""
+
+
+class Tally(Struct, frozen=True, gc=False):
+    """What a gradient, or a sum of gradients, carries beside its rows. `tally.py` adds these up."""
+
+    weight: float
+    sums: Mapping[str, tuple[float, float]] = {}
+    """For each metric, its weighted sum and the weight of the gradients that have it."""
+    spans: Mapping[int | str, Span] = {}
+    """The positions of the gradients in a sum, by worker."""
+
+
 class Quota(Struct, frozen=True, gc=False):
     """How many gradients of a worker were accepted in its latest step."""
 
@@ -87,8 +105,8 @@ class Hold(Struct, eq=False, gc=False):
     quota: Quota
     deadline: Deadline
     """When the hold ends at the latest."""
-    published: int | None = None
-    """The step at which the worker may begin. The target sets this if the hold has lasted until then."""
+    start: Start | None = None
+    """What the worker may begin with. The target sets this if the hold has lasted until then."""
 
 
 class ApplyOptions(Struct, frozen=True, eq=False, gc=False):
@@ -101,6 +119,9 @@ class ApplyOptions(Struct, frozen=True, eq=False, gc=False):
     zero_copy: bool = False
     timeout: float | None = None
     hold: Hold | None = None
+    position: int | None = None
+    """The position for which the worker has computed the gradient, if the program has asked for it."""
+    metrics: dict[str, float] | None = None
 
 
 class Contribution(Struct, eq=False, weakref=True):
@@ -120,6 +141,9 @@ class Contribution(Struct, eq=False, weakref=True):
         sequence: the worker's own number for the gradient, or None. It is used to detect duplicates.
         lag: how many steps late the gradient was. It is 0 unless late gradients are scaled down (`gq.Weighted`).
         vanishes: whether the scale factor of a late gradient has underflowed to 0. Such a gradient is dropped as stale.
+        position: the worker's position before this gradient. If it is set when the gradient is offered, and the worker
+            has another position by then, the gradient is for the wrong batch and is dropped as stale.
+        tally: None if each gradient has the weight 1 and no metrics.
     """
 
     blocks: tuple[Any, ...]
@@ -127,11 +151,13 @@ class Contribution(Struct, eq=False, weakref=True):
     num_bytes: int
     worker: int | str | None = None
     sequence: int | None = None
+    position: int | None = None
     finite: bool = True
     is_zero_copy: bool = False
     num_gradients: int = 1
     lag: int = 0
     vanishes: bool = False
+    tally: Tally | None = None
 
 
 class DetachedRound(Struct, eq=False):
@@ -163,6 +189,24 @@ class DetachedRound(Struct, eq=False):
         return replace(self, serial=serial)
 
 
+class Summary(NamedTuple):
+    """A round without its arrays, and what an update has made of it. `Merged` describes the first fields."""
+
+    step: int
+    num_gradients: int
+    workers: tuple[int | str, ...]
+    metrics: dict[str, float] | None = None
+    positions: Mapping[int | str, int] | None = None
+    norm: float | None = None
+    """The norm before clipping, or None if the update does not clip."""
+    is_skipped: bool = False
+    """Whether the update wrote nothing, because the gradient had no finite norm to clip."""
+
+    def clipped(self, norm: Norm, factor: float | None) -> Summary:
+        """Return the summary of an update that clips its gradient. `factor` is the result of `norm.factor`."""
+        return self._replace(norm=float(norm), is_skipped=factor is not None and math.isnan(factor))
+
+
 class Merged(Struct, frozen=True, eq=False):
     """The result of merging a round.
 
@@ -173,6 +217,9 @@ class Merged(Struct, frozen=True, eq=False):
         step: the global step before the round was detached.
         workers: the named workers that contributed, sorted.
         left_out: the indices of the members that every gradient omitted. Their results are empty or all zeros.
+        weight: the total weight of the gradients, or None if that is their number.
+        metrics: the mean of each metric, or None.
+        positions: the position of each of those workers after this round. It may be None without `Parameters`.
     """
 
     members: Sequence[Any]
@@ -180,6 +227,13 @@ class Merged(Struct, frozen=True, eq=False):
     step: int
     workers: tuple[int | str, ...]
     left_out: tuple[int, ...] = ()
+    weight: float | None = None
+    metrics: dict[str, float] | None = None
+    positions: Mapping[int | str, int] | None = None
+
+    def summary(self) -> Summary:
+        """Return the round without its arrays."""
+        return Summary(self.step, self.num_gradients, self.workers, self.metrics, self.positions)
 
 
 class Prefix(Struct, eq=False, weakref=True):
@@ -252,3 +306,6 @@ class Snapshot(NamedTuple):
     """The sequence numbers recently seen from each worker, which identify duplicate gradients."""
     workers: dict[int | str, bool]
     """Each worker that ever joined, and whether it is live."""
+    positions: dict[int | str, int]
+    finishes: dict[int | str, int]
+    """How often each worker has finished since the last epoch ended. A worker that left and is not here has died."""

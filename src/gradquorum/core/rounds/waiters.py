@@ -86,7 +86,7 @@ class QueuedTake(Waiter, eq=False, kw_only=True):
     exact: bool
     """Whether to take only `needed` gradients, even if more have arrived."""
     needed: int = 1
-    """The quorum as a number. An `AllBut` is resolved once its take is the oldest. Guarded by the state lock."""
+    """The quorum as a number. A `LiveQuorum` is resolved once its take is the oldest. Guarded by the state lock."""
     round: DetachedRound | None = None
     """The gradients that the take will average. Guarded by the state lock until the waiter is woken."""
     called: float = field(default_factory=monotonic)

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from gradquorum.core.dtypes import DTYPE_NAMES, as_dtype
-from gradquorum.core.rounds.quorum import AllBut
+from gradquorum.core.rounds.quorum import LiveQuorum
 from gradquorum.core.values.norms import Norm
 from gradquorum.targets.channel import BrokenChannel, Channel
 from gradquorum.targets.ray.coordinator.actor import Coordinator
@@ -125,7 +125,7 @@ def test_reply_keeps_its_value_and_its_class(reply):
     assert (type(received), repr(received)) == (type(reply), repr(reply))
 
 
-@pytest.mark.parametrize("quorum", [3, AllBut(1)])
+@pytest.mark.parametrize("quorum", [3, LiveQuorum(1)])
 def test_quorum_keeps_its_class(quorum):
     arguments = b"token", 1, 2, 3, quorum, None, False
     assert repr(again(arguments, COORDINATOR_METHODS["take"])) == repr(arguments)

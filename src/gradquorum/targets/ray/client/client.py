@@ -17,6 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradquorum.core.accumulator.control import (
+    Begin,
     IsClosed,
     LastSequence,
     NumAccumulated,
@@ -29,7 +30,7 @@ from gradquorum.core.inputs.specs import AccumulatorSpec, Options
 from gradquorum.core.inputs.staleness import serialize_policy
 from gradquorum.core.inputs.validation import CheckedGradient
 from gradquorum.core.rounds.quorum import Quorum
-from gradquorum.core.rounds.records import ApplyOptions, Merged
+from gradquorum.core.rounds.records import ApplyOptions, Merged, Start
 from gradquorum.core.system.threads import Daemon
 from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.tables.settings import Settings, TableSpec
@@ -173,6 +174,9 @@ class ActorClient(AbstractClient):
             case PublishedStep():
                 self._report()
                 answer = self._session.note(answer)
+            case Begin():
+                self._report()
+                answer = self._session.note(answer), answer.position
             case LastSequence(worker):
                 # The worker may have run in another process before, and sent gradients from there. Track those
                 # gradients too, so that this process can raise an error if they are lost.
@@ -185,7 +189,13 @@ class ActorClient(AbstractClient):
         """Raise if gradients of `worker` were lost. By default, check each worker whose gradients this thread sent."""
         self._session.in_flight.report(self._session.reason, worker)
 
-    def wait_published(self, step: int, timeout: float | None, worker: int | str | None = None) -> int:
+    def wait_published(self, step: int, timeout: float | None) -> int:
+        return self._wait_published(step, timeout, None)[0]
+
+    def wait_to_begin(self, worker: int | str, step: int, timeout: float | None) -> Start:
+        return self._wait_published(step, timeout, worker)
+
+    def _wait_published(self, step: int, timeout: float | None, worker: int | str | None) -> Start:
         self.check_open()
         self._report()
         session, left = self._session, timeouts(timeout)
@@ -195,7 +205,7 @@ class ActorClient(AbstractClient):
             # After a reconnect, raise if gradients were lost. Without them, `step` may never be reached.
             lambda seen, cause: self._report(),
         )
-        return session.note(published)
+        return session.note(published), published.position
 
     def join(self, worker: int | str) -> bool:
         """Mark a worker as running. Return whether another process is running a worker with the same name."""
@@ -211,11 +221,11 @@ class ActorClient(AbstractClient):
         # Wrap the reference in a list, or Ray would wait for its result.
         self._session.ask(self._session.coordinator.watch_worker, self._number, worker, [call])
 
-    def leave(self, worker: int | str) -> None:
-        if _moved_off_io_thread(lambda: self.leave(worker)):
+    def leave(self, worker: int | str, has_finished: bool) -> None:
+        if _moved_off_io_thread(lambda: self.leave(worker, has_finished)):
             return
         with contextlib.suppress(UnavailableError, ClosedError):  # Either error means that the worker already left.
-            self._session.leave(worker)
+            self._session.leave(worker, has_finished)
 
     def state(self) -> dict[str, NDArray[Any]]:
         self._taker.reclaim()

@@ -8,7 +8,7 @@ from gradquorum.core.errors import parameters_lost
 from gradquorum.core.rounds.state import AccumulatorState
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.targets.ray.coordinator.committed import CommittedState
-from gradquorum.targets.ray.protocol.messages import Stamp
+from gradquorum.targets.ray.protocol.messages import Published, Stamp
 from gradquorum.targets.ray.protocol.parameters import TableStatus
 
 
@@ -34,6 +34,10 @@ class Binding:
     def is_lost(self) -> bool:
         """Whether the accumulator's tables are missing, or the shards have different versions of them."""
         return self.status.is_bound and self.status.version is None
+
+    def announce(self, step: int, position: int = 0) -> Published:
+        """Return the reply that tells a caller of a step. Its lookups then wait for the latest update."""
+        return Published(step, self.stamp, position)
 
     def check_not_lost(self) -> None:
         """Raise if the tables are lost and there is no checkpoint to restore them from."""
@@ -86,9 +90,9 @@ class Binding:
         return True
 
     def _roll_back(self, step: int, state: AccumulatorState, own_handle: Handle, committed: CommittedState) -> None:
-        """Return the accumulator to `step`. Mark its gradients as discarded, so that no worker resends them."""
+        """Return to `step` and the tables' positions. Mark the gradients as discarded, so that nobody resends them."""
         snapshot, serial = state.snapshot(own_handle), state.serial
-        state.roll_back(own_handle, step)
+        state.roll_back(own_handle, step, self.status.positions)
         detached = [contribution for taken in snapshot.undelivered for contribution in taken.contributions]
         committed.commit([*detached, *snapshot.log, *snapshot.deferred], serial, None, is_final=True)
         self.first_serial = state.serial

@@ -15,6 +15,7 @@ from gradquorum.core.accumulator.core import AccumulatorCore
 from gradquorum.core.rounds.dedup import NO_MARKS, WINDOW, Marks
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.records import Contribution, Snapshot
+from gradquorum.core.rounds.tally import positions_before
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.values.receipts import ApplyStatus
 from gradquorum.targets.ray.protocol.messages import RollbackPoint, TakeKey
@@ -67,6 +68,8 @@ class CommittedState:
         """Each worker's sequence numbers whose gradients were delivered or discarded."""
         self._is_live: dict[Worker, bool] = {} if recorded is None else dict(recorded.workers)
         """Each worker that has ever joined, and whether it is still active."""
+        self._positions: dict[Worker, int] = {} if recorded is None else dict(recorded.positions)
+        self._finishes: dict[Worker, int] = {} if recorded is None else dict(recorded.finishes)
         self._delivered = deque(() if recorded is None else recorded.delivered, _MAX_DELIVERED)
         self.watermark: dict[int, int] = {} if recorded is None else dict(recorded.watermark)
         """For each incarnation, the serial of the oldest round that was neither delivered nor discarded."""
@@ -175,6 +178,9 @@ class CommittedState:
         snapshot = core.state.snapshot(own_handle)
         self._step = min((taken.step for taken in snapshot.undelivered), default=snapshot.step)
         self._published, self._is_live = snapshot.published_step, snapshot.workers
+        detached = [one for taken in snapshot.undelivered for one in taken.contributions]
+        self._positions = snapshot.positions | positions_before([*detached, *snapshot.log, *snapshot.deferred])
+        self._finishes = snapshot.finishes
         self.watermark.pop(self.incarnation, None)
         self.watermark[self.incarnation] = core.state.oldest_serial
         while len(self.watermark) > _MAX_WATERMARKS:
@@ -196,6 +202,8 @@ class CommittedState:
             dict(self._is_live),
             tuple(self._delivered),
             dict(self.watermark),
+            self._positions,
+            self._finishes,
         )
         return recorded, [delivery for delivery in self._deliveries.values() if not delivery.is_recorded]
 
@@ -215,9 +223,8 @@ class CommittedState:
         `num_members` is the number of parameters for which the accumulator collects gradients.
         """
         nothing: Any = (None,) * num_members
-        return Snapshot(
-            self._step, self._published, 0, [], 0, nothing, {}, (), [], dict(self.marks), dict(self._is_live)
-        )
+        by_worker = dict(self.marks), dict(self._is_live), self._positions, self._finishes
+        return Snapshot(self._step, self._published, 0, [], 0, nothing, {}, (), [], *by_worker)
 
     def adopt(self, snapshot: Snapshot) -> None:
         """Replace the marks with those of a snapshot that the user has loaded.

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from gradquorum.core.accumulator.control import Discard, LastSequence, Operation, PublishedStep
+from gradquorum.core.accumulator.control import Begin, Discard, LastSequence, Operation, PublishedStep
 from gradquorum.core.errors import GradQuorumError
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.pacing import StepWait
@@ -33,9 +33,9 @@ class ControlHandler:
             return await self._progress(handle, operation.worker)
         state = self._recovery.core.state
         if isinstance(operation, PublishedStep):
-            # If the accumulator updates `gq.Parameters`, `stamp` identifies the latest update. The caller passes the
-            # stamp with its lookups, so that they wait until that update has been applied.
-            return Published(operation.run(state, handle), self._recovery.binding.stamp)
+            return self._recovery.binding.announce(operation.run(state, handle))
+        if isinstance(operation, Begin):
+            return self._recovery.binding.announce(*operation.run(state, handle))
         if isinstance(operation, Discard):
             snapshot, serial = state.snapshot(handle), state.serial
             result = operation.run(state, handle)
@@ -53,7 +53,8 @@ class ControlHandler:
         With a `worker`, also return if the open round needs that worker again.
         """
         recovery, incarnation, deadline = self._recovery, self._recovery.incarnation, Deadline(timeout)
-        seconds_left = None if worker is None else StepWait(recovery.core.state, worker, step, deadline).seconds_left
+        wait = None if worker is None else StepWait(recovery.core.state, worker, step, deadline)
+        seconds_left = None if wait is None else wait.seconds_left
         recovery.binding.check_not_lost()
         try:
             published = await recovery.core.state.publication.wait_async(handle, step, deadline, seconds_left)
@@ -61,7 +62,7 @@ class ControlHandler:
             if incarnation != recovery.incarnation:
                 return recovery.aborted_reply()
             raise
-        return Published(published, recovery.binding.stamp)
+        return recovery.binding.announce(published) if wait is None else recovery.binding.announce(*wait.start)
 
     async def _progress(self, handle: Handle, worker: Worker) -> WorkerProgress | Aborted:
         """Return a worker's highest sequence number, and which of its gradients a rollback could still lose."""

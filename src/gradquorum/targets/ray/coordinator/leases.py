@@ -34,11 +34,11 @@ class Leases:
             if self._table.release(worker, session.token):
                 self._recovery.core.state.leave(worker)
 
-    def end(self, worker: Worker, why: str | None = None) -> None:
+    def end(self, worker: Worker, why: str | None = None, *, has_finished: bool) -> None:
         """End all leases on a worker, and make it leave. `why` is the reason to show in error messages."""
         self._recovery.forget_worker(worker)
         self._table.revoke(worker)
-        self._recovery.core.state.leave(worker, why)
+        self._recovery.core.state.leave(worker, why, has_finished=has_finished)
 
     def watch(self, worker: Worker, call: Any) -> None:
         """Make a worker leave when a call ends. If the call fails, its error is recorded as the reason."""
@@ -54,4 +54,4 @@ class Leases:
             cause = getattr(error, "cause", None) or error
             why = f"raised {type(cause).__name__}: {cause}"
         await self._recovery.ready()
-        self.end(worker, why)
+        self.end(worker, why, has_finished=why is None)

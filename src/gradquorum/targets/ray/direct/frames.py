@@ -17,12 +17,12 @@ from numpy.typing import NDArray
 from gradquorum.core.dtypes import DTYPE_NAMES, as_dtype
 from gradquorum.core.engine.partition import ALIGNMENT, aligned
 from gradquorum.core.rounds.quorum import Quorum
+from gradquorum.core.rounds.records import Summary
 from gradquorum.core.system.sockets import AT_ONCE
 from gradquorum.core.values.norms import Norm
 from gradquorum.targets.channel import BrokenChannel, Channel, as_broken
 from gradquorum.targets.ray.protocol import messages as m
 from gradquorum.targets.ray.protocol import parameters as p
-from gradquorum.targets.store import SkippedUpdate, Update
 
 _Plans = tuple[m.Plan, ...]
 _Take = tuple[bytes, int, int, int, Quorum, float | None, bool]
@@ -58,7 +58,7 @@ class AskRay(NamedTuple):
     """The reply in place of one that has no wire form, such as an error. The caller fetches that one through Ray."""
 
 
-_PLAIN = AskRay, type(None), bool, int, bytes, Norm, Update, SkippedUpdate
+_PLAIN = AskRay, type(None), bool, int, bytes, Norm, Summary
 _RECORDS = m.Aborted, m.Compacted, m.Detached, m.MergedRows, m.Published, p.Found, p.LearningRatesNeeded
 REPLIES: dict[type, object] = {one: one for one in (*_PLAIN, *_RECORDS)} | {dict: dict[str, float]}
 """The classes of the replies that a connection can carry, with their types on the wire."""

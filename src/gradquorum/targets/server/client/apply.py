@@ -98,7 +98,7 @@ class Sender:
     ) -> ApplyReceipt:
         reply = self._session.with_connection(self._exchange, options, parts, num_bytes, write_to)
         if options.hold is not None:
-            options.hold.published = reply.published
+            options.hold.start = reply.start
         return unpack_receipt(reply.status, reply.step, reply.lag, reply.num_accumulated, reply.first_status)
 
     def _exchange(
@@ -148,6 +148,8 @@ class Sender:
             options.weight,
             options.timeout,
             None if options.hold is None else pack_hold(options.hold),
+            options.position,
+            options.metrics,
         )
         reply = self._session.exchange(connection, message, outcome_known=False, ahead=True)
         if type(reply) is m.ApplyReply:  # This is the normal reply. It lists the buffers that the server is done with.

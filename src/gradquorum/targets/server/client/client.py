@@ -19,7 +19,7 @@ from gradquorum.core.inputs.plain import PlainGradient
 from gradquorum.core.inputs.specs import AccumulatorSpec, SparseSpec
 from gradquorum.core.inputs.validation import CheckedGradient
 from gradquorum.core.rounds.quorum import Quorum
-from gradquorum.core.rounds.records import ApplyOptions, Merged
+from gradquorum.core.rounds.records import ApplyOptions, Merged, Start
 from gradquorum.core.system.background import background
 from gradquorum.core.system.memfd import map_private
 from gradquorum.core.values.receipts import ApplyReceipt
@@ -177,7 +177,10 @@ class ServerClient(AbstractClient):
             for member in self._members
         ]
         workers = tuple(from_worker(worker) for worker in taken.workers)
-        return Merged(members, taken.num_gradients, taken.step, workers, taken.left_out)
+        positions = {from_worker(worker): position for worker, position in taken.positions} if taken.positions else None
+        return Merged(
+            members, taken.num_gradients, taken.step, workers, taken.left_out, taken.weight, taken.metrics, positions
+        )
 
     def submit_take(
         self, num_required: int, timeout: float | None, exact: bool, build: Callable[[Merged], T]
@@ -297,21 +300,24 @@ class ServerClient(AbstractClient):
         number: int = self._session.call(message).value
         return number
 
-    def wait_published(self, step: int, timeout: float | None, worker: int | str | None = None) -> int:
-        name = None if worker is None else to_worker(worker)
-        return self._call_for_int(m.WaitPublished(self._handle, step, timeout, name))
+    def wait_published(self, step: int, timeout: float | None) -> int:
+        return self._call_for_int(m.WaitPublished(self._handle, step, timeout, None))
+
+    def wait_to_begin(self, worker: int | str, step: int, timeout: float | None) -> Start:
+        published, position = self._session.call(m.WaitPublished(self._handle, step, timeout, to_worker(worker))).value
+        return published, position
 
     def join(self, worker: int | str) -> bool:
         return bool(self._call_for_int(m.Join(self._handle, to_worker(worker))))
 
-    def leave(self, worker: int | str) -> None:
+    def leave(self, worker: int | str, has_finished: bool) -> None:
         # If the server runs in this process, our caller may be a finalizer that interrupted the server's code. Waiting
         # for a reply could then deadlock.
         if is_inside(self._session.path):
-            background.jobs.put(functools.partial(self.leave, worker))
+            background.jobs.put(functools.partial(self.leave, worker, has_finished))
             return
         with contextlib.suppress(UnavailableError, ClosedError):  # After these errors, the worker counts as gone.
-            self._call_for_int(m.Leave(self._handle, to_worker(worker)))
+            self._call_for_int(m.Leave(self._handle, to_worker(worker), has_finished))
 
     def state(self) -> dict[str, NDArray[Any]]:
         self._check_open()

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import functools
 import typing
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, TypeVar
 
 import msgspec
@@ -27,8 +27,18 @@ T = TypeVar("T")
 
 def to_control(handle: int, operation: Operation[Any]) -> m.Control:
     """Return the request for an operation. `handle` tells the server which accumulator object made the call."""
-    arguments = [to_worker(value) if _needs_bytes(value) else value for value in msgspec.structs.astuple(operation)]
-    return m.Control(handle, type(operation).__name__, tuple(arguments))
+    return m.Control(handle, type(operation).__name__, tuple(map(_encoded, msgspec.structs.astuple(operation))))
+
+
+def _encoded(value: Any) -> Any:
+    if isinstance(value, tuple):
+        return to_positions(value)
+    return to_worker(value) if _needs_bytes(value) else value
+
+
+def to_positions(positions: Iterable[tuple[Worker, int]]) -> m.Positions:
+    """Encode the positions of workers."""
+    return tuple([(to_worker(worker), position) for worker, position in positions])
 
 
 def _needs_bytes(value: object) -> bool:
@@ -46,8 +56,13 @@ def from_control(message: m.Control, read_worker: Callable[[bytes], Worker]) -> 
     kind = OPERATIONS.get(message.name)
     if kind is None:
         raise InvalidArgumentError(f"message: expected one of {sorted(OPERATIONS)}, got {message.name!r}")
-    arguments = [read_worker(value) if isinstance(value, bytes) else value for value in message.arguments]
-    return msgspec.convert(arguments, kind)
+    return msgspec.convert([_decoded(value, read_worker) for value in message.arguments], kind)
+
+
+def _decoded(value: object, read_worker: Callable[[bytes], Worker]) -> object:
+    if isinstance(value, tuple):
+        return [(read_worker(worker), position) for worker, position in value]
+    return read_worker(value) if isinstance(value, bytes) else value
 
 
 def from_result(operation: Operation[T], reply: m.Result) -> T:

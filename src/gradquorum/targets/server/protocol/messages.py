@@ -50,7 +50,7 @@ from msgspec import Meta, Struct
 
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.rounds.activity import Recording
-from gradquorum.core.rounds.quorum import AllBut
+from gradquorum.core.rounds.quorum import LiveQuorum
 from gradquorum.core.rounds.records import Overview
 
 VERSION = 4
@@ -67,6 +67,8 @@ Text = Annotated[bytes, Meta(max_length=MAX_TEXT_BYTES)]
 Token = Annotated[bytes, Meta(min_length=16, max_length=16)]
 Seconds = Annotated[float, Meta(ge=0)] | None
 Ids = Annotated[tuple[Size, ...], Meta(max_length=MAX_IDS)]
+Positions = tuple[tuple[Text, Size], ...]
+"""Workers, each with its position."""
 Word = Annotated[str, Meta(max_length=32)] | Int64 | float | None
 
 
@@ -182,6 +184,8 @@ class Apply(Request, tag=6):
     timeout: Seconds
     hold: tuple[Int64, Size, Annotated[float, Meta(ge=0)]] | None
     """The quota's fields and the seconds of a `Hold`. The reply then waits until the worker may begin its next step."""
+    position: Size | None = None
+    metrics: dict[str, float] | None = None
 
 
 class Take(Request, tag=7):
@@ -190,7 +194,7 @@ class Take(Request, tag=7):
     handle: Size
     number: Size
     """A counter that identifies the take on this connection."""
-    num_required: Int64 | AllBut
+    num_required: Int64 | LiveQuorum
     timeout: Seconds
     exact: bool
     announce: bool
@@ -226,7 +230,7 @@ class Control(Request, tag=11):
 
     handle: Size
     name: Annotated[str, Meta(max_length=32)]
-    arguments: Annotated[tuple[Int64 | bool | float | Text | None, ...], Meta(max_length=8)] = ()
+    arguments: Annotated[tuple[Int64 | bool | float | Text | Positions | None, ...], Meta(max_length=8)] = ()
 
 
 class GetState(Request, tag=12):
@@ -242,7 +246,7 @@ class WaitPublished(Request, tag=14):
     step: Int64
     timeout: Seconds
     worker: Text | None
-    """If set, the wait also ends if the open round needs this worker again."""
+    """If set, the wait also ends if the open round needs this worker again, and the result includes its position."""
 
 
 class Join(Request, tag=15):
@@ -257,6 +261,7 @@ class Leave(Request, tag=17):
 
     handle: Size
     worker: Text
+    has_finished: bool
 
 
 class Goodbye(Request, tag=16):
@@ -324,8 +329,8 @@ class ApplyReply(Reply, tag=35):
     """Buffers that this connection may write to again."""
     reclaimed: Ids
     """Buffers whose memory the server has released. The client must unmap them."""
-    published: Int64 | None = None
-    """After a hold, the step at which the worker may begin, or None if the hold has ended early."""
+    start: tuple[Int64, Size] | None = None
+    """After a hold, the step and the position at which the worker may begin, or None if the hold has ended early."""
 
 
 class Taken(Reply, tag=36):
@@ -339,6 +344,9 @@ class Taken(Reply, tag=36):
     workers: tuple[Text, ...]
     left_out: Annotated[tuple[Size, ...], Meta(max_length=MAX_MEMBERS)]
     """The indices of the members that every gradient omitted."""
+    weight: float | None = None
+    metrics: dict[str, float] | None = None
+    positions: Positions = ()
 
 
 class Withdrawn(Reply, tag=37):

@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from gradquorum.core.accumulator.core import AccumulatorCore
 from gradquorum.core.dtypes import round_weight
 from gradquorum.core.errors import GradQuorumError, InvalidArgumentError
+from gradquorum.core.inputs.arguments import check_metrics
 from gradquorum.core.inputs.limits import MAX_DIMENSIONS
 from gradquorum.core.inputs.specs import SparseSpec, where_of
 from gradquorum.core.inputs.validation import (
@@ -82,7 +83,7 @@ def hold_reply(server: ServerContext, peer: Peer, message: m.Apply, reply: m.App
         hosted, handle = peer.session.get(message.handle)
         step, _ = step_after(hosted.spec, hold.quota, receipt)
         wait = StepWait(hosted.state, hosted.read_worker(message.worker), step, hold.deadline)
-        reply.published = wait_for_step(peer.channel, hosted.state, handle, wait)
+        reply.start = wait_for_step(peer.channel, hosted.state, handle, wait)
     if server.budget.waiting:
         peer.buffers.reclaim()
     # The round is usually over by now, so the client can reuse the buffer of this very gradient.
@@ -105,6 +106,7 @@ def _apply(server: ServerContext, peer: Peer, message: m.Apply) -> ApplyReceipt 
     else:
         m.check(not hosted.needs_worker, "expected a worker")
         m.check(message.sequence is None, "expected a worker, since a sequence number was passed")
+    m.check(message.weight == 1 or bool(hosted.weight_dtypes), "expected a weight of 1 without a weighted mean")
     for dtype in hosted.weight_dtypes:
         rounded = round_weight(message.weight, dtype)
         m.check(message.weight == 0 or (math.isfinite(rounded) and rounded > 0), "expected a finite weight, 0 or more")
@@ -120,7 +122,18 @@ def _apply(server: ServerContext, peer: Peer, message: m.Apply) -> ApplyReceipt 
         # values after all, `memory` is deleted when this function returns, and that removes the mark.
         if zero_copy:
             peer.buffers.mark_zero_copy(buffer, num_gradient_bytes(hosted.members, message.parts, ids=False))
-    options = ApplyOptions(message.local_step, worker, message.sequence, message.weight, zero_copy, message.timeout)
+    metrics = None if message.metrics is None else check_metrics(message.metrics)
+    options = ApplyOptions(
+        message.local_step,
+        worker,
+        message.sequence,
+        message.weight,
+        zero_copy,
+        message.timeout,
+        None,
+        message.position,
+        metrics,
+    )
     core: AccumulatorCore = hosted.core
     # On the fast path there is nothing to wait for, so it validates and applies in one call.
     is_plain = (

@@ -10,7 +10,7 @@ from typing import Any
 
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.rounds.pacing import StepWait
-from gradquorum.core.rounds.quorum import AllBut
+from gradquorum.core.rounds.quorum import LiveQuorum
 from gradquorum.core.system.clock import Deadline
 from gradquorum.core.values.text import from_text, to_text
 from gradquorum.targets.channel import BrokenChannel
@@ -55,8 +55,9 @@ def _release(server: ServerContext, peer: Peer, message: m.Release) -> None:
 
 def _take(server: ServerContext, peer: Peer, message: m.Take) -> Any:
     hosted, handle = peer.session.get(message.handle)
-    if isinstance(message.num_required, AllBut):
+    if isinstance(message.num_required, LiveQuorum):
         m.check(message.num_required.spare >= 0, "the number of spare gradients must not be negative")
+        m.check(message.num_required.fixed is None or message.num_required.fixed > 0, "num_required must be positive")
     else:
         m.check(message.num_required > 0, "num_required must be positive")
     m.check(not (message.exact and hosted.spec.options.compact), "exact=True requires compact=False")
@@ -103,7 +104,7 @@ def _join(server: ServerContext, peer: Peer, message: m.Join) -> m.Result:
 
 def _leave(server: ServerContext, peer: Peer, message: m.Leave) -> m.Result:
     hosted, _ = peer.session.get(message.handle)
-    peer.session.leave(hosted, hosted.read_worker(message.worker))
+    peer.session.leave(hosted, hosted.read_worker(message.worker), message.has_finished)
     return m.Result(None)
 
 

@@ -91,12 +91,12 @@ class Session:
             self._leases.setdefault(hosted, set()).add(worker)
             return self._registry.lease(hosted, worker, self)
 
-    def leave(self, hosted: HostedAccumulator, worker: Worker) -> None:
+    def leave(self, hosted: HostedAccumulator, worker: Worker, has_finished: bool) -> None:
         """Remove a worker from an accumulator's live workers, even if other sessions hold leases on it."""
         with self._lock:
             self._leases.get(hosted, set()).discard(worker)
-        self._registry.end_lease(hosted, worker, self)
-        hosted.state.leave(worker)
+        self._registry.end_lease(hosted, worker, self, has_finished)
+        hosted.state.leave(worker, has_finished=has_finished)
 
     def end(self, *, end_leases: bool = True) -> None:
         """Close the handles and end the leases.
@@ -119,7 +119,7 @@ class Session:
             else:
                 self._registry.close_for_dead_client(hosted, handle)
         for hosted, worker in leases if end_leases else ():
-            self._registry.end_lease(hosted, worker, self)
+            self._registry.end_lease(hosted, worker, self, has_finished=self.orderly)
 
     def say_bye(self) -> None:
         """Tell the client that the server is shutting down cleanly."""

@@ -21,6 +21,7 @@ from gradquorum.core.values.text import to_worker
 from gradquorum.targets.channel import BrokenChannel, Channel
 from gradquorum.targets.futures import reclaim_abandoned
 from gradquorum.targets.server.protocol.codec import FROM_CLIENT, encode
+from gradquorum.targets.server.protocol.control import to_positions
 from gradquorum.targets.server.protocol.layout import result_parts, write, write_file
 from gradquorum.targets.server.protocol.memory import as_bytes
 from gradquorum.targets.server.protocol.messages import Cancel, Detached, Queued, Take, Taken, Withdrawn
@@ -130,10 +131,11 @@ class ServerTake:
         else:
             descriptor = write_file(arrays)
         workers = tuple(to_worker(worker) for worker in merged.workers)
-        return (
-            Taken(parts, num_bytes, inline, merged.num_gradients, merged.step, workers, merged.left_out),
-            descriptor,
-        )
+        taken = Taken(parts, num_bytes, inline, merged.num_gradients, merged.step, workers, merged.left_out)
+        if merged.positions is not None:
+            taken.weight, taken.metrics = merged.weight, merged.metrics
+            taken.positions = to_positions(merged.positions.items())
+        return taken, descriptor
 
     def acknowledge(self) -> None:
         """Mark the round as delivered. It can still be retracted until `finalize`.

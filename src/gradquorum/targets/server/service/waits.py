@@ -11,6 +11,7 @@ from typing import TypeVar
 
 from gradquorum.core.errors import DeadlineExceededError
 from gradquorum.core.rounds.pacing import StepWait
+from gradquorum.core.rounds.records import Start
 from gradquorum.core.rounds.state import AccumulatorState
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.clock import Deadline, monotonic
@@ -50,8 +51,9 @@ def wait_while_connected(channel: Channel, deadline: Deadline, call: Callable[[D
         part.check()
 
 
-def wait_for_step(channel: Channel, state: AccumulatorState, handle: Handle, wait: StepWait) -> int:
-    """Wait until a client's worker may begin its next step, and return the published step."""
-    return wait_while_connected(
+def wait_for_step(channel: Channel, state: AccumulatorState, handle: Handle, wait: StepWait) -> Start:
+    """Wait until a client's worker may begin its next step, and return the published step and its position."""
+    wait_while_connected(
         channel, wait.deadline, lambda part: state.publication.wait(handle, wait.step, part, wait.seconds_left)
     )
+    return wait.start

@@ -125,7 +125,7 @@ class TableRound:
             self._update(1, steps)
 
     def _update(self, num_gradients: int, steps: dict[str, MemberStep]) -> None:
-        self._step, self.stamp = self.store.update_members(num_gradients, steps)
+        self._step, self.stamp, _ = self.store.update_members(num_gradients, steps)
         self._is_empty = self.has_updated = True
 
     def _open(self) -> int:

@@ -1,0 +1,45 @@
+"""Sums what gradients carry beside their rows: weights, metrics, and their workers' positions in the data."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from gradquorum.core.rounds.records import Contribution, Span, Tally
+
+
+def tally_of_one(weight: float, metrics: Mapping[str, float] | None) -> Tally:
+    """Return the tally of one gradient. With a weight of 0 it has no metrics, since an empty batch's loss is NaN."""
+    if not metrics or not weight:
+        return Tally(weight)
+    return Tally(weight, {name: (weight * value, weight) for name, value in metrics.items()})
+
+
+def add_up(contributions: Iterable[Contribution]) -> Tally:
+    """Return the tally of several entries. They are added in order, so compaction does not change the result."""
+    weight, sums = 0.0, dict[str, tuple[float, float]]()
+    spans: dict[int | str, Span] = {}
+    for contribution in contributions:
+        tally, worker, position = contribution.tally, contribution.worker, contribution.position
+        if worker is not None and position is not None:
+            _extend(spans, worker, position, position + 1)
+        if tally is None:
+            weight += contribution.num_gradients
+            continue
+        weight += tally.weight
+        for name, (value, value_weight) in tally.sums.items():
+            total, total_weight = sums.get(name, (0.0, 0.0))
+            sums[name] = total + value, total_weight + value_weight
+        for worker, span in tally.spans.items():
+            _extend(spans, worker, *span)
+    return Tally(weight, sums, spans)
+
+
+def _extend(spans: dict[int | str, Span], worker: int | str, start: int, stop: int) -> None:
+    if worker in spans:
+        start, stop = min(start, spans[worker][0]), max(stop, spans[worker][1])
+    spans[worker] = start, stop
+
+
+def positions_before(contributions: Iterable[Contribution]) -> dict[int | str, int]:
+    """Return the position to which each worker goes back if these entries are dropped."""
+    return {worker: start for worker, (start, _) in add_up(contributions).spans.items()}

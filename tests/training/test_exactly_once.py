@@ -1,0 +1,45 @@
+"""With `worker.position`, every batch counts exactly once, although workers and chiefs are killed."""
+
+import multiprocessing
+import signal
+
+import pytest
+
+from gradquorum.ray import Target
+from tests.training import exactly_once
+
+SEEDS = [
+    pytest.param(1, marks=pytest.mark.slow),
+    *(pytest.param(seed, marks=pytest.mark.soak_only) for seed in range(2, 8)),
+]
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("lead", [exactly_once.lead_threads, exactly_once.lead_processes])
+def test_every_batch_counts_once_on_one_machine(tmp_path, lead, seed):
+    for own_seed, num_rounds in exactly_once.lives(seed):
+        chief = multiprocessing.get_context("spawn").Process(target=lead, args=(tmp_path, own_seed, num_rounds))
+        chief.start()
+        try:
+            chief.join(60)
+            assert chief.exitcode == (0 if num_rounds is None else -signal.SIGKILL)
+        finally:
+            chief.kill()
+    assert exactly_once.counts(tmp_path) == exactly_once.EXPECTED
+
+
+@pytest.mark.ray
+@pytest.mark.parametrize("seed", SEEDS)
+def test_every_batch_counts_once_on_ray(ray_cluster, tmp_path, seed):
+    import ray
+
+    lead = ray.remote(num_cpus=0, max_retries=0)(exactly_once.lead)
+    for own_seed, num_rounds in exactly_once.lives(seed):
+        call = lead.remote(Target(2), exactly_once.start_task, str(tmp_path), own_seed, num_rounds)
+        if num_rounds is None:
+            ray.get(call, timeout=120)
+        else:
+            with pytest.raises(ray.exceptions.WorkerCrashedError):
+                ray.get(call, timeout=120)
+    assert exactly_once.counts(tmp_path) == exactly_once.EXPECTED
