@@ -26,6 +26,7 @@ gq::Rule rule_of(std::string_view name) {
   if (name == "adagrad") return gq::Rule::adagrad;
   if (name == "rowwise_adagrad") return gq::Rule::rowwise_adagrad;
   if (name == "adam") return gq::Rule::adam;
+  if (name == "momentum") return gq::Rule::momentum;
   throw nb::value_error("rule: no such rule");
 }
 
@@ -65,7 +66,7 @@ class ArrayInOut {
   const WritableBytes written_;  ///< Guarantees that the array is writable.
 };
 
-/// `rule` names the optimizer. Weight decay scales a row by `keep`. `rate1` and `rate2` are 1 - beta1 and 1 - beta2.
+/// The first six arguments are the fields of `gq::Update`, with the rule given by name.
 void update_rows(std::string_view rule, double lr, double eps, double keep, double rate1, double rate2, nb::handle rows,
                  nb::tuple state, nb::handle indices, nb::handle gradient, std::size_t num_threads) {
   const gq::Update update{rule_of(rule), lr, eps, keep, rate1, rate2};

@@ -7,7 +7,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   Bytes bytes(data, size);
   gq::InstructionSet::allow_wide(bytes.flag());
   const auto draw = [&bytes] { return static_cast<double>(bytes.take<float>()); };
-  const gq::Update update{static_cast<gq::Rule>(bytes.below(4)), draw(), draw(), draw(), draw(), draw()};
+  const gq::Update update{static_cast<gq::Rule>(bytes.below(5)), draw(), draw(), draw(), draw(), draw()};
   const std::size_t num_rows = bytes.below(64);
   const std::size_t width = fuzz_widths[bytes.below(std::size(fuzz_widths))];
   const std::size_t num_threads = 1 + bytes.below(3);

@@ -210,6 +210,7 @@ void run_all(gq::DType type, const std::string& suffix) {
   run("dense sum, " + suffix, summing(ascending));
   if (type != gq::DType::f32) return;
   run("SGD, " + suffix, updating(ascending, gq::Rule::sgd));
+  run("SGD with momentum, " + suffix, updating(ascending, gq::Rule::momentum));
   run("Adagrad, " + suffix, updating(ascending, gq::Rule::adagrad));
   run("row-wise Adagrad, " + suffix, updating(ascending, gq::Rule::rowwise_adagrad));
   run("Adam, " + suffix, updating(ascending, gq::Rule::adam));

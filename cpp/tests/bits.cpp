@@ -135,9 +135,10 @@ struct OwnTable {
   const gq::Table table;
 };
 
+template <gq::Rule... rules>
 void row_optimizers(Random& random, Digest& digest, std::size_t num_threads) {
   for (const gq::DType type : {gq::DType::f32, gq::DType::f64}) {
-    for (const gq::Rule rule : {gq::Rule::sgd, gq::Rule::adagrad, gq::Rule::rowwise_adagrad, gq::Rule::adam}) {
+    for (const gq::Rule rule : {rules...}) {
       for (const std::size_t width : widths) {
         OwnTable own(random, type, width, rule);
         for (const bool dense : {false, false, true}) {
@@ -231,7 +232,9 @@ struct Case {
 constexpr Case cases[] = {
     {"merges", merges, 0x2897033232a71c00},
     {"dense merges", dense_merges, 0xf1a45a705f602aca},
-    {"row optimizers", row_optimizers, 0xd102428e1b5fdf2e},
+    {"row optimizers", row_optimizers<gq::Rule::sgd, gq::Rule::adagrad, gq::Rule::rowwise_adagrad, gq::Rule::adam>,
+     0xd102428e1b5fdf2e},
+    {"momentum", row_optimizers<gq::Rule::momentum>, 0x633579e557ad219b},
     {"dense Adam, float32", dense_adam<float>, 0xd0bc9bdcc7fd5dcb},
     {"dense Adam, float64", dense_adam<double>, 0x38c532cea99961e1},
     {"bags", bags, 0x0eb99ad4d01f42c9},

@@ -4,11 +4,11 @@
 
 int main() {
   constexpr std::size_t widths[] = {0, 1, 3, 8, 21, 64, 91, 4100};
-  for (current_seed = 0; current_seed < 192; ++current_seed) {
+  for (current_seed = 0; current_seed < 240; ++current_seed) {
     Random random(current_seed);
     gq::InstructionSet::allow_wide(random.one_in(2));
-    const gq::Update update{static_cast<gq::Rule>(current_seed % 4), 0.1, 1e-6, 0.99, 0.1, 0.001};
-    const std::size_t width = widths[current_seed / 4 % 8];
+    const gq::Update update{static_cast<gq::Rule>(current_seed % 5), 0.1, 1e-6, 0.99, 0.1, current_seed % 3 ? 0.001 : 0.0};
+    const std::size_t width = widths[current_seed / 5 % 8];
     const std::size_t num_rows = 1 + random.below(random.one_in(6) && width < 100 ? 9000 : 50);
     std::vector<std::int64_t> ids(random.below(2 * num_rows));
     for (std::int64_t& id : ids) id = static_cast<std::int64_t>(random.below(num_rows));

@@ -42,6 +42,11 @@ void model_step(const gq::Update& update, Arrays<T>& arrays, std::size_t row, co
       arrays.a[at] += (g[j] - arrays.a[at]) * static_cast<T>(update.rate1);
       arrays.b[at] += (g[j] * g[j] - arrays.b[at]) * static_cast<T>(update.rate2);
       change = lr * (arrays.a[at] / (std::sqrt(arrays.b[at]) + eps));
+    } else if (update.rule == gq::Rule::momentum) {
+      const T penalty = static_cast<T>(update.rate2);
+      const T gradient = penalty == 0 ? g[j] : g[j] + penalty * arrays.rows[at];
+      arrays.a[at] = arrays.a[at] * static_cast<T>(update.rate1) + gradient;
+      change = lr * arrays.a[at];
     }
     arrays.rows[at] = arrays.rows[at] * static_cast<T>(update.keep) - change;
   }

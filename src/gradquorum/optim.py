@@ -3,6 +3,6 @@
 These optimizers update only the rows that a gradient touches. For PyTorch models, see `gradquorum.torch.optim`.
 """
 
-from gradquorum.tables.optimizers import SGD, Adagrad, RowOptimizer, RowWiseAdagrad, SparseAdam
+from gradquorum.tables.optimizers import SGD, Adagrad, AdamW, RowOptimizer, RowWiseAdagrad, SparseAdam
 
-__all__ = ["SGD", "Adagrad", "RowOptimizer", "RowWiseAdagrad", "SparseAdam"]
+__all__ = ["SGD", "Adagrad", "AdamW", "RowOptimizer", "RowWiseAdagrad", "SparseAdam"]

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 import gradquorum as gq
 from gradquorum.core.system import growing
-from gradquorum.optim import SGD, Adagrad, RowWiseAdagrad, SparseAdam
+from gradquorum.optim import SGD, Adagrad, AdamW, RowWiseAdagrad, SparseAdam
 from gradquorum.tables import key_index
 from tests.sending import received
 from tests.support import TIMEOUT, is_on_ray, look_into
@@ -123,8 +123,15 @@ def test_table_and_incremental_exports_match_a_dict_model(make, tmp_path, monkey
 @pytest.mark.arithmetic
 @pytest.mark.parametrize(
     ("optimizer", "init"),
-    [(SGD(0.1, 0.1), None), (Adagrad(0.1), INIT), (RowWiseAdagrad(0.1), INIT), (SparseAdam(0.1), gq.init.Normal(0, 1))],
-    ids=["SGD", "Adagrad", "RowWiseAdagrad", "SparseAdam"],
+    [
+        (SGD(0.1, 0.1), None),
+        (SGD(0.1, 0.1, momentum=0.9), INIT),
+        (AdamW(0.1), INIT),
+        (Adagrad(0.1), INIT),
+        (RowWiseAdagrad(0.1), INIT),
+        (SparseAdam(0.1), gq.init.Normal(0, 1)),
+    ],
+    ids=["SGD", "momentum", "AdamW", "Adagrad", "RowWiseAdagrad", "SparseAdam"],
 )
 def test_keyed_table_without_admission_or_eviction_is_bitwise_identical_to_fixed(make, optimizer, init):
     groups = (

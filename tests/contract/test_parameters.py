@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from gradquorum.optim import SGD, Adagrad, RowWiseAdagrad, SparseAdam
+from gradquorum.optim import SGD, Adagrad, AdamW, RowWiseAdagrad, SparseAdam
 from gradquorum.tables.table import Table
 from tests.sending import received
 from tests.support import TARGETS, TIMEOUT, is_on_ray, look_into
@@ -89,6 +89,28 @@ def test_each_member_has_its_own_optimizer(group, optimizer, expected):
     params.update(1)
     np.testing.assert_allclose(params.export("emb"), [EMB[0], expected, *EMB[2:]], rtol=1e-15)
     assert params.export("bias").tolist() == [-2, -4]
+
+
+@pytest.mark.parametrize("optimizer", [SGD(0.5, 0.25, momentum=0.5), AdamW(0.5, eps=0.25)], ids=lambda one: one.kind)
+def test_touched_row_moves_like_a_dense_member_and_other_rows_rest(group, optimizer):
+    params = gq.Parameters(group, optimizer, init={"emb": EMB, "bias": EMB[1]})
+    group.apply({"emb": ([1, 3], [[1.0, 1.0]] * 2), "bias": [1.0, 1.0]})
+    params.update(1)
+    expected = params.export("emb")
+    for _ in range(2):
+        group.apply(ONE, local_step=None)
+        params.update(1)
+    expected[1] = params.export("bias")
+    np.testing.assert_array_equal(params.export("emb"), expected)
+    np.testing.assert_array_equal(expected[::2], EMB[::2])
+
+
+def test_row_keeps_its_momentum_until_it_is_touched_again(group):
+    params = gq.Parameters(group, SGD(1.0, momentum=0.5))
+    for row in 1, 2, 2, 1:
+        group.apply({"emb": ([row], [[2.0, 4.0]])}, local_step=None)
+        params.update(1)
+    assert params.export("emb")[1:3].tolist() == [[-5, -10]] * 2
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,7 @@ from gradquorum.core.engine.row_updates import RowUpdate
 
 UPDATES = {
     "sgd": RowUpdate("sgd", 0.3, keep=0.9),
+    "momentum": RowUpdate("momentum", 0.3, keep=0.9, rate1=0.8, rate2=0.01),
     "adagrad": RowUpdate("adagrad", 0.3, 1e-3, 0.9),
     "rowwise_adagrad": RowUpdate("rowwise_adagrad", 0.3, 1e-3, 0.9),
     "adam": RowUpdate("adam", 0.3, 1e-3, 0.9, 0.1, 0.01),
@@ -19,7 +20,7 @@ UPDATES = {
 def arrays_for(rule, num_rows, width, dtype):
     """Return a table and its optimizer state, with the same values on every call."""
     rng = np.random.default_rng(0)
-    widths = {"sgd": [], "adagrad": [width], "rowwise_adagrad": [1], "adam": [width, width]}[rule]
+    widths = {"sgd": [], "momentum": [width], "adagrad": [width], "rowwise_adagrad": [1], "adam": [width, width]}[rule]
     return [rng.random((num_rows, size)).astype(dtype) for size in (width, *widths)]
 
 
@@ -33,6 +34,7 @@ def stepped(engine, rule, shape, dtype, indices, values, num_threads=1):
     ("update", "state", "expected_row", "expected_state"),
     [
         (RowUpdate("sgd", 0.5, keep=0.5), [], [3.5, 12.0], []),
+        (RowUpdate("momentum", 2.0, rate1=0.5, rate2=0.25), [[1.0, 4.0]], [-2.0, 14.0], [[6.0, 3.0]]),
         (RowUpdate("adagrad", 2.0, 1.0), [[16.0, 9.0]], [9.0, 20 + 4 / 3], [[25.0, 25.0]]),
         (RowUpdate("rowwise_adagrad", 2.0, 4.0), [[3.5]], [9.25, 21.0], [[16.0]]),
         (RowUpdate("adam", 3.0, 1.0, 1.0, 0.5, 0.25), [[1.0, 0.0], [9.0, 0.0]], [8.5, 22.0], [[2.0, -2.0], [9.0, 4.0]]),
@@ -65,6 +67,21 @@ def test_native_kernels_are_bitwise_identical_to_the_reference(rule, dtype):
                         np.testing.assert_array_equal(ours, theirs, strict=True)
             finally:
                 native._allow_wide_kernels(True)
+
+
+@pytest.mark.parametrize("shape", [(70_001, 1), (1, 70_001)])
+@pytest.mark.parametrize("rule", UPDATES)
+def test_dense_update_in_several_pieces_equals_an_update_of_all_ids(engine, rule, shape):
+    values = np.random.default_rng(3).standard_normal(shape, np.float32)
+    expected = stepped(engine, rule, shape, "float32", np.arange(shape[0]), values)
+    for ours, theirs in zip(stepped(engine, rule, shape, "float32", None, values, 3), expected, strict=True):
+        np.testing.assert_array_equal(ours, theirs, strict=True)
+
+
+def test_momentum_without_a_penalty_keeps_an_infinite_weight(engine):
+    table, buffer = np.array([[-np.inf, 1.0]]), np.zeros((1, 2))
+    get_engine(engine).update_rows(RowUpdate("momentum", 0.5, rate1=0.9), table, (buffer,), None, np.ones((1, 2)))
+    assert (table.tolist(), buffer.tolist()) == ([[-np.inf, 0.5]], [[1, 1]])
 
 
 @pytest.mark.parametrize("outside", [-1, 5, 2**63 - 1, -(2**63)])
@@ -125,5 +142,6 @@ def test_native_kernels_reject_mismatched_or_read_only_arrays(wrong):
 def test_empty_update_still_validates_the_rule_and_its_state(engine, rule, rule_of_state):
     table, *state = arrays_for(rule_of_state, 0, 3, "float32")
     refusal = pytest.raises((TypeError, ValueError), match=r"state|rule")
-    with contextlib.nullcontext() if rule == rule_of_state else refusal:
+    fits = rule == rule_of_state or {rule, rule_of_state} == {"momentum", "adagrad"}  # These have the same shapes.
+    with contextlib.nullcontext() if fits else refusal:
         get_engine(engine).update_rows(RowUpdate(rule, 0.1), table, tuple(state), np.empty(0, np.int64), table.copy())

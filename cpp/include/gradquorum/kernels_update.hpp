@@ -5,8 +5,7 @@
 namespace gradquorum {
 namespace GRADQUORUM_ISA {
 
-/// The hyperparameters of one optimizer step, converted to the table's type.
-/// Weight decay scales a row by `keep`. `rate1` and `rate2` are Adam's 1 - beta1 and 1 - beta2.
+/// The hyperparameters of one optimizer step, converted to the table's type. `Update` describes them.
 template <class T>
 struct Factors {
   T lr, eps, keep, rate1, rate2;
@@ -25,7 +24,7 @@ GRADQUORUM_FN T sum_of_squares(const T* __restrict g, std::size_t width) {
 }
 
 /// Updates the row `w` with its gradient `g`. `a` and `b` are the row's optimizer state, if any: Adagrad's sum of
-/// squares, or Adam's two moments.
+/// squares, Adam's two moments, or the momentum buffer.
 template <class T, Rule rule>
 GRADQUORUM_FN void update_row(const Factors<T> f, const T* __restrict g, std::size_t width, T* __restrict w,
                               [[maybe_unused]] T* __restrict a, [[maybe_unused]] T* __restrict b) {
@@ -40,6 +39,12 @@ GRADQUORUM_FN void update_row(const Factors<T> f, const T* __restrict g, std::si
     *a += sum_of_squares(g, width) / static_cast<T>(width);
     const T lr = f.lr / (std::sqrt(*a) + f.eps);
     for (std::size_t j = 0; j < width; ++j) w[j] = w[j] * f.keep - lr * g[j];
+  } else if constexpr (rule == Rule::momentum) {
+    const bool has_penalty = f.rate2 != 0;  // A penalty of 0 would turn an infinite weight into NaN.
+    for (std::size_t j = 0; j < width; ++j) {
+      a[j] = a[j] * f.rate1 + (has_penalty ? g[j] + f.rate2 * w[j] : g[j]);
+      w[j] = w[j] * f.keep - f.lr * a[j];
+    }
   } else {
     for (std::size_t j = 0; j < width; ++j) {
       a[j] += (g[j] - a[j]) * f.rate1;

@@ -65,7 +65,20 @@ void update_piece(const Update& update, const UpdateTask& task) {
     case Rule::adagrad: return GRADQUORUM_DISPATCH(update_rows<T, Rule::adagrad>(update, task));
     case Rule::rowwise_adagrad: return GRADQUORUM_DISPATCH(update_rows<T, Rule::rowwise_adagrad>(update, task));
     case Rule::adam: return GRADQUORUM_DISPATCH(update_rows<T, Rule::adam>(update, task));
+    case Rule::momentum: return GRADQUORUM_DISPATCH(update_rows<T, Rule::momentum>(update, task));
   }
+}
+
+/// Updates the first `count` elements of a table from a dense gradient, with a rule that treats each element alone. The
+/// pieces ignore the table's shape, so a short vector wakes no threads, and a few long rows use all of them.
+template <class T>
+void update_elements(const Update& update, const Table& table, const void* values, std::size_t count,
+                     std::size_t num_threads) {
+  constexpr std::size_t piece = std::max<std::size_t>(1, short_piece_bytes / sizeof(T));
+  const Table flat{table.type, table.size(), 1, table.rows, {table.state[0], table.state[1]}};
+  ThreadPool::run(count * sizeof(T) >= spread_table_bytes ? num_threads : 1, (count + piece - 1) / piece, [&](std::size_t i) {
+    update_piece<T>(update, UpdateTask{flat, nullptr, values, i * piece, std::min(count, (i + 1) * piece)});
+  });
 }
 
 /// Updates a table from a gradient whose ids are unsorted or repeated. The rows are summed for a few distinct ids at a
@@ -100,6 +113,8 @@ inline void update_table(const Update& update, const Table& table, const std::in
   const std::size_t row_bytes = table.width * item_bytes(table.type);
   const bool floats = table.type == DType::f32;
   if (row_bytes == 0) return;
+  if (ids == nullptr && update.rule != Rule::rowwise_adagrad)
+    return (floats ? update_elements<float> : update_elements<double>)(update, table, values, num_rows * table.width, num_threads);
   if (!own.ascend()) {  // Group duplicates, so that no two threads write the same row.
     const GroupedRows grouped(own.data(), num_rows, reinterpret_cast<RowAddress>(values), row_bytes);
     return (floats ? update_unordered<float> : update_unordered<double>)(update, table, grouped, num_threads);

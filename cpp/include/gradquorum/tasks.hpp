@@ -57,7 +57,7 @@ struct RowsTask {
 };
 
 /// The optimizers that update only the rows in a gradient. `row_updates.py` has their formulas.
-enum class Rule : std::uint8_t { sgd, adagrad, rowwise_adagrad, adam };
+enum class Rule : std::uint8_t { sgd, adagrad, rowwise_adagrad, adam, momentum };
 
 /// Returns the number of state arrays that a rule has.
 constexpr std::size_t num_states(Rule rule) { return rule == Rule::sgd ? 0 : rule == Rule::adam ? 2 : 1; }
@@ -74,8 +74,8 @@ struct Update {
   double lr = 0.0;        ///< Learning rate, including any bias correction.
   double eps = 0.0;       ///< Added to the square root in the denominator.
   double keep = 1.0;      ///< The factor by which weight decay scales a row.
-  double rate1 = 0.0;     ///< Adam: 1 - beta1.
-  double rate2 = 0.0;     ///< Adam: 1 - beta2.
+  double rate1 = 0.0;     ///< Adam: 1 - beta1. Momentum: the momentum factor.
+  double rate2 = 0.0;     ///< Adam: 1 - beta2. Momentum: the L2 penalty.
 };
 
 /// Parameters and their optimizer state. The arrays do not overlap.

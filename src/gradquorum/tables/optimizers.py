@@ -30,10 +30,6 @@ class RowOptimizer(Struct, frozen=True):
 
     lr: LearningRate = 1e-3
 
-    kind: ClassVar[str] = ""
-    """The optimizer's name in checkpoints."""
-    state_names: ClassVar[tuple[str, ...]] = ()
-    """The names of the state arrays, which match PyTorch's."""
     is_rowwise: ClassVar[bool] = False
     """Whether the state has one element per row instead of one per table element."""
 
@@ -41,9 +37,19 @@ class RowOptimizer(Struct, frozen=True):
         for name in self.__struct_fields__:
             value = getattr(self, name)
             if name == "betas":
-                _check_betas(value)
+                _check_betas(f"{type(self).__name__}: {name}", value)
             elif not (name == "lr" and callable(value)):
                 _check_number(f"{type(self).__name__}: {name}", value)
+
+    @property
+    def kind(self) -> str:
+        """The optimizer's name in checkpoints."""
+        return ""
+
+    @property
+    def state_names(self) -> tuple[str, ...]:
+        """The names of the state arrays, which match PyTorch's."""
+        return ()
 
     @property
     def initial_state(self) -> float:
@@ -67,24 +73,44 @@ class RowOptimizer(Struct, frozen=True):
         raise NotImplementedError
 
 
-class SGD(RowOptimizer, frozen=True):
-    """Stochastic gradient descent: ``w -= lr * g``.
+class _WithMomentum(RowOptimizer, frozen=True, kw_only=True):
+    """Makes `momentum` keyword-only, so that it takes no position from a field of `SGD` or of a user's subclass."""
 
-    Momentum is not supported, because PyTorch's momentum also changes the rows that a gradient does not touch.
+    momentum: float = 0
+
+
+class SGD(_WithMomentum, frozen=True):
+    """Stochastic gradient descent: ``b = momentum * b + g + weight_decay * w``, then ``w -= lr * b``.
+
+    On a dense member, this is PyTorch's update. On a table, only the touched rows move: any other row keeps its `w` and
+    `b` until a gradient touches it, whereas PyTorch's momentum would keep moving it.
+
+    With momentum, the state `b` is as large as the table. Without, there is no state. So a checkpoint loads only if
+    both optimizers have momentum, or neither has.
 
     Attributes:
         lr: the learning rate: a constant, or a function of the global step.
-        weight_decay: each touched row is first multiplied by ``1 - lr * weight_decay``.
+        weight_decay: the L2 penalty on the touched rows. Without momentum, it multiplies them by
+            ``1 - lr * weight_decay``.
+        momentum: the momentum factor, such as 0.9. Pass it by keyword.
 
     Source:
-        The PyTorch equivalent is `torch.optim.SGD`.
+        The PyTorch equivalent is `torch.optim.SGD`, without `dampening` and `nesterov`.
     """
 
     weight_decay: float = 0
 
-    kind = "SGD"
+    @property
+    def kind(self) -> str:
+        return "SGD with momentum" if self.momentum else "SGD"
+
+    @property
+    def state_names(self) -> tuple[str, ...]:
+        return ("momentum_buffer",) if self.momentum else ()
 
     def row_update(self, lr: float, count: int, *, dense: bool = False) -> RowUpdate:
+        if self.momentum:
+            return RowUpdate("momentum", lr, rate1=float(self.momentum), rate2=float(self.weight_decay))
         return RowUpdate("sgd", lr, keep=1 - lr * float(self.weight_decay))
 
 
@@ -174,6 +200,36 @@ class SparseAdam(RowOptimizer, frozen=True):
         return adam_update(lr, self.betas, self.eps, self.weight_decay, count, dense=dense)
 
 
+class AdamW(RowOptimizer, frozen=True):
+    """Adam with decoupled weight decay. Its state is twice as large as the table.
+
+    On a dense member, this is PyTorch's update. On a table, only the touched rows move: any other row keeps its values
+    and its moments, whereas PyTorch would keep moving and decaying it. The bias correction counts the table's updates,
+    as in `SparseAdam`. That class differs in its default `weight_decay`, and in how `eps` applies to a table.
+
+    Attributes:
+        lr: the learning rate: a constant, or a function of the global step.
+        betas: the decay rates of the first and second moments, each in [0, 1).
+        eps: a term added to the denominator for numerical stability.
+        weight_decay: each touched row is first multiplied by ``1 - lr * weight_decay``.
+
+    Source:
+        The PyTorch equivalent is `torch.optim.AdamW`, without `amsgrad`. See Loshchilov and Hutter, "Decoupled Weight
+        Decay Regularization", 2019.
+    """
+
+    betas: tuple[float, float] = (0.9, 0.999)
+    eps: float = 1e-8
+    weight_decay: float = 1e-2
+
+    kind = "AdamW"
+    state_names = ("exp_avg", "exp_avg_sq")
+
+    def row_update(self, lr: float, count: int, *, dense: bool = False) -> RowUpdate:
+        # A row that every gradient touches moves as a dense member does.
+        return adam_update(lr, self.betas, self.eps, self.weight_decay, count, dense=True)
+
+
 def is_custom(optimizer: RowOptimizer) -> bool:
     """Return whether the optimizer is a user-defined subclass, whose updates need extra validation."""
     return type(optimizer).__module__ != __name__
@@ -198,7 +254,7 @@ def _check_number(what: str, value: Any) -> float:
     return float(number)
 
 
-def _check_betas(betas: Any) -> None:
+def _check_betas(what: str, betas: Any) -> None:
     is_pair = isinstance(betas, (tuple, list)) and len(betas) == 2
     if not is_pair or not all(isinstance(beta, numbers.Real) and 0 <= float(beta) < 1 for beta in betas):
-        raise InvalidArgumentError(f"SparseAdam: betas: expected two numbers in [0, 1), got {show(betas)}")
+        raise InvalidArgumentError(f"{what}: expected two numbers in [0, 1), got {show(betas)}")

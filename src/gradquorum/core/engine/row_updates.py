@@ -22,26 +22,33 @@ class RowUpdate(NamedTuple):
     rule              state  step
     ================= ====== =========================================================================================
     sgd               none   w = keep * w - lr * g
+    momentum          b      b = rate1 * b + (g + rate2 * w);  w = keep * w - lr * b
     adagrad           s      s += g**2;  w = keep * w - lr * g / (sqrt(s) + eps)
     rowwise_adagrad   s      like adagrad, but s is one number for each row:  s += mean(g**2)
     adam              m, v   m += rate1 * (g - m);  v += rate2 * (g**2 - v);  w = keep * w - lr * m / (sqrt(v) + eps)
     ================= ====== =========================================================================================
     """
 
-    rule: Literal["sgd", "adagrad", "rowwise_adagrad", "adam"]
+    rule: Literal["sgd", "momentum", "adagrad", "rowwise_adagrad", "adam"]
     lr: float
     eps: float = 0.0
     keep: float = 1.0
     """The factor by which weight decay multiplies a row."""
     rate1: float = 0.0
-    """Adam's ``1 - beta1``. The caller folds Adam's bias correction into `lr` and `eps`."""
+    """Adam's ``1 - beta1``, or the momentum factor. The caller folds Adam's bias correction into `lr` and `eps`."""
     rate2: float = 0.0
-    """Adam's ``1 - beta2``."""
+    """Adam's ``1 - beta2``, or the L2 penalty that is added to the gradient before the momentum."""
 
 
 def check_state(update: RowUpdate, table: NDArray[Any], state: Sequence[NDArray[Any]]) -> None:
     """Raise ValueError unless the rule is known and `state` has the shapes that the rule needs for this table."""
-    shapes = {"sgd": [], "adagrad": [table.shape], "rowwise_adagrad": [(len(table), 1)], "adam": [table.shape] * 2}
+    shapes = {
+        "sgd": [],
+        "momentum": [table.shape],
+        "adagrad": [table.shape],
+        "rowwise_adagrad": [(len(table), 1)],
+        "adam": [table.shape] * 2,
+    }
     if update.rule not in shapes:
         raise ValueError(f"rule: expected one of {', '.join(shapes)}, got {update.rule!r}")
     if (got := [array.shape for array in state]) != shapes[update.rule]:
@@ -55,6 +62,11 @@ def step_rows(
     lr, eps, keep, rate1, rate2 = np.array(update[1:], table.dtype)
     if update.rule == "sgd":
         change = lr * gradient
+    elif update.rule == "momentum":
+        if rate2 != 0:  # A penalty of 0 would turn an infinite weight into NaN.
+            gradient = gradient + rate2 * table[rows]
+        buffer = state[0][rows] = state[0][rows] * rate1 + gradient
+        change = lr * buffer
     elif update.rule == "adagrad":
         sums = state[0][rows] = state[0][rows] + gradient * gradient
         change = lr * (gradient / (np.sqrt(sums) + eps))

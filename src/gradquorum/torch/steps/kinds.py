@@ -94,6 +94,6 @@ def state_of(columns: Mapping[str, NDArray[Any]], num_updates: int, rule: RowOpt
     return {"step": num_updates, **state} if counts_steps(rule) else state
 
 
-def counts_steps(rule: RowOptimizer | type[RowOptimizer]) -> bool:
+def counts_steps(rule: RowOptimizer) -> bool:
     """Return whether PyTorch's state for this rule has the entry `step`."""
     return rule.kind in (optimizers.Adagrad.kind, optimizers.SparseAdam.kind)

@@ -122,13 +122,13 @@ class AbstractRowStepper(AbstractStepper):
     @classmethod
     def state_rule(cls, optimizer: torch.optim.Optimizer) -> optimizers.RowOptimizer:
         """Return the settings from which a keyed table initializes the optimizer state of a new row."""
-        return cls.rule()
+        return cls.rule
 
 
 class SGDStepper(AbstractRowStepper):
     """The step of `SGD`."""
 
-    rule = optimizers.SGD
+    rule = optimizers.SGD()
     unsupported_options = ("momentum", "weight_decay", "differentiable", "fused")
     supported_options = ("dampening", "nesterov")  # These matter only with momentum.
 
@@ -139,7 +139,7 @@ class SGDStepper(AbstractRowStepper):
 class AdagradStepper(AbstractRowStepper):
     """The step of `Adagrad`."""
 
-    rule = optimizers.Adagrad
+    rule = optimizers.Adagrad()
     unsupported_options = ("weight_decay", "differentiable", "fused")
     supported_options = ("lr_decay", "initial_accumulator_value", "eps")
 
@@ -168,7 +168,7 @@ class AdagradStepper(AbstractRowStepper):
 class SparseAdamStepper(AbstractRowStepper):
     """The step of `SparseAdam`."""
 
-    rule = optimizers.SparseAdam
+    rule = optimizers.SparseAdam()
     supported_options = ("betas", "eps")
     pytorch_needs_sparse = True
 
@@ -211,7 +211,7 @@ class SparseAdamStepper(AbstractRowStepper):
 class RowWiseAdagradStepper(AbstractRowStepper):
     """The step of `RowWiseAdagrad`, a variant of Adagrad that keeps one sum of squares per row."""
 
-    rule = optimizers.RowWiseAdagrad
+    rule = optimizers.RowWiseAdagrad()
 
     def _begin_step(self, group: Group, parameter: Any) -> RowUpdate:
         state = self.state[parameter]

@@ -30,7 +30,7 @@ def row_optimizer(name: str, optimizer: Any, group: Mapping[str, Any]) -> RowOpt
             f"gq.torch.optim for a table on the shards, got {type(optimizer).__module__}.{title}; use a separate "
             f"optimizer for the table, and pass the pool a list of both; {DENSE_HINT}"
         )
-    kind = stepper.rule
+    kind = type(stepper.rule)
     # The steppers handle these two options outside the kernels.
     outside = [option for option in ("lr_decay", "maximize") if group.get(option)]
     for option in *stepper.unsupported_in(optimizer, group), *outside:
