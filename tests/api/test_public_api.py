@@ -60,6 +60,7 @@ OPTIONS = """target=None, order='arrival', compact=True, accumulate_dtype=None, 
     num_threads=None, engine=None"""
 TAKE = "self, num_required, name=None, *, timeout=None, exact=False"
 MARKS = "worker=None, sequence=None, weight=1.0, copy=True, timeout=None"
+MERGED = MARKS.replace("weight=1.0", "weight=None")  # The result of a take has a weight of its own.
 
 SIGNATURES = {
     "Server": "address=None, *, authkey=None, max_bytes=None, checkpoint=None, checkpoint_every=30.0",
@@ -85,9 +86,9 @@ SIGNATURES = {
     "AccumulatorGroup": f"members, shared_name=None, name='accumulator_group', *, {OPTIONS}",
     "SparseConditionalAccumulator.apply_grad": "self, grad_indices, grad_values, grad_shape=None, local_step=0,"
     f" name=None, *, {MARKS}",
-    "SparseConditionalAccumulator.apply_indexed_slices_grad": f"self, grad, local_step=0, name=None, *, {MARKS}",
+    "SparseConditionalAccumulator.apply_indexed_slices_grad": f"self, grad, local_step=0, name=None, *, {MERGED}",
     "ConditionalAccumulator.apply_grad": f"self, grad, local_step=0, name=None, *, {MARKS}",
-    "AccumulatorGroup.apply": f"self, gradients, local_step=0, *, {MARKS}",
+    "AccumulatorGroup.apply": f"self, gradients, local_step=0, *, {MERGED}",
     "AccumulatorGroup.take": "self, num_required, *, timeout=None, exact=False",
     "SparseConditionalAccumulator.take_grad": TAKE,
     "SparseConditionalAccumulator.take_indexed_slices_grad": TAKE,
@@ -244,7 +245,7 @@ SHOWN = {
         "update",
     ],
     "Server": ["accumulator", "address", "close", "group"],
-    "SyncReplicas": ["close", "closed", "group", "params", "run", "worker"],
+    "SyncReplicas": ["close", "closed", "group", "load_state_dict", "params", "rounds", "run", "state_dict", "worker"],
 }
 
 

@@ -1,7 +1,6 @@
 """`SyncReplicas`: workers that are late, leave or rejoin."""
 
 import gc
-import logging
 import weakref
 
 import numpy as np
@@ -227,19 +226,19 @@ def test_unbounded_run_returns_when_all_workers_have_left(make, run_thread):
     assert counts == [3, 2, 1]
 
 
-def test_unbounded_run_returns_its_round_count_when_too_few_workers_remain(make, caplog):
+def test_unbounded_run_goes_on_with_too_few_workers_and_a_bounded_one_raises(make):
     acc = make_acc(make, 3)
-    with gq.SyncReplicas(acc, 2, num_workers=3, update=ignore) as sync, caplog.at_level(logging.INFO, "gradquorum"):
+    with gq.SyncReplicas(acc, 2, num_workers=3, update=ignore) as sync:
         staying = sync.worker(2)
         apply_and_leave(sync, 0)
         apply_and_leave(sync, 1)
-        assert sync.run(None, timeout=TIMEOUT) == 1
+        assert sync.run(1, timeout=TIMEOUT) == 1
         begin_and_apply(staying)
-        assert sync.run(None, timeout=TIMEOUT) == 0
-        assert acc.num_accumulated() == 1
         with pytest.raises(gq.UnavailableError, match="left: 0, 1"):
             sync.run(1, timeout=TIMEOUT)
-    assert "run: ended after 1 rounds: take: 1 workers live, 2 gradients needed" in caplog.text
+        staying.leave()
+        assert sync.run(None, timeout=TIMEOUT) == 1
+        assert acc.num_accumulated() == 0
 
 
 @pytest.mark.parametrize("rule", ["all", "all-1", "all-2"])

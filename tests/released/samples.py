@@ -96,4 +96,6 @@ def plain(thing):
         return {key: plain(value) for key, value in thing.items()}
     if isinstance(thing, (list, tuple)):
         return [type(thing).__name__, *map(plain, thing)]
+    if isinstance(thing, gq.optim.SGD) and not thing.momentum:  # Releases up to 0.12.0 lack this option.
+        return repr(thing).replace(", momentum=0", "")
     return [repr(thing), plain(vars(thing))] if isinstance(thing, Exception) else repr(thing)

@@ -49,7 +49,7 @@ def submit(method, *arguments):
 
 
 def recorded(incarnation):
-    return RollbackPoint(incarnation, 0, 0, 0, {}, {}, (), {})
+    return RollbackPoint(incarnation, 0, 0, 0, {}, {}, (), {}, {}, {})
 
 
 def put(shard, incarnation, number, *ids):

@@ -183,7 +183,9 @@ def test_wait_for_memory_counts_toward_the_timeout_of_the_hold(serve, run_thread
     call = run_thread(acc.worker(0).apply_grad, ids + 1000, ROWS, wait=True, timeout=hour)
     wait_until(lambda: num_blocked(acc) == 1)
     monkeypatch.setattr(apply, "monotonic", lambda: time.monotonic() + hour)
-    monkeypatch.setattr(apply, "wait_for_step", lambda *arguments: left.append(arguments[-1].deadline.timeout) or 1)
+    monkeypatch.setattr(
+        apply, "wait_for_step", lambda *arguments: left.append(arguments[-1].deadline.timeout) or (1, 0)
+    )
     acc.discard()
     assert call.result()
     assert left == [0]

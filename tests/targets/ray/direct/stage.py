@@ -8,11 +8,11 @@ from types import SimpleNamespace
 
 import numpy as np
 
+from gradquorum.core.rounds.records import Summary
 from gradquorum.targets.channel import Channel
 from gradquorum.targets.ray.direct.handle import DirectCall, DirectHandle
 from gradquorum.targets.ray.direct.listener import Listener
 from gradquorum.targets.ray.protocol.messages import Failure, MergedRows
-from gradquorum.targets.store import SkippedUpdate, Update
 from tests.support import TIMEOUT, wait_until
 
 METHODS = {
@@ -60,7 +60,7 @@ class Counter:
 
     async def update(self, worker, is_skipped):
         self.runs.append("update")
-        return (SkippedUpdate if is_skipped else Update)(3, 1, (chr(worker) if worker == 0xD800 else worker,))
+        return Summary(3, 1, (chr(worker) if worker == 0xD800 else worker,), is_skipped=is_skipped)
 
     async def fail(self, raises):
         self.runs.append("fail")

@@ -8,6 +8,7 @@ import pytest
 
 from gradquorum.core.dtypes import DTYPE_NAMES, as_dtype
 from gradquorum.core.rounds.quorum import LiveQuorum
+from gradquorum.core.rounds.records import Summary
 from gradquorum.core.values.norms import Norm
 from gradquorum.targets.channel import BrokenChannel, Channel
 from gradquorum.targets.ray.coordinator.actor import Coordinator
@@ -15,7 +16,6 @@ from gradquorum.targets.ray.direct.frames import COORDINATOR_METHODS, REPLIES, S
 from gradquorum.targets.ray.protocol import messages as m
 from gradquorum.targets.ray.protocol import parameters as p
 from gradquorum.targets.ray.shard import Shard
-from gradquorum.targets.store import SkippedUpdate, Update
 from tests.support import TIMEOUT
 from tests.targets.ray.direct.sockets import frame_of
 
@@ -111,10 +111,10 @@ def test_encoding_does_not_copy_an_array():
         b"\0packed",
         Norm(1e300, float("inf")),
         {"emb": 0.1},
-        Update(3, 2, (2**64 - 1, "7", "wörker")),
-        SkippedUpdate(3, 1, (7,)),
+        Summary(3, 2, (2**64 - 1, "7", "wörker"), {"loss": 0.5}, {7: 1, "7": 2}, 0.25),
+        Summary(3, 1, (7,), is_skipped=True),
         m.Aborted("why", True),
-        m.Detached((PLAN,), 2, 5, (0, "a"), (1,)),
+        m.Detached((PLAN,), 2, 5, (0, "a"), (1,), 2.5, {"loss": 0.5}, {0: 1, "a": 2}),
         m.Published(4, (2**62, 1)),
         p.LearningRatesNeeded(7),
     ],

@@ -10,7 +10,6 @@ from gradquorum.ray import Pipeline, Target
 from gradquorum.targets.ray.coordinator import actor
 from gradquorum.targets.ray.direct.handle import _Pool
 from gradquorum.targets.ray.direct.listener import Listener
-from gradquorum.targets.store import SkippedUpdate
 from tests.support import TIMEOUT, look_into, num_waiting, wait_until
 from tests.targets.ray.direct.cluster import IDS, ONES, connect, counting, num_held, step_until
 from tests.targets.ray.direct.relay import REQUEST
@@ -70,7 +69,7 @@ def test_shard_remembers_that_an_update_was_skipped(ray_cluster):
             with pytest.raises(gq.GradQuorumError):
                 params.update(1)
         (shard,) = group._client._session.shards
-        assert type(look_into(shard, lambda self: self._tables.status.last_update[1])) is SkippedUpdate
+        assert look_into(shard, lambda self: self._tables.status.last_update[1]).is_skipped
 
 
 def test_cancel_that_overtakes_the_wait_of_a_take_loses_no_round(relays):

@@ -8,10 +8,10 @@ import threading
 import numpy as np
 import pytest
 
+from gradquorum.core.rounds.records import Summary
 from gradquorum.targets.ray.direct import handle as handles
 from gradquorum.targets.ray.direct import listener
 from gradquorum.targets.ray.direct.handle import DirectCall
-from gradquorum.targets.store import SkippedUpdate, Update
 from tests.support import TIMEOUT, assert_same_bits, wait_until
 from tests.targets.ray.direct.sockets import listening
 from tests.targets.ray.direct.stage import METHODS, ClientHandle, is_connecting, ones, result, wait_for_connecting
@@ -134,9 +134,10 @@ def test_unlisted_method_goes_through_ray(stage):
     assert stage.ray_calls == ["unlisted"]
 
 
-@pytest.mark.parametrize(("is_skipped", "kind"), [(False, Update), (True, SkippedUpdate)])
-def test_update_keeps_its_class(stage, is_skipped, kind):
-    assert type(result(stage.connected().update.remote("worker", is_skipped))) is kind
+@pytest.mark.parametrize("is_skipped", [False, True])
+def test_summary_of_an_update_goes_directly(stage, is_skipped):
+    summary = result(stage.connected().update.remote("worker", is_skipped))
+    assert (type(summary), summary.is_skipped) == (Summary, is_skipped)
     assert stage.ray_calls == []
 
 

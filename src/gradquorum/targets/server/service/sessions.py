@@ -101,7 +101,8 @@ class Session:
     def end(self, *, end_leases: bool = True) -> None:
         """Close the handles and end the leases.
 
-        If the client died, an accumulator that the user has named stays open for later clients.
+        The workers of a client that exits cleanly have finished. If the client died, an accumulator that the user has
+        named stays open for later clients.
 
         A server that is shutting down passes ``end_leases=False``, which keeps the leases. Ending them would make the
         server's checkpoints record that all workers have left.
@@ -119,7 +120,7 @@ class Session:
             else:
                 self._registry.close_for_dead_client(hosted, handle)
         for hosted, worker in leases if end_leases else ():
-            self._registry.end_lease(hosted, worker, self, has_finished=self.orderly)
+            self._registry.end_lease(hosted, worker, self, self.orderly)
 
     def say_bye(self) -> None:
         """Tell the client that the server is shutting down cleanly."""
