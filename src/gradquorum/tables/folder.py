@@ -168,7 +168,7 @@ def _check_finite(folder: str, old: Manifest | None, new: Manifest) -> None:
         words = f"{folder}: {escaped(name)}: {table.num_nonfinite} elements are NaN or infinite at step {new.step}"
         if old is None:
             _logger.warning("%s; they are saved anyway, because there is no better checkpoint", words)
-        elif table.num_nonfinite > checkpoint.num_nonfinite(folder, old.tables[name]):
+        elif name not in old.tables or table.num_nonfinite > checkpoint.num_nonfinite(folder, old.tables[name]):
             raise CheckpointError(
                 f"{words}. The checkpoint of step {old.step} is kept: call load to roll back to it, or save to replace "
                 "it. A group with on_nonfinite='skip' drops the gradients that cause this"

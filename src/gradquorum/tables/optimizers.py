@@ -114,6 +114,26 @@ class SGD(_WithMomentum, frozen=True):
         return RowUpdate("sgd", lr, keep=1 - lr * float(self.weight_decay))
 
 
+class Statistic(RowOptimizer, frozen=True):
+    """The rule for a dense member that is measured rather than trained, such as a running mean: ``w -= g``.
+
+    Its gradient is neither clipped nor part of the norm. It is not public.
+
+    Attributes:
+        initial: the bytes of the member's values after loading a checkpoint that lacks it, as those of 0.12.0 do.
+    """
+
+    initial: bytes = b""
+
+    kind = "Statistic"
+
+    def __post_init__(self) -> None:
+        """Skip the check of hyperparameters, because there are none."""
+
+    def row_update(self, lr: float, count: int, *, dense: bool = False) -> RowUpdate:
+        return RowUpdate("sgd", 1.0)
+
+
 class Adagrad(RowOptimizer, frozen=True):
     """Adagrad: ``s += g ** 2``, then ``w -= lr * g / (sqrt(s) + eps)``. Its state is as large as the table.
 

@@ -15,7 +15,7 @@ from gradquorum.core.engine.keys import INIT_CHUNK_ELEMENTS
 from gradquorum.core.engine.partition import ALIGNMENT
 from gradquorum.core.engine.row_updates import RowUpdate
 from gradquorum.tables.initializers import Initializer, Uniform, key_of, write_initial_rows
-from gradquorum.tables.optimizers import RowOptimizer, is_custom
+from gradquorum.tables.optimizers import RowOptimizer, Statistic, is_custom
 from gradquorum.tables.settings import Keying, TableSpec
 from gradquorum.tables.share import Share, Slots, slices
 
@@ -37,6 +37,11 @@ class TableLayout(NamedTuple):
     def kind(self) -> str:
         """The name of the optimizer in checkpoints."""
         return "" if self.optimizer is None else self.optimizer.kind
+
+    @property
+    def is_statistic(self) -> bool:
+        """Whether the table holds a running statistic, which is never clipped, and which a checkpoint may lack."""
+        return type(self.optimizer) is Statistic
 
     @property
     def widths(self) -> dict[str, int]:

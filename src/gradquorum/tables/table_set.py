@@ -83,6 +83,11 @@ class TableSet(dict[str, AbstractTable]):
         """Return the number of a table's rows that are stored in this process."""
         return len(self[name])
 
+    def norm_of(self, gradients: Iterable[tuple[str, Any]]) -> norms.Norm:
+        """Return the global norm of the merged gradients, without those of statistics."""
+        clipped = (gradient for name, gradient in gradients if not self[name].layout.is_statistic)
+        return norms.Norm.of(norms.norm_of(split(gradient)[1]) for gradient in clipped)
+
     def prepare(
         self, gradients: Iterable[tuple[str, Any]], rates: Mapping[str, float], factor: float | None
     ) -> Iterator[Callable[[], None]]:
@@ -99,7 +104,8 @@ class TableSet(dict[str, AbstractTable]):
         for name, gradient in gradients:
             table, (ids, values) = self[name], split(gradient)
             step = table.next_step(rates[name], dense=ids is None)
-            values = values if factor is None else norms.scale(values, factor)
+            if factor is not None and not table.layout.is_statistic:
+                values = norms.scale(values, factor)
             table.reserve(len(values))
             yield functools.partial(table.update, step, ids, values, self._num_threads)
 
@@ -107,8 +113,3 @@ class TableSet(dict[str, AbstractTable]):
 def split(gradient: Any) -> tuple[NDArray[np.int64] | None, NDArray[Any]]:
     """Return the ids of a merged gradient (None if it is dense) and its values."""
     return (gradient[0], gradient[1]) if isinstance(gradient, tuple) else (None, gradient)
-
-
-def norm_of(gradients: Iterable[tuple[str, Any]]) -> norms.Norm:
-    """Return the global norm of the merged gradients."""
-    return norms.Norm.of(norms.norm_of(split(gradient)[1]) for _, gradient in gradients)

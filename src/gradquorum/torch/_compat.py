@@ -504,6 +504,8 @@ own_parameters: Callable[[nn.Module], dict[str, Tensor | None]] = _attribute("_p
 """Returns a module's parameter dict. Reading the dict does not evaluate parametrizations."""
 own_buffers: Callable[[nn.Module], dict[str, Tensor | None]] = _attribute("_buffers", "pools")
 """Returns the dict in which a module keeps its buffers."""
+non_persistent_buffers: Callable[[nn.Module], set[str]] = _attribute("_non_persistent_buffers_set", "replicas")
+"""Returns the names of a module's own buffers that its `state_dict` omits."""
 load_hooks: Callable[[nn.Module], dict[int, Hook]] = _attribute("_load_state_dict_pre_hooks", "keyed tables")
 """Returns a module's `load_state_dict` pre-hooks."""
 hooks_after_load: Callable[[nn.Module], dict[int, Hook]] = _attribute("_load_state_dict_post_hooks", "load_checkpoint")

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import Any, Protocol
 
 import torch
+from numpy.typing import NDArray
 from torch.compiler import is_compiling
 
 from gradquorum.api.parameters import Parameters
@@ -24,6 +25,22 @@ from gradquorum.torch.weights.base import (
 )
 
 
+class Buffer(Protocol):
+    """A buffer of a replica that is a member. See ``replicas/buffers.py``."""
+
+    def make_current(self) -> None:
+        """Look up the member."""
+
+    def refresh(self, values: NDArray[Any]) -> None:
+        """Install the member's values."""
+
+    def gradient(self) -> torch.Tensor | None:
+        """Return the member's gradient, or None if the buffer is unchanged."""
+
+    def end_step(self) -> None:
+        """Record that the gradient was submitted."""
+
+
 class DenseLayers:
     """The dense weights of one replica, and the cache policy for their values.
 
@@ -36,6 +53,7 @@ class DenseLayers:
 
     Attributes:
         weights: the weights, by member name.
+        buffers: the buffers that are fetched with them, by member name.
         is_held: whether the values are held by `fetch` or by a forward pass. A turn does not set this flag.
         is_plain: whether the weights' class is temporarily `torch.nn.Parameter`, for a call under `torch.compile`.
     """
@@ -43,6 +61,7 @@ class DenseLayers:
     def __init__(self, params: Parameters) -> None:
         self.params = params
         self.weights: dict[str, DenseWeight] = {}
+        self.buffers: dict[str, Buffer] = {}
         self.is_held = self.is_plain = self._was_held = False
         self._versions: dict[str, tuple[int, int]] = {}
         """Each weight's version and address at the start of a compiled call. A change reveals a write."""
@@ -51,11 +70,16 @@ class DenseLayers:
         self._submitted: set[str] = set()
         """The members that have not been looked up since a gradient was submitted."""
 
+    @property
+    def members(self) -> Iterable[str]:
+        """The names of all weights and buffers."""
+        return [*self.weights, *self.buffers] if self.buffers else self.weights
+
     def make_current(self, members: Iterable[str]) -> None:
         """Look up the given members, unless their values are held."""
         if self.is_held or (turn.token is not None and self._turn == (turn.token, self.params._num_assigns)):
             return
-        wanted = dict.fromkeys(members if turn.token is None else self.weights)
+        wanted = dict.fromkeys(members if turn.token is None else self.members)
         if wanted:
             self.refresh(self.params.lookup(wanted))
 
@@ -75,12 +99,15 @@ class DenseLayers:
                 if member in self._submitted:  # Make autograd reject a graph that used the previous step's values.
                     self._submitted.remove(member)
                     torch.autograd.graph.increment_version(weight)
+            for member, buffer in self.buffers.items():
+                if member in arrays:
+                    buffer.refresh(arrays[member])
         self._turn = turn.token, self.params._num_assigns
 
     @not_compiled
     def hold(self) -> None:
         """Refresh all weights, and keep their values until `is_held` is cleared."""
-        self.make_current(self.weights)
+        self.make_current(self.members)
         self.is_held = True
 
     @not_compiled
@@ -110,7 +137,7 @@ class DenseLayers:
         self.is_held, self._turn, self._submitted = False, None, set(self.weights)
 
     def __reduce__(self) -> tuple[object, ...]:
-        return DenseLayers, (self.params,)  # Each weight registers itself when it is unpickled.
+        return DenseLayers, (self.params,)  # Each weight and buffer registers itself when it is unpickled.
 
     def __deepcopy__(self, memo: Any) -> DenseLayers:
         return DenseLayers(self.params)
@@ -134,12 +161,18 @@ class HeldForward:
         if is_compiling() and not self._layers.is_plain:
             return self._call_compiled(args, kwargs)
         if self._layers.is_held:
-            return self.__wrapped__(*args, **kwargs)
+            return self._call_own(args, kwargs)
         try:
             self._layers.hold()
-            return self.__wrapped__(*args, **kwargs)
+            return self._call_own(args, kwargs)
         finally:
             self._layers.is_held = False
+
+    def _call_own(self, args: Any, kwargs: Any) -> Any:
+        if self._own is not None:
+            return self._own(*args, **kwargs)
+        # After a graph break, the compiler would look up a bound method on the module again, and find this wrapper.
+        return type(self._module).forward(self._module, *args, **kwargs)
 
     def _call_compiled(self, args: Any, kwargs: Any) -> Any:
         """Call `forward` while the weights are plain parameters.
@@ -149,7 +182,7 @@ class HeldForward:
         """
         try:
             self._layers.make_weights_plain()
-            return self.__wrapped__(*args, **kwargs)
+            return self._call_own(args, kwargs)
         finally:
             self._layers.restore_weight_classes()
 

@@ -1,0 +1,214 @@
+"""The buffers that travel with the parameters, such as the running statistics of `BatchNorm`.
+
+Such a buffer is a dense float64 member with the `Statistic` optimizer. A worker that has changed the buffer submits
+``member - buffer`` as its gradient, so the update sets the member to the mean of those workers' buffers. In float64,
+that is exact for one worker's float32 values and for counts.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Container, Iterator, Mapping
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor, nn
+
+from gradquorum.api.parameters import Parameters
+from gradquorum.core.errors import ClosedError
+from gradquorum.core.inputs.names import renamed
+from gradquorum.tables.trees import has_plain_values
+from gradquorum.torch import _compat
+from gradquorum.torch.weights.dense import Buffer, DenseLayers
+from gradquorum.torch.weights.table import check_params
+
+Values = NDArray[np.float64]
+
+MAX_ELEMENTS = 1 << 16
+"""A larger buffer is taken for constant data, unless its module has a `momentum`. Each step would have to fetch it."""
+
+
+class Place(NamedTuple):
+    """Where a model holds a buffer: each module that shares it, with its name there."""
+
+    owners: list[tuple[nn.Module, str]]
+
+    @property
+    def tensor(self) -> Any:
+        """The current buffer. A module may replace it with another tensor, or with None."""
+        return getattr(*self.owners[0], None)
+
+    def replace(self, tensor: Tensor) -> None:
+        """Give all owners another tensor."""
+        for module, name in self.owners:
+            setattr(module, name, tensor)
+
+
+def _is_real(tensor: object) -> bool:
+    return type(tensor) is Tensor and (tensor.is_meta or has_plain_values(tensor)) and not tensor.is_complex()
+
+
+def _places_in(model: nn.Module) -> dict[str, Place]:
+    """Return the persistent buffers of real numbers by name."""
+    found: dict[int, tuple[str, Place]] = {}
+    for path, module in model.named_modules():
+        if isinstance(module, _compat.SCRIPT_MODULE):  # Its `forward` cannot be wrapped.
+            continue
+        for name, buffer in module.named_buffers(recurse=False, remove_duplicate=False):
+            if _is_real(buffer) and name not in _compat.non_persistent_buffers(module):
+                _, place = found.setdefault(id(buffer), (f"{path}.{name}".removeprefix("."), Place([])))
+                place.owners.append((module, name))
+    return dict(found.values())
+
+
+def _values_of(tensor: Tensor) -> Values:
+    """Return a copy of a buffer in the form of its member."""
+    return np.atleast_1d(tensor.detach().cpu().to(torch.float64, copy=True).numpy())
+
+
+def _as_buffer(values: Values, like: Tensor) -> Tensor:
+    """Convert a member's values to the shape and dtype of a buffer, on the CPU."""
+    if not like.is_floating_point():
+        values = np.rint(values)
+    return torch.from_numpy(values).reshape(like.shape).to(like.dtype, copy=True)
+
+
+def _fits(tensor: Tensor, shape: tuple[int, ...]) -> bool:
+    return _is_real(tensor) and (tuple(tensor.shape) or (1,)) == shape
+
+
+def initial_buffers(model: nn.Module) -> dict[str, Values]:
+    """Return the values of the buffers that `make_parameters` makes members."""
+    found = {}
+    for name, place in _places_in(model).items():
+        buffer = place.tensor
+        is_data = buffer.numel() > MAX_ELEMENTS and "momentum" not in vars(place.owners[0][0])
+        if is_data or buffer.is_meta or not buffer.numel():
+            continue
+        values = _values_of(buffer)
+        # A difference of infinities is NaN, and float64 would round large integers, such as hashes.
+        if (np.abs(values) < (np.inf if buffer.is_floating_point() else 2**53)).all():
+            found[name] = values
+    return found
+
+
+def match_buffers(model: nn.Module, params: Parameters) -> dict[str, Place]:
+    """Return the model's buffers that are members of `params`, by member name."""
+    tables = check_params(params)
+    # The parameters' names help to recognize wrappers.
+    places = renamed(dict.fromkeys(name for name, _ in model.named_parameters()) | _places_in(model), tables)
+    return {
+        member: place
+        for member, place in places.items()
+        if place and member in tables and tables[member].dtype == np.float64
+        if _fits(place.tensor, tables[member].shape)
+    }
+
+
+def load_buffers(model: nn.Module, params: Parameters) -> None:
+    """Copy the members of an ordinary model's buffers into them."""
+    for member, place in match_buffers(model, params).items():
+        values = _as_buffer(params.export(member), place.tensor)
+        if place.tensor.is_meta:
+            place.replace(values)
+        else:
+            place.tensor.detach().copy_(values)
+
+
+class ReplicaBuffer:
+    """Keeps an ordinary buffer of a replica in step with its member."""
+
+    def __init__(self, layers: DenseLayers, member: str, place: Place) -> None:
+        self._layers, self._member, self._place = layers, member, place
+        self._fetched = self._known = _values_of(place.tensor)
+        """The member at the last lookup, and the buffer when it was last refreshed or submitted."""
+        self._has_fetched = False
+        self._is_between_steps = True
+        """Whether there was no lookup since the last gradient."""
+        self._own: Tensor | None = place.tensor
+        """The tensor that may be written in place. One that the module has assigned may be another's view."""
+        layers.buffers[member] = self
+        # This hook also makes each copy and pickle of the module include this object.
+        place.owners[0][0].register_state_dict_pre_hook(self.make_current)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state, _own=None)  # `multiprocessing` shares the tensor's memory with the sender.
+        self._layers.buffers[self._member] = self
+
+    def make_current(self, *_: object) -> None:
+        """Look up the member. Once the parameters are closed, keep the last values, if there are any."""
+        try:
+            self._layers.make_current([self._member])
+        except ClosedError:
+            if not self._has_fetched:
+                raise
+
+    def refresh(self, values: Values) -> None:
+        """Give the buffer the looked-up values, unless it has a change that is still to be submitted."""
+        buffer: Tensor = self._place.tensor
+        if not _fits(buffer, values.shape):
+            return
+        if buffer is not self._own or (buffer.is_cpu and buffer.is_shared()):
+            buffer = self._own = buffer.detach().clone()
+            self._place.replace(buffer)
+        if self._is_between_steps:
+            is_edited = self._changed() is not None  # The program has set the buffer for this step.
+        elif np.array_equal(values, self._fetched, equal_nan=True):
+            return  # Several forward passes of one step build on each other.
+        else:
+            is_edited = False
+        if values.tobytes() != self._known.tobytes() or not self._is_between_steps:  # A constant needs no copy.
+            current = _as_buffer(values, buffer)
+            self._known = _values_of(current)
+            if not is_edited:
+                buffer.data.copy_(current)  # With `.data`, autograd still accepts a graph that has saved the buffer.
+        self._fetched = values
+        self._has_fetched, self._is_between_steps = True, False
+
+    def _changed(self) -> Values | None:
+        """Return the buffer's values if they have changed since it was last refreshed or submitted."""
+        buffer = self._place.tensor
+        if not _fits(buffer, self._known.shape):
+            return None
+        values = _values_of(buffer)
+        return None if values.tobytes() == self._known.tobytes() else values
+
+    def gradient(self) -> Tensor | None:
+        """Return the gradient that moves the member to the buffer's values, or None if the buffer is unchanged."""
+        values = self._changed()
+        return None if values is None else torch.from_numpy(self._fetched) - torch.from_numpy(values)
+
+    def end_step(self) -> None:
+        """Record that the gradient was submitted. The next lookup replaces it, whether or not it has counted."""
+        if (values := self._changed()) is not None:
+            self._known = values
+        self._is_between_steps = True
+
+
+@contextlib.contextmanager
+def submitted_buffers(buffers: Mapping[str, Buffer], members: Container[str]) -> Iterator[dict[str, Tensor]]:
+    """Yield the gradients of the changed buffers among `members`. They count as submitted unless the block raises."""
+    ours = {member: buffer for member, buffer in buffers.items() if member in members}
+    yield {member: gradient for member, buffer in ours.items() if (gradient := buffer.gradient()) is not None}
+    for buffer in ours.values():
+        buffer.end_step()
+
+
+class CurrentBuffers:
+    """Wraps a replica's `named_buffers`, so that it gives current values in a process that runs no forward pass."""
+
+    def __init__(self, layers: DenseLayers, module: nn.Module) -> None:
+        self._layers, self._module = layers, module
+
+    @property
+    def __func__(self) -> object:
+        """The wrapped function. `torch.compile` expects this attribute of a bound method."""
+        return type(self._module).named_buffers
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Iterator[tuple[str, Tensor]]:
+        """Call the module's own `named_buffers`."""
+        for buffer in self._layers.buffers.values():
+            buffer.make_current()
+        return type(self._module).named_buffers(self._module, *args, **kwargs)

@@ -1,0 +1,226 @@
+"""Running statistics travel with the parameters: to the replicas, to `load_parameters` and into checkpoints."""
+
+import copy
+import math
+
+import pytest
+
+import gradquorum as gq
+from tests.sending import received
+from tests.support import TIMEOUT
+
+torch = pytest.importorskip("torch")
+gqt = pytest.importorskip("gradquorum.torch")
+nn = torch.nn
+pytestmark = pytest.mark.usefixtures("preloaded_torch")
+
+SGD = gq.optim.SGD(0.1)
+
+
+class Centered(nn.Module):
+    """A module without parameters that replaces one buffer in training, and keeps another constant."""
+
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("center", torch.ones(3))
+        self.register_buffer("order", torch.tensor([2, 0, 1]))
+
+    def forward(self, x):
+        if self.training:
+            self.center = 0.5 * self.center + 0.5 * x.detach().mean(0)
+        return (x - self.center)[:, self.order]
+
+
+def make_model():
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Embedding(20, 3), nn.BatchNorm1d(3), Centered(), nn.BatchNorm1d(3, momentum=None))
+
+
+def backward(model, seed):
+    ids = torch.randint(20, (8,), generator=torch.Generator().manual_seed(seed))
+    (model(ids) - ids[:, None]).square().mean().backward()
+
+
+def submit(group, replica, seed, **options):
+    replica.zero_grad()
+    backward(replica, seed)
+    return gqt.apply_grad(group, replica, **{"local_step": group.global_step, **options})
+
+
+def buffers_of(model):
+    return copy.deepcopy(dict(model.named_buffers()))
+
+
+def loaded(params):
+    model = make_model()
+    gqt.load_parameters(model, params)
+    return model
+
+
+def after_forward(model, seed):
+    model = copy.deepcopy(model)
+    backward(model, seed)
+    return buffers_of(model)
+
+
+def assert_equal(got, expected):
+    torch.testing.assert_close(got, expected, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("as_mapping", [False, True])
+def test_one_clipped_worker_with_micro_batches_equals_pytorch(target, as_mapping):
+    plain = make_model().double()
+    group, params = gqt.make_parameters(plain, SGD, target=target, max_norm=0.5)
+    replica, optimizer = gqt.make_replica(plain, params), torch.optim.SGD(plain.parameters(), 0.1)
+    with group, params:
+        for step in range(4):
+            for model in plain, replica:
+                model.zero_grad()
+                backward(model, step)
+                backward(model, step + 10)
+            assert nn.utils.clip_grad_norm_(plain.parameters(), 0.5) > 0.5
+            optimizer.step()
+            gqt.apply_grad(group, dict(replica.named_parameters()) if as_mapping else replica, local_step=step)
+            params.update(1, timeout=TIMEOUT)
+        trained = make_model().double().to("meta")
+        gqt.load_parameters(trained, params)
+    torch.testing.assert_close(trained.state_dict(), plain.state_dict(), rtol=1e-6, atol=1e-7)
+    assert trained[1].num_batches_tracked == 8
+
+
+@pytest.mark.filterwarnings("ignore::gradquorum.StaleGradientWarning")
+@pytest.mark.parametrize("reduction", ["MEAN_BY_COUNT", "SUM", "MEAN_BY_WEIGHT"])
+def test_buffers_become_the_mean_over_the_accepted_workers_that_changed_them(target, reduction):
+    model = make_model()
+    optimizers = {name: gq.optim.Adagrad(0.1, weight_decay=0.5) for name, _ in model.named_parameters()}
+    group, params = gqt.make_parameters(model, optimizers, target=target, reduction_type=reduction)
+    with group, params:
+        first = gqt.make_replica(model, params)
+        second, late = (copy.deepcopy(first) if target == "local" else received(first) for _ in range(2))
+        weights = {"weight": 3.0} if reduction == "MEAN_BY_WEIGHT" else {}
+        for step in range(3):
+            one, other = (after_forward(loaded(params), seed) for seed in (step, step + 10))
+            assert not submit(group, late, 99, local_step=step - 1)
+            assert submit(group, first, step, **weights)
+            assert submit(group, late if step == 2 else second, step + 10)
+            assert gqt.apply_grad(group, {}, local_step=step)
+            params.update(3, timeout=TIMEOUT)
+            mean = {name: ((one[name] + other[name]) / 2).to(one[name].dtype) for name in one}
+            torch.testing.assert_close(buffers_of(loaded(params)), mean)
+
+
+def test_one_workers_float32_statistics_arrive_bitwise_in_every_replica():
+    model = make_model()
+    group, params = gqt.make_parameters(model, SGD)
+    worker, *others = (gqt.make_replica(model, params) for _ in range(4))
+    submit(group, worker, 0)
+    params.update(1)
+    expected, ids = after_forward(model, 0), torch.arange(5)
+    assert_equal(buffers_of(loaded(params)), expected)
+    assert_equal(buffers_of(others[0]), expected)
+    assert_equal(others[1].state_dict()["1.running_var"], expected["1.running_var"])
+    with torch.inference_mode():
+        assert_equal(others[2].eval()(ids), loaded(params).eval()(ids))
+    backward(others[2].train(), 1)
+    params.close()
+    assert_equal(buffers_of(others[0]), expected)
+
+
+def test_layer_in_eval_mode_keeps_its_statistics():
+    model = make_model()
+    model[1].eval().requires_grad_(False).running_mean.fill_(0.1)
+    group, params = gqt.make_parameters(model, gq.optim.SGD(0.1, weight_decay=0.5))
+    submit(group, gqt.make_replica(model, params), 0)
+    params.update(1)
+    before = buffers_of(model[1])
+    gqt.load_parameters(model, params)
+    assert_equal(buffers_of(model[1]), before)
+    assert model[3].num_batches_tracked == 1
+
+
+def test_replicas_in_shared_memory_do_not_see_each_others_changes():
+    model = make_model()
+    group, params = gqt.make_parameters(model, SGD)
+    first, second = (gqt.make_replica(model, params) for _ in range(2))
+    second[1].running_mean.data = first[1].running_mean.share_memory_()
+    backward(first, 1)
+    submit(group, second, 0)
+    params.update(1)
+    assert_equal(buffers_of(loaded(params)), after_forward(model, 0))
+
+
+def test_buffer_that_the_program_sets_before_each_step_is_kept():
+    model = make_model()
+    group, params = gqt.make_parameters(model, SGD)
+    replica = gqt.make_replica(model, params)
+    for order in [0, 1, 2], [1, 2, 0], [1, 2, 0], [2, 1, 0]:
+        replica[2].order.copy_(torch.tensor(order))
+        submit(group, replica, 0)
+        params.update(1)
+        assert replica[2].order.tolist() == loaded(params)[2].order.tolist() == order
+
+
+def test_group_without_the_buffers_still_accepts_a_replicas_gradients():
+    model = make_model()
+    _, params = gqt.make_parameters(model, SGD)
+    assert submit(gq.AccumulatorGroup(gqt.module_specs(model)), gqt.make_replica(model, params), 0)
+
+
+def test_changed_buffers_do_not_hide_a_missing_backward_pass():
+    model = make_model()
+    group, params = gqt.make_parameters(model, SGD)
+    replica = gqt.make_replica(model, params)
+    replica(torch.arange(4))
+    with pytest.raises(gq.InvalidArgumentError, match=r"call backward\(\)"):
+        gqt.apply_grad(group, replica)
+
+
+def test_buffers_that_cannot_or_need_not_travel_are_no_members():
+    model = nn.Sequential(nn.Linear(1, 1), nn.BatchNorm1d(70_000, affine=False))
+    model.register_buffer("private", torch.zeros(1), persistent=False)
+    others = torch.zeros(70_000), torch.tensor([-math.inf]), torch.tensor([2**53 + 1]), torch.eye(2).to_sparse()
+    for number, buffer in enumerate([*others, torch.tensor(1j), torch.empty(0), None]):
+        model.register_buffer(f"other{number}", buffer)
+    group, _ = gqt.make_parameters(model, SGD)
+    assert list(group.members)[2:] == ["1.running_mean", "1.running_var", "1.num_batches_tracked"]
+
+
+def test_checkpoint_restores_the_statistics_and_one_without_them_gives_the_models(target, tmp_path):
+    model = make_model()
+    old = gq.AccumulatorGroup(gqt.module_specs(model))
+    with gq.Parameters(old, SGD, init=dict(model.named_parameters())) as params:
+        params.save(tmp_path / "old")
+        params.save(tmp_path / "run")
+    group, params = gqt.make_parameters(model, SGD, target=target, checkpoint=tmp_path / "run")
+    with group, params:
+        assert_equal(loaded(params).state_dict(), model.state_dict())
+        replica = gqt.make_replica(model, params)
+        submit(group, replica, 0)
+        params.update(1, timeout=TIMEOUT)
+        params.save(tmp_path / "new")
+        params.load(tmp_path / "old")
+        assert_equal(buffers_of(replica), buffers_of(model))
+        params.load(tmp_path / "new")
+    for restored in gqt.make_parameters(model, SGD, checkpoint=tmp_path / "run")[1], gq.load_tables(tmp_path / "run"):
+        assert_equal(buffers_of(loaded(restored)), after_forward(model, 0))
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning:torch", "ignore:The .grad attribute of a Tensor that is not")
+def test_compiled_replica_in_a_workers_loop_trains_its_statistics(run_thread):
+    def work(sync, replica):
+        with sync.worker(0) as worker:
+            for step in worker:
+                if step == 3:
+                    break
+                backward(replica, step)
+                gqt.apply_grad(worker, replica)
+
+    plain = make_model()
+    group, params = gqt.make_parameters(plain, gq.optim.SGD(0.0), num_workers=1)
+    with gq.SyncReplicas(group, 1, num_workers=1, update=params) as sync:
+        thread = run_thread(work, sync, torch.compile(gqt.make_replica(plain, params), backend="eager"))
+        sync.run(3, timeout=TIMEOUT)
+        thread.result()
+    for step in range(3):
+        backward(plain, step)
+    assert_equal(buffers_of(loaded(params)), buffers_of(plain))
