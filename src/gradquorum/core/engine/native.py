@@ -64,6 +64,9 @@ _INT64 = np.dtype(np.int64)
 _BlockOptions = tuple[tuple[int, ...], int, float, bool, bool]
 """The arguments of `plain_block` after the gradient."""
 
+_SMALL_UPDATE = 4096
+"""An update of fewer elements runs on one thread anyway, and counting the cores would take longer than the update."""
+
 
 def _num_threads(asked: int | None) -> int:
     """Return the number of threads for a kernel: `asked`, or by default one for each available core."""
@@ -254,7 +257,8 @@ class NativeEngine(AbstractEngine):
         values: NDArray[Any],
         num_threads: int | None = None,
     ) -> None:
-        update_rows(*update, table, state, indices, values, _num_threads(num_threads))
+        num_threads = 1 if values.size < _SMALL_UPDATE else _num_threads(num_threads)
+        update_rows(*update, table, state, indices, values, num_threads)
 
     def gather_rows(
         self, table: NDArray[Any], indices: NDArray[np.int64], num_threads: int | None = None
