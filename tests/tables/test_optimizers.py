@@ -34,6 +34,11 @@ def test_momentum_takes_no_position_from_other_settings():
     assert WarmSGD(0.5, 0.25, 3) == WarmSGD(lr=0.5, weight_decay=0.25, warmup=3, momentum=0)
 
 
+def test_sgd_shows_its_momentum_only_if_it_has_one():
+    assert repr(SGD(0.5)) == "SGD(lr=0.5, weight_decay=0)"
+    assert repr(SGD(0.5, momentum=0.9)) == "SGD(lr=0.5, weight_decay=0, momentum=0.9)"
+
+
 def test_sgd_pickles_with_its_momentum_and_loads_from_release_0_12():
     assert pickle.loads(pickle.dumps(SGD(0.5, momentum=0.9))) == SGD(0.5, momentum=0.9)
     assert pickle.loads(b"cgradquorum.tables.optimizers\nSGD\n(F0.5\nF0.25\ntR.") == SGD(0.5, weight_decay=0.25)

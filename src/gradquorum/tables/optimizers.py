@@ -100,6 +100,11 @@ class SGD(_WithMomentum, frozen=True):
 
     weight_decay: float = 0
 
+    def __repr__(self) -> str:
+        names = [name for name in self.__struct_fields__ if name != "momentum" or self.momentum]
+        settings = ", ".join(f"{name}={getattr(self, name)!r}" for name in names)
+        return f"{type(self).__name__}({settings})"
+
     @property
     def kind(self) -> str:
         return "SGD with momentum" if self.momentum else "SGD"
