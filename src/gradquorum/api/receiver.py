@@ -62,7 +62,7 @@ def offer(accumulator: object, gradient: object, options: Mapping[str, object]) 
         raise InvalidArgumentError(
             f"accumulator: expected an accumulator, a group or a worker handle, got {type(accumulator).__name__}"
         )
-    if accumulator._member is not None and isinstance(gradient, Mapping):
+    if accumulator._member is not None and type(gradient) is not tuple and isinstance(gradient, Mapping):
         raise InvalidArgumentError(
             "accumulator: a mapping of gradients requires a group or a group's worker, got "
             f"{type(accumulator).__name__}; pass the gradient itself"

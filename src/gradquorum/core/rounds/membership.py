@@ -183,8 +183,11 @@ class Membership:
         needed = quorum.fixed
         if needed is None or (self.num_left and self._can_drain(quorum)):
             assert self._max_per_worker is not None and self._max_quorum is not None
-            possible = self._max_per_worker * (self.num_live + self._num_awaited) + self._num_from_departed(log)
-            needed = max(min(possible, needed or self._max_quorum) - quorum.spare, 1)
+            needed = needed or self._max_quorum
+            if self.num_left:
+                possible = self._max_per_worker * (self.num_live + self._num_awaited) + self._num_from_departed(log)
+                needed = min(needed, possible)
+            needed = max(needed - quorum.spare, 1)
         if log.num_gradients >= needed and not log.num_bytes and self.missing(log).total:
             return log.num_gradients + 1
         return needed

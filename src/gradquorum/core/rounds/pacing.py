@@ -28,15 +28,18 @@ ANY_STEP = -MAX_STEP - 1
 Receipts cannot tell that, because a deferred gradient, for example, moves into a round without one.
 """
 
+# Looking up a member on its enum class is slow.
+_ACCEPTED, _DUPLICATE = ApplyStatus.ACCEPTED, ApplyStatus.DUPLICATE
+
 
 def step_after(spec: AccumulatorSpec, quota: Quota, receipt: ApplyReceipt) -> tuple[int, Quota]:
     """Return the step that a worker must wait for after a receipt, and its new quota."""
     status, step = receipt.status, receipt.step
-    following = min(step + 1, MAX_STEP)
-    if status is ApplyStatus.DUPLICATE:
+    following = step + 1 if step < MAX_STEP else step
+    if status is _DUPLICATE:
         # This is a retry, so the worker has missed the original's receipt. A late retry outlasted the original's round.
         status = ApplyStatus.STALE if receipt.lag else receipt.first_status or status
-    if status is ApplyStatus.ACCEPTED:
+    if status is _ACCEPTED:
         used = quota.used + 1 if step == quota.step else 1
         quota = Quota(step, used)
         if used >= (spec.options.max_per_worker or 1):

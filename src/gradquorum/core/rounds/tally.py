@@ -16,7 +16,8 @@ def tally_of_one(weight: float, metrics: Mapping[str, float] | None) -> Tally:
 
 def add_up(contributions: Iterable[Contribution]) -> Tally:
     """Return the tally of several entries. They are added in order, so compaction does not change the result."""
-    weight, sums = 0.0, dict[str, tuple[float, float]]()
+    weight = 0.0
+    sums: dict[str, tuple[float, float]] = {}
     spans: dict[int | str, Span] = {}
     for contribution in contributions:
         tally, worker, position = contribution.tally, contribution.worker, contribution.position

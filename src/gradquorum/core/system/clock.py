@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import math
 import threading
 import time
 
@@ -25,7 +26,7 @@ class Deadline:
 
     def __init__(self, timeout: float | None) -> None:
         self.timeout = timeout
-        self.at = float("inf") if timeout is None else monotonic() + timeout
+        self.at = math.inf if timeout is None else monotonic() + timeout
 
     @property
     def passed(self) -> bool:
