@@ -393,7 +393,7 @@ class AccumulatorCore:
                 needs_tally = True
         if not needs_tally:
             return Merged(members, detached.num_gradients, detached.step, workers, tuple(left_out))
-        tally = add_up(contributions)
+        tally = add_up(contributions, with_spans=self.state.has_parameters)
         metrics = {name: total / weight for name, (total, weight) in tally.sums.items()}
         positions = {worker: stop for worker, (_, stop) in tally.spans.items()}
         return Merged(

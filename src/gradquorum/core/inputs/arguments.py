@@ -118,12 +118,17 @@ def check_metrics(metrics: object) -> dict[str, float]:
             raise InvalidArgumentError(
                 f"metrics: expected names of at most {MAX_METRIC_NAME_LENGTH} printable characters, got {show(name)}"
             )
-        try:
-            number = value if type(value) is float else float(as_real(f"metrics[{name!r}]", value))
-        except OverflowError:
-            raise InvalidArgumentError(f"metrics[{name!r}]: expected a float64, got {show(value)}") from None
-        checked[str.__str__(name)] = number
+        if type(name) is not str or type(value) is not float:
+            name, value = str.__str__(name), _as_metric(f"metrics[{name!r}]", value)
+        checked[name] = value
     return checked
+
+
+def _as_metric(what: str, value: object) -> float:
+    try:
+        return float(as_real(what, value))
+    except OverflowError:
+        raise InvalidArgumentError(f"{what}: expected a float64, got {show(value)}") from None
 
 
 def check_timeout(timeout: Any) -> float | None:

@@ -11,17 +11,20 @@ def tally_of_one(weight: float, metrics: Mapping[str, float] | None) -> Tally:
     """Return the tally of one gradient. With a weight of 0 it has no metrics, since an empty batch's loss is NaN."""
     if not metrics or not weight:
         return Tally(weight)
-    return Tally(weight, {name: (weight * value, weight) for name, value in metrics.items()})
+    sums = {}
+    for name, value in metrics.items():  # Before Python 3.12, a comprehension costs a call.
+        sums[name] = weight * value, weight
+    return Tally(weight, sums)
 
 
-def add_up(contributions: Iterable[Contribution]) -> Tally:
+def add_up(contributions: Iterable[Contribution], *, with_spans: bool = True) -> Tally:
     """Return the tally of several entries. They are added in order, so compaction does not change the result."""
     weight = 0.0
     sums: dict[str, tuple[float, float]] = {}
     spans: dict[int | str, Span] = {}
     for contribution in contributions:
         tally, worker, position = contribution.tally, contribution.worker, contribution.position
-        if worker is not None and position is not None:
+        if with_spans and worker is not None and position is not None:
             _extend(spans, worker, position, position + 1)
         if tally is None:
             weight += contribution.num_gradients
@@ -30,8 +33,9 @@ def add_up(contributions: Iterable[Contribution]) -> Tally:
         for name, (value, value_weight) in tally.sums.items():
             total, total_weight = sums.get(name, (0.0, 0.0))
             sums[name] = total + value, total_weight + value_weight
-        for worker, span in tally.spans.items():
-            _extend(spans, worker, *span)
+        if with_spans and tally.spans:
+            for worker, span in tally.spans.items():
+                _extend(spans, worker, *span)
     return Tally(weight, sums, spans)
 
 
