@@ -120,9 +120,9 @@ class SGD(_WithMomentum, frozen=True):
 
 
 class Statistic(RowOptimizer, frozen=True):
-    """The rule for a dense member that is measured rather than trained, such as a running mean: ``w -= g``.
+    """The rule for a dense member that is measured rather than trained, such as a running mean: ``w = g``.
 
-    Its gradient is neither clipped nor part of the norm. It is not public.
+    Its "gradient" is the new value, which is neither clipped nor part of the norm. It is not public.
 
     Attributes:
         initial: the bytes of the member's values after loading a checkpoint that lacks it, as those of 0.12.0 do.
@@ -136,7 +136,7 @@ class Statistic(RowOptimizer, frozen=True):
         """Skip the check of hyperparameters, because there are none."""
 
     def row_update(self, lr: float, count: int, *, dense: bool = False) -> RowUpdate:
-        return RowUpdate("sgd", 1.0)
+        return RowUpdate("sgd", -1.0, keep=0.0)
 
 
 class Adagrad(RowOptimizer, frozen=True):

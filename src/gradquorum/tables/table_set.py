@@ -103,8 +103,11 @@ class TableSet(dict[str, AbstractTable]):
         """
         for name, gradient in gradients:
             table, (ids, values) = self[name], split(gradient)
+            if table.layout.is_statistic:  # Its `row_update` would turn an infinity in the old values into NaN.
+                yield functools.partial(table.assign, None, values)
+                continue
             step = table.next_step(rates[name], dense=ids is None)
-            if factor is not None and not table.layout.is_statistic:
+            if factor is not None:
                 values = norms.scale(values, factor)
             table.reserve(len(values))
             yield functools.partial(table.update, step, ids, values, self._num_threads)

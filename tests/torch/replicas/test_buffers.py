@@ -31,6 +31,28 @@ class Centered(nn.Module):
         return (x - self.center)[:, self.order]
 
 
+class Tracker(nn.Module):
+    """A module that calls ``update(buffer, input)`` in each forward pass."""
+
+    def __init__(self, buffer, update):
+        super().__init__()
+        self.register_buffer("seen", buffer)
+        self.update = update
+
+    def forward(self, x):
+        self.update(self.seen, x.detach())
+        return x
+
+
+def tracking(buffer, update):
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Embedding(20, 3), Tracker(buffer, update))
+
+
+def keep_maximum(buffer, x):
+    buffer.copy_(torch.maximum(buffer, x.amax(0)))
+
+
 def make_model():
     torch.manual_seed(0)
     return nn.Sequential(nn.Embedding(20, 3), nn.BatchNorm1d(3), Centered(), nn.BatchNorm1d(3, momentum=None))
@@ -224,3 +246,47 @@ def test_compiled_replica_in_a_workers_loop_trains_its_statistics(run_thread):
     for step in range(3):
         backward(plain, step)
     assert_equal(buffers_of(loaded(params)), buffers_of(plain))
+
+
+def test_late_workers_statistics_do_not_overshoot():
+    model = nn.Sequential(nn.Embedding(20, 3), nn.BatchNorm1d(3, momentum=0.9))
+    model[0].weight.data *= 0.1
+    expected = after_forward(model, 0)["1.running_var"]
+    group, params = gqt.make_parameters(model, SGD, staleness=gq.Window(4))
+    replicas = [gqt.make_replica(model, params) for _ in range(3)]
+    for replica in replicas:
+        backward(replica, 0)
+    for replica in replicas:
+        assert gqt.apply_grad(group, replica, local_step=0)
+        params.update(1)
+    gqt.load_parameters(model, params)
+    assert_equal(model[1].running_var, expected)
+
+
+def test_buffer_that_starts_far_from_its_next_value_gets_that_value():
+    model = tracking(torch.full((3,), torch.finfo().min), keep_maximum)
+    expected = after_forward(model, 0)
+    group, params = gqt.make_parameters(model, SGD)
+    submit(group, gqt.make_replica(model, params), 0)
+    params.update(1)
+    gqt.load_parameters(model, params)
+    assert_equal(buffers_of(model), expected)
+
+
+def test_counts_become_the_mean_of_the_workers_counts_and_can_be_reset():
+    model = tracking(torch.zeros(4, dtype=torch.int64), lambda *_: None)
+    group, params = gqt.make_parameters(model, SGD)
+    replicas = [gqt.make_replica(model, params) for _ in range(4)]
+
+    def run(change):
+        for index, replica in enumerate(replicas):
+            backward(replica, 0)
+            change(replica[1].seen, index)
+            gqt.apply_grad(group, replica, local_step=params.step)
+        params.update(4)
+        gqt.load_parameters(model, params)
+        return model[1].seen.tolist()
+
+    counts = [run(lambda seen, index: seen[index].add_(1))[0] for _ in range(10)]
+    assert counts == [0, 1, 1, 1, 1, 2, 2, 2, 2, 3]
+    assert run(lambda seen, _: seen.copy_(torch.arange(4))) == [0, 1, 2, 3]

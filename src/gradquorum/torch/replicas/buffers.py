@@ -1,8 +1,9 @@
 """The buffers that travel with the parameters, such as the running statistics of `BatchNorm`.
 
 Such a buffer is a dense float64 member with the `Statistic` optimizer. A worker that has changed the buffer submits
-``member - buffer`` as its gradient, so the update sets the member to the mean of those workers' buffers. In float64,
-that is exact for one worker's float32 values and for counts.
+its values in place of a gradient, and the update sets the member to the mean of those workers' buffers. In float64,
+that is exact for one worker's float32 values and for counts. Workers do not submit differences, because late ones
+would add up and overshoot, for example to a negative variance.
 """
 
 from __future__ import annotations
@@ -68,10 +69,16 @@ def _values_of(tensor: Tensor) -> Values:
     return np.atleast_1d(tensor.detach().cpu().to(torch.float64, copy=True).numpy())
 
 
+def _rounded(values: Values) -> Values:
+    """Round to integers. Halves go up, so that the fraction does not decide differently for odd and even numbers."""
+    whole = np.floor(values)
+    return whole + (values - whole >= 0.5)
+
+
 def _as_buffer(values: Values, like: Tensor) -> Tensor:
     """Convert a member's values to the shape and dtype of a buffer, on the CPU."""
     if not like.is_floating_point():
-        values = np.rint(values)
+        values = _rounded(values)
     return torch.from_numpy(values).reshape(like.shape).to(like.dtype, copy=True)
 
 
@@ -176,9 +183,14 @@ class ReplicaBuffer:
         return None if values.tobytes() == self._known.tobytes() else values
 
     def gradient(self) -> Tensor | None:
-        """Return the gradient that moves the member to the buffer's values, or None if the buffer is unchanged."""
+        """Return the values to submit for the member, or None if the buffer is unchanged."""
         values = self._changed()
-        return None if values is None else torch.from_numpy(self._fetched) - torch.from_numpy(values)
+        if values is None:
+            return None
+        if not self._place.tensor.is_floating_point():
+            # Keep the member's fraction. Otherwise a count that few workers raise in each step would stay at 0.
+            values += self._fetched - _rounded(self._fetched)
+        return torch.from_numpy(values)
 
     def end_step(self) -> None:
         """Record that the gradient was submitted. The next lookup replaces it, whether or not it has counted."""

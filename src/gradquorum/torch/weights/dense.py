@@ -35,7 +35,7 @@ class Buffer(Protocol):
         """Install the member's values."""
 
     def gradient(self) -> torch.Tensor | None:
-        """Return the member's gradient, or None if the buffer is unchanged."""
+        """Return the values to submit for the member, or None if the buffer is unchanged."""
 
     def end_step(self) -> None:
         """Record that the gradient was submitted."""
