@@ -200,7 +200,7 @@ def test_changed_buffers_do_not_hide_a_missing_backward_pass():
 def test_buffers_that_cannot_or_need_not_travel_are_no_members():
     model = nn.Sequential(nn.Linear(1, 1), nn.BatchNorm1d(70_000, affine=False))
     model.register_buffer("private", torch.zeros(1), persistent=False)
-    others = torch.zeros(70_000), torch.tensor([-math.inf]), torch.tensor([2**53 + 1]), torch.eye(2).to_sparse()
+    others = torch.zeros(70_000), torch.tensor([math.nan]), torch.tensor([2**53 + 1]), torch.eye(2).to_sparse()
     for number, buffer in enumerate([*others, torch.tensor(1j), torch.empty(0), None]):
         model.register_buffer(f"other{number}", buffer)
     group, _ = gqt.make_parameters(model, SGD)
@@ -290,3 +290,22 @@ def test_counts_become_the_mean_of_the_workers_counts_and_can_be_reset():
     counts = [run(lambda seen, index: seen[index].add_(1))[0] for _ in range(10)]
     assert counts == [0, 1, 1, 1, 1, 2, 2, 2, 2, 3]
     assert run(lambda seen, _: seen.copy_(torch.arange(4))) == [0, 1, 2, 3]
+
+
+def test_running_maximum_that_starts_at_infinity_travels(target, tmp_path, caplog):
+    model = tracking(torch.full((3,), -math.inf), keep_maximum)
+    model.register_buffer("mask", torch.tensor([0, -math.inf]))
+    expected = after_forward(model, 0)
+    group, params = gqt.make_parameters(model, SGD, target=target, max_norm=1, checkpoint=tmp_path, checkpoint_every=1)
+    with group, params:
+        submit(group, gqt.make_replica(model, params), 0)
+        params.update(1, timeout=TIMEOUT)
+    gqt.load_parameters(model, gq.load_tables(tmp_path))
+    assert_equal(buffers_of(model), expected)
+    assert "NaN or infinite" not in caplog.text
+
+
+def test_infinity_that_stays_in_a_buffer_does_not_make_the_group_skip_gradients():
+    model = tracking(torch.full((3,), -math.inf), lambda seen, x: seen[0].fill_(1))
+    group, params = gqt.make_parameters(model, SGD, on_nonfinite="skip")
+    assert submit(group, gqt.make_replica(model, params), 0)

@@ -86,8 +86,11 @@ def _fits(tensor: Tensor, shape: tuple[int, ...]) -> bool:
     return _is_real(tensor) and (tuple(tensor.shape) or (1,)) == shape
 
 
-def initial_buffers(model: nn.Module) -> dict[str, Values]:
-    """Return the values of the buffers that `make_parameters` makes members."""
+def initial_buffers(model: nn.Module, *, accepts_infinity: bool) -> dict[str, Values]:
+    """Return the values of the buffers that `make_parameters` makes members.
+
+    `accepts_infinity` says whether the group accepts a gradient with an infinity, such as a running maximum's.
+    """
     found = {}
     for name, place in _places_in(model).items():
         buffer = place.tensor
@@ -95,8 +98,8 @@ def initial_buffers(model: nn.Module) -> dict[str, Values]:
         if is_data or buffer.is_meta or not buffer.numel():
             continue
         values = _values_of(buffer)
-        # A difference of infinities is NaN, and float64 would round large integers, such as hashes.
-        if (np.abs(values) < (np.inf if buffer.is_floating_point() else 2**53)).all():
+        limit = np.inf if buffer.is_floating_point() else 2**53  # float64 would round larger integers, such as hashes.
+        if ((np.abs(values) < limit) | (np.isinf(values) & accepts_infinity)).all():
             found[name] = values
     return found
 
