@@ -309,3 +309,12 @@ def test_infinity_that_stays_in_a_buffer_does_not_make_the_group_skip_gradients(
     model = tracking(torch.full((3,), -math.inf), lambda seen, x: seen[0].fill_(1))
     group, params = gqt.make_parameters(model, SGD, on_nonfinite="skip")
     assert submit(group, gqt.make_replica(model, params), 0)
+
+
+@pytest.mark.parametrize("dtype", ["float32", torch.float32, "float64"], ids=repr)
+def test_model_with_buffers_takes_each_accumulate_dtype_of_its_parameters(dtype):
+    model = make_model()
+    group, params = gqt.make_parameters(model, SGD, accumulate_dtype=dtype)
+    submit(group, gqt.make_replica(model, params), 0)
+    params.update(1)
+    assert_equal(buffers_of(loaded(params)), after_forward(model, 0))
