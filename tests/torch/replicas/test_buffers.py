@@ -3,9 +3,11 @@
 import copy
 import math
 
+import numpy as np
 import pytest
 
 import gradquorum as gq
+from gradquorum.core.checkpoint.header import header_of, to_json
 from tests.sending import received
 from tests.support import TIMEOUT
 
@@ -318,3 +320,36 @@ def test_model_with_buffers_takes_each_accumulate_dtype_of_its_parameters(dtype)
     submit(group, gqt.make_replica(model, params), 0)
     params.update(1)
     assert_equal(buffers_of(loaded(params)), after_forward(model, 0))
+
+
+def test_parameters_without_the_buffers_load_a_checkpoint_with_them(target, tmp_path):
+    model = make_model()
+    gqt.make_parameters(model, SGD)[1].save(tmp_path)
+    with gq.AccumulatorGroup(gqt.module_specs(model), target=target) as group, gq.Parameters(group, SGD) as params:
+        params.load(tmp_path)
+        assert_equal(loaded(params).state_dict(), model.state_dict())
+
+
+def as_format_2(state):
+    header = header_of(state)
+    header.version = 2
+    return state | {"header": np.frombuffer(to_json(header), np.uint8)}
+
+
+def test_pending_gradients_of_format_2_load_without_the_buffers(target):
+    model = make_model()
+    old, old_params = gqt.make_parameters(model, SGD)
+    without = gq.AccumulatorGroup({name: old.members[name] for name, _ in model.named_parameters()})
+    for group in old, without:
+        submit(group, gqt.make_replica(model, old_params), 0)
+    submit(old, gqt.make_replica(model, old_params), 1)
+    old_params.update(2)
+    group, params = gqt.make_parameters(model, SGD, target=target)
+    with group, params:
+        with pytest.raises(gq.InvalidArgumentError, match="expected the state of"):
+            group.load_state_dict(without.state_dict())
+        group.load_state_dict(as_format_2(without.state_dict()))
+        submit(group, gqt.make_replica(model, params), 1)
+        params.update(2, timeout=TIMEOUT)
+        assert_equal(dict(loaded(params).named_parameters()), dict(loaded(old_params).named_parameters()))
+        assert_equal(buffers_of(loaded(params)), after_forward(model, 1))

@@ -76,6 +76,21 @@ def check_same(saved: SavedSpec | str, spec: AccumulatorSpec) -> None:
         raise InvalidArgumentError(f"state: expected the state of {_as_text(ours)}, got the state of {got}")
 
 
+def without_new_buffers(spec: AccumulatorSpec, saved: SavedSpec | str) -> AccumulatorSpec:
+    """Return `spec` without any last members that `saved` lacks, if they all look like a model's buffers.
+
+    `make_parameters` appends such members, but did not in the releases that wrote format 2.
+    """
+    if isinstance(saved, str) or not saved.members:
+        return spec
+    members, count = list(spec.members.items()), len(saved.members)
+    for _, one in members[count:]:
+        if isinstance(one, SparseSpec) or (one.dtype.name, one.reduction_type) != ("float64", "MEAN"):
+            return spec
+    shorter = spec._replace(members=dict(members[:count]))
+    return shorter if to_saved(shorter) == saved else spec
+
+
 def _plain(option: Any) -> Any:
     """Convert an option's value to a type that JSON can hold."""
     if isinstance(option, AbstractStaleness):

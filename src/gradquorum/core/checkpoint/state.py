@@ -40,7 +40,7 @@ from gradquorum.core.checkpoint.header import (
     header_of,
     to_json,
 )
-from gradquorum.core.checkpoint.spec import check_same, to_saved
+from gradquorum.core.checkpoint.spec import check_same, to_saved, without_new_buffers
 from gradquorum.core.engine.records import DenseParts, SparseParts
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.specs import MAX_BYTES, AbstractSpec, AccumulatorSpec, SparseSpec
@@ -109,11 +109,16 @@ def decode(state: Mapping[str, Any], spec: AccumulatorSpec, reducers: Sequence[A
         MemoryError: an allocation failed.
     """
     header = header_of(state)
-    check_same(header.spec, spec)
+    stored = without_new_buffers(spec, header.spec) if header.version < 3 else spec
+    check_same(header.spec, stored)
     by_block = _grouped(state)
     undelivered = [detached.log for detached in header.undelivered]
     logs: dict[str, list[Contribution]] = {}
     for prefix, log in _logs(header.log, header.deferred, undelivered):
+        for i, one in enumerate(log):
+            for member in range(len(stored.members), len(spec.members)):  # The stored gradient omits these members.
+                one.forms += (None,)
+                by_block.setdefault(f"{prefix}.{i}.{member}", DenseParts(None, 0, 0.0, weighted=True).to_arrays())
         logs[prefix] = [_contribution(f"{prefix}.{i}", one, by_block, spec, reducers) for i, one in enumerate(log)]
     if by_block:
         raise InvalidArgumentError(f"state: unexpected array {next(iter(by_block))!r}, which belongs to no gradient")
