@@ -13,6 +13,7 @@ from gradquorum.core.checkpoint.files import read_arrays
 from gradquorum.optim import SGD
 from gradquorum.tables import checkpoint
 from tests.contract.test_automatic_saves import MEMBERS, elsewhere, start, train  # noqa: F401
+from tests.support import TIMEOUT
 from tests.tables.test_checkpoints import files_in
 
 # ruff: noqa: F811
@@ -162,3 +163,13 @@ def test_extra_holds_what_a_models_extra_holds_but_the_folders_stay_distinct(tmp
     assert gq.load_tables(tmp_path).step == 0
     with pytest.raises(gq.InvalidArgumentError, match="pip install torch"):
         saved(tmp_path)
+
+
+@pytest.mark.parametrize("name", ["\udc80", -(10**5000), 2**70], ids=["surrogate", "5001 digits", "71 bits"])
+def test_checkpoint_keeps_the_position_of_a_worker_with_any_name(make, tmp_path, name):
+    with make.group(MEMBERS) as group, gq.Parameters(group, SGD(1.0), checkpoint=tmp_path) as params:
+        for worker in name, "plain":
+            group.worker(worker).apply({"bias": [1.0]})
+        params.update(2, timeout=TIMEOUT)
+    with make.group(MEMBERS) as group, gq.Parameters(group, SGD(1.0), checkpoint=tmp_path):
+        assert [group.worker(worker).position for worker in (name, "plain", "other")] == [1, 1, 0]
