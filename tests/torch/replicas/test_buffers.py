@@ -353,3 +353,52 @@ def test_pending_gradients_of_format_2_load_without_the_buffers(target):
         params.update(2, timeout=TIMEOUT)
         assert_equal(dict(loaded(params).named_parameters()), dict(loaded(old_params).named_parameters()))
         assert_equal(buffers_of(loaded(params)), after_forward(model, 1))
+
+
+def add_one(buffer, _):
+    if buffer.is_sparse:
+        buffer.mul_(2)
+    else:
+        buffer.data.add_(1)
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning:torch")
+@pytest.mark.parametrize("as_mapping", [False, True])
+@pytest.mark.parametrize(
+    ("make_layer", "reason"),
+    [
+        (lambda: Tracker(torch.zeros(70_000), add_one), "over 65536 elements"),
+        (lambda: Tracker(torch.tensor([math.nan, 0]), add_one), "a NaN"),
+        (lambda: Tracker(torch.tensor([2**60]), add_one), "would round"),
+        (lambda: Tracker(torch.tensor([2**53 - 2]), add_one), "would round"),
+        (lambda: Tracker(torch.tensor(1j), add_one), "real numbers"),
+        (lambda: Tracker(torch.eye(2).to_sparse(), add_one), "plain tensor"),
+        (lambda: torch.jit.script(nn.BatchNorm1d(3, affine=False)), "TorchScript"),
+    ],
+)
+def test_changing_buffer_that_cannot_travel_raises(make_layer, reason, as_mapping):
+    model = nn.Sequential(nn.Embedding(20, 3), make_layer(), nn.Linear(3, 3))
+    group, params = gqt.make_parameters(model, SGD)
+    replica = copy.deepcopy(gqt.make_replica(model, params))
+    submit(group, replica, 0)
+    params.update(1)
+    backward(replica, 1)
+    for _ in range(2):
+        with pytest.raises(gq.InvalidArgumentError, match=rf"^1\.\w+: this buffer changes in training.*{reason}"):
+            gqt.apply_grad(group, dict(replica.named_parameters()) if as_mapping else replica, local_step=1)
+    assert group.num_accumulated() == 0
+
+
+@pytest.mark.parametrize(("remedy", "expected"), [("init", 3), ("not persistent", 0), ("constant", 0)])
+def test_large_buffer_trains_if_init_names_it_or_it_is_private_or_constant(target, remedy, expected):
+    model = tracking(torch.zeros(70_000), torch.is_same_size if remedy == "constant" else add_one)
+    model[1].register_buffer("seen", model[1].seen, persistent=remedy != "not persistent")
+    init = {"1.seen": model[1].seen} if remedy == "init" else None
+    group, params = gqt.make_parameters(model, SGD, target=target, init=init)
+    with group, params:
+        replica = gqt.make_replica(model, params)
+        for step in range(3):
+            submit(group, replica, step)
+            params.update(1, timeout=TIMEOUT)
+        gqt.load_parameters(model, params)
+    assert model[1].seen.unique().tolist() == [expected]

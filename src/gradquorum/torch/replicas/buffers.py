@@ -9,7 +9,8 @@ would add up and overshoot, for example to a negative variance.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Container, Iterator, Mapping
+import zlib
+from collections.abc import Container, Iterable, Iterator
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -18,17 +19,18 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from gradquorum.api.parameters import Parameters
-from gradquorum.core.errors import ClosedError
+from gradquorum.core.errors import ClosedError, InvalidArgumentError
 from gradquorum.core.inputs.names import renamed
-from gradquorum.tables.trees import has_plain_values
+from gradquorum.tables.trees import bytes_of, has_plain_values
 from gradquorum.torch import _compat
-from gradquorum.torch.weights.dense import Buffer, DenseLayers
+from gradquorum.torch.weights.dense import DenseLayers
 from gradquorum.torch.weights.table import check_params
 
 Values = NDArray[np.float64]
 
 MAX_ELEMENTS = 1 << 16
 """A larger buffer is taken for constant data, unless its module has a `momentum`. Each step would have to fetch it."""
+_LARGE_INTEGERS = "float64 would round its integers; keep them below 2**53"
 
 
 class Place(NamedTuple):
@@ -51,22 +53,70 @@ def _is_real(tensor: object) -> bool:
     return type(tensor) is Tensor and (tensor.is_meta or has_plain_values(tensor)) and not tensor.is_complex()
 
 
-def _places_in(model: nn.Module) -> dict[str, Place]:
-    """Return the persistent buffers of real numbers by name."""
+def _all_places_in(model: nn.Module) -> dict[str, Place]:
+    """Return the persistent buffers by name."""
     found: dict[int, tuple[str, Place]] = {}
     for path, module in model.named_modules():
-        if isinstance(module, _compat.SCRIPT_MODULE):  # Its `forward` cannot be wrapped.
-            continue
+        omitted = () if isinstance(module, _compat.SCRIPT_MODULE) else _compat.non_persistent_buffers(module)
         for name, buffer in module.named_buffers(recurse=False, remove_duplicate=False):
-            if _is_real(buffer) and name not in _compat.non_persistent_buffers(module):
+            if name not in omitted:
                 _, place = found.setdefault(id(buffer), (f"{path}.{name}".removeprefix("."), Place([])))
                 place.owners.append((module, name))
     return dict(found.values())
 
 
+def _places_in(model: nn.Module) -> dict[str, Place]:
+    """Return the persistent buffers that a replica can keep in step with a member, by name."""
+    return {name: place for name, place in _all_places_in(model).items() if _kind_obstacle(place) is None}
+
+
+def _kind_obstacle(place: Place) -> str | None:
+    """Return why no member can hold this kind of buffer, and what to do, or None."""
+    if isinstance(place.owners[0][0], _compat.SCRIPT_MODULE):  # Its `forward` cannot be wrapped.
+        return "it is in a TorchScript module; pass the original module, before scripting or tracing"
+    if not _is_real(place.tensor):
+        return "it is no plain tensor of real numbers; convert it to one"
+    return None
+
+
+def _obstacle(place: Place, *, accepts_infinity: bool) -> str | None:
+    """Return why `make_parameters` makes a buffer no member unless `init` names it, and what to do, or None."""
+    buffer = place.tensor
+    if (obstacle := _kind_obstacle(place)) is not None:
+        return obstacle
+    if buffer.numel() > MAX_ELEMENTS and "momentum" not in vars(place.owners[0][0]):
+        return f"it has over {MAX_ELEMENTS} elements; name it in the `init` of make_parameters, with its first values"
+    values = _values_of(buffer)
+    if not buffer.is_floating_point() and _has_large_integers(values):
+        return _LARGE_INTEGERS
+    if np.isnan(values).any() or (np.isinf(values).any() and not accepts_infinity):
+        return "it started with a NaN or an infinity; start it with finite values"
+    return None
+
+
+def _has_large_integers(values: Values) -> bool:
+    return bool((np.abs(values) >= 2**53).any())
+
+
+def _lost_change(name: str, obstacle: str) -> InvalidArgumentError:
+    return InvalidArgumentError(
+        f"{name}: this buffer changes in training, but cannot reach the Parameters, because {obstacle}. If each worker "
+        "should keep its own values, register the buffer with persistent=False"
+    )
+
+
 def _values_of(tensor: Tensor) -> Values:
     """Return a copy of a buffer in the form of its member."""
     return np.atleast_1d(tensor.detach().cpu().to(torch.float64, copy=True).numpy())
+
+
+def as_member(init: object) -> object:
+    """Convert a buffer's entry in `init` to the member's dtype, if it is a tensor or an array."""
+    if isinstance(init, Tensor):
+        return _values_of(init)
+    if isinstance(init, np.ndarray) and init.dtype.kind in "biuf":
+        return np.atleast_1d(init.astype(np.float64, copy=False))
+    return init
 
 
 def _rounded(values: Values) -> Values:
@@ -86,21 +136,17 @@ def _fits(tensor: Tensor, shape: tuple[int, ...]) -> bool:
     return _is_real(tensor) and (tuple(tensor.shape) or (1,)) == shape
 
 
-def initial_buffers(model: nn.Module, *, accepts_infinity: bool) -> dict[str, Values]:
-    """Return the values of the buffers that `make_parameters` makes members.
+def initial_buffers(model: nn.Module, asked: Container[str], *, accepts_infinity: bool) -> dict[str, Values]:
+    """Return the values of the buffers that `make_parameters` makes members, which include those in `asked`.
 
     `accepts_infinity` says whether the group accepts a gradient with an infinity, such as a running maximum's.
     """
     found = {}
     for name, place in _places_in(model).items():
-        buffer = place.tensor
-        is_data = buffer.numel() > MAX_ELEMENTS and "momentum" not in vars(place.owners[0][0])
-        if is_data or buffer.is_meta or not buffer.numel():
+        if place.tensor.is_meta or not place.tensor.numel():
             continue
-        values = _values_of(buffer)
-        limit = np.inf if buffer.is_floating_point() else 2**53  # float64 would round larger integers, such as hashes.
-        if ((np.abs(values) < limit) | (np.isinf(values) & accepts_infinity)).all():
-            found[name] = values
+        if name in asked or _obstacle(place, accepts_infinity=accepts_infinity) is None:
+            found[name] = _values_of(place.tensor)
     return found
 
 
@@ -191,6 +237,8 @@ class ReplicaBuffer:
         if values is None:
             return None
         if not self._place.tensor.is_floating_point():
+            if _has_large_integers(values):
+                raise _lost_change(self._member, _LARGE_INTEGERS)
             # Keep the member's fraction. Otherwise a count that few workers raise in each step would stay at 0.
             values += self._fetched - _rounded(self._fetched)
         return torch.from_numpy(values)
@@ -202,10 +250,57 @@ class ReplicaBuffer:
         self._is_between_steps = True
 
 
+class ConstantBuffers:
+    """Checks that the persistent buffers that cannot be members are constant, because nothing would keep a change.
+
+    A running statistic changes in every step, so only the first two gradients pay for the comparison.
+    """
+
+    def __init__(self, layers: DenseLayers, found: dict[str, tuple[Place, str]]) -> None:
+        self._layers, self._found = layers, found
+        self._checksums: dict[str, int | None] | None = None
+        layers.check_constants = self.check
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state, _checksums=None)  # Each copy may get constants of its own before it trains.
+        self._layers.check_constants = self.check
+
+    def check(self) -> None:
+        """Raise if a buffer has changed since the first call."""
+        checksums = {name: _checksum(place.tensor) for name, (place, _) in self._found.items()}
+        if self._checksums is None:
+            self._checksums = checksums
+            return
+        for name, (_, obstacle) in self._found.items():
+            if checksums[name] != self._checksums[name]:
+                raise _lost_change(name, obstacle)
+        self._layers.check_constants = None
+
+
+def _checksum(buffer: object) -> int | None:
+    if type(buffer) is not Tensor:
+        return None
+    if buffer.is_sparse:
+        buffer = buffer.coalesce().values()
+    return zlib.crc32(bytes_of(buffer).data) if has_plain_values(buffer) and buffer.numel() else None
+
+
+def watch_constants(replica: nn.Module, layers: DenseLayers, members: Iterable[Place]) -> None:
+    """Make the first gradients of a replica check its buffers that cannot be members."""
+    shared, found = {id(place.tensor) for place in members}, {}
+    for name, place in _all_places_in(replica).items():
+        if id(place.tensor) not in shared and (obstacle := _obstacle(place, accepts_infinity=False)):
+            found[name] = place, obstacle
+    if found:
+        vars(replica)["_gradquorum_constants"] = ConstantBuffers(layers, found)  # So each copy and pickle includes it.
+
+
 @contextlib.contextmanager
-def submitted_buffers(buffers: Mapping[str, Buffer], members: Container[str]) -> Iterator[dict[str, Tensor]]:
-    """Yield the gradients of the changed buffers among `members`. They count as submitted unless the block raises."""
-    ours = {member: buffer for member, buffer in buffers.items() if member in members}
+def submitted_buffers(layers: DenseLayers, members: Container[str]) -> Iterator[dict[str, Tensor]]:
+    """Yield the values of the changed buffers among `members`. They count as submitted unless the block raises."""
+    if layers.check_constants is not None:
+        layers.check_constants()
+    ours = {member: buffer for member, buffer in layers.buffers.items() if member in members}
     yield {member: gradient for member, buffer in ours.items() if (gradient := buffer.gradient()) is not None}
     for buffer in ours.values():
         buffer.end_step()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Protocol
 
 import torch
@@ -54,6 +54,7 @@ class DenseLayers:
     Attributes:
         weights: the weights, by member name.
         buffers: the buffers that are fetched with them, by member name.
+        check_constants: a check of the other buffers that the next gradient must pass, or None.
         is_held: whether the values are held by `fetch` or by a forward pass. A turn does not set this flag.
         is_plain: whether the weights' class is temporarily `torch.nn.Parameter`, for a call under `torch.compile`.
     """
@@ -62,6 +63,7 @@ class DenseLayers:
         self.params = params
         self.weights: dict[str, DenseWeight] = {}
         self.buffers: dict[str, Buffer] = {}
+        self.check_constants: Callable[[], None] | None = None
         self.is_held = self.is_plain = self._was_held = False
         self._versions: dict[str, tuple[int, int]] = {}
         """Each weight's version and address at the start of a compiled call. A change reveals a write."""
