@@ -39,34 +39,97 @@ class Source(NamedTuple):
 
 
 Rows = Sequence[tuple[str, str, Sequence[Source]]]
-"""The programs, the baseline and the figures of each row of a table."""
+"""The two labels and the figures of each row of a table."""
 
-_LOCAL_ROUNDS = Source("whole_rounds", column="ours vs. (queues|pipes)")
-_ROUNDS_ON_RAY = Source("whole_rounds", column="ours vs. one actor")
-_STEPS_ON_RAY = (
-    Source("dense_steps", column="ours vs. one actor"),
-    Source("ray_step", column="ours / bare actor", is_inverse=True),
-    Source("ray_hosts", column="ours vs. one actor"),
-)
+_SMALL, _LARGE = "256 x 32", "4,096 x 64"
+_ACTOR, _GLOO = "ours vs. one actor", "ours vs. Gloo"
+_MODEL_ON_RAY = Source("ray_step", column="ours / bare actor", is_inverse=True)
 _DROP_IN_STEPS = Source("session_steps", column="ours vs. .*"), Source("tf_cluster", column="speedup")
 _PYTORCH_RUNS = Source("real_data", "(?!.*recipe).*", f"vs. {TUNED}")  # This leaves out the program that we edited.
 _KERAS_RUNS = Source("keras", column=f"vs. {TUNED}", corner="training run")
 
-HEADLINE: Rows = [
-    ("our class: one thread applies and takes", "TensorFlow's class", [Source("shapes", column="TF op / ours")]),
-    ("whole rounds, with threads or processes", "queues or pipes", [_LOCAL_ROUNDS]),
-    ("the drop-in: whole steps in sessions", "TensorFlow's classes", _DROP_IN_STEPS),
-    ("whole training steps on Ray", "one bare actor", _STEPS_ON_RAY),
-    ("training on real data", "tuned PyTorch", [_PYTORCH_RUNS]),
-    ("training on real data", "tuned Keras", [_KERAS_RUNS]),
+
+def _by_size(source: Source, small: str = _SMALL, large: str = _LARGE) -> list[Source]:
+    """Return the source for small and for large gradients. Its `row` has ``{}`` in place of the size."""
+    return [source._replace(row=source.row.format(size)) for size in (small, large)]
+
+
+def _by_baseline(source: Source, row: str) -> list[Source]:
+    return [source._replace(row=row, column=f"vs. {baseline}") for baseline in ("unmodified", TUNED)]
+
+
+ACCUMULATOR: Rows = [
+    (
+        "one thread averages 8 gradients",
+        "TensorFlow's accumulator",
+        _by_size(Source("shapes", "{}", "TF op / ours"), "small", "mid"),
+    ),
+    (
+        "8 threads sum their gradients",
+        "a queue and a hand-written sum",
+        _by_size(Source("whole_rounds", "8 x {}", "ours vs. queues")),
+    ),
+    (
+        "8 processes sum their gradients",
+        "pipes and a hand-written sum",
+        _by_size(Source("whole_rounds", "8 x {}", "ours vs. pipes")),
+    ),
+    (
+        "4 Ray workers read and update rows",
+        "a hand-written Ray actor",
+        _by_size(Source("ray_hosts", "4 workers, {}", _ACTOR, "three hosts.*")),
+    ),
+    (
+        "the same",
+        "PyTorch's sparse all-reduce",
+        _by_size(Source("ray_hosts", "4 workers, {}", _GLOO, "three hosts.*")),
+    ),
+    (
+        "a worker pool trains a model on Ray",
+        "a hand-written Ray actor",
+        _by_size(_MODEL_ON_RAY._replace(row="batches of {}, pool"), "256", "8,192"),
+    ),
+    (
+        "our `SyncReplicasOptimizer` trains a model",
+        "TensorFlow's",
+        _by_size(Source("session_steps", "1 x {}, `SyncReplicasOptimizer`", "ours vs. .*")),
+    ),
 ]
+"""The README's first table. Each source is one column, and must match one figure."""
+OPTIMIZERS: Rows = [
+    ("PyTorch", "without an L2 penalty", _by_baseline(_PYTORCH_RUNS, "(?!.*DeepFM).*")),
+    ("PyTorch", "with an L2 penalty on all rows", _by_baseline(_PYTORCH_RUNS, ".*DeepFM")),
+    ("Keras", "without an L2 penalty", _by_baseline(_KERAS_RUNS, "(?!.*L2).*")),
+    ("Keras", "with an L2 penalty on all rows", _by_baseline(_KERAS_RUNS, ".*L2.*")),
+]
+"""The README's second table. Each source is one column. Both DeepFMs decay all rows by default."""
 OVERVIEW: Rows = [
     ("the accumulator alone", "the best of four others", [Source("shapes", column="best other / ours")]),
-    ("whole rounds on one machine", "queues or pipes", [_LOCAL_ROUNDS]),
-    ("dense steps on a server", "Gloo", [Source("dense_steps", column="ours vs. Gloo")]),
-    ("rounds and steps on Ray", "one bare actor", [_ROUNDS_ON_RAY, *_STEPS_ON_RAY]),
+    (
+        "small rounds on one machine",
+        "queues or pipes",
+        [Source("whole_rounds", f".* x {_SMALL}", "ours vs. (queues|pipes)")],
+    ),
+    (
+        "large rounds on one machine",
+        "queues or pipes",
+        [Source("whole_rounds", f".* x {_LARGE}", "ours vs. (queues|pipes)")],
+    ),
+    ("dense steps on a server", "Gloo", [Source("dense_steps", column=_GLOO)]),
+    (
+        "sparse rounds and steps on Ray",
+        "one bare actor",
+        [Source("whole_rounds", column=_ACTOR), Source("ray_hosts", ".* x .*", _ACTOR)],
+    ),
+    (
+        "dense steps on Ray",
+        "one bare actor",
+        [Source("dense_steps", column=_ACTOR), Source("ray_hosts", "(?!.* x ).*", _ACTOR)],
+    ),
+    ("training a model on Ray", "one bare actor", [_MODEL_ON_RAY]),
     ("steps on Ray with `direct=False`", "one bare actor", [Source("ray_hosts", column="`direct=False` vs. .*")]),
-    ("steps on Ray", "Gloo", [Source("ray_hosts", column="ours vs. Gloo")]),
+    ("sparse steps on Ray", "Gloo", [Source("ray_hosts", ".* x .*", _GLOO)]),
+    ("dense steps on Ray", "Gloo", [Source("ray_hosts", "(?!.* x ).*", _GLOO)]),
     ("the drop-in alone", "TensorFlow", [Source("drop_in", column="(eager|`tf.function`|session) vs. .*")]),
     ("the drop-in: training steps", "TensorFlow", _DROP_IN_STEPS),
     ("the drop-in: checkpoints with data", "without gradquorum", [Source("tf_checkpoint", corner="speedup")]),
@@ -133,9 +196,20 @@ class Speedups(NamedTuple):
 
 
 def describe(figures: Figures) -> str:
-    """Return the README's table."""
-    rows = [[one.programs, one.baseline, one.span(TIMES)] for one in _speedups(figures, HEADLINE) if one.ratios]
-    return table(["what was timed", "baseline", "speedup"], rows, num_labels=2)
+    """Return the README's tables."""
+    accumulator = ["the accumulator", "compared with", "small gradients", "large gradients"]
+    optimizers = ["our optimizers", "training on real data", "vs. unmodified", f"vs. {TUNED}"]
+    return f"{_columns(figures, accumulator, ACCUMULATOR)}\n{_columns(figures, optimizers, OPTIMIZERS)}"
+
+
+def _columns(figures: Figures, headers: Sequence[str], rows: Rows) -> str:
+    """Return a table with a column for each source of a row. Rows without figures are left out."""
+    lines = []
+    for programs, baseline, sources in rows:
+        columns = [Speedups(programs, baseline, source.speedups(figures)) for source in sources]
+        if any(one.ratios for one in columns):
+            lines.append([programs, baseline, *(one.span(TIMES) if one.ratios else "" for one in columns)])
+    return table(headers, lines, num_labels=2)
 
 
 def overview(figures: Figures) -> str:

@@ -120,15 +120,27 @@ def test_pages_show_the_figures_of_the_latest_run():
 
 
 def test_readme_leaves_out_the_edited_program_and_keeps_the_losses():
-    speedups = {"recbole, BPR": 2.0, "deepctr, DeepFM": 0.5, "deepctr, DeepFM, recipe": 9.0}
+    speedups = {"recbole, BPR": 2.0, "skorch": 3.0, "deepctr, DeepFM": 0.5, "deepctr, DeepFM, recipe": 9.0}
     figures = [Figure("vs. tuned", speedup, case=name) for name, speedup in speedups.items()]
-    [row] = cells(readme.describe({"real_data": figures}))[1:]
-    assert list(row[1:]) == ["tuned PyTorch", f"0.50{readme.TIMES} to 2.0{readme.TIMES}"]
+    rows = cells(readme.describe({"real_data": figures}).split("\n\n")[1])[1:]
+    assert [row[-1] for row in rows] == [f"2.0{readme.TIMES} to 3.0{readme.TIMES}", f"0.50{readme.TIMES}"]
+
+
+def test_readme_has_one_figure_for_small_gradients_and_one_for_large_ones():
+    figures = docs.figures_by_benchmark(docs.stored())
+    for *_, (small, large) in readme.ACCUMULATOR:
+        assert len(small.speedups(figures)) == len(large.speedups(figures)) == 1
+    speedups = {"2 x 256 x 32": 9.0, "8 x 256 x 32": 0.5, "8 x 4,096 x 64": 2.0}
+    rounds = [Figure("ours vs. pipes", speedup, case=case) for case, speedup in speedups.items()]
+    [row] = cells(readme.describe({"whole_rounds": rounds}).split("\n\n")[0])[1:]
+    assert list(row[2:]) == [f"0.50{readme.TIMES}", f"2.0{readme.TIMES}"]
 
 
 def test_every_summary_row_and_every_omission_finds_its_figures():
     figures = docs.figures_by_benchmark(docs.stored())
-    sources = [source for *_, sources in (*readme.HEADLINE, *readme.OVERVIEW) for source in sources]
+    sources = [
+        source for *_, sources in (*readme.ACCUMULATOR, *readme.OPTIMIZERS, *readme.OVERVIEW) for source in sources
+    ]
     assert [source for source in sources if not source.speedups(figures)] == []
     for benchmark, patterns in docs.OMITTED.items():
         for pattern in patterns:
