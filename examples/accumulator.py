@@ -49,7 +49,7 @@ def work(acc, index, table, ids, labels):
     """Apply a gradient in each step until the accumulator is closed. Return how many were stale."""
     rng, num_stale = np.random.default_rng(index), 0
     with acc.worker(index) as worker:
-        for _ in worker:  # waits for new parameters, and passes their step as `local_step`
+        for _ in worker:  # waits for new parameters; ends when `acc` is closed
             batch = rng.integers(len(ids), size=BATCH_SIZE)
             indices, values = gradient_of(table, ids[batch], labels[batch])
             time.sleep(DELAYS[index])
@@ -67,10 +67,8 @@ def main():
     with ThreadPoolExecutor(len(DELAYS)) as threads, acc:  # Closing `acc` ends the workers' loops.
         workers = [threads.submit(work, acc, i, table, ids[held_out:], labels[held_out:]) for i in range(len(DELAYS))]
         acc.wait_for_workers(len(DELAYS), timeout=60)
-        for _ in range(NUM_STEPS):
-            mean = acc.take_grad(QUORUM, timeout=60)  # does not wait for the slow worker
+        for mean in acc.rounds(QUORUM, num_rounds=NUM_STEPS, timeout=60):  # does not wait for the slow worker
             table[mean.indices] -= LEARNING_RATE * mean.values
-            acc.publish()  # tells the workers that the next step's parameters are ready
 
     accuracy = np.mean(table[ids[:held_out]].sum(axis=1).argmax(axis=1) == labels[:held_out])
     baseline = np.bincount(labels[:held_out]).max() / held_out
