@@ -1,8 +1,10 @@
 """The examples and the manual's snippets work as described, and the adapters are imported lazily."""
 
+import itertools
 import re
 import signal
 import textwrap
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -12,6 +14,7 @@ from gradquorum.tables.checkpoint import read_extra, read_manifest
 from tests.interpreters import TORCH, run_python
 from tests.manual import block
 from tests.resuming import steps_after_kill
+from tests.support import TIMEOUT
 
 ROOT = Path(__file__).parents[2]
 
@@ -111,6 +114,44 @@ def test_documented_thread_model_shares_weights_but_not_gradients():
     assert names["own"][1].weight.tolist() == [[3, 3]]
     assert names["own"][1].weight.grad is not None
     assert model[1].weight.grad is None
+
+
+def trained_in_float16(torch, code, has_replica):
+    """Run a worker's code for three steps. Return the trained parameters, and the worker's scaler."""
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(torch.nn.Embedding(5, 4, sparse=True), torch.nn.Linear(4, 1))
+    if has_replica:
+        group, update = gq.torch.make_parameters(model, gq.optim.SGD(0.1), num_workers=1, on_nonfinite="skip")
+        own = gq.torch.make_replica(model, update)
+    else:
+        specs = gq.torch.module_specs(model)
+        group = gq.AccumulatorGroup(specs, expected_workers=1, max_per_worker=1, on_nonfinite="skip")
+        update, own = gq.torch.optim.SGD(model.named_parameters(), lr=0.1), model
+    names = {"torch": torch, "gq": gq, "model": own, "batches": itertools.repeat(torch.tensor([1, 2, 2]))}
+    names["loss_of"] = lambda model, ids: (model(ids).float() - 3).square().mean()
+
+    def work(sync):
+        with sync.worker(0) as names["worker"]:
+            exec(code, names)
+
+    with ThreadPoolExecutor(1) as threads, gq.SyncReplicas(group, 1, num_workers=1, update=update) as sync:
+        call = threads.submit(work, sync)
+        sync.run(3, timeout=TIMEOUT)
+        if has_replica:
+            gq.torch.load_parameters(model, update)
+    call.result()
+    return model.state_dict(), names["scaler"]
+
+
+@pytest.mark.parametrize("has_replica", [False, True], ids=["shared model", "replica"])
+def test_documented_loss_scaling_drops_overflows_and_leaves_the_updates_unscaled(has_replica):
+    torch = pytest.importorskip("torch")
+    code = block("workers-loss-scale")
+    unscaled = code.replace('GradScaler("cpu")', 'GradScaler("cpu", enabled=False)')
+    expected, _ = trained_in_float16(torch, unscaled, has_replica)
+    got, scaler = trained_in_float16(torch, code, has_replica)
+    assert 1 < scaler.get_scale() < 2**16  # The first gradients have overflowed.
+    torch.testing.assert_close(got, expected)
 
 
 def test_documented_update_clips_gradients_and_steps_the_scheduler():

@@ -138,7 +138,7 @@ def outcomes(contract, kind):
 
 @pytest.mark.parametrize("kind", KINDS[:4])
 def test_manual_states_the_contract(kind):
-    section = (ROOT / "docs/internals.md").read_text(encoding="utf-8").split("## What each kind of table supports")[1]
+    section = (ROOT / "docs/tables.md").read_text(encoding="utf-8").split("## Operations")[1]
     header, *rows = [line.split(" | ") for line in re.findall(r"(?m)^\| (.*) \|$", section.split("\n## ")[0])]
     [column] = [index for index, title in enumerate(header) if title.startswith(f"[{kind}]")]
     documented = {code: row[column] for row in rows for code in re.findall("`(.*?)`", row[0])}
