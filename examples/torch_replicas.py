@@ -53,7 +53,7 @@ def work(sync, index, model, epoch):
     shard = SHARDS[index]
     with sync.worker(index) as worker:
         for _ in worker:
-            if worker.position == (epoch + 1) * len(shard):
+            if worker.position >= (epoch + 1) * len(shard):
                 break
             dense, sparse, labels = batch(shard[worker.position % len(shard)])
             with gq.torch.fetch(model, zip(model.bags, sparse, strict=True)):

@@ -96,6 +96,55 @@ def test_death_without_a_backup_raises_and_a_replacement_completes_the_epoch(mak
         assert [update.workers for update in sync.rounds(timeout=TIMEOUT)] == [(0, 1)]
 
 
+def test_error_of_an_epoch_lists_only_the_dead_workers(make):
+    with gq.SyncReplicas(make_acc(make, 3), 3, num_workers=3, update=ignore) as sync:
+        sync.worker(0).leave()
+        die(sync, 1)
+        die(sync, 2)
+        with pytest.raises(gq.UnavailableError) as caught:
+            sync.run(None, timeout=TIMEOUT)
+        assert caught.value.left == (1, 2)
+
+
+@pytest.mark.parametrize(
+    "ending", [SystemExit(1), SystemExit("preempted"), KeyboardInterrupt(), SystemExit(0)], ids=repr
+)
+def test_only_a_successful_exit_finishes_a_worker(make, ending):
+    with gq.SyncReplicas(make_acc(make, 1), 1, num_workers=1, update=ignore) as sync:
+        with pytest.raises(type(ending)), sync.worker(0):
+            raise ending
+        if ending.args == (0,):
+            assert sync.run(None, timeout=TIMEOUT) == 0
+        else:
+            with pytest.raises(gq.UnavailableError):
+                sync.run(None, timeout=TIMEOUT)
+
+
+def test_discarded_batch_of_a_finished_worker_is_not_lost_silently(make):
+    with gq.SyncReplicas(make_acc(make, 2), 2, num_workers=2, update=ignore) as sync:
+        apply_and_leave(sync, 0)
+        sync.group.discard()
+        apply_and_leave(sync, 1)
+        with pytest.raises(gq.UnavailableError, match="finished before its gradients were dropped") as caught:
+            sync.run(None, timeout=TIMEOUT)
+        assert caught.value.left == (0,)
+        apply_and_leave(sync, 0)
+        assert [update.workers for update in sync.rounds(timeout=TIMEOUT)] == [(0, 1)]
+
+
+def test_state_of_an_earlier_body_rolls_the_loop_back(make, run_thread):
+    steps = []
+    with gq.SyncReplicas(make_acc(make, 1), 1, num_workers=1, update=ignore) as sync:
+        run_thread(work, sync, 0, None)
+        for update in sync.rounds(6, timeout=TIMEOUT):
+            steps.append(update.step)
+            if len(steps) == 2:
+                state = sync.group.state_dict()
+            if len(steps) == 4:
+                sync.group.load_state_dict(state)
+    assert steps == [0, 1, 2, 3, 2, 3]
+
+
 def test_death_of_all_workers_raises(make):
     with gq.SyncReplicas(make_acc(make, 1), "all", num_workers=1, update=ignore) as sync:
         die(sync, 0)

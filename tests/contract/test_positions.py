@@ -164,6 +164,31 @@ def test_checkpoint_has_the_positions_of_its_tables(make, tmp_path):
         assert positions(resumed, 0, "0", 2) == [2, 1, 0]
 
 
+def test_rollback_marks_a_finished_worker_whose_batches_it_undoes(make, tmp_path):
+    group = make.group(MEMBERS, expected_workers=1, max_per_worker=1)
+    with gq.Parameters(group, gq.optim.SGD(1.0)) as params:
+        sync = gq.SyncReplicas(group, 1, num_workers=1, update=params)
+        params.save(tmp_path)
+        with sync.worker(0) as worker:
+            step_with(params, worker)
+        params.load(tmp_path)
+        with pytest.raises(gq.UnavailableError, match="finished before its gradients were dropped"):
+            sync.run(None, timeout=TIMEOUT)
+
+
+def test_deferred_gradient_does_not_set_the_saved_position_back(make, tmp_path):
+    group = make.group(MEMBERS, staleness=gq.Defer())
+    late, other = group.worker(0), group.worker(1)
+    with gq.Parameters(group, gq.optim.SGD(1.0)) as params:
+        step_with(params, other)
+        assert late.apply({"emb": one(0)}).status is gq.ApplyStatus.DEFERRED
+        step_with(params, late)
+        params.update(1, timeout=TIMEOUT)
+        params.save(tmp_path)
+        params.load(tmp_path)
+        assert positions(group, 0) == [2]
+
+
 def test_positions_are_saved_after_the_group_has_closed(make, tmp_path):
     group = make.group(MEMBERS)
     with gq.Parameters(group, gq.optim.SGD(1.0), checkpoint=tmp_path) as params:

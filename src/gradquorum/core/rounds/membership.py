@@ -116,6 +116,13 @@ class Membership:
         if deferred.num_from_departed is not None and worker in deferred.by_worker:
             deferred.num_from_departed -= change * deferred.by_worker[worker]
 
+    def undo_finishes(self, workers: Iterable[Worker], log: Log, deferred: Log) -> None:
+        """Count those of `workers` that have finished as dead, because some of their batches must be repeated."""
+        for worker in workers:
+            if worker in self.finishes and not self._live[worker]:
+                self._set(worker, False, log, deferred)
+                self._reasons[worker] = "finished before its gradients were dropped"
+
     def end_epoch(self, log: Log, deferred: Log) -> Sample:
         """Expect the workers that have finished to join again. Return those that have died instead."""
         finishes = {worker: count - 1 for worker, count in self.finishes.copy().items() if count > 1}
@@ -206,6 +213,7 @@ class Membership:
 
     def unreachable_error(self, quorum: Quorum, num_possible: int, num_arrived: int) -> UnavailableError:
         """Return the error of a take whose quorum the live workers cannot reach."""
+        is_epoch = isinstance(quorum, LiveQuorum) and quorum.drains
         is_over = isinstance(quorum, LiveQuorum) and self._can_drain(quorum)
         num_required = 0 if is_over else self.smallest_size(quorum)
         return UnavailableError(
@@ -213,7 +221,7 @@ class Membership:
             f"possible ({num_arrived} have arrived); left: {self.left().describe()}",
             live=self.num_live,
             needed=num_required,
-            left=sort_workers(self._departed),
+            left=sort_workers(self._dead if is_epoch else self._departed),  # A finished worker needs no restart.
         )
 
     def max_gradients(self, log: Log) -> int | None:

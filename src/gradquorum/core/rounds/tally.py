@@ -48,3 +48,15 @@ def _extend(spans: dict[int | str, Span], worker: int | str, start: int, stop: i
 def positions_before(contributions: Iterable[Contribution]) -> dict[int | str, int]:
     """Return the position to which each worker goes back if these entries are dropped."""
     return {worker: start for worker, (start, _) in add_up(contributions).spans.items()}
+
+
+def set_back(before: Mapping[int | str, int], after: Mapping[int | str, int]) -> list[int | str]:
+    """Return the workers whose positions are lower in `after`."""
+    return [worker for worker, position in list(before.items()) if after.get(worker, 0) < position]
+
+
+def advance(positions: dict[int | str, int], reached: Mapping[int | str, int]) -> None:
+    """Raise `positions` to those that a round has reached. A deferred gradient may follow its worker's later ones."""
+    for worker, position in reached.items():
+        if position > positions.get(worker, 0):
+            positions[worker] = position
