@@ -53,7 +53,7 @@ def test_second_epoch_waits_for_the_workers(make):
             apply_and_leave(sync, index)
         assert sync.run(None, timeout=TIMEOUT) == 1
         sync.worker(0).leave()
-        with pytest.raises(gq.DeadlineExceededError):
+        with pytest.raises(gq.DeadlineExceededError, match="each call waits for all workers to join"):
             sync.run(None, timeout=0.05)
         apply_and_leave(sync, 1)
         assert sync.run(None, timeout=TIMEOUT) == 1

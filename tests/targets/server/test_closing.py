@@ -412,3 +412,11 @@ def test_repr_of_a_server_shows_its_address_and_state(closing, monkeypatch):
         assert repr(closing) == start + "2 accumulators>"
     closing.close()
     assert repr(closing) == start + "closed>"
+
+
+def test_handle_is_closed_once_a_closing_server_has_forgotten_it():
+    with gq.Server() as server:
+        acc = gq.SparseConditionalAccumulator("float32", shared_name="forgotten", target=server.address)
+        for session in list(server._service.sessions._sessions.values()):
+            session.end(end_leases=False)  # A shutdown does this while the other connections still get replies.
+        assert acc.closed

@@ -354,6 +354,10 @@ class ServerClient(AbstractClient):
     @property
     def closed(self) -> bool:
         if not self._closed and not self._session.ended:
-            with contextlib.suppress(GradQuorumError):
+            try:
                 self._closed = self.control(IsClosed())
+            except ClosedError:  # A server that is shutting down has already forgotten the handle.
+                self._closed = True
+            except GradQuorumError:
+                pass  # The server is unreachable, so assume that the handle is open.
         return self._closed or self._session.was_closed
