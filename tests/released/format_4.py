@@ -1,6 +1,6 @@
-"""The contents of `formats/4/folder`: `Parameters` with `extra` and workers' positions.
+"""The contents of `formats/4`: `Parameters` with `extra` and workers' positions.
 
-``python -m tests.released.format_4 FOLDER`` writes such a folder.
+``python -m tests.released.format_4 FOLDER`` writes such a folder. Its last part must be a key of `POSITIONS`.
 """
 
 import math
@@ -14,7 +14,10 @@ import gradquorum as gq
 from gradquorum.tables import checkpoint
 
 EXTRA = {"epoch": 2, "best": -math.inf, 7: (b"\xff", {1}), "seen": Counter("aab"), "last": deque([np.arange(3)], 2)}
-POSITIONS = [(0, 3), (1, 0), ("0", 2**40)]
+POSITIONS = {
+    "folder": [(0, 3), (1, 0), ("0", 2**40)],
+    "encoded_names": [(0, 3), ("\udcff", 4), (-(2**2000), 5)],
+}
 
 
 def make(**options):
@@ -27,7 +30,7 @@ def record(folder):
         params.extra = dict(EXTRA)
         params.save(folder)
     manifest = checkpoint.read_manifest(folder)
-    manifest.positions, manifest.writer = POSITIONS, "tests/released/format_4.py"
+    manifest.positions, manifest.writer = POSITIONS[Path(folder).name], "tests/released/format_4.py"
     with Path(folder, checkpoint.MANIFEST).open("wb") as file:
         checkpoint.write_manifest(file, manifest)
 

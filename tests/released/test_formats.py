@@ -173,11 +173,12 @@ def test_format_3_folder_restores_each_kind_of_value(tmp_path):
     assert (optimizer.count, optimizer.optimizer.param_groups[0]["lr"]) == (2, 2)
 
 
-def test_format_4_folder_restores_extra_and_has_the_positions(tmp_path):
-    folder = shutil.copytree(FORMATS / "4" / "folder", tmp_path / "copy")
+@pytest.mark.parametrize("sample", format_4.POSITIONS)
+def test_format_4_folder_restores_extra_and_has_the_positions(tmp_path, sample):
+    folder, expected = shutil.copytree(FORMATS / "4" / sample, tmp_path / "copy"), format_4.POSITIONS[sample]
     with format_4.make(checkpoint=folder) as params:
         assert (repr(params.extra), params.export("emb").tolist()) == (repr(format_4.EXTRA), [[1], [2], [3]])
-        assert [(name, params._group.worker(name).position) for name, _ in format_4.POSITIONS] == format_4.POSITIONS
+        assert [(name, params._group.worker(name).position) for name, _ in expected] == expected
 
 
 def add_option(monkeypatch, value):
