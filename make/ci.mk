@@ -1,13 +1,12 @@
 # The targets that only .ci/run and GitHub's workflows need.
 
-.PHONY: build-main build-all build-estimator build-newest build-fuzzers build-sanitized test-adapters lint-workflows
+.PHONY: build-main build-all build-estimator build-fuzzers build-sanitized test-adapters lint-workflows
 
 # --- Builds without their tests, which .ci/run starts early -----------------------------------------------------------
 
 build-main: $(MAIN)/.group-test $(MAIN)/.group-docs $(MAIN)/.group-dist
 build-all: $(ALL_INSTALLED)
 build-estimator: $(ESTIMATOR)/.group-test
-build-newest: $(NEWEST)/.group-test
 
 build-fuzzers: $(MAIN)/.package
 	@$(MAIN)/bin/python -m tests.fuzz.libfuzzer --build-only

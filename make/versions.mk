@@ -23,8 +23,8 @@ test-latest: $(LATEST)/.frameworks
 
 # Each framework supports both of these Pythons. EXTRAS=keras checks one extra.
 EXTRAS ?= keras tensorflow jax ray torch
-test-extras: $(MAIN)/.package $(if $(NEWEST_PYTHON),,$(CONDA_PYTHON))
-	$(MAIN)/bin/python -m tests.install.extras $(EXTRAS) --pythons $(MAIN)/bin/python $(or $(NEWEST_PYTHON),$(CONDA_PYTHON))
+test-extras: $(MAIN)/.package $(call if_from_conda,$(OLDEST_PYTHON))
+	$(MAIN)/bin/python -m tests.install.extras $(EXTRAS) --pythons $(OLDEST_PYTHON) $(MAIN)/bin/python
 	$(PASSED)
 
 # --- The oldest PyTorch and Ray ---------------------------------------------------------------------------------------

@@ -28,7 +28,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - name: Install Clang and its fuzzer
         run: sudo apt-get update && sudo apt-get install --yes clang libclang-rt-dev
       - name: Install PyTorch's CPU build
@@ -44,7 +44,7 @@ jobs:
       fail-fast: false
       matrix:
         runner: [windows-2022, macos-15]
-        python: ["3.11", "3.13"] # From 3.12 on, the extension is built for the stable ABI.
+        python: ["3.11", "3.15"] # One of each wheel: from 3.12 on, the extension is built for the stable ABI.
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 60
     defaults:

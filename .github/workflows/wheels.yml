@@ -19,7 +19,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - run: python -m pip install "build>=1.2"
       - run: python -m build --sdist
       - uses: actions/upload-artifact@v6
@@ -42,7 +42,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - run: python -m pip install "cibuildwheel>=4.4,<5"
       - run: python -m cibuildwheel --archs native --output-dir dist
       - uses: actions/upload-artifact@v6
