@@ -312,12 +312,11 @@ def test_no_starvation_or_lost_gradients_while_workers_join_and_leave(make, run_
         acc, "all-2", num_workers=num_workers, update=lambda gradient: total.append(gradient.num_gradients)
     ) as sync:
         calls = [run_thread(work, sync, index) for index in range(num_workers)]
-        while any(call.running for call in calls):
+        for _ in range(lives):  # Each life is an epoch, however far a worker runs ahead.
             sync.run(None, timeout=TIMEOUT)
         for call in calls:
             call.result()
-        sync.run(None, timeout=TIMEOUT)
-        assert sum(total) + acc.num_accumulated() == sum(accepted)
+        assert (sum(total), acc.num_accumulated()) == (sum(accepted), 0)
         assert sum(accepted) > num_workers * lives / 2
 
 
