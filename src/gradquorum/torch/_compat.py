@@ -17,7 +17,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from types import FunctionType
-from typing import IO, Any, NamedTuple, NoReturn, Protocol, TypeVar
+from typing import IO, Any, NamedTuple, NoReturn, Protocol, TypeVar, cast
 
 import torch
 from torch import Tensor, nn
@@ -309,9 +309,8 @@ SCRIPT_FUNCTION: type[Any] = _script_class("ScriptFunction")
 
 def script_loader() -> Callable[[IO[bytes]], object]:
     """Return the function that loads a saved TorchScript function or module."""
-    load: Callable[[IO[bytes]], object]
     load = _first("jit.load") or _function("jit._serialization.load", "TorchScript in a pool")
-    return load
+    return cast("Callable[[IO[bytes]], object]", load)
 
 
 # torch.compile

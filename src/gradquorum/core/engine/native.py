@@ -149,12 +149,8 @@ class _SparseReducer(_NativeReducer, AbstractSparseReducer):
     def merge(
         self, blocks: Sequence[Block], row_shape: tuple[int, ...], num_gradients: int
     ) -> tuple[NDArray[np.int64], NDArray[Any], NDArray[np.int64]]:
-        merged: tuple[NDArray[np.int64], NDArray[Any], NDArray[np.int64]]
-        merged = self._merge(blocks, row_shape, num_gradients)
-        if self._as_bits:
-            indices, values, counts = merged
-            return indices, values.view(self._dtype), counts
-        return merged
+        indices, values, counts = self._merge(blocks, row_shape, num_gradients)
+        return indices, values.view(self._dtype) if self._as_bits else values, counts
 
     def consume(
         self, blocks: Sequence[Block], row_shape: tuple[int, ...], num_gradients: int, kept: list[Any]

@@ -139,7 +139,7 @@ class Connection:
         """Send as much of `unsent` as the socket accepts, and remove it from there."""
         parts = self.unsent
         try:
-            num_sent = self._socket.sendmsg(parts[:_MAX_PARTS], (), AT_ONCE)  # type: ignore[arg-type]  # Buffers.
+            num_sent = self._socket.sendmsg(parts[:_MAX_PARTS], (), AT_ONCE)
         except BlockingIOError:
             return
         except OSError as error:
