@@ -43,6 +43,6 @@ def test_latest_group_has_the_pinned_packages_without_version_pins():
         return {Requirement(one).name for group in chosen for one in groups[group] if isinstance(one, str)}
 
     pinned = names("torch", "ray", "frameworks", "tutorial", "models")
-    # jax and tensorflow cover the first two. The third cannot be imported with the newest PyTorch.
-    assert pinned - names("latest", "test") == {"jaxlib", "tensorflow-cpu", "torch_geometric"}
+    # jax and tensorflow cover the first two. The cap on NumPy comes from the extra `keras`.
+    assert pinned - names("latest", "test") == {"jaxlib", "tensorflow-cpu", "numpy"}
     assert not any(Requirement(one).specifier for one in groups["latest"])

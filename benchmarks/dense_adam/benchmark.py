@@ -23,7 +23,7 @@ _PLOT = Path(__file__).parents[2] / "build" / "rows.svg"
 
 def missing() -> list[str]:
     """Return a message for each missing package that this benchmark needs."""
-    names = [name for name in ("torch", "pykeen", "torch_geometric", "torchfm") if not importlib.util.find_spec(name)]
+    names = [name for name in ("torch", "pykeen", "torchfm") if not importlib.util.find_spec(name)]
     if not Path("/usr/share/wordnet/data.noun").exists():
         names.append("wordnet-base")
     return [f"{name} is not installed" for name in names]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import importlib.util
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
@@ -130,7 +131,8 @@ PROGRAMS: dict[str, Callable[[], Program]] = {
     "BPR, 820,000 rows": lambda: bpr(10),
     "the same with `clip_grad_norm_`": lambda: bpr(10, clips=True),
     "torchfm's DeepFM, 1.6 M rows": deepfm_of_torchfm,
-    "PyG's ComplEx": complex_of_pyg,
+    # PyG cannot be imported beside the newest PyTorch, so `make bench` does not install it.
+    **({"PyG's ComplEx": complex_of_pyg} if importlib.util.find_spec("torch_geometric") else {}),
     "pykeen's TransE": transe_of_pykeen,
     "26 small tables": small_tables,
     "a softmax over all rows": softmax_over_all,

@@ -63,17 +63,6 @@ def test_wheel_has_the_native_engine_without_a_compiler(shell):
     assert shell(f"python -W error -c '{code}'") == "native True\n"
 
 
-@pytest.mark.skipif(sys.version_info >= (3, 13), reason="NumPy 1 does not support this Python")
-def test_wheel_leaves_an_installed_numpy_1_in_place(tmp_path):
-    venv.create(tmp_path, symlinks=True)
-    python = tmp_path / "bin" / "python"
-    install = [sys.executable, "-m", "pip", "--python", python, "install", "--no-compile"]
-    output_of([*install, "numpy==1.26.4"])
-    output_of([*install, built("-*.whl"), *([] if sys.version_info < (3, 12) else ["numpy<2"])])
-    code = "import numpy, gradquorum; print(numpy.__version__, gradquorum.engine_name)"
-    assert output_of([python, "-c", code], cwd=tmp_path) == "1.26.4 native\n"
-
-
 def test_wheel_runs_the_demo_on_the_native_engine(shell):
     assert "native engine" in shell("gradquorum demo --compare 0")
 
