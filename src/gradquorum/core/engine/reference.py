@@ -256,7 +256,8 @@ class ReferenceEngine(AbstractEngine):
         self, table: NDArray[Any], indices: NDArray[np.int64], num_threads: int | None = None
     ) -> NDArray[Any]:
         _check_in_table(indices, table)
-        return table[indices]
+        rows: NDArray[Any] = table[indices]
+        return rows
 
     def group_ids(self, ids: NDArray[np.int64]) -> IdGroups:
         distinct, places, counts = np.unique(ids, return_inverse=True, return_counts=True)

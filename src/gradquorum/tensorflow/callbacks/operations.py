@@ -126,7 +126,8 @@ class OperationsBackend(AbstractBackend):
         self.apply_now((grad,), plain_step(step))
 
     def _count(self) -> np.int32:
-        return np.int32(self.after_cleanup().num_accumulated())
+        count: int = self.after_cleanup().num_accumulated()
+        return np.int32(count)
 
 
 def _may_be_empty(shape: object) -> bool:

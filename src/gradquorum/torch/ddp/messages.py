@@ -37,7 +37,8 @@ class Stack:
         self.name = first.name
         self._starts = np.cumsum([0, *(table.shape[0] for table in self.tables)], dtype=np.int64)
         self._sizes = np.diff(self._starts).view(np.uint64)
-        whole = first.weight if len(indices) == 1 else torch.empty(self._starts[-1], first.shape[1], device="meta")
+        num_rows = int(self._starts[-1])
+        whole = first.weight if len(indices) == 1 else torch.empty(num_rows, first.shape[1], device="meta")
         self.spec = sparse_spec(whole, first.dtype, "MEAN_BY_COUNT")
 
     def shifted(self, ids: Ints, counts: Ints) -> Ints:

@@ -147,7 +147,7 @@ def _fields_or_self(value: object) -> object:
     return vars(value) if is_record(value) else value
 
 
-def _arrays_in(value: object) -> Iterator[NDArray[np.generic]]:
+def _arrays_in(value: object) -> Iterator[NDArray[np.number]]:
     """Yield the numbers in a value, or in the items of a container."""
     value = _fields_or_self(value)
     items: Iterable[object] = [value]

@@ -99,7 +99,7 @@ def _new_shard(usage: Usage, channel: Channel) -> AbstractShard:
 def _agree_to_move(group: ShardGroup, operation: str) -> None:
     """Raise on all ranks if one of them cannot swap a table."""
     are_held = group.channel.announce(operation, flags=[not free_for_swap(one.weight) for one in group.shards]).flags
-    for rank, index in np.argwhere(are_held):
+    for rank, index in np.argwhere(are_held).tolist():
         raise held_error(f"{operation}: {group.shards[index].name} on rank {rank}")
 
 

@@ -60,7 +60,7 @@ class Router:
         """Validate the row counts in the ranks' headers."""
         is_invalid = counts.astype(np.uint64) > self._max_rows  # A negative count is huge as unsigned.
         if is_invalid.any():
-            rank, index = np.argwhere(is_invalid)[0]
+            rank, index = np.argwhere(is_invalid)[0].tolist()
             raise InvalidArgumentError(
                 f"{self.shards[index].name}: rank {rank} sent an invalid row count, {counts[rank, index]}"
             )

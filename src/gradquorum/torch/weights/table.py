@@ -305,7 +305,8 @@ def pick_rows(known: NDArray[np.int64], rows: NDArray[Any], ids: NDArray[np.int6
     """Return copies of the rows of `ids`, given the rows of the sorted `known` ids. Return None if one is missing."""
     places = known.searchsorted(ids)
     if len(known) and np.array_equal(known.take(places, mode="clip"), ids):
-        return rows.take(places, axis=0)
+        picked: NDArray[Any] = rows.take(places, axis=0)
+        return picked
     return None
 
 
