@@ -121,10 +121,12 @@ if __name__ == "__main__":
 @pytest.mark.frameworks
 @pytest.mark.parametrize("backend", ["loky", "multiprocessing"])
 @pytest.mark.parametrize("before", ["import joblib", "pass"], ids=["imported early", "imported late"])
-def test_joblib_shares_tables_without_a_copy(before, backend):
+def test_joblib_shares_tables_without_a_copy(before, backend, tmp_path):
     pytest.importorskip("joblib")
     send = f"import joblib; joblib.Parallel(2, backend={backend!r})([joblib.delayed(work)(*tables, params)])"
-    assert run_python("-c", SENDER.format(before=before, send=send), timeout=TIMEOUT).stdout == "3.0 3.0\n"
+    script = tmp_path / "sender.py"  # Unless they are forked, the workers of `multiprocessing` import the main module.
+    script.write_text(SENDER.format(before=before, send=send))
+    assert run_python(script, timeout=TIMEOUT).stdout == "3.0 3.0\n"
 
 
 @pytest.mark.ray

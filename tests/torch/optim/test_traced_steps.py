@@ -7,14 +7,13 @@ import gradquorum as gq
 torch = pytest.importorskip("torch")
 gqt = pytest.importorskip("gradquorum.torch")
 make_fx = pytest.importorskip("torch.fx.experimental.proxy_tensor").make_fx
+torchscript = pytest.importorskip("tests.torch.torchscript")
 
 pytestmark = pytest.mark.filterwarnings("ignore::torch.jit.TracerWarning", "ignore:.*torch.jit.trace")
 
 
 def jit_trace(function):
-    if not hasattr(torch.jit, "trace"):
-        pytest.skip("this PyTorch has no torch.jit.trace")
-    return lambda *inputs: torch.jit.trace(function, inputs, check_trace=False)
+    return lambda *inputs: torchscript.trace(function, inputs, check_trace=False)
 
 
 def replayed(tracer, kind):

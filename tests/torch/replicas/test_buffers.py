@@ -13,6 +13,7 @@ from tests.support import TIMEOUT
 
 torch = pytest.importorskip("torch")
 gqt = pytest.importorskip("gradquorum.torch")
+torchscript = pytest.importorskip("tests.torch.torchscript")
 nn = torch.nn
 pytestmark = pytest.mark.usefixtures("preloaded_torch")
 
@@ -362,7 +363,7 @@ def add_one(buffer, _):
         buffer.data.add_(1)
 
 
-@pytest.mark.filterwarnings("ignore::DeprecationWarning:torch")
+@pytest.mark.filterwarnings("ignore::DeprecationWarning:torch", "ignore:`torch.jit.script`:FutureWarning")
 @pytest.mark.parametrize("as_mapping", [False, True])
 @pytest.mark.parametrize(
     ("make_layer", "reason"),
@@ -373,7 +374,7 @@ def add_one(buffer, _):
         (lambda: Tracker(torch.tensor([2**53 - 2]), add_one), "would round"),
         (lambda: Tracker(torch.tensor(1j), add_one), "real numbers"),
         (lambda: Tracker(torch.eye(2).to_sparse(), add_one), "plain tensor"),
-        (lambda: torch.jit.script(nn.BatchNorm1d(3, affine=False)), "TorchScript"),
+        (lambda: torchscript.script(nn.BatchNorm1d(3, affine=False)), "TorchScript"),
     ],
 )
 def test_changing_buffer_that_cannot_travel_raises(make_layer, reason, as_mapping):
