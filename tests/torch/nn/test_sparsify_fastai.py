@@ -38,12 +38,9 @@ torch.save(results, "results.pt")
 
 def test_recipe_gets_sparse_updates_and_matches_fastai_and_pytorch_adam(tmp_path):
     as_written, recipe = sides_of(block("optimizers-fastai"))
-    with_pytorch = recipe.replace("opt=optim.", "opt=torch.optim.").replace("sparsify(learner.model)", "")
+    with_pytorch = recipe.replace("optim.AdamW", "torch.optim.AdamW").replace("sparsify(learner.model)", "")
     program = "-c", PROGRAM, as_written, with_pytorch, recipe
-    done = run_python(*program, variables={"OMP_NUM_THREADS": 1}, cwd=tmp_path, timeout=500, status=None)
-    if "cannot import name 'script' from 'torch.jit'" in done.stderr and not hasattr(torch.jit, "script"):
-        pytest.xfail("fastai itself cannot be imported without TorchScript, as the manual says")
-    assert done.returncode == 0, done.stderr
+    run_python(*program, variables={"OMP_NUM_THREADS": 1}, cwd=tmp_path, timeout=500)
 
     *others, (steps, model) = torch.load(tmp_path / "results.pt")
     assert steps == {"u_weight.weight": (20, 19), "i_weight.weight": (20, 19)}  # The first step is a full update.

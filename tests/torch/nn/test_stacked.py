@@ -455,10 +455,7 @@ torch.testing.assert_close(stacked.tables.to_tables().state_dict(), original.emb
 def test_fastais_tabular_model_trains_the_same_when_stacked():
     pytest.importorskip("fastai")
     # Importing fastai's models patches PyTorch, so this needs its own process.
-    done = run_python("-c", FASTAI, preload=TORCH, variables={"OMP_NUM_THREADS": "1"}, status=None)
-    if "cannot import name 'script' from 'torch.jit'" in done.stderr and not hasattr(torch.jit, "script"):
-        pytest.xfail("fastai itself cannot be imported without TorchScript")
-    assert done.returncode == 0, done.stderr
+    run_python("-c", FASTAI, preload=TORCH, variables={"OMP_NUM_THREADS": "1"})
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::UserWarning")
