@@ -127,8 +127,8 @@ class Listener:
             timer.cancel()
             handshakes.release()
         self._links[name] = link
-        await link.closed.wait()
-        channel.close()
+        with contextlib.closing(channel):
+            await link.closed.wait()
         await link.wait()
         await asyncio.sleep(_KEEP_SECONDS)
         del self._links[name]
