@@ -58,9 +58,23 @@ def test_step_in_a_pool_logs_the_cure_early_and_the_cure_works(v1, model, caplog
     with ThreadPoolExecutor(2) as pool:
         with monitored(v1, hook) as session:
             waiting = pool.submit(session.run, m.train, {m.ids: [0]})
-            wait_until(lambda: "pass num_tokens=2" in caplog.text)
+            wait_until(lambda: "a multiple of 2" in caplog.text)
             assert session.run(m.train, {m.ids: [0]}) == waiting.result() == 1
         with v1.Graph().as_default():
             m = model(2)
-            with monitored(v1, m.sync.make_session_run_hook(True, 2)) as session:
-                assert len(list(pool.map(lambda _: session.run(m.train, {m.ids: [0]}), range(5)))) == 5
+            with monitored(v1, m.sync.make_session_run_hook(True)) as session:
+                assert sorted(pool.map(lambda _: session.run(m.train, {m.ids: [0]}), range(6))) == [1, 1, 2, 2, 3, 3]
+
+
+def test_step_that_runs_in_turn_logs_the_cure_and_the_cure_works(v1, model, caplog):
+    m, steps = model(2), []
+    with monitored(v1, m.sync.make_session_run_hook(True)) as session:
+        waiting = start(session, m, 1, steps)
+        wait_until(lambda: "in turn, pass num_tokens=2" in caplog.text)
+        session.run(m.train, {m.ids: [0]})
+        waiting.join(TIMEOUT)
+    with v1.Graph().as_default():
+        m, steps = model(2), []
+        with monitored(v1, m.sync.make_session_run_hook(True, 2)) as session:
+            start(session, m, 7, steps).join(TIMEOUT)
+    assert steps == [0, 0, 1, 1, 2, 2, 3]

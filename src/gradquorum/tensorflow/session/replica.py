@@ -105,13 +105,15 @@ class SessionReplica(AbstractReplica):
                 "and sparse_reduction_type."
             )
         count = session.run(self._round.count, options=QUERY_OPTIONS)
-        is_urgent = not self._has_advised and seconds >= _ADVICE_SECONDS and 0 < count < self._round.num_required
+        quorum = self._round.num_required
+        is_urgent = not self._has_advised and seconds >= _ADVICE_SECONDS and 0 < count < quorum
         self._has_advised |= is_urgent
+        # Spare tokens are no cure for the last batches of several threads, because stale gradients use them up.
         return Diagnosis(
-            f"The round has {count} of {self._round.num_required} gradients. The other replicas must run as threads of "
-            "this session. If there are fewer replicas, pass their number as total_num_replicas. If they run in turn, "
-            f"or the last batches do not fill a round, pass num_tokens={self._round.num_required} to the chief's hook "
-            "or to get_init_tokens_op.",
+            f"The round has {count} of {quorum} gradients. The other replicas must run as threads of this session. If "
+            "there are fewer replicas, pass their number as total_num_replicas. If they run in turn, pass "
+            f"num_tokens={quorum} to the chief's hook or to get_init_tokens_op. If the last batches do not fill a "
+            f"round, make the number of batches a multiple of {quorum}.",
             is_urgent,
         )
 
