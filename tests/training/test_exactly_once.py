@@ -5,7 +5,9 @@ import signal
 
 import pytest
 
+import gradquorum as gq
 from gradquorum.ray import Target
+from tests.interpreters import run_python
 from tests.training import exactly_once
 
 SEEDS = [
@@ -27,6 +29,32 @@ def test_every_batch_counts_once_on_one_machine(tmp_path, lead, seed):
         finally:
             chief.kill()
     assert exactly_once.counts(tmp_path) == exactly_once.EXPECTED
+
+
+CHIEF = """
+import os, signal, sys
+import gradquorum as gq
+
+address, folder, last = sys.argv[1:]
+group = gq.attach("model", address)
+with gq.Parameters(group, gq.optim.SGD(1.0), checkpoint=folder) as params:
+    worker = group.worker(0)
+    while params.step < 10:
+        worker.begin()
+        worker.apply({"uses": ([worker.position], [[-1.0]])})
+        params.update(1)
+        if params.step == int(last):
+            os.kill(os.getpid(), signal.SIGKILL)
+    print(*params.export("uses")[:, 0].astype(int))
+"""
+
+
+@pytest.mark.linux
+def test_every_batch_counts_once_if_the_chief_is_killed_before_a_save_is_due(tmp_path):
+    members = {"uses": gq.SparseSpec("float32", (10, 1))}
+    with gq.Server() as server, server.group(members, shared_name="model", max_per_worker=1):
+        run_python("-c", CHIEF, server.address, tmp_path, 7, status=-signal.SIGKILL)
+        assert run_python("-c", CHIEF, server.address, tmp_path, -1).stdout.split() == ["1"] * 10
 
 
 @pytest.mark.ray

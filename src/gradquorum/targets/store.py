@@ -120,7 +120,8 @@ class AbstractTableStore(ABC):
     def check_can_save(self, folder: str) -> None:
         """Raise now if an automatic save would fail later.
 
-        On Ray, also write a checkpoint if there is none, so that the tables can be restored if a shard dies.
+        If the group can outlive the tables, also write a checkpoint if there is none. On Ray, that restores the tables
+        if a shard dies. On a server, a restarted chief would otherwise pair new tables with the old step and positions.
         """
 
     @abstractmethod
