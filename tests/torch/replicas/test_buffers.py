@@ -185,8 +185,8 @@ def test_buffer_that_the_program_sets_before_each_step_is_kept():
         assert replica[2].order.tolist() == loaded(params)[2].order.tolist() == order
 
 
-def test_group_without_the_buffers_still_accepts_a_replicas_gradients():
-    model = make_model()
+def test_group_without_the_buffers_accepts_a_replica_that_has_not_changed_them():
+    model = make_model().eval()
     _, params = gqt.make_parameters(model, SGD)
     assert submit(gq.AccumulatorGroup(gqt.module_specs(model)), gqt.make_replica(model, params), 0)
 
@@ -341,8 +341,9 @@ def test_pending_gradients_of_format_2_load_without_the_buffers(target):
     model = make_model()
     old, old_params = gqt.make_parameters(model, SGD)
     without = gq.AccumulatorGroup({name: old.members[name] for name, _ in model.named_parameters()})
-    for group in old, without:
-        submit(group, gqt.make_replica(model, old_params), 0)
+    first = gqt.make_replica(model, old_params)
+    submit(old, first, 0)
+    gqt.apply_grad(without, {name: one.grad for name, one in first.named_parameters()}, local_step=0)
     submit(old, gqt.make_replica(model, old_params), 1)
     old_params.update(2)
     group, params = gqt.make_parameters(model, SGD, target=target)
@@ -388,6 +389,26 @@ def test_changing_buffer_that_cannot_travel_raises(make_layer, reason, as_mappin
         with pytest.raises(gq.InvalidArgumentError, match=rf"^1\.\w+: this buffer changes in training.*{reason}"):
             gqt.apply_grad(group, dict(replica.named_parameters()) if as_mapping else replica, local_step=1)
     assert group.num_accumulated() == 0
+
+
+@pytest.mark.parametrize("as_mapping", [False, True])
+def test_private_group_without_a_changed_buffer_raises_and_the_cure_works(as_mapping):
+    model = make_model()
+    group, params = gqt.make_parameters(model, SGD)
+    replica = gqt.make_replica(model, params)
+    backward(replica, 0)
+    gradient = dict(replica.named_parameters()) if as_mapping else replica
+    own = gq.AccumulatorGroup(gqt.module_specs(model, "MEAN_BY_COUNT"))
+    with pytest.raises(gq.InvalidArgumentError, match=r"^1\.running_mean: .*AccumulatorGroup\(group\.members\)"):
+        gqt.apply_grad(own, gradient, local_step=None)
+    assert own.num_accumulated() == 0
+
+    own = gq.AccumulatorGroup(group.members)
+    gqt.apply_grad(own, gradient, local_step=None)
+    group.apply(own.take(1), local_step=0)
+    params.update(1)
+    backward(model, 0)
+    np.testing.assert_allclose(params.export("1.running_mean"), model[1].running_mean)
 
 
 @pytest.mark.parametrize(("remedy", "expected"), [("init", 3), ("not persistent", 0), ("constant", 0)])

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import zlib
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Collection, Container, Iterable, Iterator
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -296,13 +296,20 @@ def watch_constants(replica: nn.Module, layers: DenseLayers, members: Iterable[P
 
 
 @contextlib.contextmanager
-def submitted_buffers(layers: DenseLayers, members: Container[str]) -> Iterator[dict[str, Tensor]]:
-    """Yield the values of the changed buffers among `members`. They count as submitted unless the block raises."""
+def submitted_buffers(layers: DenseLayers, members: Collection[str]) -> Iterator[dict[str, Tensor]]:
+    """Yield the values of the changed buffers. They count as submitted unless the block raises.
+
+    Raises:
+        InvalidArgumentError: a changed buffer is not among `members`, the members of the receiving group.
+    """
     if layers.check_constants is not None:
         layers.check_constants()
-    ours = {member: buffer for member, buffer in layers.buffers.items() if member in members}
-    yield {member: gradient for member, buffer in ours.items() if (gradient := buffer.gradient()) is not None}
-    for buffer in ours.values():
+    changes = {member: values for member, one in layers.buffers.items() if (values := one.gradient()) is not None}
+    for member in changes:
+        if members and member not in members:  # Without members, the receiver is no group, and has its own error.
+            raise _lost_change(member, "this group has no such member; create it with AccumulatorGroup(group.members)")
+    yield changes
+    for buffer in layers.buffers.values():
         buffer.end_step()
 
 
