@@ -59,6 +59,32 @@ def test_reopened_pool_expects_an_initializer_or_a_checkpoint_only_after_a_write
         train(pool)
 
 
+@pytest.mark.parametrize("is_keyed", [False, True])
+def test_next_pool_raises_until_it_has_loaded_the_rows_that_the_last_one_saved(tmp_path, is_keyed):
+    model = gqt.KeyedEmbedding(3, device="meta") if is_keyed else torch.nn.Embedding(20, 3, device="meta")
+    optimizer, ids = gqt.optim.SGD(model.parameters(), 0.5), torch.tensor([1])
+
+    def open_pool():
+        return gqt.WorkerPool(model, 0, batches_per_step=1, target=Target(2), optimizer=optimizer)
+
+    def train(pool):
+        for _ in pool.backward(total, [ids]):
+            optimizer.step()
+
+    with open_pool() as pool:
+        train(pool)
+        saved = model(ids).detach()
+        gqt.save_checkpoint(tmp_path, model, optimizer)
+    with open_pool():
+        pass
+    with open_pool() as pool:
+        with pytest.raises(gq.InvalidArgumentError, match=f"left in the checkpoint '{tmp_path}"):
+            train(pool)
+        gqt.load_checkpoint(tmp_path, model, optimizer)
+        train(pool)
+        torch.testing.assert_close(model(ids).detach(), saved - 0.5)
+
+
 def test_each_table_of_a_stack_gets_its_own_padding_row():
     stack = gqt.StackedEmbedding([5, 6, 7], 4, padding_idx=[1, None, -1], device="meta")
     optimizer = torch.optim.SGD(stack.parameters(), 0.5)

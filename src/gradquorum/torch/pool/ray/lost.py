@@ -19,6 +19,8 @@ from gradquorum.torch.weights.keyed import KeyedWeight
 from gradquorum.torch.weights.ray import RayTable
 from gradquorum.torch.weights.state_dicts import SaveGuard
 
+_CHECKPOINT = "_gradquorum_checkpoint"
+
 
 def guard_module(name: str, module: nn.Module) -> None:
     """Make an embedding's `state_dict` raise for as long as its table is still the placeholder."""
@@ -70,6 +72,22 @@ def guard_released(name: str, module: nn.Module, folder: str | None) -> None:
         f"{where}. Call state_dict inside `with pool.gathered():`, or load a checkpoint into a new model or pool",
     )
     module.register_state_dict_pre_hook(_MetaGuard(module, error))
+    vars(module)[_CHECKPOINT] = folder
+
+
+def checkpoint_of(module: nn.Module) -> str | None:
+    """Return the folder in which a closed pool has left the rows of an embedding on ``meta``, or None."""
+    folder: str | None = vars(module).get(_CHECKPOINT)
+    return folder
+
+
+def unloaded_error(name: str, folder: str) -> InvalidArgumentError:
+    """Return the error for training a table anew, although an earlier pool has saved its rows."""
+    return InvalidArgumentError(
+        f"step: expected {name!r} to have the rows that its last pool left in the checkpoint {folder!r}, got a new "
+        "table. Call gq.torch.load_checkpoint in this pool, before the loop. To start over, create a new model. "
+        "Nothing has changed"
+    )
 
 
 class _MetaGuard(SaveGuard):

@@ -33,7 +33,7 @@ from gradquorum.tables.settings import Keying
 from gradquorum.tables.table import Part, TableLayout
 from gradquorum.torch import _compat
 from gradquorum.torch.modules import Usage, sparse_spec, survey
-from gradquorum.torch.pool.ray.lost import guard_module, guard_optimizer, guard_released
+from gradquorum.torch.pool.ray.lost import checkpoint_of, guard_module, guard_optimizer, guard_released, unloaded_error
 from gradquorum.torch.pool.ray.optimizers import DENSE_HINT, row_optimizer
 from gradquorum.torch.pool.ray.round import TableRound
 from gradquorum.torch.steps.kinds import columns_of, group_of, num_updates_of, state_of
@@ -167,9 +167,20 @@ class RayTables:
             for name in random_inits:
                 if ids := tables[name].padding_ids:
                     self.params.assign(name, ids, np.zeros((len(ids), tables[name].weight.shape[1]), specs[name].dtype))
-            # A sample of each table that the program still has to initialize or load.
-            lost = [name for name in random_inits if has_lost_initializer(self.weights[name], tables[name].modules)]
-            self._drawn_rows = {name: self._sample(name) for name in lost}
+            # The tables that the program still has to initialize or load, and a sample of their first rows.
+            self._uninitialized = {
+                name for name in random_inits if has_lost_initializer(self.weights[name], tables[name].modules)
+            }
+            self._unloaded = {
+                name: folder
+                for name, table in tables.items()
+                if self._is_from_meta(name) and (folder := checkpoint_of(table.modules[0]))
+            }
+            self._drawn_rows = {
+                name: self._sample(name)
+                for name in random_inits
+                if name in self._uninitialized or name in self._unloaded
+            }
             self._scatter(list(tables))
             self.round.store.on_change = functools.partial(_expire, self._copies)
             for optimizer in {table.optimizer for table in tables.values()} - {None}:
@@ -298,11 +309,11 @@ class RayTables:
                 empty = KeyedWeight(own, is_meta=True)
             else:
                 empty = new_on_meta(table.weight, table.modules[0])
-                if name in self._drawn_rows:  # A write on `meta` makes the next pool expect an initializer too.
+                if name in self._uninitialized:  # A write on `meta` makes the next pool expect an initializer too.
                     torch.nn.init.zeros_(empty)
             _replace_weight(table, empty, table.kind, table.meta_state)
             for module in table.modules:
-                guard_released(name, module, self.round.store.saved_in)
+                guard_released(name, module, self.round.store.saved_in or self._unloaded.get(name))
         self._is_closed = True
         with contextlib.suppress(UnavailableError, ClosedError):
             self._closing.close()
@@ -311,16 +322,27 @@ class RayTables:
 
     def _step(self, optimizer: Any, *_: Any) -> None:
         """Have the shards update an optimizer's tables. This hook runs before `optimizer.step()`."""
-        for name in list(self._drawn_rows):
-            is_loaded = self.round.store.num_loads > 0  # Most rows of a checkpoint may equal those of the same seed.
-            if not is_loaded and excess_of_unchanged(self._drawn_rows[name], self._sample(name)) > 0:
+        for name in sorted(self._uninitialized):
+            if self._is_new(name):
                 raise lost_initializer_error(name, "write its rows with pool.parameters.assign before the loop")
-            del self._drawn_rows[name]
+            self._uninitialized.remove(name)
+        for name, folder in list(self._unloaded.items()):
+            if self._is_new(name):
+                raise unloaded_error(name, folder)
+            del self._unloaded[name]
         own = [name for name in self._on_shards() if self._tables[name].optimizer is optimizer]
         groups = {name: group_of(optimizer, self.weights[name]) for name in own}
         # The update may have to wait for another optimizer, but the program sees it from now on.
         _expire(self._copies, [name for name in own if self._copies[name] and self.weights[name].grad is not None])
         self.round.step({name: row_optimizer(name, optimizer, group) for name, group in groups.items() if group})
+
+    def _is_new(self, name: str) -> bool:
+        """Return whether the program has neither loaded nor assigned a table that was on ``meta``."""
+        if self.round.store.num_loads > 0:  # Most rows of a checkpoint may equal those of the same seed.
+            return False
+        if self._tables[name].keying:
+            return not self.weights[name].num_rows()
+        return excess_of_unchanged(self._drawn_rows[name], self._sample(name)) > 0
 
     def _sample(self, name: str) -> NDArray[np.generic]:
         return self.params.lookup({name: sample_ids(self.weights[name].shape[0])})[name]
