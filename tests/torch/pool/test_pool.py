@@ -19,6 +19,7 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
+from gradquorum.pool.mirror import costs
 from tests.manual import block
 from tests.pool.support import living, shared_files
 from tests.support import TIMEOUT
@@ -304,13 +305,45 @@ def test_late_write_by_the_loss_function_raises_before_the_loop_ends():
 
 @pytest.mark.parametrize(("step_seconds", "names"), [(0.05, ["history"]), (1, [])])
 def test_state_that_is_slow_to_send_warns_once(caplog, monkeypatch, step_seconds, names):
-    monkeypatch.setattr("gradquorum.torch.pool.advice.thread_time", itertools.count(0, 0.01).__next__)
-    monkeypatch.setattr("gradquorum.torch.pool.advice.monotonic", itertools.count(0, step_seconds).__next__)
+    monkeypatch.setattr("gradquorum.pool.mirror.costs.thread_time", itertools.count(0, 0.01).__next__)
+    monkeypatch.setattr("gradquorum.pool.mirror.costs.monotonic", itertools.count(0, step_seconds).__next__)
     model = nn.Linear(1, 1)
     model.history = []
     with gq.torch.WorkerPool(model, 0) as pool:
         for step in pool.backward(lambda model, _: model.bias.sum(), range(25)):
             model.history.append(step.loss)
+    assert [message.split()[0] for message in caplog.messages] == names
+
+
+@pytest.mark.parametrize(
+    ("kind", "step_seconds", "names"),
+    [
+        ("buffer", 0.02, ["features"]),
+        ("closure", 0.02, ["loss_of"]),
+        ("closure", 1, []),
+        ("frozen", 0.02, []),
+        ("mapped", 0.02, []),
+    ],
+)
+def test_constant_that_is_slow_to_read_warns_once_and_the_cures_work(
+    caplog, monkeypatch, tmp_path, kind, step_seconds, names
+):
+    monkeypatch.setattr(costs, "thread_time", itertools.count(0, 0.01).__next__)
+    monkeypatch.setattr(costs, "monotonic", itertools.count(0, step_seconds).__next__)
+    costs.warn_of_slow_reads.cache_clear()
+    model, large, features = nn.Linear(1, 1), torch.ones(1 << 20), np.ones(1)
+    model.features = torch.ones(1)
+    if kind == "buffer":
+        del model.features
+        model.register_buffer("features", large)
+    elif kind == "frozen":
+        model.features = nn.Parameter(large, requires_grad=False)
+    else:
+        np.save(tmp_path / "features.npy", large.numpy())
+        features = np.load(tmp_path / "features.npy", mmap_mode="r" if kind == "mapped" else None)
+    with gq.torch.WorkerPool(model, 0) as pool:
+        for _ in range(2):
+            list(pool.backward(lambda model, _: model.bias.sum() + model.features[0] + features[0], range(25)))
     assert [message.split()[0] for message in caplog.messages] == names
 
 

@@ -23,6 +23,7 @@ from typing import cast
 from gradquorum.pool.generators import is_own_generator
 from gradquorum.pool.installed import is_users
 from gradquorum.pool.mirror.anatomy import SCALARS, Anatomy, Kind, Link, attributes_of, variable
+from gradquorum.pool.mirror.costs import SlowValues, warn_of_slow_reads
 from gradquorum.pool.mirror.packing import ChangePacker
 from gradquorum.pool.mirror.reach import Reach, variables_of_class
 from gradquorum.pool.mirror.snapshots import Items, Snapshot, is_same
@@ -34,6 +35,8 @@ from gradquorum.pool.worker import Parcel
 
 _MAX_NODES = 2048
 """The nodes that the function, or one attached attribute, can have. Checking a node costs more than checking a part."""
+_SLOW_SHARE = 0.25
+"""Warn if reading one value takes this share of the steps."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -107,6 +110,7 @@ class ChiefMirror:
         self._max_nodes = _MAX_NODES
         self._attached: dict[Hashable, set[int]] = {}
         """The `id` of the nodes that each attached attribute refers to."""
+        self._reads = SlowValues(_SLOW_SHARE, warn_of_slow_reads)
         self._has_lost_nodes = False
         root = [function]
         self._layout.roots[self._number(root)] = root
@@ -269,8 +273,17 @@ class ChiefMirror:
                     assigned[name] = value
             yield from assigned.items()
         for name, entry in node.watched:
-            if name not in assigned and entry.snapshot is not None and (entry.is_due or entry.snapshot.has_changed()):
+            if name in assigned or entry.snapshot is None:
+                continue
+            if entry.is_due or self.has_changed(entry.snapshot, functools.partial(_label, node, name)):
                 yield name, entry.value
+
+    def has_changed(self, snapshot: Snapshot, name: Callable[[], str]) -> bool:
+        """Return whether a value has changed in place. Warn if reading it slows the steps down."""
+        if not snapshot.is_large:
+            return snapshot.has_changed()
+        with self._reads.timing(name()):
+            return snapshot.has_changed()
 
     def _send(self, node: _Node, name: str | None, value: object) -> None:
         """Pickle an entry's new value, and record it."""

@@ -175,7 +175,7 @@ class ChiefState(ModelState):
         return Snapshot(value, self._anatomy, (), self._mirror.is_read) if self._is_read(key) else None
 
     def _has_changed(self, key: Key, seen: _Seen, snapshot: Snapshot) -> bool:
-        return key in self._due or snapshot.has_changed()
+        return key in self._due or self._mirror.has_changed(snapshot, lambda: self.name_of(key))
 
 
 class WorkerState(ModelState):
