@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import secrets
 import subprocess
 import sys
 import tempfile
@@ -85,6 +86,7 @@ def run_isolated(command: Sequence[str]) -> int:
         Path(home, "ray_bootstrap_config.yaml").write_text("max_workers: 0\n")
         variables |= dict.fromkeys(["HOME", "TMPDIR", "RAY_TMPDIR"], home)
         variables |= {"RAY_USAGE_STATS_ENABLED": "0", "OMP_NUM_THREADS": "1", "PYTHONPATH": os.pathsep.join(paths)}
+        variables |= {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)}  # `ray start` makes no token.
         return subprocess.call(_isolated(command), env=variables)
 
 
