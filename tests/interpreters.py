@@ -3,6 +3,7 @@
 import atexit
 import contextlib
 import os
+import secrets
 import shutil
 import signal
 import subprocess
@@ -26,6 +27,11 @@ def python_path(*folders):
 def environment_with(variables):
     """Return our environment with these variables. Those that are None are removed."""
     return {name: str(value) for name, value in (os.environ | dict(variables)).items() if value is not None}
+
+
+def ray_authentication():
+    """Return the variables that give a new Ray cluster and its clients a token of their own."""
+    return {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)}
 
 
 def share_fork_servers():

@@ -86,7 +86,8 @@ def run_isolated(command: Sequence[str]) -> int:
         Path(home, "ray_bootstrap_config.yaml").write_text("max_workers: 0\n")
         variables |= dict.fromkeys(["HOME", "TMPDIR", "RAY_TMPDIR"], home)
         variables |= {"RAY_USAGE_STATS_ENABLED": "0", "OMP_NUM_THREADS": "1", "PYTHONPATH": os.pathsep.join(paths)}
-        variables |= {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)}  # `ray start` makes no token.
+        # `ray start` requires a token that all hosts share, and does not create one.
+        variables |= {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)}
         return subprocess.call(_isolated(command), env=variables)
 
 

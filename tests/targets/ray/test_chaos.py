@@ -1,14 +1,13 @@
 """If processes are killed at random, no gradient is silently lost or counted twice."""
 
 import os
-import secrets
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-from tests.interpreters import python_path
+from tests.interpreters import python_path, ray_authentication
 
 ROOT = Path(__file__).parents[3]
 
@@ -32,7 +31,7 @@ def run(program, path, num_kills):
     seed = int.from_bytes(os.urandom(4), "big")
     command = [sys.executable, "-m", f"tests.targets.ray.{program}", "--kills", str(num_kills), "--seed", str(seed)]
     # An earlier `ray.init` here enables authentication with a token that the child cannot find, so pass a new token.
-    authentication = {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)}
+    authentication = ray_authentication()
     environment = {**os.environ, **authentication, "PYTHONPATH": python_path(ROOT)}
     done = subprocess.run(command + path, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=450)
     assert done.returncode == 0, f"seed {seed}\n{done.stdout[-5000:]}\n{done.stderr[-5000:]}"

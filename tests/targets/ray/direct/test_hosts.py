@@ -1,7 +1,6 @@
 """Training on several hosts survives a firewall that silently drops the packets of direct connections."""
 
 import os
-import secrets
 import subprocess
 import sys
 import tempfile
@@ -9,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.interpreters import environment_with
+from tests.interpreters import environment_with, ray_authentication
 from tests.namespaces import UNSHARE, require
 
 pytestmark = [pytest.mark.ray, pytest.mark.soak_only]
@@ -24,7 +23,7 @@ def test_training_gives_the_same_bits_if_packets_are_dropped_from_the_start_or_m
         Path(home, "ray_bootstrap_config.yaml").write_text("max_workers: 0\n")  # Ray then probes for no cloud.
         variables = {name: None for name in os.environ if name.startswith("RAY_")}
         variables |= {"HOME": home, "RAY_TMPDIR": home, "RAY_USAGE_STATS_ENABLED": 0, "RAY_worker_niceness": 0}
-        variables |= {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)}  # `ray start` makes no token.
+        variables |= ray_authentication()
         # A fork server would start the processes outside the namespaces.
         variables |= {"FORK_SERVER_DISABLED": 1, "FORK_SERVER_MODULES": ""}
         command = [*ISOLATED, sys.executable, Path(__file__).with_name("two_hosts.py")]

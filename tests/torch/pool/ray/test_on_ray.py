@@ -3,7 +3,6 @@
 import math
 import os
 import re
-import secrets
 import subprocess
 import sys
 
@@ -12,6 +11,7 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.targets.ray.client.session import stamp_seen
+from tests.interpreters import ray_authentication
 from tests.manual import ROOT, block, sides_of
 from tests.support import TIMEOUT
 
@@ -131,7 +131,7 @@ def test_pytorch_geometric_model_trains_as_in_one_process(ray_cluster):
 def test_result_is_bitwise_identical_with_more_shards_more_workers_and_a_dead_node():
     pytest.importorskip("ray")
     # The child gets its own token: an earlier `ray.init` enables authentication with a token that it cannot find.
-    environment = {**os.environ, "RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)}
+    environment = os.environ | ray_authentication()
     command = [sys.executable, "-m", "tests.torch.pool.ray.pool_on_raylets"]
     done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=450)
     assert done.returncode == 0, done.stderr[-5000:]
