@@ -60,7 +60,7 @@ LOWER_BOUND_TESTS := $(call test_files,api,string_ids) $(call test_files,cli,dem
                        numerical_edge_cases round_contents) \
                      $(call test_files,core,array_files control norms numpy_versions row_updates specs) \
                      $(call test_files,pool,program) $(call test_files,tables,checkpoints initializers optimizers) \
-                     $(call test_files,targets/server,messages metrics) $(call test_files,targets/ray,codec) \
+                     $(call test_files,targets/server,messages metrics) $(call test_files,targets/ray/direct,frames offers) \
                      tests/released/test_formats.py
 
 ESTIMATOR_TESTS := $(addprefix tests/tensorflow/,estimator cluster/test_blocked_steps.py \

@@ -24,12 +24,11 @@ from gradquorum.targets.ray.client.take import Taker
 from gradquorum.targets.ray.coordinator.committed import CommittedState
 from gradquorum.targets.ray.coordinator.reducers import RemoteCompactor, RemoteReducer, Shards, compacted
 from gradquorum.targets.ray.coordinator.take import TakeQueue
-from gradquorum.targets.ray.protocol.codec import pack_replies
 from gradquorum.targets.ray.protocol.messages import (
     Aborted,
     ApplyReply,
     Entry,
-    OfferedContent,
+    PartMetadata,
     Plan,
     Prepared,
     Resumed,
@@ -126,7 +125,7 @@ def test_log_is_compacted_on_all_shards_or_on_none(monkeypatch, growth, asked):
 
         return asyncio.run(together())
 
-    monkeypatch.setattr(Shards, "answers", lambda self, calls: wait(calls))  # The real method asks Ray for deaths.
+    monkeypatch.setitem(sys.modules, "ray.exceptions", SimpleNamespace(RayActorError=RuntimeError))
     there = Shards(actors, 1, (500,), wait)
     wait([shard.begin(recorded(1)) for shard in shards])
     reducer, blocks, pins = RemoteReducer(SPEC, 0, there), [], []
@@ -134,8 +133,7 @@ def test_log_is_compacted_on_all_shards_or_on_none(monkeypatch, growth, asked):
         low, high = range(100), range(500 + 100 * number, 600 + 100 * number)
         wait([put(shards[0], 1, number, *low), put(shards[1], 1, number, *high)])
         pins.append(there.offered((TOKEN, number), (0, 1)))
-        content = OfferedContent((TOKEN, number), (0, 1), 200 * 16, True, (1,), ())
-        blocks.append(reducer.block(content))
+        blocks.append(reducer.block(((TOKEN, number), PartMetadata((0, 1), 200 * 16, True, (1,)), ())))
     num_bytes = sum(block.num_bytes for block in blocks)
     compact, distinct = compacted(there, [reducer], [blocks], num_bytes, growth)
     assert distinct == 300 * 16
@@ -257,7 +255,7 @@ def test_unnamed_gradient_is_resubmitted_only_if_its_rows_never_arrived(monkeypa
     """The client offers a gradient only if its calls to the shards have succeeded."""
     monkeypatch.setitem(sys.modules, "ray", SimpleNamespace())
     monkeypatch.setitem(sys.modules, "ray.exceptions", SimpleNamespace(RayError=RuntimeError))
-    accepted = pack_replies([ApplyReply(ApplyReceipt(ApplyStatus.ACCEPTED, 0, 0, 1), 0, 0, None)])
+    accepted = [ApplyReply(ApplyReceipt(ApplyStatus.ACCEPTED, 0, 0, 1), 0, 0, None)]
     puts, offers = (
         iter([None if is_held else RuntimeError("the shard has died"), None]),
         iter([RuntimeError() if is_held else accepted]),

@@ -50,7 +50,7 @@ def test_ctrl_c_before_a_gradient_is_submitted_leaves_nothing_on_the_shards(make
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
-        patch.setattr(apply, "pack_offers", interrupt)
+        patch.setattr(apply, "offer_of", interrupt)
         with pytest.raises(KeyboardInterrupt):
             acc.apply_grad(*ROW)
     wait_for_held(acc, 0)

@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
+from gradquorum.core.system.clock import Deadline
+
 if TYPE_CHECKING:
     from gradquorum.core.rounds.dedup import Marks
-    from gradquorum.core.system.clock import Deadline
     from gradquorum.core.values.norms import Norm
 
 RowShapes = tuple[tuple[int, ...] | None, ...]

@@ -108,7 +108,7 @@ def test_encoding_does_not_copy_an_array():
         None,
         True,
         -(2**63),
-        b"\0packed",
+        [None],
         Norm(1e300, float("inf")),
         {"emb": 0.1},
         Summary(3, 2, (2**64 - 1, "7", "wörker"), {"loss": 0.5}, {7: 1, "7": 2}, 0.25),

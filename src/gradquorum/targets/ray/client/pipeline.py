@@ -1,6 +1,6 @@
 """Pipelined `apply_grad` calls: a background thread sends in one batch all gradients that have queued up.
 
-If a batch gets the reply `Aborted`, its gradients are resent one by one.
+After a rollback, the gradients of a batch that have no answer are resent one by one.
 """
 
 from __future__ import annotations
@@ -22,7 +22,6 @@ from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.targets.futures import BackgroundFuture
 from gradquorum.targets.ray.client.apply import Sender
 from gradquorum.targets.ray.client.session import Session
-from gradquorum.targets.ray.protocol.codec import unpack_replies
 from gradquorum.targets.ray.protocol.messages import Aborted, Answer, Prepared
 
 
@@ -113,8 +112,8 @@ class SubmittingClient:
         unsaved: UnavailableError | None = None
         if call is not None:
             try:
-                packed = self._session.get(call)
-                answers = [packed] * len(taken) if isinstance(packed, Aborted) else unpack_replies(packed)
+                reply = self._session.get(call)
+                answers = [None] * len(taken) if isinstance(reply, Aborted) else reply
             except GradQuorumError as error:
                 call = None  # The coordinator replied with an error, so treat the batch as not sent.
                 if isinstance(error, UnavailableError) and not error.outcome_known:
@@ -132,10 +131,11 @@ class SubmittingClient:
                     raise unsaved
                 if answers is None and options.sequence is None and call is not None:
                     self._session.resume(seen)
-                    raise _unknown_outcome_error()
-                receipt = None if answers is None else self._sender.receipt(options, answers[i], one.thread, seen)
-                if receipt is None or isinstance(receipt, Aborted):
+                    raise UnavailableError("a call was lost; the gradient may have been accepted", outcome_known=False)
+                if answers is None or answers[i] is None:
                     receipt = self._sender.call_with_retry(self._sender.renewed(one.prepared), one.thread)
+                else:
+                    receipt = self._sender.receipt(options, answers[i], one.thread, seen)
             except BaseException as error:
                 self._end(one.future.set_exception, error)
             else:
@@ -147,7 +147,3 @@ class SubmittingClient:
             self._num_in_flight -= 1
             self._changed.notify_all()
         end(outcome)
-
-
-def _unknown_outcome_error() -> UnavailableError:
-    return UnavailableError("a call was lost; the gradient may have been accepted", outcome_known=False)

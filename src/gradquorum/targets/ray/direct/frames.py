@@ -28,7 +28,7 @@ _Plans = tuple[m.Plan, ...]
 _Take = tuple[bytes, int, int, int, Quorum, float | None, bool]
 
 COORDINATOR_METHODS: dict[str, object] = {
-    "offer": tuple[bytes, int, int, bytes],
+    "offer": tuple[bytes, int, int, list[m.Offer]],
     "take": _Take,
     "enqueue": _Take,
     "await_take": tuple[bytes, int],
@@ -58,9 +58,10 @@ class AskRay(NamedTuple):
     """The reply in place of one that has no wire form, such as an error. The caller fetches that one through Ray."""
 
 
-_PLAIN = AskRay, type(None), bool, int, bytes, Norm, Summary
+_PLAIN = AskRay, type(None), bool, int, Norm, Summary
 _RECORDS = m.Aborted, m.Compacted, m.Detached, m.MergedRows, m.Published, p.Found, p.LearningRatesNeeded
-REPLIES: dict[type, object] = {one: one for one in (*_PLAIN, *_RECORDS)} | {dict: dict[str, float]}
+_CONTAINERS: dict[type, object] = {dict: dict[str, float], list: list[m.ApplyReply | None]}
+REPLIES: dict[type, object] = {**{one: one for one in (*_PLAIN, *_RECORDS)}, **_CONTAINERS}
 """The classes of the replies that a connection can carry, with their types on the wire."""
 
 MAX_FRAME_BYTES = 1 << 30
