@@ -11,13 +11,15 @@ from gradquorum.cli.demo.corpus import Corpus
 from gradquorum.cli.demo.training import Examples, Settings, Training
 from gradquorum.core.errors import parameters_lost
 from tests.support import TEXT
+from tests.targets.ray import paths
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
 
 SETTINGS = Settings(workers=3, required=3, dim=8, batch_size=128)
 
 
-def test_training_with_actors_is_bitwise_identical_to_threads(ray_cluster, tmp_path):
+@pytest.mark.parametrize("direct", [True, False], ids=["direct", "through Ray"])
+def test_training_with_actors_is_bitwise_identical_to_threads(ray_cluster, tmp_path, direct):
     examples = Examples.from_corpus(Corpus.from_text(TEXT), seed=0)
     trained = []
 
@@ -26,7 +28,7 @@ def test_training_with_actors_is_bitwise_identical_to_threads(ray_cluster, tmp_p
             training.group.save_report(tmp_path / f"{where}.html")
 
     for where in (None, "ray"):
-        with Training(examples, SETTINGS, where) as training:
+        with paths.only(direct=direct), Training(examples, SETTINGS, where) as training:
             progress = training.run(num_pairs=10 * 128, on_step=save_report)
             assert (progress.pairs, progress.stale) == (128 * progress.accepted, 0)
             trained.append(training._params.lookup({"input": None, "output": None}))
