@@ -360,15 +360,9 @@ def test_blocked_apply_interrupted_by_ctrl_c_is_never_counted(make):
 
 
 @pytest.mark.slow
-def test_ctrl_c_during_a_thread_start_leaves_no_thread_half_started():
-    def is_any_left():
-        return any(thread.name == "gradquorum-interrupted" for thread in threading.enumerate())
-
-    _, count = interrupted_takes(1000, 1, lambda: Daemon(int, "interrupted").start(), handler_seconds=1e-4)
+def test_ctrl_c_during_a_thread_start_raises_keyboard_interrupt():
+    _, count = interrupted_takes(1000, 1, lambda: Daemon(int, "test").start(), handler_seconds=1e-4)
     assert count >= LEAST_INTERRUPTS
-    with pytest.raises(RuntimeError, match="un-acquired"):  # While this lock is held, no thread can start or exit.
-        threading._active_limbo_lock.release()
-    wait_until(lambda: not is_any_left(), "the end of the threads")
 
 
 def test_failed_thread_start_raises_runtime_error(monkeypatch):

@@ -7,13 +7,14 @@ import dis
 import pathlib
 import re
 import signal
+import threading
 import types
 
 import pytest
 
 import gradquorum as gq
 from gradquorum.core.system.locks import Condition, new_lock, new_rlock, try_acquire
-from gradquorum.core.system.threads import KeyLocks
+from gradquorum.core.system.threads import Daemon, KeyLocks
 from tests.race.test_interrupt import interrupted_takes as interrupted
 from tests.support import TIMEOUT, Call, accept
 
@@ -102,6 +103,18 @@ def test_sync_replicas_can_run_again_after_ctrl_c():
     with gq.SyncReplicas(acc, 1, num_workers=1, update=lambda gradient, step: None) as sync:
         interrupt(lambda: sync.run(0))
         assert Call(sync.run, 0).result() == 0
+
+
+def test_ctrl_c_during_thread_registration_releases_the_threading_lock(monkeypatch):
+    def leak(thread):  # CPython 3.14 leaks this lock in a few of every thousand interrupted thread starts.
+        threading._active_limbo_lock.acquire()
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr(threading.Thread, "start", leak)
+        Daemon(int, "test").start()
+    with pytest.raises(RuntimeError, match="un-acquired"):
+        threading._active_limbo_lock.release()
 
 
 def test_key_lock_is_exclusive_while_only_the_with_block_references_it():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import sys
 import threading
 from collections.abc import Callable
 from queue import Empty, SimpleQueue
@@ -10,7 +11,6 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from gradquorum.core.system.locks import guard, new_rlock
-from gradquorum.core.system.signals import HeldSignals
 
 
 class Daemon(threading.Thread):
@@ -20,13 +20,28 @@ class Daemon(threading.Thread):
         super().__init__(target=run, name=f"gradquorum-{name}", daemon=True)
 
     def start(self) -> None:
-        """Start the thread. A signal handler may raise afterward.
+        """Start the thread.
 
-        Ctrl-C inside `Thread.start` can leave one of its locks held, so that the new thread, or every thread, hangs.
+        If a signal handler raises meanwhile, as with KeyboardInterrupt, that exception propagates. The thread may have
+        started anyway.
         """
-        with HeldSignals() as signals:
-            signals.hold()
+        # This lock guards `threading`'s list of threads. A forked child has a new one, so look it up each time.
+        registry_lock = vars(threading).get("_active_limbo_lock") or new_rlock()
+        handled, was_held = sys.exception(), registry_lock._is_owned()
+        try:
             super().start()
+        except RuntimeError as error:
+            # `Thread.start` waits on an event. A signal handler can raise before that wait has reacquired the event's
+            # lock. Releasing the lock then raises a RuntimeError, which masks the handler's exception.
+            interrupt = error.__context__
+            # If the caller is in an ``except`` block, the context may just be that block's exception, `handled`.
+            if interrupt is None or interrupt is handled:
+                raise
+            raise interrupt from None
+        finally:
+            # On CPython 3.14, Ctrl-C can leave `registry_lock` held (see `locks.py`), so no thread can start or exit.
+            if not was_held and registry_lock._is_owned():
+                registry_lock.release()
 
 
 class _LastThread(threading.Thread):
