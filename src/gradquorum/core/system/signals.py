@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import _signal  # type: ignore[import-not-found]
+import os
 import signal
 import threading
 from collections.abc import Callable
@@ -25,11 +26,13 @@ class HeldSignals:
         self._exit = ExitStack()
         self._pending: dict[int, tuple[Callable[..., Any], Any]] = {}
         self._has_ended = False
+        self._process = 0
 
     def hold(self) -> None:
         """Start deferring signal handlers."""
         if threading.current_thread() is not threading.main_thread():
             return
+        self._process = os.getpid()
         self._exit.callback(self._deliver)
         for number in _SIGNALS:
             # The wrappers in `signal` try to convert each handler to an enum, which takes ten times as long.
@@ -40,7 +43,8 @@ class HeldSignals:
                 _signal.signal(number, lambda number, frame, handler=handler: self._defer(number, handler, frame))
 
     def _defer(self, number: int, handler: Callable[..., Any], frame: Any) -> None:
-        if self._has_ended:  # Another signal interrupted `__exit__`, so this handler was not restored.
+        # This handler was not restored if another signal has interrupted `__exit__`, or another thread has forked.
+        if self._has_ended or self._process != os.getpid():
             handler(number, frame)
         else:
             self._pending[number] = handler, frame
