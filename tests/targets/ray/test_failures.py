@@ -10,7 +10,7 @@ from gradquorum.core.accumulator import control
 from gradquorum.ray import watch
 from gradquorum.targets.ray.coordinator.committed import CommittedState
 from gradquorum.targets.ray.protocol.messages import Rows
-from tests.support import Call, assert_rows, look_into, wait_for_waiters, wait_until
+from tests.support import Call, assert_rows, look_into, num_blocked, wait_for_waiters, wait_until
 from tests.targets.ray.paths import connect_at_once
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
@@ -117,6 +117,18 @@ def test_gradients_without_a_sequence_are_counted_in_the_error(make, strike):
     acc.apply_grad([1], [[1.0]], local_step=None)
     strike(acc)
     assert error_of(acc.apply_grad, [1], [[1.0]], local_step=None).num_lost == 1
+
+
+@pytest.mark.one_case
+def test_lost_gradient_is_counted_if_its_apply_has_waited_for_a_take(make, strike):
+    acc, row = make(row=(1000,), max_bytes=12_000, on_full="block"), np.ones((1, 1000))
+    acc.apply_grad([0], row)
+    waiting = Call(acc.apply_grad, [1], row, local_step=None)
+    wait_until(lambda: num_blocked(acc) == 1, "the blocked apply")
+    assert acc.take_grad(1).indices.tolist() == [0]
+    assert waiting.result()
+    strike(acc)
+    assert error_of(acc.apply_grad, [1], row, local_step=None).num_lost == 1
 
 
 @pytest.mark.one_case

@@ -54,6 +54,8 @@ class ApplyReceipt(Struct, eq=False, gc=False):
     first_status: ApplyStatus | None = None
     _borrower: Callable[[], object] | None = None
     """A weak reference to the stored gradient that borrows the caller's array, or None if nothing was borrowed."""
+    _serial: int = 0
+    """The serial of the round that was open at that time. Only the process that hosts the accumulator knows it."""
 
     @property
     def lent(self) -> bool:
