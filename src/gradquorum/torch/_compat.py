@@ -13,6 +13,7 @@ import ctypes
 import inspect
 import operator
 import sys
+import weakref
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
@@ -20,7 +21,8 @@ from types import FunctionType
 from typing import IO, Any, NamedTuple, NoReturn, Protocol, TypeVar, cast
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor, UntypedStorage, nn
+from torch.multiprocessing.reductions import StorageWeakRef
 
 T = TypeVar("T", bound=Tensor)
 Hook = Callable[..., object]
@@ -102,6 +104,16 @@ _READS_USE_COUNT = not hasattr(torch._C, "_storage_Use_Count") and torch.__versi
 """PyTorch 2.6 without CUDA lacks `_storage_Use_Count`. We then read the count from the C++ storage object's memory."""
 SAVE_LEAKS = torch.__version__ < "2.10"
 """Whether `torch.save` leaves the storages that it saved in a reference cycle."""
+_storage_at = _function("UntypedStorage._new_with_weak_ptr", "sparsify, keyed tables and pools")
+
+
+def weak_storage(storage: UntypedStorage) -> Callable[[], UntypedStorage | None]:
+    """Return a function that returns the storage for as long as it exists, and then None."""
+    if not SAVE_LEAKS:
+        return weakref.ref(storage)
+    # Collecting that cycle clears Python's weak references to the storage, although its tensors keep it alive.
+    reference = StorageWeakRef(storage)
+    return lambda: _storage_at(reference.cdata)
 
 
 def num_users(tensor: Tensor) -> int:

@@ -2,6 +2,7 @@
 
 import copy
 import ctypes
+import gc
 import io
 import pickle
 
@@ -49,6 +50,20 @@ def test_kept_handle_reads_current_rows(compare, handle, of):
         return read(kept)
 
     assert ("its exp_avg" if of == "moment" else "data_ptr()") in " ".join(str(gqt.explain()).split())
+
+
+def test_address_still_reads_current_rows_after_a_save_and_a_collection(compare, monkeypatch):
+    monkeypatch.setattr("gradquorum.torch._compat.SAVE_LEAKS", True)
+
+    @compare
+    def program(run):
+        address = run.model.weight.data_ptr()
+        torch.save(run.model.state_dict(), io.BytesIO())
+        gc.collect()
+        run.train(defers=False)
+        return read_address(address)
+
+    assert "data_ptr()" in " ".join(str(gqt.explain()).split())
 
 
 def test_updates_are_deferred_again_once_the_storage_is_dropped(compare):

@@ -47,6 +47,17 @@ CHANGES = {
 }
 
 
+def test_kept_state_dict_expires_after_a_save_and_a_collection(monkeypatch):
+    monkeypatch.setattr("gradquorum.torch._compat.SAVE_LEAKS", True)
+    model, step = start()
+    best = model.state_dict()
+    keeping.saved(best)
+    gc.collect()
+    step()
+    with outdated():
+        keeping.saved(best)
+
+
 @pytest.mark.parametrize("change", CHANGES)
 @pytest.mark.parametrize("mode", [torch.enable_grad, torch.inference_mode])
 def test_kept_state_dict_raises_once_the_table_has_changed(change, mode):

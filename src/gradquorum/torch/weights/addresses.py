@@ -11,7 +11,8 @@ from torch import Tensor, UntypedStorage, nn
 
 from gradquorum.torch import _compat
 
-_given_out: weakref.WeakKeyDictionary[UntypedStorage, _Addresses] = weakref.WeakKeyDictionary()
+_given_out: dict[int, _Addresses] = {}
+"""The addresses by the `id` of their storage. An entry may outlive its storage."""
 _collected_for: weakref.WeakSet[UntypedStorage] = weakref.WeakSet()
 """The storages for which another garbage collection would be in vain."""
 
@@ -20,11 +21,28 @@ class _Addresses:
     """The results of `data_ptr` for one storage.
 
     Attributes:
+        storage: returns the storage, while it exists.
         num_alive: how many of them still exist.
         num_uncompared: how many were never compared or hashed. They may live on in C code, or in another number.
     """
 
-    num_alive = num_uncompared = 0
+    def __init__(self, storage: UntypedStorage) -> None:
+        self.storage = _compat.weak_storage(storage)
+        self.num_alive = self.num_uncompared = 0
+
+
+def _addresses_of(storage: UntypedStorage) -> _Addresses | None:
+    addresses = _given_out.get(id(storage))
+    return addresses if addresses is not None and addresses.storage() is storage else None
+
+
+def _track(storage: UntypedStorage) -> _Addresses:
+    """Return a new entry for a storage, and drop the entries whose storage is gone."""
+    for key, addresses in list(_given_out.items()):
+        if addresses.storage() is None:
+            _given_out.pop(key, None)
+    addresses = _given_out[id(storage)] = _Addresses(storage)
+    return addresses
 
 
 class _Address(int):
@@ -60,7 +78,8 @@ class _Address(int):
 def give_address(memory: Tensor, *, is_for_saving: bool = False) -> int:
     """Return and record a plain tensor's address. A saver's address counts only while it exists."""
     address = _Address(Tensor.data_ptr(memory))
-    address.addresses = _given_out.setdefault(memory.untyped_storage(), _Addresses())
+    storage = memory.untyped_storage()
+    address.addresses = _addresses_of(storage) or _track(storage)
     address.addresses.num_alive += 1
     address.addresses.num_uncompared += not is_for_saving
     address.is_compared = is_for_saving
@@ -77,7 +96,7 @@ def parameter_address(min_size: int, parameter: nn.Parameter) -> int:
 
 def is_handed_out(memory: Tensor) -> bool:
     """Return whether the program may have a plain tensor's storage or address."""
-    addresses = _given_out.get(memory.untyped_storage())
+    addresses = _addresses_of(memory.untyped_storage())
     return bool(addresses and (addresses.num_alive or addresses.num_uncompared)) or is_storage_kept(memory)
 
 
