@@ -87,6 +87,8 @@ def _check_has_values(usage: Usage) -> None:
     weight = usage.weight
     if type(weight) is ShardedTable:
         weight.raise_no_values("freeze")
+    if isinstance(weight, RayTable):
+        weight.check_loaded("freeze")
     if weight.is_meta:
         raise InvalidArgumentError(
             f"model: {usage.name}: this parameter is on the meta device and has no values; freeze the model while its "

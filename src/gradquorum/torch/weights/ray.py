@@ -30,6 +30,7 @@ class _Round(Protocol):
 
     pending: dict[str, RayTableGradient]
     """A placeholder for each gradient that is still on the shards, by table name."""
+    check_loaded: Callable[[str, str], None]
 
     def norm(self, name: str, order: float) -> float: ...
     def make_steps(self) -> None: ...
@@ -82,12 +83,18 @@ class RayTable(AbstractRemoteTable, TableWeight):
         with reporting_deaths():
             yield self.params
 
+    def check_loaded(self, operation: str) -> None:
+        """Raise if the table lacks the rows that an earlier pool has saved."""
+        if self.table_round is not None:
+            self.table_round.check_loaded(operation, self.member)
+
     def read_rows(self, ids: NDArray[np.int64], initialize_missing: bool) -> NDArray[Any]:
         if self.copies:
             self.copies.check_unwritten(self.member)
         return super().read_rows(ids, initialize_missing)
 
     def _find(self, ids: NDArray[np.int64], initialize_missing: bool) -> tuple[IdGroups, NDArray[Any]]:
+        self.check_loaded("lookup")
         if self.find_ahead is None or self.fetched is not None or not initialize_missing or not len(ids):
             return super()._find(ids, initialize_missing)
         groups, rows = self.find_ahead(self.member, ids)

@@ -1,5 +1,7 @@
 """A table on ``meta`` starts as the program initialized it, or training raises."""
 
+import copy
+
 import numpy as np
 import pytest
 
@@ -71,18 +73,49 @@ def test_next_pool_raises_until_it_has_loaded_the_rows_that_the_last_one_saved(t
         for _ in pool.backward(total, [ids]):
             optimizer.step()
 
+    def save():
+        gqt.save_checkpoint(tmp_path, model, optimizer)
+
     with open_pool() as pool:
         train(pool)
         saved = model(ids).detach()
-        gqt.save_checkpoint(tmp_path, model, optimizer)
+        save()
     with open_pool():
         pass
     with open_pool() as pool:
-        with pytest.raises(gq.InvalidArgumentError, match=f"left in the checkpoint '{tmp_path}"):
-            train(pool)
+        for use in train, lambda _: model(ids), lambda _: gqt.freeze(model), lambda _: save():
+            with pytest.raises(gq.InvalidArgumentError, match=f"left in the checkpoint '{tmp_path}"):
+                use(pool)
         gqt.load_checkpoint(tmp_path, model, optimizer)
         train(pool)
         torch.testing.assert_close(model(ids).detach(), saved - 0.5)
+
+
+def test_next_pool_accepts_a_state_dict_whose_rows_are_mostly_those_of_its_seed(tmp_path):
+    model, ids = torch.nn.Embedding(2000, 3, device="meta"), torch.tensor([1])
+    optimizer = torch.optim.SGD(model.parameters(), 0.5)
+
+    def open_pool():
+        return gqt.WorkerPool(model, 0, batches_per_step=1, target=Target(2), optimizer=optimizer, seed=0)
+
+    def train(pool):
+        for _ in pool.backward(total, [ids]):
+            optimizer.step()
+
+    with open_pool() as pool:
+        train(pool)
+        with pool.gathered():
+            state = copy.deepcopy(model.state_dict())
+        gqt.save_checkpoint(tmp_path, model, optimizer)
+    with open_pool() as pool:
+        with pool.gathered():
+            pass
+        with pytest.raises(gq.InvalidArgumentError, match="left in the checkpoint"):
+            train(pool)
+        with pool.gathered():
+            model.load_state_dict(state)
+        train(pool)
+        torch.testing.assert_close(model(ids).detach(), state["weight"][ids] - 0.5)
 
 
 def test_each_table_of_a_stack_gets_its_own_padding_row():

@@ -81,12 +81,12 @@ def checkpoint_of(module: nn.Module) -> str | None:
     return folder
 
 
-def unloaded_error(name: str, folder: str) -> InvalidArgumentError:
-    """Return the error for training a table anew, although an earlier pool has saved its rows."""
+def unloaded_error(operation: str, name: str, folder: str) -> InvalidArgumentError:
+    """Return the error for using a new table, although an earlier pool has saved its rows."""
     return InvalidArgumentError(
-        f"step: expected {name!r} to have the rows that its last pool left in the checkpoint {folder!r}, got a new "
-        "table. Call gq.torch.load_checkpoint in this pool, before the loop. To start over, create a new model. "
-        "Nothing has changed"
+        f"{operation}: expected {name!r} to have the rows that its last pool left in the checkpoint {folder!r}, got a "
+        "new table. First call gq.torch.load_checkpoint in this pool. To start over, create a new model. Nothing has "
+        "changed"
     )
 
 

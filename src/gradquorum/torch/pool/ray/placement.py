@@ -97,6 +97,7 @@ class RayPlacement(AbstractPlacement):
                 self._parcels[key] = Parcel(bundle.read())
         if self._tables is None:
             return 0
+        self._tables.check_all_loaded("backward")
         step = self._tables.round.begin()
         self._parcels[_STAMP] = Parcel(encode(self._tables.round.stamp))
         return step

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, cast
 
 from gradquorum.api.groups import AccumulatorGroup
@@ -30,6 +30,7 @@ class TableRound:
         stamp: the id of the last update. Workers wait for that update to finish before they read rows.
         has_updated: whether the shards have applied any update.
         pending: the gradients in the round that have no update request yet and were not dropped, by table name.
+        check_loaded: raises if an operation would use a table that the program has yet to load.
     """
 
     def __init__(self, group: AccumulatorGroup, params: Parameters, weights: Mapping[str, Any]) -> None:
@@ -37,6 +38,7 @@ class TableRound:
         self.pending: dict[str, RayTableGradient] = {}
         self.stamp = (0, 0)
         self.has_updated = False
+        self.check_loaded: Callable[[str, str], None] = lambda operation, name: None
         self._group, self._weights = group, weights
         self._step = 0
         """The accumulator's step. It never decreases, so a gradient from an earlier round is always stale."""

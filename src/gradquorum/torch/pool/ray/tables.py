@@ -56,6 +56,7 @@ from gradquorum.torch.weights.swapping import replace_table
 
 _KEY_BYTES = 64
 """About how much memory a keyed table's index needs for each id."""
+_HOW_TO_INITIALIZE = "write its rows with pool.parameters.assign before the loop"
 
 
 class MovedTable(NamedTuple):
@@ -182,6 +183,7 @@ class RayTables:
                 if name in self._uninitialized or name in self._unloaded
             }
             self._scatter(list(tables))
+            self.round.check_loaded = self._check_loaded
             self.round.store.on_change = functools.partial(_expire, self._copies)
             for optimizer in {table.optimizer for table in tables.values()} - {None}:
                 stack.enter_context(optimizer.register_step_pre_hook(self._step))
@@ -218,7 +220,7 @@ class RayTables:
         try:
             for weight in staying:
                 weight.passes_for_meta = True
-            if self.round.store.saved_in is not None:
+            if self.round.store.saved_in is not None or self._unloaded:
                 saved = {name: checksum_of(self.weights[name]) for name in coming if self._is_from_meta(name)}
             self._check_no_lost_writes()
             yield
@@ -228,6 +230,7 @@ class RayTables:
                     weight.passes_for_meta = False
                 if any(checksum_of(self.weights[name]) != saved[name] for name in saved):
                     self.round.store.saved_in = None
+                    self._unloaded.clear()  # Most rows of a loaded `state_dict` may equal those of the same seed.
                 self._scatter(coming)
                 self._is_gathered = was_gathered
 
@@ -313,7 +316,7 @@ class RayTables:
                     torch.nn.init.zeros_(empty)
             _replace_weight(table, empty, table.kind, table.meta_state)
             for module in table.modules:
-                guard_released(name, module, self.round.store.saved_in or self._unloaded.get(name))
+                guard_released(name, module, self.round.store.saved_in or checkpoint_of(module))
         self._is_closed = True
         with contextlib.suppress(UnavailableError, ClosedError):
             self._closing.close()
@@ -324,17 +327,28 @@ class RayTables:
         """Have the shards update an optimizer's tables. This hook runs before `optimizer.step()`."""
         for name in sorted(self._uninitialized):
             if self._is_new(name):
-                raise lost_initializer_error(name, "write its rows with pool.parameters.assign before the loop")
+                raise lost_initializer_error(name, _HOW_TO_INITIALIZE)
             self._uninitialized.remove(name)
-        for name, folder in list(self._unloaded.items()):
-            if self._is_new(name):
-                raise unloaded_error(name, folder)
-            del self._unloaded[name]
+        self.check_all_loaded("step")
         own = [name for name in self._on_shards() if self._tables[name].optimizer is optimizer]
         groups = {name: group_of(optimizer, self.weights[name]) for name in own}
         # The update may have to wait for another optimizer, but the program sees it from now on.
         _expire(self._copies, [name for name in own if self._copies[name] and self.weights[name].grad is not None])
         self.round.step({name: row_optimizer(name, optimizer, group) for name, group in groups.items() if group})
+
+    def check_all_loaded(self, operation: str) -> None:
+        """Raise if the program has yet to load any table that an earlier pool has saved."""
+        for name in self._tables:
+            self._check_loaded(operation, name)
+
+    def _check_loaded(self, operation: str, name: str) -> None:
+        """Raise if a table was drawn anew, although an earlier pool has saved its rows."""
+        if (folder := self._unloaded.get(name)) is not None:
+            if self._is_new(name):
+                if name in self._uninitialized:  # The program wants to start over.
+                    raise lost_initializer_error(name, _HOW_TO_INITIALIZE)
+                raise unloaded_error(operation, name, folder)
+            self._unloaded.pop(name, None)  # Several threads may look up rows.
 
     def _is_new(self, name: str) -> bool:
         """Return whether the program has neither loaded nor assigned a table that was on ``meta``."""
