@@ -111,7 +111,7 @@ class SessionReplica(AbstractReplica):
         # Spare tokens are no cure for the last batches of several threads, because stale gradients use them up.
         return Diagnosis(
             f"The round has {count} of {quorum} gradients. The other replicas must run as threads of this session. If "
-            "there are fewer replicas, pass their number as total_num_replicas. If they run in turn, pass "
+            "there are more or fewer, pass their number as total_num_replicas. If they run in turn, pass "
             f"num_tokens={quorum} to the chief's hook or to get_init_tokens_op. If the last batches do not fill a "
             f"round, make the number of batches a multiple of {quorum}.",
             is_urgent,
