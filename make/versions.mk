@@ -47,6 +47,7 @@ soak-keras-oldest soak-keras-stock: soak-%:
 
 # These tests are about threads, signals, processes and our own tools, which no version of NumPy or another dependency affects.
 SAME_ON_LOWER_BOUNDS := $(addprefix tests/,benchmarks race soak stress systems typing test_interpreters.py test_latest.py test_tiers.py) \
+                        $(call test_files,install,native_module windows_advice) \
                         $(call test_files,core,available_memory commits gil held_signals helper_threads many_workers) \
                         $(call test_files,contract,close delivery fork futures logging quorum_order shared_name \
                           signals_and_finalizers sync_replicas_endings sync_replicas_workers) \
@@ -74,8 +75,10 @@ test-estimator: $(ESTIMATOR)/.group-test
 	$(CONFINED) $(ESTIMATOR)/bin/python $(PYTEST) --tier ci --require-all $(ESTIMATOR_TESTS) -m "not ray" $(PYTEST_ARGS)
 	$(PASSED)
 
+NEEDS_NUMPY_2 := tests/contract/test_limits.py::test_gradient_with_too_many_dimensions_is_refused
+
 soak-estimator: $(ESTIMATOR)/.group-test
-	$(call run_tests,$(ESTIMATOR)/bin/python,--require-all $(PLAIN_TESTS) \
+	$(call run_tests,$(ESTIMATOR)/bin/python,--require-all $(PLAIN_TESTS) --deselect=$(NEEDS_NUMPY_2) \
 	  $(addprefix --ignore=,$(SAME_ON_LOWER_BOUNDS) $(LOWER_BOUND_TESTS)))
 	$(CONFINED) $(ESTIMATOR)/bin/python $(PYTEST) --tier ci -rfEs tests/tensorflow tests/parity $(ESTIMATOR_TESTS:%=--ignore=%) \
 	  -m "not ray" $(PYTEST_ARGS)
