@@ -131,7 +131,8 @@ def test_example_gives_the_same_result_under_gradquorum_run(num_steps, least):
     example = ROOT / "examples" / "plain_wordnet.py"
     assert "gradquorum" not in example.read_text()
     program = example, f"--steps={num_steps}", f"--data={WORDNET}"
-    plain, ours = run_python(*program, preload=TORCH), finish(*RUN, *program, preload=TORCH)
+    # After the fork server's imports, Triton lists its own leaks at exit, below the report that the manual shows.
+    plain, ours = run_python(*program, preload=TORCH), finish(*RUN, *program)
     expected, share = (float(re.search(r"([\d.]+)%", done.stdout)[1]) for done in (plain, ours))
     assert least < share == pytest.approx(expected, abs=0.02)
     assert ours.stderr.count("sparse updates") == 2
