@@ -3,7 +3,6 @@
 import copy
 import io
 import pickle
-import weakref
 
 import numpy as np
 import pytest
@@ -337,9 +336,9 @@ def test_writing_to_a_state_dict_raises_unless_it_is_then_loaded(mode):
             rows = table.state_dict()["weight"]
             use()
             rows.copy_(rows / 2)
-        memory = weakref.ref(rows.untyped_storage())
+        memory = torch.multiprocessing.reductions.StorageWeakRef(rows.untyped_storage())
         del rows
-        assert memory() is None
+        assert memory.expired()
         with pytest.raises(gq.InvalidArgumentError, match="is a copy"):
             use()
     state = table.state_dict()
