@@ -42,7 +42,7 @@ def test_latest_group_has_the_pinned_packages_without_version_pins():
     def names(*chosen):
         return {Requirement(one).name for group in chosen for one in groups[group] if isinstance(one, str)}
 
-    pinned = names("torch", "ray", "frameworks", "tutorial", "models")
+    pinned = names("torch", "tensorflow", "ray", "frameworks", "tutorial", "models")
     # jax and tensorflow cover the first two. The cap on NumPy comes from the extra `keras`.
     assert pinned - names("latest", "test") == {"jaxlib", "tensorflow-cpu", "numpy"}
     assert not any(Requirement(one).specifier for one in groups["latest"])
