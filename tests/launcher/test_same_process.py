@@ -140,6 +140,25 @@ def test_signal_to_the_command_reaches_the_program(python, name):
         assert process.wait(TIMEOUT) == number
 
 
+LATE_SIGNAL = """
+import _thread, os, signal, sys, threading, time
+from gradquorum.core.system.children import wait_for
+
+def signal_once_started():
+    while not os.path.exists("started"):
+        time.sleep(0.01)
+    _thread.interrupt_main(signal.SIGTERM)  # This interrupts no system call.
+
+threading.Thread(target=signal_once_started).start()
+print(wait_for([sys.executable, "-c", "import time; open('started', 'w'); time.sleep(20)"], dict(os.environ)))
+"""
+
+
+@pytest.mark.posix
+def test_signal_that_arrives_just_before_the_wait_is_forwarded():
+    assert finish(*PYTHON, "-c", LATE_SIGNAL).stdout == f"{-signal.SIGTERM}\n"
+
+
 def test_program_succeeds_although_stderr_is_a_broken_pipe():
     with subprocess.Popen([*RUN, "-c", "input()"], stdin=subprocess.PIPE, stderr=subprocess.PIPE) as process:
         process.stderr.close()

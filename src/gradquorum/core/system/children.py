@@ -16,6 +16,7 @@ from gradquorum.core.system.limits import forbid_core_dumps
 from gradquorum.core.system.support import is_windows
 
 _FORWARDED = "SIGINT SIGQUIT SIGBREAK SIGTERM SIGHUP SIGUSR1 SIGUSR2 SIGALRM SIGABRT SIGWINCH"
+_SIGNAL_POLL_SECONDS = 0.5
 
 _OBSERVER = """
 import os, signal
@@ -56,7 +57,10 @@ def wait_for(command: list[str], environment: dict[str, str]) -> int:
         for early in early_signals:
             unless_sent_to_group(early)  # This clears the signal in the observer.
             os.kill(child.pid, early)
-        return child.wait()
+        # A signal that arrives just before CPython blocks does not interrupt the wait, so wake up periodically.
+        while True:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                return child.wait(_SIGNAL_POLL_SECONDS)
 
 
 @contextlib.contextmanager
