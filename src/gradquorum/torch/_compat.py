@@ -111,7 +111,7 @@ def weak_storage(storage: UntypedStorage) -> Callable[[], UntypedStorage | None]
     """Return a function that returns the storage for as long as it exists, and then None."""
     if not SAVE_LEAKS:
         return weakref.ref(storage)
-    # Collecting that cycle clears Python's weak references to the storage, although its tensors keep it alive.
+    # Collecting the cycle that `torch.save` leaves clears Python's weak references, although the storage lives on.
     reference = StorageWeakRef(storage)
     return lambda: _storage_at(reference.cdata)
 

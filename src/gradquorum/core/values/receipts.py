@@ -55,7 +55,7 @@ class ApplyReceipt(Struct, eq=False, gc=False):
     _borrower: Callable[[], object] | None = None
     """A weak reference to the stored gradient that borrows the caller's array, or None if nothing was borrowed."""
     _serial: int = 0
-    """The serial of the round that was open at that time. Only the process that hosts the accumulator knows it."""
+    """The serial of the round that was open when the gradient arrived. It is valid only where the state lives."""
 
     @property
     def lent(self) -> bool:
