@@ -25,6 +25,7 @@ TIERS = QUICK, CI, SOAK = ("quick", "ci", "soak")
 DEFAULT_ENGINE = available_engines()[-1]
 FRAMEWORK_FOLDERS = [Path(__file__).with_name(name) for name in ("jax", "keras", "tensorflow", "torch")]
 
+GPU_FOLDER = Path(__file__).with_name("gpu")
 TORCH_FOLDER = Path(__file__).with_name("torch")
 QUICK_TORCH_FILES = {
     TORCH_FOLDER / "nn/test_fuse.py",
@@ -127,6 +128,8 @@ def pytest_addoption(parser):
 
 def pytest_ignore_collect(collection_path, config):
     """Keep the quick tier from importing PyTorch's other tests, which may need more libraries."""
+    if collection_path == GPU_FOLDER:  # It runs only if it is named; see its conftest.py.
+        return True
     is_of_torch = collection_path.is_file() and collection_path.is_relative_to(TORCH_FOLDER)
     if config.getoption("tier") == QUICK and is_of_torch and collection_path not in QUICK_TORCH_FILES:
         return True

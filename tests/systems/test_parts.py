@@ -41,7 +41,8 @@ def other_system(request, monkeypatch, tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("package", ["gradquorum", pytest.param("gradquorum.torch", marks=pytest.mark.frameworks)])
 def test_every_module_and_public_name_imports_without_unix_apis(package):
-    names = [name for name in modules_below(package) if not name.startswith("gradquorum.targets.ray.")]
+    need_libraries = "gradquorum.targets.ray.", "gradquorum.core.gpu."
+    names = [name for name in modules_below(package) if not name.startswith(need_libraries)]
     code = (
         "import importlib, tests.systems.pretending as pretending\n"
         "import asyncio, click, prometheus_client, rich.console\n"

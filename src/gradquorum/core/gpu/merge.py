@@ -1,0 +1,165 @@
+"""Summing rows by id: one stable sort of the ids, and then each row is read once.
+
+The sums are those of `core/engine/interface.py`, bit for bit, unless one block has an id more than 32 times. That id's
+rows in that block are summed as a fixed tree.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+import struct
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import torch
+
+from gradquorum.core.gpu import merge_kernels as kernels
+from gradquorum.core.gpu.launch import ALIGNMENT, Constant, num_tiles
+from gradquorum.core.gpu.streams import acquire_mailbox, current_stream
+
+ANY_ID = -1
+"""The `num_rows` of a keyed table, in which negative ids are valid too."""
+BY_COUNT = -1.0
+"""The divisor that stands for each id's count."""
+
+_MAX_INT32, _MAX_INT64 = 2**31 - 1, 2**63 - 1
+_ENTRY = struct.Struct("6qd")
+_TILE, _MAX_SPANS = kernels.TILE.value, kernels.MAX_SPANS.value
+_GATHERING_PROGRAMS = 512
+_REPEATS_TILE = 4096, 32
+_SEGMENTS_TILE = 2048, 256
+"""The elements that a program of `sum_segments` holds, and the most columns among them."""
+
+
+class Rows(NamedTuple):
+    """One block of a merge, which is not empty. Its tensors are contiguous, and its rows are aligned."""
+
+    ids: torch.Tensor
+    """int64 `[n]`, in any order."""
+    rows: torch.Tensor
+    """`[n, *row]`, in the gradients' dtype. If the ids are unique, they may have the accumulate dtype instead."""
+    counts: torch.Tensor | None = None
+    """For a sum of gradients, how many of them had each id: int64 `[n]`. The ids are then unique."""
+    weight: float = 1.0
+    """The factor of the rows in a weighted merge. It is applied after the repeats are summed."""
+
+
+class Merge:
+    """The sum of some blocks, in two stages. The constructor sorts the ids, and waits once for the number of sums."""
+
+    def __init__(self, blocks: Sequence[Rows], num_rows: int) -> None:
+        """Sort the blocks' ids. Those outside a table of `num_rows` rows are dropped."""
+        self._blocks = blocks  # The workspace has only their addresses.
+        self._device = device = blocks[0].ids.device
+        self._row_shape = blocks[0].rows.shape[1:]
+        self._width = math.prod(self._row_shape)
+        table, n, longest = self._table()
+        if n > _MAX_INT32:
+            raise MemoryError(f"a GPU sorts at most {_MAX_INT32} ids at once, got {n}")
+        self._n = n
+        self._work = work = torch.empty(kernels.workspace_size(n, len(blocks)), dtype=torch.int64, device=device)
+        # The time of a radix sort is proportional to the width of its keys.
+        keys = torch.empty(n, dtype=torch.int32 if 0 <= num_rows <= _MAX_INT32 else torch.int64, device=device)
+
+        lowest, highest = id_range(num_rows)
+        mailbox = acquire_mailbox(device, len(table) // 8)
+        mailbox.array.data.cast("B")[: len(table)] = table
+        programs = min(num_tiles(longest, _TILE), num_tiles(_GATHERING_PROGRAMS, len(blocks)))
+        kernels.gather_keys(device, (len(blocks), programs), mailbox.tensor, work, keys, n, lowest, highest)
+        keys, self._order = keys.sort(stable=True)
+        span = num_tiles(n, _TILE * _MAX_SPANS) * _TILE
+        grid, arguments = (num_tiles(n, span), 1), (keys, self._order, work, n, len(blocks), lowest, span)
+        kernels.count_segments(device, grid, *arguments)
+        kernels.index_segments(device, grid, *arguments, mailbox.tensor)
+        current_stream(device).wait()
+        self._num_ids, self._num_long, self._num_short = mailbox.array[:3].tolist()
+        mailbox.release()
+
+    def _table(self) -> tuple[bytes, int, int]:
+        """Return the kernels' table of the blocks, the number of all rows, and that of the longest block."""
+        entries, first, longest = [], 0, 0
+        for ids, rows, counts, weight in self._blocks:
+            length, row_bytes = ids.numel(), self._width * rows.itemsize
+            ids_at, rows_at = ids.data_ptr() - 8 * first, rows.data_ptr() - row_bytes * first
+            counts_at = 0 if counts is None else counts.data_ptr() - 8 * first
+            entries.append(_ENTRY.pack(ids_at, rows_at, counts_at, first, first + length, row_bytes, weight))
+            first, longest = first + length, max(longest, length)
+        return b"".join(entries), first, longest
+
+    def new_ids(self) -> torch.Tensor:
+        """Allocate an int64 vector with one element for each sum."""
+        return torch.empty(self._num_ids, dtype=torch.int64, device=self._device)
+
+    def sums(
+        self,
+        dtype: torch.dtype,
+        accumulate: torch.dtype,
+        result: torch.dtype,
+        *,
+        divisor: float = 1.0,
+        is_weighted: bool = False,
+        counts: torch.Tensor | None = None,
+    ) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return the ascending distinct ids, and their sums in the dtype `result`. This does not wait.
+
+        Args:
+            dtype: the gradients' dtype.
+            accumulate: the dtype in which to sum.
+            result: the dtype to which each quotient is rounded.
+            divisor: what the sums are divided by, or `BY_COUNT`.
+            is_weighted: whether the blocks' weights apply.
+            counts: a result of `new_ids`, which gets the number of gradients that had each id.
+        """
+        device, work, n, num_ids = self._device, self._work, self._n, self._num_ids
+        num_long, num_partials = self._num_long, self._num_long + self._num_short
+        partials = torch.empty(num_partials * self._width, dtype=accumulate, device=device)
+        lanes, num_pieces, constants = _tiling(dtype, self._width, *_REPEATS_TILE)
+        grid = (num_long + num_tiles(self._num_short, lanes)) * num_pieces, 1
+        kernels.sum_repeats(device, grid, self._order, work, n, partials, num_long, num_partials, **constants)
+
+        ids, rows = self.new_ids(), torch.empty((num_ids, *self._row_shape), dtype=result, device=device)
+        lanes, num_pieces, constants = _tiling(dtype, self._width, *_SEGMENTS_TILE)
+        arguments = work, n, partials, ids, rows, counts, num_ids, divisor
+        grid = num_tiles(num_ids, lanes) * num_pieces, 1
+        kernels.sum_segments(device, grid, *arguments, IS_WEIGHTED=is_weighted, **constants)
+        return ids, rows
+
+
+@functools.cache
+def _tiling(dtype: torch.dtype, width: int, size: int, max_columns: int) -> tuple[int, int, dict[str, Constant]]:
+    """Return the number of a tile's lanes, the number of tiles across a row, and a summing kernel's constants."""
+    columns = min(1 << max(width - 1, 0).bit_length(), max_columns)
+    lanes = min(size // columns, 256)
+    alignment = math.gcd(width * dtype.itemsize, ALIGNMENT)
+    constants: dict[str, Constant] = {"DTYPE": dtype, "WIDTH": width, "ALIGNMENT": alignment}
+    return lanes, max(num_tiles(width, columns), 1), {**constants, "LANES": lanes, "COLUMNS": columns}
+
+
+def id_range(num_rows: int) -> tuple[int, int]:
+    """Return the lowest and the highest id of a table."""
+    return (-_MAX_INT64 - 1, _MAX_INT64) if num_rows == ANY_ID else (0, num_rows - 1)
+
+
+def aligned(tensor: torch.Tensor) -> torch.Tensor:
+    """Return a tensor's values in contiguous, aligned memory. Copy them only if necessary."""
+    if tensor.is_contiguous() and not tensor.data_ptr() % ALIGNMENT and not tensor.is_neg():
+        return tensor
+    return tensor.clone(memory_format=torch.contiguous_format)
+
+
+def sum_rows(ids: torch.Tensor, rows: torch.Tensor, num_rows: int = _MAX_INT64) -> tuple[torch.Tensor, torch.Tensor]:
+    """Sum the rows of each id. The host waits once, for the number of distinct ids.
+
+    Args:
+        ids: integers `[n]`. A negative id is dropped with its row, and so is an id of `num_rows` or more.
+        rows: float32 or float64 `[n, *row]`, on the same device, with any strides.
+        num_rows: the table's number of rows. Below 2**31, the sort takes half the time.
+
+    Returns:
+        New tensors: the distinct ids in ascending order, int64 `[r]`, and their sums, `[r, *row]`.
+    """
+    if not ids.numel():
+        return ids.new_empty(0, dtype=torch.int64), rows.new_empty(rows.shape)
+    block = Rows(ids.long().contiguous(), aligned(rows))
+    return Merge([block], num_rows).sums(rows.dtype, rows.dtype, rows.dtype)

@@ -1,0 +1,71 @@
+"""CUDA streams, and mailboxes, through which the host and a kernel exchange a few numbers without a copy."""
+
+from __future__ import annotations
+
+import collections
+
+import torch
+from triton.runtime import driver
+
+
+class Stream:
+    """A CUDA stream. Get one from `current_stream`, and compare by identity. A simulated GPU has one, always idle."""
+
+    __slots__ = ("cuda", "device")
+
+    def __init__(self, device: torch.device) -> None:
+        self.device = device
+        self.cuda = None if device.index is None else torch.cuda.current_stream(device)
+
+    def wait(self) -> None:
+        """Block until the device has done all work on this stream."""
+        if self.cuda is not None:
+            self.cuda.synchronize()
+
+
+_streams: dict[tuple[int, int] | None, Stream] = {}
+
+
+def current_stream(device: torch.device) -> Stream:
+    """Return this thread's stream on a tensor's device. This is much faster than `torch.cuda.current_stream`."""
+    index = device.index
+    key = None if index is None else (index, driver.active.get_current_stream(index))
+    return _streams.get(key) or _streams.setdefault(key, Stream(device))
+
+
+class Mailbox:
+    """Pinned host memory, which kernels read and write in place.
+
+    Call `release` only after waiting for those kernels. An interrupted call never does so, and its kernels may still be
+    queued. Its mailbox is therefore neither reused nor freed.
+
+    Attributes:
+        tensor: the memory as int64, to pass to a kernel.
+        array: the same memory, for the host.
+    """
+
+    __slots__ = ("_idle", "array", "tensor")
+
+    def __init__(self, size: int, is_pinned: bool, idle: list[Mailbox]) -> None:
+        self.tensor = torch.empty(size, dtype=torch.int64, device="cpu", pin_memory=is_pinned)
+        self.array = self.tensor.numpy()
+        self._idle = idle
+        _mailboxes.append(self)
+
+    def release(self) -> None:
+        """Let another call use this mailbox."""
+        self._idle.append(self)
+
+
+_mailboxes: list[Mailbox] = []
+_idle_by_size: collections.defaultdict[int, list[Mailbox]] = collections.defaultdict(list)
+
+
+def acquire_mailbox(device: torch.device, size: int) -> Mailbox:
+    """Return a mailbox with at least `size` elements, of any content."""
+    size = 1 << (size - 1).bit_length()
+    idle = _idle_by_size[size]
+    try:
+        return idle.pop()
+    except IndexError:
+        return Mailbox(size, device.index is not None, idle)

@@ -1,0 +1,48 @@
+"""The tests of the code for GPUs. They run on a GPU if there is one, and otherwise in Triton's interpreter.
+
+In the interpreter, the CPU stands in for the GPU: `gpu.is_gpu` then accepts CPU tensors, also in child processes. That
+affects the whole process, so pytest collects this folder only if it is named, and it must be named alone.
+"""
+
+import os
+
+import pytest
+import torch
+
+from gradquorum.core import gpu
+
+HAS_GPU = torch.cuda.is_available()
+if not HAS_GPU:
+    os.environ.update(TRITON_INTERPRET="1", GRADQUORUM_SIMULATE_GPU="1")  # Triton reads this when it is imported.
+    gpu.is_simulated = True
+
+
+def pytest_collection_modifyitems(config, items):
+    """Deselect what needs a real GPU, because CI counts a skipped test as failed."""
+    if not HAS_GPU:
+        config.hook.pytest_deselected(items=[case for case in items if case.get_closest_marker("cuda")])
+        items[:] = [case for case in items if not case.get_closest_marker("cuda")]
+
+
+@pytest.fixture(scope="session")
+def device():
+    """Return the GPU, or the CPU that stands in for it."""
+    return torch.device("cuda", 0) if HAS_GPU else torch.device("cpu")
+
+
+@pytest.fixture(autouse=True)
+def _poisoned_memory(monkeypatch):
+    """Fill new tensors with NaN or a huge integer, so that a kernel cannot rely on what it has not written."""
+
+    def poisoning(allocate):
+        def poisoned(*args, **kwargs):
+            tensor = allocate(*args, **kwargs)
+            if type(tensor) is torch.Tensor and tensor.layout is torch.strided and tensor.dtype is not torch.bool:
+                is_integer = not (tensor.is_floating_point() or tensor.is_complex())
+                tensor.data.fill_(torch.iinfo(tensor.dtype).max // 3 if is_integer else torch.nan)
+            return tensor
+
+        return poisoned
+
+    for owner, name in (torch, "empty"), (torch, "empty_like"), (torch.Tensor, "new_empty"):
+        monkeypatch.setattr(owner, name, poisoning(getattr(owner, name)))
