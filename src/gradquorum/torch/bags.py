@@ -17,7 +17,8 @@ from numpy.typing import NDArray
 from gradquorum.core.engine import engine_name, get_engine
 from gradquorum.core.engine.records import IdGroups
 from gradquorum.core.inputs.frameworks import with_memory
-from gradquorum.torch.tensors import SUPPORTED_DTYPES, as_sparse, for_numpy, not_compiled, take_saved
+from gradquorum.torch.kernels import kernels_for
+from gradquorum.torch.tensors import as_sparse, for_numpy, not_compiled, take_saved
 
 
 class Bags(NamedTuple):
@@ -94,17 +95,17 @@ class _Sum(torch.autograd.Function):
 
 def coalesced(grad: Any) -> Any:
     """Return `grad.coalesce()`, computed faster. Sorting is skipped if the ids are already ascending and unique."""
-    is_supported = grad.is_cpu and grad.dtype in SUPPORTED_DTYPES and grad.ndim == 2 and grad.sparse_dim() == 1
-    if grad.is_coalesced() or grad.requires_grad or not is_supported or engine_name != "native":
+    kernels = kernels_for(grad) if grad.ndim == 2 and grad.sparse_dim() == 1 else None
+    if grad.is_coalesced() or grad.requires_grad or kernels is None or engine_name != "native":
         return grad.coalesce()
     grad = for_numpy(grad)
-    ids, rows = np.ascontiguousarray(grad._indices().numpy()[0]), grad._values()
-    if (ids[1:] > ids[:-1]).all():
-        return as_sparse(ids, rows, grad.shape)
-    return as_sparse(*merged(ids, rows), grad.shape)
+    ids, rows = grad._indices()[0].contiguous(), grad._values()
+    if not are_merged(ids):
+        ids, rows = kernels.merge_rows(ids, rows)
+    return as_sparse(ids, rows, grad.shape)
 
 
-def merged(ids: NDArray[np.int64], rows: torch.Tensor) -> tuple[NDArray[np.int64], torch.Tensor]:
-    """Return the unique ids in ascending order, and a new tensor with the sum of each id's rows."""
-    distinct, sums = get_engine().merge_rows(ids, with_memory(rows).numpy(force=True), torch.get_num_threads())
-    return distinct, torch.from_numpy(sums)
+def are_merged(ids: torch.Tensor) -> bool:
+    """Return whether ids are ascending and unique."""
+    array = ids.numpy()
+    return bool((array[1:] > array[:-1]).all())

@@ -14,7 +14,6 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 import torch.distributed as dist
-from numpy.typing import NDArray
 from torch import Tensor
 
 from gradquorum.core.system.forks import at_fork
@@ -143,11 +142,11 @@ class TableLog:
         self._counts = _Counts(0)
         self._num_distinct = 0
 
-    def count_rows(self, shape: tuple[int, ...], ids: NDArray[np.int64] | Tensor, *, may_repeat: bool = False) -> None:
+    def count_rows(self, shape: tuple[int, ...], ids: Tensor, *, may_repeat: bool = False) -> None:
         """Count an update of the rows with these ids. An update of more than half of all rows counts as full."""
         counts = self._tick(shape)
         if not may_repeat:
-            self._num_distinct = len(ids)
+            self._num_distinct = ids.numel()
         elif not (counts.num_sparse + counts.num_fused) % _SAMPLED_STEPS:
             ascending = np.sort(np.asarray(ids), axis=None)  # This is many times faster than `np.unique`.
             self._num_distinct = len(ascending) - int(np.count_nonzero(ascending[1:] == ascending[:-1]))

@@ -57,14 +57,14 @@ def with_huge_pages(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def as_sparse(
-    ids: NDArray[np.int64], rows: torch.Tensor, shape: tuple[int, ...], *, is_coalesced: bool = True
+    ids: NDArray[np.int64] | torch.Tensor, rows: torch.Tensor, shape: tuple[int, ...], *, is_coalesced: bool = True
 ) -> torch.Tensor:
     """Wrap ids and rows as a sparse tensor, without a copy. With `is_coalesced`, ids must be ascending and unique."""
-    indices = torch.from_numpy(ids[None])
-    if not len(ids):  # See `for_numpy`.
+    indices = ids[None] if isinstance(ids, torch.Tensor) else torch.from_numpy(ids[None])
+    if not indices.numel():  # See `for_numpy`.
         indices, rows = indices.clone(), rows.clone()
     return torch.sparse_coo_tensor(
-        indices, rows, shape, device="cpu", is_coalesced=is_coalesced, check_invariants=False
+        indices, rows, shape, device=indices.device, is_coalesced=is_coalesced, check_invariants=False
     )
 
 

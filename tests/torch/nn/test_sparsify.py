@@ -148,7 +148,7 @@ def test_row_optimizers_skip_rows_only_if_the_result_is_unchanged(name, options,
     ],
 )
 def test_error_stays_small_over_3000_steps_with_gradients_from_1_to_1e_minus_10(monkeypatch, cycles, options):
-    monkeypatch.setattr("gradquorum.torch.weights.deferred._MIN_STEPS", 1024)  # Act like a large table.
+    monkeypatch.setattr("gradquorum.torch.kernels.interface._MIN_STEPS", 1024)  # Act like a large table.
     longest = []
 
     def moves(optim, dtype):
@@ -165,7 +165,7 @@ def test_error_stays_small_over_3000_steps_with_gradients_from_1_to_1e_minus_10(
             if schedule:
                 schedule.step()
             if optim is gqt.optim and is_deferring(table.weight):
-                longest.append(table.weight.deferred.backlog.num_steps)
+                longest.append(table.weight.deferred.table.num_steps)
         return (table.weight.detach() - first).double()
 
     right = moves(torch.optim, torch.float64)
@@ -309,7 +309,7 @@ def test_backlog_uses_at_most_8_bytes_per_row_and_memory_does_not_grow():
     finally:
         tracemalloc.stop()
     assert sizes[1] - sizes[0] < 10_000
-    assert sum(array.nbytes for array in model.table.weight.deferred.backlog) <= 8 * 9000
+    assert sum(array.nbytes for array in model.table.weight.deferred.table.backlog) <= 8 * 9000
     assert model.table.weight.grad.content.dense is None
 
 

@@ -299,8 +299,8 @@ def snapshot(thing):
 
 def is_deferring(weight):
     """Return whether any row currently has a deferred update."""
-    backlog = weight.deferred.backlog
-    return backlog is not None and bool(backlog.last.min() < backlog.num_steps)
+    table = weight.deferred.table
+    return table is not None and bool(table.backlog.last.min() < table.num_steps)
 
 
 class Run:

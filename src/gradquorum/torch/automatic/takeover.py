@@ -214,7 +214,7 @@ def _why_not_sparse(stepper: AbstractStepper, group: Group, weight: SparsifiedWe
     """Return why sparsifying the table saved no work in this step, or None if it did save work."""
     grad = weight.grad
     if has_rows(grad):  # The gradient is still stored as ids and rows.
-        return TOUCHES_MOST if 2 * len(grad.ids) > len(grad) else None
+        return TOUCHES_MOST if 2 * len(grad.rows) > len(grad) else None
     if grad is None or grad.is_sparse:
         return None
     is_plain_adam = isinstance(stepper, AdamStepper) and not (group["weight_decay"] and stepper.decouples_decay(group))

@@ -57,11 +57,11 @@ class Stack:
     def split(self, mean: SparseGradient) -> list[Rows]:
         """Return the rows of each table, with its own ids."""
         if len(self.tables) == 1:
-            return [Rows(mean.indices, torch.from_numpy(mean.values))]
+            return [Rows(torch.from_numpy(mean.indices), torch.from_numpy(mean.values))]
         bounds = mean.indices.searchsorted(self._starts)
         ids = mean.indices - self._starts[:-1].repeat(bounds[1:] - bounds[:-1])
         pairs = itertools.pairwise(bounds.tolist())
-        return [Rows(ids[start:end], torch.from_numpy(mean.values[start:end])) for start, end in pairs]
+        return [Rows(*map(torch.from_numpy, (ids[start:end], mean.values[start:end]))) for start, end in pairs]
 
 
 def stacks_of(tables: Sequence[Table]) -> list[Stack]:
@@ -108,7 +108,7 @@ class Message:
         for stack, (ids, rows) in zip(self._stacks, self.parts.values(), strict=True):
             sent = [one for index in stack.indices if self.counts[index] and isinstance(one := gradients[index], Rows)]
             if sent:
-                np.concatenate([one.ids for one in sent], out=ids)
+                np.concatenate([one.ids.numpy() for one in sent], out=ids)
                 np.concatenate([one.values.numpy(force=True) for one in sent], out=rows)
 
     def stacked(self) -> dict[str, tuple[Ints, Floats]]:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import enum
 from collections.abc import Collection
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
-from gradquorum.torch.bags import merged
+from gradquorum.torch.bags import are_merged
+from gradquorum.torch.kernels.cpu import CPU_KERNELS
 from gradquorum.torch.modules import Usage, survey
 from gradquorum.torch.nn.sparsify import is_small
 from gradquorum.torch.tensors import SUPPORTED_DTYPES, as_sparse, for_numpy, gradient_dtype
@@ -65,7 +65,8 @@ class Table:
         """Count the table as used. As in DDP, a missing dense gradient is then zero."""
         self.is_used = True
         if self.weight.grad is None and self.layout is Layout.DENSE:
-            self.assign(Rows(np.empty(0, np.int64), torch.empty(0, self.shape[1], dtype=self.dtype, device="cpu")))
+            no_ids = torch.empty(0, dtype=torch.int64, device="cpu")
+            self.assign(Rows(no_ids, no_ids.new_empty(0, self.shape[1], dtype=self.dtype)))
 
     def local_gradient(self) -> Rows | Tensor | None:
         """Return this rank's gradient: as `Rows` if it is row-sparse, and otherwise as a plain tensor.
@@ -82,7 +83,7 @@ class Table:
                 f"{list(grad.shape)} and {grad.dtype} on {grad.device}; wrap the model after converting or resizing it"
             )
         if type(grad) is KeyedGradient or has_rows(grad):
-            return Rows(grad.ids, grad.rows)
+            return grad.stored
         if type(grad) is TableGradient:
             return grad.dense()
         if grad.is_sparse and grad.sparse_dim() == 1:
@@ -90,12 +91,13 @@ class Table:
         return grad.detach().to_dense().contiguous()
 
     def _checked_rows(self, grad: Tensor) -> Rows:
-        ids, values = np.ascontiguousarray(grad._indices().numpy()[0]), grad._values()
-        if len(ids) < _WORTH_CHECKING or (ids[1:] <= ids[:-1]).any():
-            ids, values = merged(ids, values)
-        if len(ids) and not 0 <= ids[0] <= ids[-1] < self.shape[0]:  # PyTorch does not check the ids by default.
+        ids, values = grad._indices()[0].contiguous(), grad._values()
+        if len(ids) < _WORTH_CHECKING or not are_merged(ids):
+            ids, values = CPU_KERNELS.merge_rows(ids, values)
+        array = ids.numpy()
+        if len(array) and not 0 <= array[0] <= array[-1] < self.shape[0]:  # PyTorch does not check the ids by default.
             raise InvalidArgumentError(
-                f"{self.name}: expected gradient ids from 0 to {self.shape[0] - 1}, got {ids.min()} to {ids.max()}; "
+                f"{self.name}: expected gradient ids from 0 to {self.shape[0] - 1}, got {array[0]} to {array[-1]}; "
                 "check the ids of this rank's batch. No table has been sent"
             )
         return Rows(ids, values)
@@ -106,7 +108,7 @@ class Table:
             return gradient
         dense = torch.zeros(self.shape, dtype=self.dtype, device="cpu")
         if gradient is not None:
-            dense.index_copy_(0, torch.from_numpy(gradient.ids), gradient.values)
+            dense.index_copy_(0, *gradient)
         return dense
 
     def assign(self, mean: Rows | Tensor) -> None:
@@ -129,7 +131,7 @@ class Table:
             # Unlike a plain tensor, a `TableGradient` becomes row-sparse again when the program zeroes it in place.
             return TableGradient.around(mean) if is_sparsified else mean
         if self.layout is Layout.KEYED:
-            return KeyedGradient(*mean)
+            return KeyedGradient(mean.ids.numpy(), mean.values)
         if self.layout is Layout.SPARSE:
             return as_sparse(*mean, self.shape)
         return TableGradient.of(*mean, self.shape) if is_sparsified else self.as_dense(mean)

@@ -79,7 +79,7 @@ class ShardGroup:
             unsent.append(parts.unsent if parts else None)
             is_required = parts is None and requires_gradients and not shard.is_sparse and shard.weight.requires_grad
             has_gradient.append(parts is not None or is_required)
-        route = self._router.route([rows.ids if rows else NO_IDS for rows in unsent])
+        route = self._router.route([rows.ids.numpy() if rows else NO_IDS for rows in unsent])
         self.reader.averaging = self.channel.begin("the end of a backward pass", route.counts, has_gradient)
         average = functools.partial(self._average, unsent, route)
         self._finish_averaging = functools.partial(self.channel.finish, self.reader.averaging, average)
@@ -121,7 +121,7 @@ class ShardGroup:
             distinct, sums = get_engine().merge_rows(its_ids, its_values, torch.get_num_threads())
             with np.errstate(all="ignore"):
                 sums /= self.channel.size
-            mean = Rows(distinct, torch.from_numpy(sums))
+            mean = Rows(torch.from_numpy(distinct), torch.from_numpy(sums))
             parts.set(None, mean if parts.mean is None else add_rows(parts.mean, mean))
         self._count_bytes([self.shards[index] for index in tables], ids)
 

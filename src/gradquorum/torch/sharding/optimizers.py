@@ -167,7 +167,7 @@ def _prepare_shard(optimizer: Optimizer, shard: AbstractShard, undo: contextlib.
         )
     optimizer.state[shard.local] = shard_state(optimizer, shard)
     undo.callback(_finish_shard, optimizer, shard)
-    mean = parts.mean or Rows(np.empty(0, np.int64), shard.local.new_empty(0, shard.spec.shape[1]))
+    mean = parts.mean or Rows(torch.from_numpy(np.empty(0, np.int64)), shard.local.new_empty(0, shard.spec.shape[1]))
     shard.local.grad = shard.as_gradient(mean)
     return True
 

@@ -133,7 +133,10 @@ class FixedShard(AbstractShard):
         return bool(local_ids.view(np.uint64).max(initial=0) < self.max_rows)  # Negative ids are huge as unsigned.
 
     def read(self, local_ids: Ints, counts: Ints, initialize_missing: NDArray[np.bool_]) -> Floats:
-        return self.local.read_rows(local_ids)
+        return self._read_rows(local_ids)
+
+    def _read_rows(self, local_ids: Ints) -> Floats:
+        return self.local.read_rows(torch.from_numpy(local_ids)).numpy()
 
     def as_gradient(self, rows: Rows) -> Tensor:
         shape = self.max_rows, self.spec.shape[1]
@@ -150,12 +153,12 @@ class FixedShard(AbstractShard):
 
     def expect_initializer(self) -> None:
         """Make the first step raise unless the table is initialized or loaded before it."""
-        self.drawn_rows = self.local.read_rows(sample_ids(self.max_rows))
+        self.drawn_rows = self._read_rows(sample_ids(self.max_rows))
 
     def check_initialized(self) -> None:
         """Raise if most of the table is unchanged since `expect_initializer`. This is a collective."""
         assert self.drawn_rows is not None
-        excess = excess_of_unchanged(self.drawn_rows, self.local.read_rows(sample_ids(self.max_rows)))
+        excess = excess_of_unchanged(self.drawn_rows, self._read_rows(sample_ids(self.max_rows)))
         if self.channel.announce(f"the first step of {self.name}", flags=excess).flags.sum() > 0:
             raise lost_initializer_error(self.name, "initialize it on all ranks after wrapping the model")
         self.drawn_rows = None
@@ -169,7 +172,7 @@ class FixedShard(AbstractShard):
             owned = self.share.find(part)
             values = self.broadcast(rows[some].to(self.local.dtype).numpy(force=True), 0)[owned]
             slots = self.slots.of(part[owned])
-            self.local.deferred.use_rows(self.local, slots)
+            self.local.deferred.use_rows(self.local, torch.from_numpy(slots))
             as_array(self.local.memory())[slots, columns] = values
 
     def scatter(self) -> None:
@@ -240,7 +243,7 @@ class KeyedShard(AbstractShard):
         return rows
 
     def as_gradient(self, rows: Rows) -> Tensor:
-        return KeyedGradient(*rows)
+        return KeyedGradient(rows.ids.numpy(), rows.values)
 
     def scatter(self) -> None:
         assert isinstance(self.weight, KeyedWeight)

@@ -56,7 +56,7 @@ class ShardedTable(AbstractRemoteTable):
 
     def gradient_maker(self) -> Callable[[Ints, Tensor], Tensor]:
         group, shard = self.group, self.shard
-        return lambda ids, rows: group.gradient(shard, Parts(Rows(ids, rows.detach())))
+        return lambda ids, rows: group.gradient(shard, Parts(Rows(torch.from_numpy(ids), rows.detach())))
 
     @classmethod
     @not_compiled

@@ -1,8 +1,7 @@
-"""Optimizer steps that pass tensors to our kernels as NumPy arrays, and checks that the kernels support a tensor."""
+"""The updates of the row optimizers, and checks that the kernels support a parameter and its gradient."""
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
@@ -11,14 +10,13 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from gradquorum.core.engine import get_engine
-from gradquorum.core.engine.dense_adam import Floats
 from gradquorum.core.engine.row_updates import RowUpdate
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.frameworks import with_memory
 from gradquorum.tables.keyed import KeyedTable
-from gradquorum.torch.bags import merged
-from gradquorum.torch.tensors import DTYPES, SUPPORTED_DTYPES, as_array, for_numpy
+from gradquorum.torch.bags import are_merged
+from gradquorum.torch.kernels import kernels_for, kernels_on
+from gradquorum.torch.tensors import DTYPES, for_numpy
 from gradquorum.torch.weights.gradients import KeyedGradient, TableGradient, has_rows
 from gradquorum.torch.weights.keyed import USE_OUR_CHECKPOINTS, KeyedWeight
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
@@ -29,11 +27,10 @@ _PLAIN = (torch.Tensor, torch.nn.Parameter)
 def is_supported(parameter: Tensor, state: Iterable[Tensor]) -> bool:
     """Return whether the kernels can update a parameter with its `.grad`. `state` is its optimizer state."""
     memory = _memory_of(parameter)
-    dtype = memory.dtype
-    if dtype not in SUPPORTED_DTYPES or not memory.numel():
+    if not memory.numel() or kernels_for(memory) is None:
         return False
     for one in memory, *state:
-        if not (_is_plain(one, dtype) and one.layout is torch.strided and one.is_contiguous()):
+        if not (_is_plain_like(one, memory) and one.layout is torch.strided and one.is_contiguous()):
             return False
     return is_supported_gradient(parameter.grad, memory)
 
@@ -44,14 +41,15 @@ def is_supported_gradient(grad: Tensor | None, memory: Tensor) -> bool:
         return False
     if type(grad) is TableGradient:
         return grad.dtype is memory.dtype
-    return _is_plain(grad, memory.dtype) and (
+    return _is_plain_like(grad, memory) and (
         grad.layout is torch.strided or (grad.is_sparse and grad.sparse_dim() == 1)
     )
 
 
-def _is_plain(tensor: Tensor, dtype: torch.dtype) -> bool:
-    """Return whether a tensor is a plain CPU tensor of the given dtype."""
-    return type(tensor) in _PLAIN and tensor.is_cpu and tensor.dtype is dtype and not tensor.is_neg()
+def _is_plain_like(tensor: Tensor, memory: Tensor) -> bool:
+    """Return whether a tensor is plain, and has the dtype and the device of `memory`."""
+    is_alike = type(tensor) in _PLAIN and tensor.dtype is memory.dtype and tensor.device == memory.device
+    return is_alike and not tensor.is_neg()
 
 
 def _memory_of(parameter: Tensor) -> Tensor:
@@ -62,8 +60,8 @@ def _memory_of(parameter: Tensor) -> Tensor:
 
 def gradient_of(
     parameter: Tensor, *, negate: bool, as_rows: bool = True, merges: bool = False
-) -> tuple[NDArray[np.int64] | None, Floats]:
-    """Return a parameter's gradient as ``(ids, values)``. `values` is a matrix. A dense gradient has no ids (None).
+) -> tuple[Tensor | None, Tensor]:
+    """Return a parameter's gradient as ``(ids, values)``. `values` is contiguous. A dense gradient has no ids (None).
 
     Args:
         parameter: the parameter that has the gradient.
@@ -77,38 +75,47 @@ def gradient_of(
     grad = parameter.grad
     assert grad is not None
     if as_rows and has_rows(grad):
-        return grad.ids, as_matrix(-grad.rows if negate else grad.rows.contiguous())
-    ids, grad = None, with_memory(grad)
-    if grad.is_sparse:
-        grad = for_numpy(grad)
-        ids = np.ascontiguousarray(grad._indices().numpy()[0])
-        if len(ids) and not 0 <= ids.min() <= ids.max() < len(grad):
-            raise InvalidArgumentError(
-                f"step: expected gradient ids from 0 to {len(grad) - 1} for a parameter of shape {list(grad.shape)}, "
-                f"got {ids.min()} to {ids.max()}. Nothing has changed"
-            )
-        grad = grad._values()
-        if merges and (ids[1:] <= ids[:-1]).any():
-            ids, grad = merged(ids, grad.reshape(len(ids), -1))
+        ids, rows = grad.stored
+        return ids, (-rows if negate else rows).contiguous()
+    if not grad.is_sparse:
+        return None, _as_values(parameter, grad, negate=negate)
+    grad = for_numpy(grad)
+    ids, rows = grad._indices()[0].contiguous(), grad._values()
+    _check_ids(ids, grad.shape)
+    if merges and not are_merged(ids):
+        ids, rows = kernels_on(ids).merge_rows(ids, rows.reshape(len(ids), -1))
+    return ids, _as_values(parameter, rows, negate=negate)
+
+
+def _check_ids(ids: Tensor, shape: torch.Size) -> None:
+    array = ids.numpy()
+    if len(array) and not 0 <= array.min() <= array.max() < shape[0]:
+        raise InvalidArgumentError(
+            f"step: expected gradient ids from 0 to {shape[0] - 1} for a parameter of shape {list(shape)}, "
+            f"got {array.min()} to {array.max()}. Nothing has changed"
+        )
+
+
+def _as_values(parameter: Tensor, grad: Tensor, *, negate: bool) -> Tensor:
+    """Return a gradient's values as a plain, contiguous tensor that does not overlap the parameter."""
+    grad = grad.dense() if type(grad) is TableGradient else with_memory(grad)
     if negate:
         grad = -grad
     else:
         memory = _memory_of(parameter)
         distance = grad.data_ptr() - Tensor.data_ptr(memory)  # As in `as_array`, avoid the parameter's own method.
-        if -grad.nbytes < distance < memory.nbytes:  # The kernels' arrays must not overlap.
+        if -grad.nbytes < distance < memory.nbytes:
             grad = grad.clone()
-    return ids, as_matrix(grad.contiguous())
+    return grad.contiguous()
 
 
 class FusedStep(NamedTuple):
-    """A validated parameter and its gradient as NumPy matrices, ready for the update."""
+    """A validated parameter and its gradient, ready for the update."""
 
     parameter: Tensor
-    table: NDArray[Any]
-    """A view of the parameter's memory."""
-    indices: NDArray[np.int64] | None
+    ids: Tensor | None
     """The ids of the gradient's rows, or None for a dense gradient."""
-    values: NDArray[Any]
+    values: Tensor
 
     @classmethod
     def of(cls, parameter: Tensor, *, negate: bool, as_rows: bool = False) -> FusedStep:
@@ -117,14 +124,14 @@ class FusedStep(NamedTuple):
         if type(parameter) is SparsifiedWeight:
             parameter.deferred.flush()  # Apply any row updates that earlier steps have deferred.
             parameter.policy.count_row_update(parameter, ids, skips_zero_rows=as_rows)
-        return cls(parameter, as_matrix(_memory_of(parameter)), ids, values)
+        return cls(parameter, ids, values)
 
     def run(self, update: RowUpdate, state: Sequence[Tensor]) -> None:
-        """Update the parameter and its state in place, with PyTorch's number of threads."""
-        arrays = tuple(map(as_matrix, state))
+        """Update the parameter and its state in place."""
+        table = _memory_of(self.parameter)
         # Autograd cannot see the kernel's write. Bump the version, so that `backward` fails if it needs the old values.
         torch.autograd.graph.increment_version(self.parameter)
-        get_engine().update_rows(update, self.table, arrays, self.indices, self.values, torch.get_num_threads())
+        kernels_on(table).update_rows(update, table, state, self.ids, self.values)
 
 
 class KeyedStep(NamedTuple):
@@ -157,11 +164,3 @@ class KeyedStep(NamedTuple):
         self.parameter.own.guard_optimizer_state()
         self.table.update(update, self.indices, self.values, torch.get_num_threads())
         self.parameter.count_update()
-
-
-def as_matrix(tensor: Tensor) -> Floats:
-    """Return the memory of a contiguous tensor as `[rows, width]`. In a vector, each element is a row."""
-    array: Floats = as_array(tensor) if type(tensor) in _PLAIN and tensor.numel() else tensor.numpy(force=True)
-    if array.ndim == 2:
-        return array
-    return array.reshape(-1, math.prod(array.shape[1:]))

@@ -71,7 +71,7 @@ class AbstractRowStepper(AbstractStepper):
         elif type(grad) is Tensor and grad.is_sparse:
             ids, values = grad._indices(), grad._values()
         elif skips_zero_rows and has_rows(grad):
-            ids, values = torch.from_numpy(grad.ids), grad.rows
+            ids, values = grad.stored
         else:
             return False
         if grad.shape != parameter.shape or any(map(Tensor.is_neg, (parameter, values, *columns))):
@@ -80,7 +80,7 @@ class AbstractRowStepper(AbstractStepper):
             return False
         if type(parameter) is SparsifiedWeight:
             parameter.deferred.flush()
-            parameter.policy.count_row_update(parameter, None if ids is None else ids.numpy().ravel(), skips_zero_rows)
+            parameter.policy.count_row_update(parameter, ids, skips_zero_rows)
         return True
 
     def _step_batch(self, group: Group, parameters: list[Tensor], batch: UpdateBatch) -> None:

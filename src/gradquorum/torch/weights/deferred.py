@@ -10,27 +10,16 @@ import sys
 import weakref
 from collections.abc import Callable, Sequence
 
-import numpy as np
-import torch
-from numpy.typing import NDArray
 from torch import Tensor
 
-from gradquorum.core.engine import get_engine
-from gradquorum.core.engine.dense_adam import AdamStep, AdamTable, Backlog, Floats
+from gradquorum.core.engine.dense_adam import AdamStep
 from gradquorum.core.system.forks import at_fork
 from gradquorum.core.system.locks import new_rlock
 from gradquorum.torch.explanation import FIRST_STEP
+from gradquorum.torch.kernels.interface import AbstractDeferredTable
 from gradquorum.torch.weights.base import memory_of, user_call_site
 from gradquorum.torch.weights.lockstep import Lockstep
 from gradquorum.torch.weights.reads import ReadCounter
-
-_ROWS_PER_STEP = 64
-"""A table's backlog has room for ``num_rows // _ROWS_PER_STEP`` steps, within the bounds below.
-
-A full backlog forces a flush, which visits every row. So on average, flushes visit about this many rows per step.
-"""
-_MIN_STEPS, _MAX_STEPS = 16, 1024
-"""The bounds on the backlog's length. The cost of a step grows with the number of steps in the backlog."""
 
 _instances: weakref.WeakSet[DeferredUpdates] = weakref.WeakSet()
 
@@ -39,10 +28,9 @@ class DeferredUpdates:
     """Tracks which rows of one table are out of date, and holds the state that is needed to update them.
 
     Attributes:
-        lock: guards the arrays, because other threads may read during a step. It is also held while the weight or
+        lock: guards the table, because other threads may read during a step. It is also held while the weight or
             Adam's moments switch their `__class__` to or from our tensor subclasses.
-        table: the memory of the weight and its moments while updates are deferred, and None otherwise.
-        backlog: the deferred steps.
+        table: the memory of the weight and its moments, and the deferred steps. It is None unless there are any.
         current: a plain tensor that shares the weight's memory after a flush, or None. It speeds up lookups while the
             model is being evaluated.
         full_access: describes the first operation since the last step that used the whole table, or is None.
@@ -56,8 +44,7 @@ class DeferredUpdates:
 
     def __init__(self) -> None:
         self.lock = new_rlock()
-        self.table: AdamTable | None = None
-        self.backlog: Backlog | None = None
+        self.table: AbstractDeferredTable | None = None
         self.current: Tensor | None = None
         # Setting `full_access` makes the first step update all rows. This matters when resuming from a checkpoint: the
         # original run updated all rows in the step after the save, and the resumed run must round the same way.
@@ -74,19 +61,11 @@ class DeferredUpdates:
         """
         return type(self) is DeferredUpdates
 
-    def make_backlog(self, weight: Floats) -> Backlog:
-        """Return an empty backlog. Reuse the old one if its shape fits, because a pool's workers may refer to it."""
-        new = Backlog.empty(weight, min(max(len(weight) // _ROWS_PER_STEP, _MIN_STEPS), _MAX_STEPS))
-        if self.backlog is not None and [one.shape for one in self.backlog] == [one.shape for one in new]:
-            return self.backlog
-        return new
-
-    def begin(self, table: AdamTable, backlog: Backlog) -> None:
+    def begin(self, table: AbstractDeferredTable) -> None:
         """Start deferring updates.
 
         Every tensor that shares the table's memory must be a `Watched`.
         """
-        self.backlog = backlog
         self.table = table
 
     def record_reading_thread(self) -> None:
@@ -106,44 +85,43 @@ class DeferredUpdates:
         self.lockstep = None
         self.reads.restart()
 
-    def step(self, step: AdamStep, ids: NDArray[np.int64], values: Floats) -> bool:
+    def step(self, step: AdamStep, ids: Tensor, values: Tensor) -> bool:
         """Update the given rows, and defer the other rows' updates. If deferring is impossible, return False."""
-        engine, num_threads = get_engine(), torch.get_num_threads()
         with self.lock:
-            table, backlog = self.table, self.backlog
-            if table is None or backlog is None:
+            table = self.table
+            if table is None:
                 return False
+            steps = [(table, step, ids, values)]
             try:
-                if engine.defer_adam(step, table, backlog, ids, values, num_threads):
+                if table.kernels.step_deferred(steps)[0]:
                     return True
-                engine.flush_deferred(table, backlog, num_threads)
-                return engine.defer_adam(step, table, backlog, ids, values, num_threads)
+                table.flush()
+                return table.kernels.step_deferred(steps)[0]
             finally:
                 self._flush_again_if_interrupted(table)
 
     @classmethod
     def step_together(cls, steps: Sequence[RowStep], num_locked: int = 0) -> list[bool]:
-        """Try to update several tables in one engine call, and return for each table whether its step was taken.
+        """Try to update several tables in one call, and return for each table whether its step was taken.
 
-        The method recurses once per table to take its lock, so pass at most a few dozen tables. The tables must not be
-        shared with a worker pool.
+        The method recurses once per table to take its lock, so pass at most a few dozen tables. The tables must have
+        the same kernels, and must not be shared with a worker pool.
         """
         if num_locked < len(steps):  # Unlike an `ExitStack`, nested `with` statements leave no lock held after Ctrl-C.
             with steps[num_locked][0].lock:
                 return cls.step_together(steps, num_locked + 1)
         tasks = []
-        for rows, step, ids, values in steps:
-            table, backlog = rows.table, rows.backlog
-            if table is None or backlog is None:
+        for deferred, step, ids, values in steps:
+            if deferred.table is None:
                 return [False] * len(steps)
-            tasks.append((step, table, backlog, ids, values))
+            tasks.append((deferred.table, step, ids, values))
         try:
-            return get_engine().defer_adam_many(tasks, torch.get_num_threads())
+            return tasks[0][0].kernels.step_deferred(tasks) if tasks else []
         finally:
-            for (rows, *_), task in zip(steps, tasks, strict=True):
-                rows._flush_again_if_interrupted(task[1])  # noqa: SLF001
+            for one, task in zip(steps, tasks, strict=True):
+                one[0]._flush_again_if_interrupted(task[0])  # noqa: SLF001
 
-    def _flush_again_if_interrupted(self, table: AdamTable) -> None:
+    def _flush_again_if_interrupted(self, table: AbstractDeferredTable) -> None:
         """Flush again if a signal handler flushed the table just before the step's kernel ran.
 
         Such a handler may save the model, for example, and keep plain tensors that share the table's memory. The kernel
@@ -153,22 +131,20 @@ class DeferredUpdates:
             self.table = table
             self.flush()
 
-    def read(self, ids: NDArray[np.int64]) -> Floats | None:
+    def read(self, ids: Tensor) -> Tensor | None:
         """Return up-to-date copies of some rows, leaving the table unchanged. Return None if no update is deferred."""
         with self.lock:
-            table, backlog = self.table, self.backlog
-            if table is None or backlog is None:
-                return None
-            return get_engine().current_rows(table, backlog, ids, torch.get_num_threads())
+            table = self.table
+            return None if table is None else table.current_rows(ids)
 
     def flush(self) -> None:
         """Bring all rows up to date, and drop this object's references to the table's memory."""
         with self.lock:
-            table, backlog = self.table, self.backlog
-            if table is not None and backlog is not None:
+            table = self.table
+            if table is not None:
                 if self.lockstep is not None:
-                    self.lockstep.save(table, backlog)
-                get_engine().flush_deferred(table, backlog, torch.get_num_threads())
+                    self.lockstep.save(table)
+                table.flush()
             self.current = None
             self.table = None
 
@@ -177,14 +153,14 @@ class DeferredUpdates:
         self.record_full_access(what)
         self.flush()
 
-    def use_rows(self, tensor: Tensor, ids: NDArray[np.int64]) -> None:
+    def use_rows(self, tensor: Tensor, ids: Tensor) -> None:
         """Bring the rows `ids` up to date before a write to them. If `tensor` is a moment, flush the whole table."""
         with self.lock:
-            table, backlog = self.table, self.backlog
-            if table is None or backlog is None:
+            table = self.table
+            if table is None:
                 return
             if is_weight_of(table, tensor):
-                get_engine().flush_deferred_rows(table, backlog, ids)
+                table.flush_rows(ids)
             else:
                 self.prepare_full_access(tensor, "a write to the optimizer's state")
 
@@ -195,14 +171,14 @@ class DeferredUpdates:
             self.full_access = f"{what} at {user_call_site()}"
 
 
-RowStep = tuple[DeferredUpdates, AdamStep, NDArray[np.int64], Floats]
+RowStep = tuple[DeferredUpdates, AdamStep, Tensor, Tensor]
 """A table's `DeferredUpdates`, followed by the arguments of its `step` method."""
 
 
-def is_weight_of(table: AdamTable, tensor: Tensor) -> bool:
+def is_weight_of(table: AbstractDeferredTable, tensor: Tensor) -> bool:
     """Return whether a tensor shares the memory of a table's weight, rather than that of a moment."""
     memory = memory_of(tensor)
-    return (memory.data_ptr(), memory.shape) == (table.weight.ctypes.data, table.weight.shape)
+    return (memory.data_ptr(), memory.shape) == (table.address, table.shape)
 
 
 def flush_if_private(

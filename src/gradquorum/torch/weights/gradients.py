@@ -32,7 +32,8 @@ USE_OURS = "update a keyed table with SGD, Adagrad, RowWiseAdagrad or SparseAdam
 class _Content:
     """The storage that a gradient shares with its ``.data`` and its ``detach()``."""
 
-    ids: NDArray[np.int64]
+    ids: Tensor
+    """Ascending and unique. They are never modified, so gradients may share them."""
     rows: Tensor
     dense: Tensor | None = None
     """The dense values of a `TableGradient`, once an operation has needed them. `ids` and `rows` are then empty."""
@@ -52,9 +53,10 @@ class RowGradient(AbstractRowGradient):
         return self
 
     @property
-    def ids(self) -> NDArray[np.int64]:
-        """The ids, `[n]`, ascending and unique. They are never modified, so gradients may share them."""
-        return self.content.ids
+    def stored(self) -> Rows:
+        """The ids and their rows."""
+        content = self.content
+        return Rows(content.ids, content.rows)
 
     @property
     def rows(self) -> Tensor:
@@ -70,19 +72,22 @@ class RowGradient(AbstractRowGradient):
         vars(self.content).update(vars(other.content))
 
     def _terms(self) -> Terms:
-        return [Rows(self.ids, self.rows)]
+        return [self.stored]
 
     def _set_terms(self, terms: Terms) -> None:
-        self.content.ids, self.content.rows = terms[0] or (self.ids[:0], self.rows[:0])
+        self.content.ids, self.content.rows = terms[0] or self._no_rows()
 
     def _like(self, terms: Terms | None, dtype: torch.dtype) -> Self:
         if terms is None:
             return self._holding(self.content, self.shape)
-        ids, rows = terms[0] or (self.ids[:0], self.rows[:0])
+        ids, rows = terms[0] or self._no_rows()
         return self._holding(_Content(ids, rows), self.shape)
 
+    def _no_rows(self) -> Rows:
+        return Rows(self.content.ids[:0], self.rows[:0])
+
     def _reduce(self, call: Call) -> Tensor:
-        return self._reduce_rows(call, self._terms()[0], has_other_rows=len(self.ids) != len(self))
+        return self._reduce_rows(call, self.stored, has_other_rows=len(self.rows) != len(self))
 
 
 class KeyedGradient(RowGradient):
@@ -96,7 +101,13 @@ class KeyedGradient(RowGradient):
 
     def __new__(cls, ids: NDArray[np.int64], rows: Tensor) -> Self:
         """Wrap `ids` and `rows` without a copy."""
-        return cls._holding(_Content(ids, rows), (0, *rows.shape[1:]))
+        return cls._holding(_Content(torch.from_numpy(ids), rows), (0, *rows.shape[1:]))
+
+    @property
+    def ids(self) -> NDArray[np.int64]:
+        """The ids, `[n]`, ascending and unique. They are never modified, so gradients may share them."""
+        ids: NDArray[np.int64] = self.content.ids.numpy()
+        return ids
 
     def coalesce(self) -> Self:
         """Return `self`, because the ids are already unique."""
@@ -153,7 +164,7 @@ class TableGradient(RowGradient, metaclass=TransparentTensorMeta):
     """The `.grad` of a sparsified table. It behaves like a dense tensor, but builds dense values only on demand."""
 
     @classmethod
-    def of(cls, ids: NDArray[np.int64], rows: Tensor, shape: Sequence[int]) -> Self:
+    def of(cls, ids: Tensor, rows: Tensor, shape: Sequence[int]) -> Self:
         """Return a gradient that is zero except in the given rows. It takes ownership of the rows."""
         return cls._holding(_Content(ids, rows), shape)
 
@@ -161,7 +172,7 @@ class TableGradient(RowGradient, metaclass=TransparentTensorMeta):
     def around(cls, dense: Tensor) -> Self:
         """Return a `TableGradient` that shares the memory of a plain dense gradient."""
         no_rows = dense.new_empty((0, *dense.shape[1:]))
-        return cls._holding(_Content(np.empty(0, np.int64), no_rows, dense.detach()), dense.shape)
+        return cls._holding(_Content(dense.new_empty(0, dtype=torch.int64), no_rows, dense.detach()), dense.shape)
 
     def dense(self) -> Tensor:
         """Materialize the gradient, and return a plain tensor. Writes to that tensor change the gradient."""
@@ -169,8 +180,8 @@ class TableGradient(RowGradient, metaclass=TransparentTensorMeta):
         # `torch.compile` gets here with `FakeTensorMode` active. Disabling dispatch makes the result a real tensor.
         with torch.inference_mode(False), _compat.undispatched():
             if content.dense is None:
-                content.dense = self.rows.new_zeros(self.shape).index_copy_(0, torch.from_numpy(self.ids), self.rows)
-                content.ids, content.rows = self.ids[:0], self.rows[:0].clone()
+                content.dense = self.rows.new_zeros(self.shape).index_copy_(0, *self.stored)
+                content.ids, content.rows = (one.clone() for one in self._no_rows())
                 content.needed_at = user_call_site()
             return content.dense.detach()
 
@@ -194,7 +205,7 @@ class TableGradient(RowGradient, metaclass=TransparentTensorMeta):
         if has_rows(self) and picks_rows and type(value) in (int, float) and value == 0:
             is_picked = torch.from_numpy(np.zeros(len(self), bool))
             is_picked[index] = True
-            self.rows[is_picked[self.ids]] = 0
+            self.rows[is_picked[self.content.ids]] = 0
         else:
             super().__setitem__(index, value)
 
@@ -226,7 +237,7 @@ class TableGradient(RowGradient, metaclass=TransparentTensorMeta):
                 total, grad = grad, total
             if has_rows(grad) and _is_dense_like(total, grad):
                 add = total.index_add if name == "add" else total.index_add_
-                return add(0, torch.from_numpy(grad.ids), grad.rows)
+                return add(0, *grad.stored)
         if name == "mean" and not kwargs and len(args) == 1 and has_rows(args[0]):
             return args[0].rows.sum() / args[0].numel()
         if name == "_amp_foreach_non_finite_check_and_unscale_" and args[2].isfinite():
@@ -265,6 +276,8 @@ def has_rows(grad: object) -> TypeGuard[TableGradient]:
 
 def as_slices(grad: Any) -> Any:
     """Return a row-sparse gradient as the ``(ids, rows)`` that an accumulator accepts. Return others unchanged."""
-    if type(grad) is KeyedGradient or has_rows(grad):
+    if type(grad) is KeyedGradient:
         return grad.ids, grad.rows
+    if has_rows(grad):
+        return tuple(grad.stored)
     return grad

@@ -14,10 +14,12 @@ import enum
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
+from torch import Tensor
 
 from gradquorum.core.engine import get_engine
-from gradquorum.core.engine.dense_adam import AdamStep, AdamTable, Backlog, Floats
+from gradquorum.core.engine.dense_adam import AdamStep, AdamTable, Backlog
+from gradquorum.torch.kernels.cpu import CPU_KERNELS, CpuDeferredTable
+from gradquorum.torch.kernels.interface import AbstractDeferredTable, AdamTensors
 
 _ROWS_AT_ONCE = 1 << 14
 
@@ -31,14 +33,14 @@ class Deferral(enum.IntEnum):
 
 
 class Lockstep:
-    """A rank's promise that it can take a table's next update as a sparse one.
+    """A rank's promise that it can take a table's next update as a sparse one. The table is on the CPU.
 
     Attributes:
         ids: the row ids of the gradient that was averaged over the ranks. They are set when the exchange ends.
     """
 
     def __init__(self) -> None:
-        self.ids = np.empty(0, np.int64)
+        self.ids = torch.empty(0, dtype=torch.int64, device="cpu")
         self._saved: tuple[AdamTable, Backlog] | None = None
 
     @property
@@ -46,17 +48,16 @@ class Lockstep:
         """Whether this rank has applied updates that the other ranks still defer."""
         return self._saved is not None
 
-    def save(self, table: AdamTable, backlog: Backlog) -> None:
+    def save(self, table: AbstractDeferredTable) -> None:
         """Copy a table and its backlog before a read flushes the table."""
-        if self._saved is None and backlog.num_steps:
-            self._saved = AdamTable(*map(np.copy, table)), Backlog(backlog.last.copy(), backlog.plans.copy())
+        if self._saved is None and table.num_steps and isinstance(table, CpuDeferredTable):
+            last, plans = table.backlog
+            self._saved = AdamTable(*map(np.copy, table.arrays)), Backlog(last.copy(), plans.copy())
 
-    def step(
-        self, step: AdamStep, table: AdamTable, backlog: Backlog, ids: NDArray[np.int64] | None, values: Floats
-    ) -> bool:
+    def step(self, step: AdamStep, tensors: AdamTensors, ids: Tensor | None, values: Tensor) -> bool:
         """Perform the same sparse update as the other ranks, although this rank has flushed. Then flush again.
 
-        `backlog` must be empty. If `ids` is None, `values` is a dense gradient.
+        If `ids` is None, `values` is a dense gradient.
 
         Returns:
             Whether the step was taken. It is not taken if the program has written to the table, or to gradient rows
@@ -66,20 +67,20 @@ class Lockstep:
         if ids is None:
             ids, dense = self.ids, values
             values = dense[ids]
-            if np.count_nonzero(dense) != np.count_nonzero(values):
+            if dense.count_nonzero() != values.count_nonzero():
                 return False
+        table = CPU_KERNELS.defer(tensors)
         if self._saved is not None:
-            unflushed, backlog = self._saved
-            if not _is_flushed_to(unflushed, backlog, table):
+            unflushed, table.backlog = self._saved
+            if not _is_flushed_to(unflushed, table.backlog, table.arrays):
                 return False
-            for array, saved in zip(table, unflushed, strict=True):
+            for array, saved in zip(table.arrays, unflushed, strict=True):
                 array[:] = saved
-        engine, num_threads = get_engine(), torch.get_num_threads()
-        is_done = engine.defer_adam(step, table, backlog, ids, values, num_threads)
-        engine.flush_deferred(table, backlog, num_threads)
+        [is_done] = CPU_KERNELS.step_deferred([(table, step, ids, values)])
+        table.flush()
         if not is_done:  # The backlog had no room for another step. The other ranks also flush and retry in this case.
-            is_done = engine.defer_adam(step, table, backlog, ids, values, num_threads)
-            engine.flush_deferred(table, backlog, num_threads)
+            [is_done] = CPU_KERNELS.step_deferred([(table, step, ids, values)])
+            table.flush()
         return is_done
 
 

@@ -15,29 +15,28 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn import functional
 
 from gradquorum.core.engine import get_engine
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
-from gradquorum.torch.bags import merged
-from gradquorum.torch.tensors import SUPPORTED_DTYPES, as_sparse, not_compiled, take_saved
+from gradquorum.torch.kernels import kernels_for, kernels_on
+from gradquorum.torch.tensors import as_sparse, not_compiled, take_saved
 from gradquorum.torch.weights.gradients import TableGradient
 from gradquorum.torch.weights.lookups import as_bags, check_bounds, has_one_id_per_bag, pool_rows
 
 
-def _ids_for(weight: Tensor, ids: object, *, wraps: bool = False) -> NDArray[np.int64] | None:
+def _ids_for(weight: Tensor, ids: object, *, wraps: bool = False) -> Tensor | None:
     """Return a copy of the ids, or None for an unsupported lookup. With `wraps`, negative ids count from the end."""
     # Tracing and `torch.func` transforms would not see our kernels.
     if _compat.is_transformed() or not _is_plain(ids, torch.int64, torch.int32) or not _is_table(weight):
         return None
     assert isinstance(ids, Tensor)
-    array: NDArray[np.int64] = ids.numpy().astype(np.int64, order="C")
+    ids = ids.to(torch.int64, copy=True, memory_format=torch.contiguous_format)
     if wraps:
-        array[array < 0] += weight.shape[0]
-    return array
+        ids.add_(ids < 0, alpha=weight.shape[0])
+    return ids
 
 
 def _is_table(weight: Any) -> bool:
@@ -47,7 +46,12 @@ def _is_table(weight: Any) -> bool:
     if weight.deferred.table is not None and weight.requires_grad:
         return True
     is_matrix = weight.ndim == 2 and weight.numel() and weight.is_contiguous()
-    return bool(is_matrix and weight.dtype in SUPPORTED_DTYPES and weight.is_cpu)
+    return bool(is_matrix and kernels_for(weight))
+
+
+def _is_any_outside(ids: Tensor, weight: Tensor) -> bool:
+    # As uint64, a negative id is too large as well.
+    return bool(ids.numpy().view(np.uint64).max(initial=0) >= weight.shape[0])
 
 
 def _needs_gradient(weight: Tensor) -> bool:
@@ -68,11 +72,11 @@ def _are_supported(weight: Any, padding_idx: int | None, scale_grad_by_freq: boo
     return padding_idx is None or bool(-weight.shape[0] <= padding_idx < weight.shape[0])
 
 
-def _limit_norms(weight: Any, ids: NDArray[np.int64], max_norm: float | None, norm_type: float) -> None:
+def _limit_norms(weight: Any, ids: Tensor, max_norm: float | None, norm_type: float) -> None:
     """Renormalize in place the rows whose norm exceeds `max_norm`, as PyTorch does before a lookup."""
     if max_norm is not None:
         weight.deferred.use_rows(weight, ids.ravel())
-        torch.embedding_renorm_(weight.memory(), torch.from_numpy(ids), max_norm, norm_type)
+        torch.embedding_renorm_(weight.memory(), ids, max_norm, norm_type)
 
 
 def _for_evaluation(weight: Any) -> Tensor | None:
@@ -123,7 +127,7 @@ def _embedding_bag(
     ids, factors = _ids_for(weight, input), per_sample_weights
     if ids is None or not _are_supported(weight, padding_idx, scale_grad_by_freq):
         return None
-    if mode not in ("sum", "mean", "max") or (mode == "max" and sparse) or (ids.ndim == 2 and not ids.size):
+    if mode not in ("sum", "mean", "max") or (mode == "max" and sparse) or (ids.ndim == 2 and not ids.numel()):
         return None
     if offsets is not None and not _is_plain(offsets, torch.int64, torch.int32):
         return None
@@ -132,7 +136,7 @@ def _embedding_bag(
             return None
         factors = factors.reshape(-1)
     try:
-        bounds = check_bounds("", ids, offsets, include_last_offset).copy()
+        bounds = check_bounds("", ids.numpy(), offsets, include_last_offset).copy()
     except InvalidArgumentError:
         return None
     if padding_idx is not None:
@@ -141,15 +145,16 @@ def _embedding_bag(
         # Run PyTorch's `embedding_bag` on the table if it is up to date, or else on up-to-date copies of the rows.
         # Using one kernel for both cases gives the same rounding.
         if (plain := _for_evaluation(weight)) is None:
-            groups = get_engine().group_ids(ids.ravel())
-            plain, ids = _Lookup(groups.distinct).of(weight), groups.places
-        elif ids.view(np.uint64).max(initial=0) >= len(plain):  # As uint64, a negative id is too large as well.
+            groups = get_engine().group_ids(ids.numpy().ravel())
+            plain, ids = _Lookup(torch.from_numpy(groups.distinct)).of(weight), torch.from_numpy(groups.places)
+        elif _is_any_outside(ids, weight):
             return None
-        places, starts = torch.from_numpy(ids.ravel()), torch.from_numpy(bounds[:-1])
-        return functional.embedding_bag(places, plain, starts, mode=mode, per_sample_weights=factors)
-    groups = get_engine().group_ids(ids.ravel())
-    _limit_norms(weight, groups.distinct, max_norm, norm_type)
-    rows = _Lookup(groups.distinct, padding_idx, sparse, is_merged=True).of(weight)
+        starts = torch.from_numpy(bounds[:-1])
+        return functional.embedding_bag(ids.ravel(), plain, starts, mode=mode, per_sample_weights=factors)
+    groups = get_engine().group_ids(ids.numpy().ravel())
+    distinct = torch.from_numpy(groups.distinct)
+    _limit_norms(weight, distinct, max_norm, norm_type)
+    rows = _Lookup(distinct, padding_idx, sparse, is_merged=True).of(weight)
     return pool_rows(rows, groups, bounds, factors, mode, padding_idx)
 
 
@@ -163,17 +168,17 @@ def _getitem(weight: Tensor, index: object) -> Tensor | None:
     return lookup.of(weight)
 
 
-def written_ids(weight: Tensor, index: object, value: object) -> NDArray[np.int64] | None:
+def written_ids(weight: Tensor, index: object, value: object) -> Tensor | None:
     """Return the ids of the rows that ``weight[index] = value`` writes, or None if other rows may be accessed."""
     if type(value) not in (int, float, Tensor):
         return None
     ids = _indexed_ids(weight, index)
-    if ids is None or ids.view(np.uint64).max(initial=0) >= weight.shape[0]:
+    if ids is None or _is_any_outside(ids, weight):
         return None
     return ids.ravel()
 
 
-def _indexed_ids(weight: Tensor, index: object) -> NDArray[np.int64] | None:
+def _indexed_ids(weight: Tensor, index: object) -> Tensor | None:
     """Return the ids that ``weight[index]`` selects, or None if that is not a supported selection of whole rows."""
     return _ids_for(weight, _as_index(index), wraps=True)
 
@@ -212,7 +217,7 @@ LOOKUPS: dict[object, tuple[int, Callable[..., Tensor | None]]] = {
 class _Lookup(NamedTuple):
     """The ids of a lookup, of any shape, and the options for its gradient."""
 
-    ids: NDArray[np.int64]
+    ids: Tensor
     padding_idx: int | None = None
     is_sparse: bool = False
     """Whether the gradient must be a `torch.sparse_coo` tensor, as with ``sparse=True``."""
@@ -232,10 +237,7 @@ class _Lookup(NamedTuple):
 
     def read(self, weight: Any) -> Tensor:
         """Return the rows without recording a graph."""
-        if self.ids.ndim == 1:
-            return torch.from_numpy(weight.read_rows(self.ids))
-        array = weight.read_rows(self.ids.ravel())
-        rows = torch.from_numpy(array.reshape(*self.ids.shape, array.shape[1]))
+        rows: Tensor = weight.read_rows(self.ids)
         if self.strided_like is None:
             return rows
         strided: Tensor = weight.memory()[self.strided_like]  # Strides affect later results, such as a dropout mask.
@@ -257,24 +259,25 @@ class _Rows(torch.autograd.Function):
         lookup, shape = take_saved(ctx)
         if grad is None:  # The loss does not use these rows. Zeros would make an optimizer update the table.
             return None, None
-        ids = lookup.ids.ravel()
-        rows = grad
+        ids, rows = lookup.ids, grad
         if grad.ndim != 2 or grad.layout is not torch.strided:
-            rows = grad.to_dense().reshape(len(ids), shape[1])
+            rows = grad.to_dense().reshape(ids.numel(), shape[1])
         # Our kernels support neither double backward nor the batched gradients of `vmap`.
         is_plain = not rows.requires_grad and _compat.has_storage(rows)
         if is_plain and not lookup.is_merged:
-            ids, rows = merged(ids, rows)
+            ids, rows = kernels_on(ids).merge_rows(ids, rows)
+        else:
+            ids = ids.ravel()
         if lookup.padding_idx is not None:
-            kept = np.flatnonzero(ids != lookup.padding_idx % shape[0])
-            ids, rows = ids[kept], rows.index_select(0, torch.from_numpy(kept))
+            kept = (ids != lookup.padding_idx % shape[0]).nonzero().ravel()
+            ids, rows = ids.index_select(0, kept), rows.index_select(0, kept)
         if lookup.is_sparse:
             if lookup.is_merged or not is_plain:  # The ids belong to the graph, and the user may modify the gradient.
-                ids = ids.copy()
+                ids = ids.clone()
             return as_sparse(ids, rows, shape, is_coalesced=is_plain), None
         if is_plain:
             return TableGradient.of(ids, rows, shape), None
-        return rows.new_zeros(shape).index_add(0, torch.from_numpy(ids), rows), None
+        return rows.new_zeros(shape).index_add(0, ids, rows), None
 
 
 _record_rows: Callable[[Tensor, _Lookup], Tensor] = super(torch.autograd.Function, _Rows).apply

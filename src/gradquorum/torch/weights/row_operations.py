@@ -5,14 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Self
 
-import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor
 
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
-from gradquorum.torch.bags import merged
+from gradquorum.torch.kernels import kernels_on
 from gradquorum.torch.tensors import SUPPORTED_DTYPES
 from gradquorum.torch.weights.base import name_of, replaced
 
@@ -33,7 +31,7 @@ _DETACH = torch.ops.aten.detach.default
 class Rows(NamedTuple):
     """A gradient that is zero except in some rows. The ids are ascending and unique."""
 
-    ids: NDArray[np.int64]
+    ids: Tensor
     values: Tensor
 
 
@@ -186,7 +184,9 @@ def second_derivative_error() -> InvalidArgumentError:
 
 
 def _has_ids_of(rows: Rows | None, other: Rows | None) -> bool:
-    return np.array_equal(rows.ids, other.ids) if rows and other else rows is other
+    if rows is None or other is None:
+        return rows is other
+    return rows.ids is other.ids or torch.equal(rows.ids, other.ids)
 
 
 def add_rows(first: Rows | None, second: Rows | None, alpha: float = 1) -> Rows | None:
@@ -199,5 +199,5 @@ def add_rows(first: Rows | None, second: Rows | None, alpha: float = 1) -> Rows 
     values = torch.cat([first.values.to(second.values), second.values])
     if values.dtype not in SUPPORTED_DTYPES:
         values = values.float()
-    ids, values = merged(np.concatenate([first.ids, second.ids]), values)
+    ids, values = kernels_on(first.ids).merge_rows(torch.cat([first.ids, second.ids]), values)
     return Rows(ids, values.to(second.values))

@@ -11,16 +11,12 @@ from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from typing import Any, Self, SupportsIndex
 
-import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn.functional import embedding, embedding_bag
 
-from gradquorum.core.engine import get_engine
-from gradquorum.core.engine.dense_adam import Floats
 from gradquorum.torch import _compat
-from gradquorum.torch.tensors import as_array
+from gradquorum.torch.kernels import kernels_on
 from gradquorum.torch.weights.addresses import give_address
 from gradquorum.torch.weights.base import (
     NEED_NO_VALUES,
@@ -107,11 +103,11 @@ class Watched(Tensor):
         """Return a plain tensor that shares this tensor's memory if all rows are up to date, otherwise None."""
         return self.memory() if self.deferred.table is None else None
 
-    def read_rows(self, ids: NDArray[np.int64]) -> Floats:
-        """Return up-to-date copies of the given rows. Raise `IndexError` for an id outside the table."""
+    def read_rows(self, ids: Tensor) -> Tensor:
+        """Return up-to-date copies of the given rows, `[*ids.shape, dim]`."""
         rows = self.deferred.read(ids)
         if rows is None:
-            return get_engine().gather_rows(as_array(self.memory()), ids, torch.get_num_threads())
+            return kernels_on(ids).gather_rows(self.memory(), ids)
         return rows
 
     def count_read(self, cost: int, num_elements: int = 0) -> None:
@@ -213,7 +209,7 @@ class Alias(Watched, metaclass=TransparentTensorMeta):
         """Watch a plain tensor's memory."""
         return cls._watching(memory, False, deferred or DeferredUpdates())
 
-    def read_rows(self, ids: NDArray[np.int64]) -> Floats:
+    def read_rows(self, ids: Tensor) -> Tensor:
         """Return up-to-date copies of the given rows. If this tensor is one of Adam's moments, flush first."""
         table = self.deferred.table
         if table and not is_weight_of(table, self):

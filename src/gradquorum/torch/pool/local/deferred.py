@@ -13,7 +13,6 @@ from typing import Any
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor
 
 from gradquorum.core.engine.dense_adam import AdamTable, Backlog
@@ -21,6 +20,8 @@ from gradquorum.core.system.forks import at_fork
 from gradquorum.pool.pickling import encode
 from gradquorum.pool.worker import Parcel
 from gradquorum.torch import _compat
+from gradquorum.torch.kernels.cpu import CpuDeferredTable, empty_backlog
+from gradquorum.torch.kernels.interface import AbstractDeferredTable
 from gradquorum.torch.pool.local.following import (
     ChiefDeferredUpdates,
     ForkedDeferredUpdates,
@@ -31,9 +32,10 @@ from gradquorum.torch.pool.local.following import (
 from gradquorum.torch.pool.local.memory import geometry_of, shared_tensor
 from gradquorum.torch.pool.local.storages import SharedStorages
 from gradquorum.torch.pool.placement import write_error
+from gradquorum.torch.tensors import as_array
 from gradquorum.torch.weights.base import memory_of
 from gradquorum.torch.weights.deferred import DeferredUpdates
-from gradquorum.torch.weights.sparsified import SparsifiedWeight
+from gradquorum.torch.weights.sparsified import SparsifiedWeight, defer_privately
 
 
 class SharedDeferredUpdates:
@@ -41,7 +43,7 @@ class SharedDeferredUpdates:
 
     Attributes:
         weights: the tracked parameters, by name. Each refers back to this object as `weight.policy.sharing`, and calls
-            `has` and `share` before it defers updates.
+            `has` and `defer` before it defers updates.
     """
 
     def __init__(self, storages: SharedStorages) -> None:
@@ -105,14 +107,19 @@ class SharedDeferredUpdates:
         """Return whether a weight is stored in the pool's shared memory."""
         return self._storages.find(weight) is not None
 
-    def share(self, weight: SparsifiedWeight, moments: Sequence[Tensor], backlog: Backlog) -> Backlog:
-        """Move a table's moments and backlog into shared memory, and return the shared backlog."""
-        last, plans = map(torch.from_numpy, backlog)  # A backlog consists of these two arrays.
+    def defer(self, weight: SparsifiedWeight, moments: Sequence[Tensor]) -> AbstractDeferredTable:
+        """Move a table's moments into shared memory, and return a table whose backlog is there too."""
+        deferred = _chief_updates(weight)
+        backlog = empty_backlog(as_array(weight.memory()))
+        if deferred.backlog is not None and [one.shape for one in deferred.backlog] == [one.shape for one in backlog]:
+            backlog = deferred.backlog  # The workers have mapped this one already.
+        last, plans = map(torch.from_numpy, backlog)
         adopted = [(self._storages.adopt(one), *geometry_of(one)) for one in (*moments, last, plans)]
-        _chief_updates(weight).places = [(self._storages.find(weight), *geometry_of(weight)), *adopted]
-        if last.data_ptr() == backlog.last.ctypes.data:  # The backlog was already shared.
-            return backlog
-        return Backlog(last.numpy(), plans.numpy())
+        deferred.places = [(self._storages.find(weight), *geometry_of(weight)), *adopted]
+        if last.data_ptr() != backlog.last.ctypes.data:  # It has just moved.
+            backlog = Backlog(last.numpy(), plans.numpy())
+        deferred.backlog = backlog
+        return CpuDeferredTable(AdamTable(*(as_array(memory_of(one)) for one in (weight, *moments))), backlog)
 
     def parcel(self) -> Parcel:
         """Return a message that tells the workers where each table with deferred updates is in shared memory."""
@@ -155,8 +162,8 @@ class _ClosedPool:
             return True
         return _compat.is_allocated_by_pytorch(weight.memory())
 
-    def share(self, weight: SparsifiedWeight, moments: Sequence[Tensor], backlog: Backlog) -> Backlog:
-        return backlog
+    def defer(self, weight: SparsifiedWeight, moments: Sequence[Tensor]) -> AbstractDeferredTable:
+        return defer_privately(weight, moments)
 
 
 class WorkerDeferredUpdates(DeferredUpdates):
@@ -167,7 +174,7 @@ class WorkerDeferredUpdates(DeferredUpdates):
     def __init__(self) -> None:
         super().__init__()
         self._places: Places | None = None  # Where the table, its moments and its backlog are in shared memory.
-        self._shared: tuple[AdamTable, Backlog] | None = None
+        self._shared: CpuDeferredTable | None = None
         self._copy: Tensor | None = None
         self._on_copy: list[tuple[Tensor, Tensor]] = []
         """The tensors that currently point to `_copy`, each with its previous memory."""
@@ -186,10 +193,12 @@ class WorkerDeferredUpdates(DeferredUpdates):
         self._drop_copy()
         self.table = self.full_access = None
         if places is not None and self._shared is not None:
-            self.begin(*self._shared)
+            self.begin(self._shared)
         try:
             yield
-            if self._copy is not None and not np.array_equal(self._copy.numpy(), self._read_all(), equal_nan=True):
+            if self._copy is not None and not np.array_equal(
+                self._copy.numpy(), self._read_all().numpy(), equal_nan=True
+            ):
                 raise write_error(name)
         finally:
             self._drop_copy()
@@ -204,20 +213,20 @@ class WorkerDeferredUpdates(DeferredUpdates):
     def prepare_full_access(self, tensor: Tensor, what: str) -> None:
         """Point `tensor` to an up-to-date copy of the table, before the operation `what` uses all its rows."""
         self.record_full_access(what)
-        if self.table is not None and memory_of(tensor).data_ptr() == self.table.weight.ctypes.data:
+        if self.table is not None and memory_of(tensor).data_ptr() == self.table.address:
             if self._copy is None:
                 with torch.inference_mode(False):
-                    self._copy = torch.from_numpy(self._read_all())
+                    self._copy = self._read_all()
             self._on_copy.append((tensor, memory_of(tensor)))
             _rebind(tensor, self._copy)
 
-    def use_rows(self, tensor: Tensor, ids: NDArray[np.int64]) -> None:
+    def use_rows(self, tensor: Tensor, ids: Tensor) -> None:
         # The caller is about to write to these rows. Redirect the write to the copy, where `computing` detects it.
         self.prepare_full_access(tensor, "a write")
 
-    def _read_all(self) -> Any:
+    def _read_all(self) -> Tensor:
         assert self.table is not None
-        return self.read(np.arange(len(self.table.weight), dtype=np.int64))
+        return self.table.current_rows(torch.from_numpy(np.arange(self.table.shape[0], dtype=np.int64)))
 
     def flush(self) -> None:
         """Do nothing: only the chief brings rows up to date."""

@@ -9,6 +9,7 @@ import functools
 from typing import Any, cast
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
@@ -19,6 +20,8 @@ from gradquorum.core.system.board import Board
 from gradquorum.core.system.locks import new_rlock
 from gradquorum.pool.pickling import decode, encode
 from gradquorum.tables.share import slices
+from gradquorum.torch.kernels.cpu import CpuDeferredTable
+from gradquorum.torch.kernels.interface import AbstractDeferredTable
 from gradquorum.torch.pool.local.memory import shared_tensor
 from gradquorum.torch.weights.base import memory_of
 from gradquorum.torch.weights.deferred import DeferredUpdates
@@ -31,10 +34,10 @@ _ROWS_AT_ONCE = 1024
 """The number of rows per read. It is small enough for a read to finish between two of the chief's updates."""
 
 
-def map_deferred(places: Places) -> tuple[AdamTable, Backlog]:
+def map_deferred(places: Places) -> CpuDeferredTable:
     """Map the chief's arrays read-only, and return them."""
     weight, mean, square, last, plans = (shared_tensor(*place).numpy() for place in places)
-    return AdamTable(weight, mean, square), Backlog(last, plans)
+    return CpuDeferredTable(AdamTable(weight, mean, square), Backlog(last, plans))
 
 
 class ChiefDeferredUpdates(DeferredUpdates):
@@ -46,10 +49,12 @@ class ChiefDeferredUpdates(DeferredUpdates):
     Attributes:
         board: announces the writes. While updates are deferred, its payload is the weight's address and `places`.
         places: the shared-memory locations of the weight, its Adam moments and its backlog.
+        backlog: the backlog in shared memory. It outlasts a flush, so that the workers need not map another.
     """
 
     board: Board
     places: Places
+    backlog: Backlog | None = None
     _payload = b""
 
     @classmethod
@@ -59,16 +64,16 @@ class ChiefDeferredUpdates(DeferredUpdates):
         cast(ChiefDeferredUpdates, deferred).board = Board(get_engine().fence)
         deferred.__class__ = cls
 
-    def begin(self, table: AdamTable, backlog: Backlog) -> None:
-        self._payload = encode((_identity(table.weight), self.places))
-        super().begin(table, backlog)
+    def begin(self, table: AbstractDeferredTable) -> None:
+        self._payload = encode(((table.address, table.shape), self.places))
+        super().begin(table)
 
-    def step(self, step: AdamStep, ids: NDArray[np.int64], values: Floats) -> bool:
+    def step(self, step: AdamStep, ids: Tensor, values: Tensor) -> bool:
         with self.lock, self.board:
             self.board.post(self._payload)
             return super().step(step, ids, values)
 
-    def use_rows(self, tensor: Tensor, ids: NDArray[np.int64]) -> None:
+    def use_rows(self, tensor: Tensor, ids: Tensor) -> None:
         with self.lock, self.board:
             super().use_rows(tensor, ids)
 
@@ -90,7 +95,7 @@ class ForkedDeferredUpdates(DeferredUpdates):
     _parameter: Watched
     _weight: Floats
     _mapped_payload = b""
-    _chiefs: tuple[AdamTable, Backlog] | None = None  # The chief's arrays, mapped as `_mapped_payload` describes.
+    _chiefs: CpuDeferredTable | None = None  # The chief's arrays, mapped as `_mapped_payload` describes.
 
     @classmethod
     def take_over(cls, weight: Watched) -> None:
@@ -100,10 +105,10 @@ class ForkedDeferredUpdates(DeferredUpdates):
         self.lock = new_rlock()
         self._parameter = weight
         self._weight = weight.memory().numpy()
-        # Other code compares a tensor with `table.weight` to find out whether it is the weight or an Adam moment.
-        # The moments can be empty: no update runs while `backlog` is None.
-        self.table = AdamTable(self._weight, self._weight[:0], self._weight[:0])
-        self.backlog = None
+        # Other code compares a tensor with this table to find out whether it is the weight or an Adam moment.
+        # The rest can be empty, because the child never updates the table.
+        no_rows = self._weight[:0]
+        self.table = CpuDeferredTable(AdamTable(self._weight, no_rows, no_rows), Backlog.empty(no_rows, 0))
 
     def _has_own_memory(self) -> bool:
         """Return whether the weight's storage has moved, so that it no longer sees the chief's updates.
@@ -112,10 +117,14 @@ class ForkedDeferredUpdates(DeferredUpdates):
         """
         return self._parameter.memory().data_ptr() != self._weight.ctypes.data
 
-    def read(self, ids: NDArray[np.int64]) -> Floats | None:
+    def read(self, ids: Tensor) -> Tensor | None:
         """Return the up-to-date rows for `ids`, or None if the caller should read the weight directly."""
         if self._has_own_memory():
             return None
+        rows = self._read(ids.numpy().ravel())
+        return torch.from_numpy(rows.reshape(*ids.shape, rows.shape[1]))
+
+    def _read(self, ids: NDArray[np.int64]) -> Floats:
         rows = np.empty((len(ids), self._weight.shape[1]), self._weight.dtype)
         with self.lock:
             for piece in slices(len(ids), _ROWS_AT_ONCE):
@@ -125,16 +134,16 @@ class ForkedDeferredUpdates(DeferredUpdates):
     def _current(self, ids: NDArray[np.int64], payload: bytes) -> Floats:
         """Return the up-to-date rows for `ids`. `Board.read` supplies `payload`."""
         if chiefs := self._map(payload):
-            return get_engine().current_rows(*chiefs, ids, 1)
+            return get_engine().current_rows(chiefs.arrays, chiefs.backlog, ids, 1)
         return get_engine().gather_rows(self._weight, ids, 1)
 
-    def _map(self, payload: bytes) -> tuple[AdamTable, Backlog] | None:
+    def _map(self, payload: bytes) -> CpuDeferredTable | None:
         """Return the chief's arrays. Return None if no updates are deferred, or if `payload` is for another weight."""
         if not payload:
             return None
         if payload != self._mapped_payload:
             identity, places = decode(payload)
-            if identity != _identity(self._weight):
+            if identity != (self._weight.ctypes.data, self._weight.shape):
                 return None
             self._chiefs = map_deferred(places)
             self._mapped_payload = payload
@@ -151,11 +160,11 @@ class ForkedDeferredUpdates(DeferredUpdates):
                     "are deferred; pass the worker a clone()"
                 )
             for piece in slices(len(self._weight), _ROWS_AT_ONCE):
-                self._weight[piece] = self.read(np.arange(piece.start, piece.stop, dtype=np.int64))
+                self._weight[piece] = self._read(np.arange(piece.start, piece.stop, dtype=np.int64))
             self.table = None
             restore_class(self)
 
-    def use_rows(self, tensor: Tensor, ids: NDArray[np.int64]) -> None:
+    def use_rows(self, tensor: Tensor, ids: Tensor) -> None:
         self.prepare_full_access(tensor, "a write")
 
     def flush(self) -> None:
@@ -165,7 +174,4 @@ class ForkedDeferredUpdates(DeferredUpdates):
 def restore_class(deferred: DeferredUpdates) -> None:
     """Undo `take_over`."""
     deferred.__class__ = DeferredUpdates
-
-
-def _identity(weight: Floats) -> tuple[int, tuple[int, ...]]:
-    return weight.ctypes.data, weight.shape
+    vars(deferred).pop("backlog", None)

@@ -126,7 +126,7 @@ class SharedPlacement(AbstractPlacement):
             self._deferred.record_full_reads(uses)
         for name in self._deferred.weights:
             if (sparse := sums.pop(name + _ROWS_SUFFIX, None)) is not None:
-                rows = TableGradient.of(sparse.indices().numpy()[0], sparse.values(), sparse.shape)
+                rows = TableGradient.of(sparse.indices()[0], sparse.values(), sparse.shape)
                 other = sums.get(name)
                 sums[name] = rows if other is None else rows + other
         return sums

@@ -53,7 +53,7 @@ class _SparseMember:
     def piece(self, gradient: Tensor) -> _Piece | None:
         """Prepare a gradient for writing. Return None if it is dense or has several sparse dimensions."""
         if isinstance(gradient, RowGradient):
-            ids, rows = gradient.ids, gradient.rows
+            ids, rows = gradient.stored.ids.numpy(), gradient.rows
         elif gradient.is_sparse and gradient.sparse_dim() == 1:
             ids, rows = gradient._indices().numpy()[0], gradient._values()
         else:
