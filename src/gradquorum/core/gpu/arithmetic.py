@@ -18,6 +18,16 @@ def divide(x: tl.tensor, y: tl.tensor) -> tl.tensor:
 
 
 @triton.jit
+def square_root(x: tl.tensor) -> tl.tensor:
+    """Return the correctly rounded root of a float32 or float64 operand."""
+    if x.dtype == tl.float32:
+        root = tl.sqrt_rn(x)
+    else:
+        root = tl.sqrt(x)
+    return root
+
+
+@triton.jit
 def negative_zeros(shape: tl.constexpr, dtype: tl.constexpr) -> tl.tensor:
     """Return the start of a sum. Adding to -0 changes no number, whereas 0 + -0 is 0."""
     # `tl.full` would drop the sign.

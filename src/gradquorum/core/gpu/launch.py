@@ -42,6 +42,8 @@ _TYPES = {
     float: "fp64",
     type(None): "constexpr",
 }
+_OPTIONS = {"enable_fp_fusion": False, "debug": True, "sanitize_overflow": False}
+"""The compiler's options. With the last two, it keeps a kernel's own `device_assert`, and adds no others."""
 _lock = new_rlock()
 """Held while Triton compiles or interprets."""
 
@@ -101,7 +103,7 @@ class Kernel:
     def compile(self, variant: Variant, target: GPUTarget | None = None) -> CompiledKernel:
         """Compile a variant for `target`. By default, compile it for the current device, and load it there."""
         constants = _for_triton(variant)
-        options = {"enable_fp_fusion": False, "num_warps": constants.pop("num_warps", 4)}
+        options = {**_OPTIONS, "num_warps": constants.pop("num_warps", 4)}
         signature = dict.fromkeys(self._names, "constexpr")
         hints = {}
         for position, (name, kind) in enumerate(zip(self._names, variant.kinds, strict=False)):
