@@ -18,10 +18,10 @@ if not HAS_GPU:
 
 
 def pytest_collection_modifyitems(config, items):
-    """Deselect what needs a real GPU, because CI counts a skipped test as failed."""
-    if not HAS_GPU:
-        config.hook.pytest_deselected(items=[case for case in items if case.get_closest_marker("cuda")])
-        items[:] = [case for case in items if not case.get_closest_marker("cuda")]
+    """Deselect what cannot run here, because CI counts a skipped test as failed."""
+    marker = "interpreted" if HAS_GPU else "cuda"
+    config.hook.pytest_deselected(items=[case for case in items if case.get_closest_marker(marker)])
+    items[:] = [case for case in items if not case.get_closest_marker(marker)]
 
 
 @pytest.fixture(scope="session")

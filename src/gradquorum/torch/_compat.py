@@ -132,16 +132,22 @@ _lazy_clone = _function("_lazy_clone", "sparsify")
 
 def is_allocated_by_pytorch(tensor: Tensor) -> bool:
     """Return whether PyTorch owns a plain tensor's memory, as opposed to NumPy, a mapped file or shared memory."""
-    if tensor.is_shared():  # After `share_memory_`, a storage still reports that it is resizable.
-        return False
-    if tensor.untyped_storage().resizable():
-        return True
+    if not tensor.is_cuda:  # CUDA's memory always counts as shared, and stays resizable when it is sent to a process.
+        if tensor.is_shared():  # After `share_memory_`, a storage still reports that it is resizable.
+            return False
+        if tensor.untyped_storage().resizable():
+            return True
     try:
         _lazy_clone(tensor)  # This copies nothing, and raises if the memory has another owner.
     except RuntimeError:
         return False
     tensor.data_ptr()  # This ends the copy-on-write mode that `_lazy_clone` began, again without a copy.
     return True
+
+
+def is_shared(tensor: Tensor) -> bool:
+    """Like `Tensor.is_shared` for a plain tensor, but on a GPU too it is false if no other process has the memory."""
+    return not is_allocated_by_pytorch(tensor) if tensor.is_cuda else tensor.is_shared()
 
 
 _may_assign_data = _function("_has_compatible_shallow_copy_type", "sparsify")

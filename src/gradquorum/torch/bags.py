@@ -17,8 +17,8 @@ from numpy.typing import NDArray
 from gradquorum.core.engine import engine_name, get_engine
 from gradquorum.core.engine.records import IdGroups
 from gradquorum.core.inputs.frameworks import with_memory
-from gradquorum.torch.kernels import kernels_for
-from gradquorum.torch.tensors import as_sparse, for_numpy, not_compiled, take_saved
+from gradquorum.torch.kernels.choice import kernels_for
+from gradquorum.torch.tensors import as_sparse, not_compiled, take_saved
 
 
 class Bags(NamedTuple):
@@ -94,18 +94,8 @@ class _Sum(torch.autograd.Function):
 
 
 def coalesced(grad: Any) -> Any:
-    """Return `grad.coalesce()`, computed faster. Sorting is skipped if the ids are already ascending and unique."""
+    """Return `grad.coalesce()`, computed faster. The result may share its memory."""
     kernels = kernels_for(grad) if grad.ndim == 2 and grad.sparse_dim() == 1 else None
     if grad.is_coalesced() or grad.requires_grad or kernels is None or engine_name != "native":
         return grad.coalesce()
-    grad = for_numpy(grad)
-    ids, rows = grad._indices()[0].contiguous(), grad._values()
-    if not are_merged(ids):
-        ids, rows = kernels.merge_rows(ids, rows)
-    return as_sparse(ids, rows, grad.shape)
-
-
-def are_merged(ids: torch.Tensor) -> bool:
-    """Return whether ids are ascending and unique."""
-    array = ids.numpy()
-    return bool((array[1:] > array[:-1]).all())
+    return as_sparse(*kernels.coalesce(grad), grad.shape)

@@ -32,7 +32,7 @@ _IS_BARE = (
     "Call gradquorum.torch.sparsify(parameter) before you wrap the model"
 )
 _NO_TABLE = (
-    "no embedding table was recognized; we look for a large float32 or float64 matrix on the CPU, in an optimizer of "
+    "no embedding table was recognized; we look for a large float32 or float64 matrix outside FSDP, in an optimizer of "
     "torch.optim, whose gradient touches only some rows"
 )
 _NO_STEP = f"no step was seen of {notes.SUPPORTED_OPTIMIZERS}"
@@ -108,6 +108,13 @@ def _report(name: str, parts: Sequence[_Counts]) -> TableReport:
     return TableReport(name, latest.shape, num_sparse + reasons.total(), num_sparse, share, reason, num_fused, rank)
 
 
+def _count_distinct(ids: Tensor) -> int:
+    if not ids.is_cpu:
+        return len(ids.unique())
+    ascending = np.sort(ids.numpy(), axis=None)  # This is many times faster than `unique`.
+    return len(ascending) - int(np.count_nonzero(ascending[1:] == ascending[:-1]))
+
+
 def _own_rank() -> int | None:
     """Return this process's rank, or None if there are no other ranks."""
     if dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1:
@@ -148,8 +155,7 @@ class TableLog:
         if not may_repeat:
             self._num_distinct = ids.numel()
         elif not (counts.num_sparse + counts.num_fused) % _SAMPLED_STEPS:
-            ascending = np.sort(np.asarray(ids), axis=None)  # This is many times faster than `np.unique`.
-            self._num_distinct = len(ascending) - int(np.count_nonzero(ascending[1:] == ascending[:-1]))
+            self._num_distinct = _count_distinct(ids)
         if 2 * self._num_distinct > shape[0]:
             self.count_full_update(shape, TOUCHES_MOST)
         else:

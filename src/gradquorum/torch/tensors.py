@@ -51,8 +51,9 @@ def as_array(tensor: torch.Tensor) -> NDArray[Any]:
 
 
 def with_huge_pages(tensor: torch.Tensor) -> torch.Tensor:
-    """Request huge pages for a new tensor that is not yet written, if it is large. Return the tensor."""
-    pages.prefer_huge(tensor.data_ptr(), tensor.nbytes)
+    """Request huge pages for a new tensor that is not yet written, if it is large and on the CPU. Return the tensor."""
+    if tensor.is_cpu:
+        pages.prefer_huge(tensor.data_ptr(), tensor.nbytes)
     return tensor
 
 

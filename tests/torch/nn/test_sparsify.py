@@ -372,6 +372,44 @@ def test_autograd_rejects_the_same_in_place_writes_as_in_pytorch():
             loss.backward()
 
 
+@pytest.mark.parametrize("name", ["SGD", "Adagrad", "AdamW"])
+def test_fused_optimizer_under_a_grad_scaler_updates_only_the_touched_rows(name):
+    """The layer in bfloat16 falls back to PyTorch, which must not unscale its gradient again."""
+    results = []
+    for is_ours in False, True:
+        torch.manual_seed(0)
+        table, layer = nn.Embedding(100, 4), nn.Linear(4, 1, dtype=torch.bfloat16)
+        parameters = [*(sparsify(table) if is_ours else table).parameters(), *layer.parameters()]
+        optimizer = getattr(gqt.optim if is_ours else torch.optim, name)(parameters, lr=0.1, fused=True)
+        scaler = torch.amp.GradScaler("cpu")
+        gqt.explain(clear=True)
+        for factor in 1.0, math.inf, 2.0, 1.0:
+            optimizer.zero_grad()
+            scaler.scale((table(torch.tensor([7, 1])).sum() + layer.bias.float().sum()) * factor).backward()
+            scaler.step(optimizer)
+            scaler.update()
+        results.append([table.weight.grad.norm(), *parameters])
+    assert gqt.explain().tables[0].num_quick_steps >= 2
+    torch.testing.assert_close(*results)
+
+
+@pytest.mark.parametrize("name", ["SGD", "Adagrad"])
+def test_fused_optimizer_rejects_a_sparse_gradient_as_in_pytorch(name):
+    table = nn.Embedding(100, 4, sparse=True)
+    optimizer = getattr(gqt.optim, name)(table.parameters(), fused=True)
+    table(torch.tensor([7, 1])).sum().backward()
+    with pytest.raises(RuntimeError, match="sparse"):
+        optimizer.step()
+
+
+def test_self_check_does_not_start_autograds_engine(monkeypatch):
+    """On a machine with a GPU, the engine starts threads, and then refuses to run in a forked child."""
+    from gradquorum.torch.weights.self_check import find_fault
+
+    monkeypatch.setattr(torch.autograd, _compat.RUN_BACKWARD, None)
+    assert find_fault() is None
+
+
 @pytest.mark.parametrize("fused", [False, True])
 def test_grad_scaler_unscales_and_skips_an_overflow(fused):
     states = []
@@ -383,7 +421,7 @@ def test_grad_scaler_unscales_and_skips_an_overflow(fused):
             scaler.scale(model(IDS).sum() * factor).backward()
             scaler.step(optimizer)
             scaler.update()
-        assert not is_ours or fused or is_deferring(model.table.weight)
+        assert not is_ours or is_deferring(model.table.weight)
         states.append(model.state_dict())
     torch.testing.assert_close(*states)
 

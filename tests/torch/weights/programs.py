@@ -27,8 +27,8 @@ table(ids).mul_(2)
 table(ids) * table(ids.flip(0) // 2)
 F.embedding(ids, w, padding_idx=int(ids[0]) - ROWS)
 F.embedding_bag(ids.view(2, 3), w)
-F.embedding_bag(ids, w, torch.tensor([0, 0, 4]), mode="max")
-F.embedding_bag(ids, w, torch.tensor([0, 2, 6]), include_last_offset=True, padding_idx=int(ids[1]))
+F.embedding_bag(ids, w, ids.new_tensor([0, 0, 4]), mode="max")
+F.embedding_bag(ids, w, ids.new_tensor([0, 2, 6]), include_last_offset=True, padding_idx=int(ids[1]))
 F.embedding_bag(ids.view(2, 3), w, mode="sum", per_sample_weights=noise[:2])
 F.embedding_bag(ids.view(2, 3), w, mode="sum", per_sample_weights=w[ids[:2]])
 F.embedding(ids, w, max_norm=0.5)
@@ -40,6 +40,7 @@ w[ids.view(3, 2).T]
 w[ids[:2].expand(3, 2)]
 w[ids.tolist()]
 w[ids.numpy()]
+w[noise[:, 0] > 1.5]
 w.index_select(0, ids)
 torch.index_select(w, dim=0, index=ids[0])
 checkpoint(lambda ids: table(ids).sin(), ids, use_reentrant=False)
@@ -134,9 +135,10 @@ torch.no_grad()(table)(ids).resize_(1000)[: 6 * DIM], w.data[ids].resize_(1000)[
 w.data[0] = 0
 w.data[1 - ROWS, :] = noise[0]
 w.data[ids] = noise[0]
+w.data[noise[:, 0] > 0] = 0.5
 w.detach()[ids.tolist()] *= 0.5
 torch.no_grad()(w.__setitem__)(ids, F.normalize(w[ids]))
-model.to("cpu").double().eval().train(); None
+model.to(device).double().eval().train(); None
 torch.inference_mode()(table)(ids)
 torch.autograd.grad(table(ids).square().sum(), w)
 group["lr"] = 0.05 * chance
@@ -181,7 +183,7 @@ torch.stack(tensors=(w, noise))
 nn.utils.parameters_to_vector(model.parameters())
 nn.Embedding.from_pretrained(w)(ids)
 nn.Embedding.from_pretrained(w.data)(ids)
-torch.empty(0, dtype=w.dtype).set_(w.untyped_storage()).clone()
+noise.new_empty(0).set_(w.untyped_storage()).clone()
 copy.deepcopy(model)[0](ids), copy.copy(w), copy.deepcopy(w.data)
 pickle.loads(pickle.dumps(model))[0].weight
 reloaded(w), reloaded(w.data)
@@ -198,7 +200,7 @@ w.data.mul_(0.9)
 w.data[0] = w.data[1]
 w.data[:, 1] = 0.5
 w.data[True] = noise
-w.data[noise[:, 0] > 0] = 0.5
+w.data[noise > 0] = 0.5
 noise[torch.arange(ROWS)] = w.data; noise
 state["exp_avg"][ids] = 0
 w.data[0].zero_()
@@ -289,7 +291,7 @@ def to_dlpack_and_back(tensor):
 
 def snapshot(thing):
     if isinstance(thing, torch.Tensor):
-        return thing.detach().numpy().copy()
+        return thing.detach().cpu().numpy().copy()
     if isinstance(thing, dict):
         return {key: snapshot(one) for key, one in thing.items()}
     if isinstance(thing, (list, tuple)):
@@ -306,12 +308,13 @@ def is_deferring(weight):
 class Run:
     """One side of a comparison. Both sides draw the same random numbers."""
 
-    def __init__(self, is_ours, seed):
+    def __init__(self, is_ours, seed, device="cpu"):
+        self.device = device
         self.optim = gqt.optim if is_ours else torch.optim
         self.sparsify = functools.partial(gqt.sparsify, min_numel=1) if is_ours else lambda model, **_: model
         self.random, self.kept = np.random.default_rng(seed), []
         torch.manual_seed(seed)
-        self.model = nn.Sequential(nn.Embedding(ROWS, DIM), nn.LayerNorm(DIM)).double()
+        self.model = nn.Sequential(nn.Embedding(ROWS, DIM), nn.LayerNorm(DIM)).to(device, torch.float64)
         self.optimizer = self.optim.AdamW(self.model.parameters(), lr=0.02, eps=1e-4)
         self.second = self.optim.Adam(self.sparsify(self.model)[0].parameters(), eps=1e-4)
         self.best = {}
@@ -330,8 +333,8 @@ class Run:
             "g": weight.grad,
             "group": self.optimizer.param_groups[0],
             "state": self.optimizer.state.get(weight),
-            "ids": torch.tensor(ROWS ** self.random.random(6)).long() - 1,
-            "noise": torch.tensor(self.random.normal(size=(ROWS, DIM))),
+            "ids": torch.tensor(ROWS ** self.random.random(6), device=self.device).long() - 1,
+            "noise": torch.tensor(self.random.normal(size=(ROWS, DIM)), device=self.device),
             "chance": float(self.random.random()),
         }
         *statements, last = line.split("; ")
@@ -365,8 +368,8 @@ _NAMES = {"F": functional, "scripted": _SCRIPTED, "checkpoint": checkpoint, "mat
 class Both:
     """Runs each operation with and without gradquorum, and compares the results."""
 
-    def __init__(self, seed=0):
-        self.runs, self.history = (Run(True, seed), Run(False, seed)), []
+    def __init__(self, seed=0, device="cpu"):
+        self.runs, self.history = (Run(True, seed, device), Run(False, seed, device)), []
         self.train()
 
     @property

@@ -7,10 +7,12 @@ import sys
 import threading
 from collections.abc import Callable
 from queue import Empty, SimpleQueue
-from typing import Any
+from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
 from gradquorum.core.system.locks import guard, new_rlock
+
+T = TypeVar("T")
 
 
 class Daemon(threading.Thread):
@@ -42,6 +44,24 @@ class Daemon(threading.Thread):
             # On CPython 3.14, Ctrl-C can leave `registry_lock` held (see `locks.py`), so no thread can start or exit.
             if not was_held and registry_lock._is_owned():
                 registry_lock.release()
+
+
+def run_in_new_thread(function: Callable[[], T]) -> T:
+    """Return ``function()``, called without this thread's local state. Unlike an executor, this works at exit too."""
+    from concurrent.futures import Future  # Importing it is slow.
+
+    future: Future[T] = Future()
+
+    def run() -> None:
+        try:
+            future.set_result(function())
+        except BaseException as error:
+            future.set_exception(error)
+
+    thread = Daemon(run, "check")
+    thread.start()
+    thread.join()
+    return future.result()
 
 
 class _LastThread(threading.Thread):

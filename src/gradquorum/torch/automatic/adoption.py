@@ -13,9 +13,9 @@ from torch.optim import Optimizer
 from gradquorum.core.system.locks import new_rlock
 from gradquorum.launcher import notes
 from gradquorum.torch import _compat
+from gradquorum.torch.kernels.choice import is_small_on_gpu, kernels_for
 from gradquorum.torch.patches import SWAP_TENSORS, Function, Patches
 from gradquorum.torch.report import IS_HELD, TableLog
-from gradquorum.torch.tensors import SUPPORTED_DTYPES
 from gradquorum.torch.weights.bypasses import patch_bypasses
 from gradquorum.torch.weights.gradients import TableGradient
 from gradquorum.torch.weights.self_check import passes_check
@@ -29,6 +29,8 @@ from gradquorum.torch.weights.sparsified import (
 from gradquorum.torch.weights.state_dicts import swap_untracked
 from gradquorum.torch.weights.swapping import is_accumulator_kept, run_with_predecessors
 from gradquorum.torch.weights.watched import Attributes
+
+IS_COMPILED = "the program uses torch.compile or a strict export"
 
 
 class AdoptedTables:
@@ -87,7 +89,7 @@ class AdoptedTables:
         if type(weight) is not nn.Parameter:
             return "it is a tensor, not an nn.Parameter"
         if _compat.has_compiled():  # Compiled code may read the table's memory directly, or require a single graph.
-            return "the program uses torch.compile or a strict export"
+            return IS_COMPILED
         if not vars(weight).keys().isdisjoint(Attributes.__slots__):
             return f"it has an attribute {' or '.join(Attributes.__slots__)}, and we need these names"
         with self._lock:
@@ -156,7 +158,7 @@ class AdoptedTables:
         with self._lock:
             weights = list(self._weights.values())
         for weight in weights:
-            if not weight.is_cpu or weight.dtype not in SUPPORTED_DTYPES:
+            if is_small_on_gpu(weight) or kernels_for(weight) is None:
                 self.release(weight)
         return result
 

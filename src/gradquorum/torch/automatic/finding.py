@@ -5,16 +5,15 @@ An optimizer does not know its model, so the modules are found by scanning the h
 
 from __future__ import annotations
 
-import gc
-import itertools
 import weakref
 from collections.abc import Sequence, Set
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from gradquorum.core.system.heap import live_instances
 from gradquorum.torch import _compat
 from gradquorum.torch.modules import EMBEDDINGS
 from gradquorum.torch.nn.sparsify import is_small
@@ -85,7 +84,7 @@ class TableFinder:
         if not needed <= owners.keys():
             if shapes in self._roles or not may_search:
                 return self._roles.get(shapes)
-            self._modules = [weakref.ref(module) for module in _all_modules()]
+            self._modules = [weakref.ref(module) for module in live_instances(nn.Module)]
             owners = self._known_owners()
         roles = self._roles[shapes] = [_role_of(one, owners) for one in parameters]
         return roles
@@ -156,18 +155,3 @@ def _name_of(weight: Tensor, owners: dict[int, list[Owner]]) -> str:
         member, name = min(parents, key=lambda owner: (not isinstance(owner[0], EMBEDDINGS), owner[1]))
         path[id(member)] = name
     return ".".join(reversed(path.values()))
-
-
-def _all_modules() -> list[nn.Module]:
-    """Return all live modules in this process."""
-    objects: list[Any] = []
-    fill = map(objects.extend, map(gc.get_objects, [None]))
-    pick = itertools.compress(objects, map(nn.Module.__subclasscheck__, map(type, objects)))
-    # `gc.get_objects` also returns the list `objects`, which then contains itself. Clear the list, or that cycle would
-    # keep all tensors alive until a garbage collection.
-    empty = map(list.clear, [objects])
-    # No other thread may run while `objects` is full. The list may refer to a tuple that another thread is still
-    # building, and CPython cannot resize a tuple that has a second reference. These lazy iterators run entirely in C,
-    # so they keep the GIL.
-    found = list(itertools.chain(fill, pick, empty))
-    return [module for module in found if module is not None]

@@ -1,4 +1,4 @@
-"""Caches which of an optimizer's parameters are CPU matrices, and so may be embedding tables.
+"""Caches which of an optimizer's parameters are matrices on the CPU or a GPU, and so may be embedding tables.
 
 Every optimizer step searches the parameters for tables to speed up. This cache keeps that search cheap.
 """
@@ -19,7 +19,7 @@ _STEPS_VALID = 256
 
 
 class Matrices:
-    """The positions of one optimizer's CPU matrices. This object references no parameter, so it keeps none alive.
+    """The positions of one optimizer's matrices. This object references no parameter, so it keeps none alive.
 
     Attributes:
         places: the positions, or an empty list if no matrix has at least `min_size` elements. Each rescan creates a new
@@ -53,7 +53,7 @@ class Matrices:
             for index, parameter in enumerate(group["params"]):
                 if torch.nn.parameter.is_lazy(parameter):
                     self._steps_left = 0  # The shape is not known yet, so rescan at the next step.
-                elif parameter.ndim == 2 and parameter.is_cpu:
+                elif parameter.ndim == 2 and (parameter.is_cpu or parameter.is_cuda):
                     matrices[number, index] = parameter
         has_large = any(one.numel() >= min_size for one in matrices.values())
         self.places = list(matrices) if has_large else []

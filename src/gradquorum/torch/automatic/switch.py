@@ -30,6 +30,7 @@ from gradquorum.torch.automatic.matrices import Matrices
 from gradquorum.torch.patches import SWAP_TENSORS, TO_DLPACK, Function, Patches
 from gradquorum.torch.report import ledger
 from gradquorum.torch.weights.addresses import parameter_address
+from gradquorum.torch.weights.cuda_graphs import watch_cuda_graphs
 from gradquorum.torch.weights.state_dicts import save_and_track
 
 if TYPE_CHECKING:
@@ -70,6 +71,7 @@ class _Switch:
         # `to_dlpack` and `swap_tensors` need wrappers to handle sparsified tables. Install the wrappers now, before the
         # program stores references to the originals. Until a table is sparsified, the wrappers just call the originals.
         self._patches.rebind(TO_DLPACK, SWAP_TENSORS)
+        watch_cuda_graphs(self._patches)
         # A table is a plain parameter before its first step and after an evaluation, which is when programs save it.
         if _compat.SAVE_METHOD in vars(torch.nn.Module):
             self._patches.wrap(torch.nn.Module, _compat.SAVE_METHOD, functools.partial(save_and_track, LARGE))
@@ -162,7 +164,10 @@ def _parameter_address(parameter: torch.nn.Parameter) -> int:
 
 
 def _may_be_table(parameter: torch.Tensor) -> bool:
-    return not torch.nn.parameter.is_lazy(parameter) and parameter.ndim == 2 and parameter.is_cpu
+    if torch.nn.parameter.is_lazy(parameter) or parameter.ndim != 2:
+        return False
+    # A table that was sparsified on a GPU must be released before DDP's reducer hooks it.
+    return parameter.is_cpu or hasattr(parameter, "deferred")
 
 
 _switch = _Switch()
@@ -174,7 +179,8 @@ def enable(*, defer: bool = True, quiet: bool = False) -> AbstractContextManager
 
     This applies to `Adam`, `AdamW`, `Adagrad`, `SGD` and `SparseAdam` of `torch.optim`, including existing instances
     and those that libraries create. Large embedding tables are detected at their first step. Results are the same up to
-    rounding. If all CPU tables of an optimizer have fewer than 32,768 elements, its results are bitwise identical.
+    rounding. If no table of an optimizer is large enough to gain, its results are bitwise identical. That is the case
+    below 32,768 elements on the CPU.
 
     A `DistributedDataParallel` that is created after this call sends only the touched rows. `explain` reports what was
     sped up. Calling `enable` again is harmless.

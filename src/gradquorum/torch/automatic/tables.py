@@ -6,11 +6,13 @@ import weakref
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
+import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from gradquorum.torch.automatic.finding import TableFinder
 from gradquorum.torch.automatic.matrices import Place
+from gradquorum.torch.kernels.choice import is_on_gpu, is_small_on_gpu
 from gradquorum.torch.report import TableLog
 from gradquorum.torch.steps.arrays import is_supported
 from gradquorum.torch.steps.stepper import Group
@@ -145,7 +147,10 @@ class Tables:
     def _is_candidate(self, weight: Tensor) -> bool:
         if type(weight) is SparsifiedWeight:
             return True
-        if type(weight) not in (nn.Parameter, Tensor) or weight.dtype not in SUPPORTED_DTYPES:
+        if type(weight) not in (nn.Parameter, Tensor):
+            return False
+        # Half precision is common on a GPU, so the report lists such a table too.
+        if weight.dtype not in SUPPORTED_DTYPES and not (is_on_gpu(weight) and weight.is_floating_point()):
             return False
         return weight.numel() >= self._min_size or weight.grad is None or weight.grad.is_sparse
 
@@ -162,7 +167,7 @@ class Tables:
                 verdicts[id(weight)] = table
             elif type(weight) is SparsifiedWeight:
                 verdicts[id(weight)] = self._add(weight, weight.policy.log)
-            elif self._is_candidate(weight) and is_supported(weight, []):
+            elif self._is_candidate(weight) and _can_classify(weight):
                 new.append(weight)
                 may_search = may_search or can_help(group, weight)
         names = self._finder.find(optimizer, new, may_search=may_search)
@@ -170,9 +175,21 @@ class Tables:
             if id(weight) in names:
                 name = names[id(weight)]
                 verdicts[id(weight)] = None if name is None else self._add(weight, TableLog(name))
+            elif is_small_on_gpu(weight):  # Its gradient is zero. Another look would make each step wait for the GPU.
+                verdicts[id(weight)] = None
         return verdicts
 
     def _add(self, weight: Tensor, log: TableLog) -> Table:
         log.weight_id = id(weight)
         table = self._by_id[id(weight)] = Table(log)
         return table
+
+
+def _can_classify(weight: Tensor) -> bool:
+    """Return whether the finder can read a matrix's gradient. On a GPU, this must not start the kernels' self-check."""
+    if not is_on_gpu(weight):
+        return is_supported(weight, [])
+    if weight.is_cuda and torch.cuda.is_current_stream_capturing():
+        return False
+    grad = weight.grad
+    return type(grad) is Tensor and grad.numel() > 0 and grad.layout in (torch.strided, torch.sparse_coo)

@@ -16,11 +16,12 @@ from torch.optim import Optimizer
 
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
-from gradquorum.torch.automatic.adoption import AdoptedTables
+from gradquorum.torch.automatic.adoption import IS_COMPILED, AdoptedTables
 from gradquorum.torch.automatic.claims import Claims
 from gradquorum.torch.automatic.matrices import Matrices
 from gradquorum.torch.automatic.tables import Entry, Tables
 from gradquorum.torch.ddp.agreement import needs_pytorchs_update
+from gradquorum.torch.kernels.choice import is_on_gpu
 from gradquorum.torch.nn.sparsify import is_small
 from gradquorum.torch.patches import Function, Patches
 from gradquorum.torch.report import TOUCHES_MOST, Streak
@@ -28,7 +29,7 @@ from gradquorum.torch.steps.adam import AdamStepper
 from gradquorum.torch.steps.arrays import is_supported
 from gradquorum.torch.steps.kinds import STEPPERS
 from gradquorum.torch.steps.rows import SGDStepper, SparseAdamStepper
-from gradquorum.torch.steps.stepper import AbstractStepper, Group, with_groups
+from gradquorum.torch.steps.stepper import AbstractStepper, Group, why_not_on_gpu, with_groups
 from gradquorum.torch.tensors import for_numpy
 from gradquorum.torch.weights.gradients import has_rows
 from gradquorum.torch.weights.sparsified import HAS_PENALTY, SparsifiedWeight, why_dense
@@ -191,9 +192,11 @@ class Takeover:
         reason = reason or self.adopted.adopt(weight, table.log)
         if reason is None or table.why_paused:
             table.note_full_update(reason or "the model is evaluated after almost every step")
-        if reason is not None:
-            table.log.count_full_update(weight.shape, reason)
-        return True
+        if reason is None:
+            return True
+        is_fused = not is_on_gpu(weight)
+        table.log.count_full_update(weight.shape, reason, is_fused=is_fused)
+        return is_fused
 
 
 def _why_no_speedup(stepper: AbstractStepper, group: Group, weight: Tensor) -> str | None:
@@ -201,6 +204,8 @@ def _why_no_speedup(stepper: AbstractStepper, group: Group, weight: Tensor) -> s
     if needs_pytorchs_update(weight):
         return "another rank uses PyTorch's own update, and all ranks must stay bitwise identical"
     grad = weight.grad
+    if is_on_gpu(weight):
+        return stepper.why_unsupported(group) or _why_no_speedup_on_gpu(stepper, weight)
     if type(weight) is not SparsifiedWeight and grad is not None:
         if grad.is_sparse:
             if type(stepper) is SGDStepper and grad._nnz() < _FEW_ROWS:
@@ -208,6 +213,14 @@ def _why_no_speedup(stepper: AbstractStepper, group: Group, weight: Tensor) -> s
         elif is_small(weight) and (type(stepper) is not AdamStepper or group["fused"]):
             return _SMALL
     return stepper.why_unsupported(group)
+
+
+def _why_no_speedup_on_gpu(stepper: AbstractStepper, weight: Tensor) -> str | None:
+    if type(weight) is not SparsifiedWeight and _compat.has_compiled():
+        return IS_COMPILED
+    if type(stepper) is SGDStepper and weight.grad is not None and weight.grad.is_sparse:
+        return "PyTorch's own sparse update is as fast on a GPU"
+    return why_not_on_gpu(weight)
 
 
 def _why_not_sparse(stepper: AbstractStepper, group: Group, weight: SparsifiedWeight) -> str | None:

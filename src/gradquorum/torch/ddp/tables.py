@@ -10,18 +10,14 @@ from torch import Tensor, nn
 
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
-from gradquorum.torch.bags import are_merged
 from gradquorum.torch.kernels.cpu import CPU_KERNELS
 from gradquorum.torch.modules import Usage, survey
 from gradquorum.torch.nn.sparsify import is_small
-from gradquorum.torch.tensors import SUPPORTED_DTYPES, as_sparse, for_numpy, gradient_dtype
+from gradquorum.torch.tensors import SUPPORTED_DTYPES, as_sparse, gradient_dtype
 from gradquorum.torch.weights.gradients import KeyedGradient, RowGradient, TableGradient, has_rows
 from gradquorum.torch.weights.keyed import KeyedWeight
 from gradquorum.torch.weights.row_operations import Rows
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
-
-_WORTH_CHECKING = 512
-"""Fewer ids are merged without first checking whether they are merged already."""
 
 
 class Layout(enum.Enum):
@@ -87,13 +83,11 @@ class Table:
         if type(grad) is TableGradient:
             return grad.dense()
         if grad.is_sparse and grad.sparse_dim() == 1:
-            return self._checked_rows(for_numpy(grad))
+            return self._checked_rows(grad)
         return grad.detach().to_dense().contiguous()
 
     def _checked_rows(self, grad: Tensor) -> Rows:
-        ids, values = grad._indices()[0].contiguous(), grad._values()
-        if len(ids) < _WORTH_CHECKING or not are_merged(ids):
-            ids, values = CPU_KERNELS.merge_rows(ids, values)
+        ids, values = CPU_KERNELS.coalesce(grad)
         array = ids.numpy()
         if len(array) and not 0 <= array[0] <= array[-1] < self.shape[0]:  # PyTorch does not check the ids by default.
             raise InvalidArgumentError(

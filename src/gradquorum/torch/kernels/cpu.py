@@ -6,7 +6,9 @@ import math
 from collections.abc import Sequence
 from typing import cast
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from gradquorum.core.engine import get_engine
@@ -20,20 +22,31 @@ from gradquorum.torch.kernels.interface import (
     DeferredStep,
     backlog_capacity,
 )
-from gradquorum.torch.tensors import as_array
+from gradquorum.torch.tensors import as_array, for_numpy
 
 
 class CpuKernels(AbstractKernels):
     """They also take parameters that are not matrices. Their rows are along the first dimension."""
 
     def gather_rows(self, table: Tensor, ids: Tensor) -> Tensor:
-        rows = get_engine().gather_rows(as_array(table), ids.numpy().ravel(), torch.get_num_threads())
-        return _shaped_like(ids, rows)
+        array = ids.numpy()
+        return _shaped_like(array, get_engine().gather_rows(as_array(table), array.ravel(), torch.get_num_threads()))
 
-    def merge_rows(self, ids: Tensor, rows: Tensor) -> tuple[Tensor, Tensor]:
+    def merge_rows(self, ids: Tensor, rows: Tensor, num_rows: int, padding: int | None = None) -> tuple[Tensor, Tensor]:
         array = with_memory(rows).numpy(force=True)
         distinct, sums = get_engine().merge_rows(ids.numpy().ravel(), array, torch.get_num_threads())
+        if padding is not None:
+            is_kept = distinct != padding
+            distinct, sums = distinct[is_kept], sums.compress(is_kept, 0)
         return torch.from_numpy(distinct), torch.from_numpy(sums)
+
+    def coalesce(self, grad: Tensor) -> tuple[Tensor, Tensor]:
+        grad = for_numpy(grad)
+        ids, rows = grad._indices()[0].contiguous(), grad._values()
+        array = ids.numpy()
+        if (array[1:] > array[:-1]).all():
+            return ids, rows
+        return self.merge_rows(ids, rows.reshape(len(array), -1), len(grad))
 
     def update_rows(
         self, update: RowUpdate, table: Tensor, state: Sequence[Tensor], ids: Tensor | None, values: Tensor
@@ -85,8 +98,9 @@ class CpuDeferredTable(AbstractDeferredTable):
         return self.backlog.num_steps
 
     def current_rows(self, ids: Tensor) -> Tensor:
-        rows = get_engine().current_rows(self.arrays, self.backlog, ids.numpy().ravel(), torch.get_num_threads())
-        return _shaped_like(ids, rows)
+        array = ids.numpy()
+        rows = get_engine().current_rows(self.arrays, self.backlog, array.ravel(), torch.get_num_threads())
+        return _shaped_like(array, rows)
 
     def flush(self) -> None:
         get_engine().flush_deferred(self.arrays, self.backlog, torch.get_num_threads())
@@ -97,10 +111,10 @@ class CpuDeferredTable(AbstractDeferredTable):
 
 def empty_backlog(weight: Floats) -> Backlog:
     """Return an empty backlog for a table."""
-    return Backlog.empty(weight, backlog_capacity(len(weight)))
+    return Backlog.empty(weight, backlog_capacity(weight.size))
 
 
-def _shaped_like(ids: Tensor, rows: Floats) -> Tensor:
+def _shaped_like(ids: NDArray[np.int64], rows: Floats) -> Tensor:
     """Return one row for each id. The result is no view, so autograd lets the program change it in place."""
     if ids.ndim != 1:
         rows = rows.reshape(*ids.shape, rows.shape[1])

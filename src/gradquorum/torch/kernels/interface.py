@@ -6,6 +6,7 @@ optimizer states are contiguous.
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -15,18 +16,16 @@ from torch import Tensor
 from gradquorum.core.engine.dense_adam import AdamStep
 from gradquorum.core.engine.row_updates import RowUpdate
 
-_ROWS_PER_STEP = 64
-"""A table's backlog has room for ``num_rows // _ROWS_PER_STEP`` steps, within the bounds below.
-
-A full backlog forces a flush, which visits every row. So on average, flushes visit about this many rows per step.
-"""
 _MIN_STEPS, _MAX_STEPS = 16, 1024
-"""The bounds on the backlog's length. The cost of a step grows with the number of steps in the backlog."""
 
 
-def backlog_capacity(num_rows: int) -> int:
-    """Return how many steps a table may defer between two flushes."""
-    return min(max(num_rows // _ROWS_PER_STEP, _MIN_STEPS), _MAX_STEPS)
+def backlog_capacity(num_elements: int) -> int:
+    """Return how many steps a table may defer between two flushes.
+
+    Each step extends a plan for every earlier step in the backlog, and a full backlog forces a pass over all elements.
+    This capacity makes the two cost about the same.
+    """
+    return min(max(math.isqrt(num_elements // 8), _MIN_STEPS), _MAX_STEPS)
 
 
 class AdamTensors(NamedTuple):
@@ -75,25 +74,40 @@ DeferredStep = tuple[AbstractDeferredTable, AdamStep, Tensor, Tensor]
 class AbstractKernels(ABC):
     """The kernels of one kind of device. Their results are deterministic.
 
-    An id outside a table raises `IndexError`, and changes nothing.
+    An id outside a table is never used. On the CPU it raises `IndexError`, and on a GPU it fails an assertion.
+
+    Attributes:
+        is_gpu: whether the kernels run on a GPU.
+        speed: about how many times faster than on the CPU a pass over a table is.
     """
+
+    is_gpu = False
+    speed = 1
 
     @abstractmethod
     def gather_rows(self, table: Tensor, ids: Tensor) -> Tensor:
         """Return a copy of a table's rows, `[*ids.shape, width]`."""
 
     @abstractmethod
-    def merge_rows(self, ids: Tensor, rows: Tensor) -> tuple[Tensor, Tensor]:
+    def merge_rows(self, ids: Tensor, rows: Tensor, num_rows: int, padding: int | None = None) -> tuple[Tensor, Tensor]:
         """Return the distinct ids in ascending order, and a new tensor with the sum of each id's rows.
 
-        `ids` has any shape, and `rows` is `[ids.numel(), width]`, with any strides.
+        Args:
+            ids: the ids, of any shape.
+            rows: `[ids.numel(), width]`, with any strides.
+            num_rows: a bound on the ids. The CPU needs none.
+            padding: an id to leave out.
         """
+
+    @abstractmethod
+    def coalesce(self, grad: Tensor) -> tuple[Tensor, Tensor]:
+        """Like `merge_rows`, for a tensor with one sparse dimension. The results may share its memory."""
 
     @abstractmethod
     def update_rows(
         self, update: RowUpdate, table: Tensor, state: Sequence[Tensor], ids: Tensor | None, values: Tensor
     ) -> None:
-        """Update some rows of a table and of its optimizer state. Ids may repeat, and None means all rows."""
+        """Update some rows of a table and of its state. Only on the CPU may ids repeat. None means all rows."""
 
     @abstractmethod
     def step_adam(self, step: AdamStep, tensors: AdamTensors, ids: Tensor | None, values: Tensor) -> None:

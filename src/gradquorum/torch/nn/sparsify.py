@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import logging
-from typing import TypeVar
+from typing import TypeVar, cast
 
 import torch
 from torch import Tensor, nn
 
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.arguments import check_count
+from gradquorum.torch.kernels.choice import is_on_gpu, is_small_on_gpu, why_no_gpu_kernels
 from gradquorum.torch.modules import survey
 from gradquorum.torch.tensors import SUPPORTED_DTYPES
+from gradquorum.torch.weights.cuda_graphs import watch_cuda_graphs_from_now_on
 from gradquorum.torch.weights.kept import unwatch_kept_tensors
 from gradquorum.torch.weights.optimizer_check import watch_optimizers
 from gradquorum.torch.weights.self_check import passes_check
@@ -20,7 +22,7 @@ from gradquorum.torch.weights.sparsified import SparsifiedWeight, make_plain, ma
 M = TypeVar("M", bound=nn.Module | Tensor)
 
 SMALL_TABLE = 1 << 18
-"""The default of `min_numel`. For a smaller table, a fused update of all rows is faster than sparsifying."""
+"""The default of `min_numel` on the CPU. For a smaller table, a fused update of all rows is faster than sparsifying."""
 
 _logger = logging.getLogger("gradquorum")
 
@@ -50,18 +52,21 @@ def sparsify(model: M, *, defer: bool = True, min_numel: int | None = None) -> M
     A long evaluation or a read of the whole table applies deferred updates early. This can change the rounding of later
     results.
 
-    Only float32 and float64 tables on the CPU with at least `min_numel` elements are sparsified. A table with another
-    dtype or device is skipped with a log message at level INFO. A deep copy of the model is sparsified too. A pickle or
-    a new `state_dict` contains plain tensors. A `state_dict` that you keep follows the weights, as in PyTorch, and
-    updates stay sparse.
+    Only float32 and float64 tables on the CPU or a GPU, with at least `min_numel` elements, are sparsified. A table
+    with another dtype or device is skipped with a log message at level INFO. You may move the model afterward. On a
+    GPU, the environment variable ``GRADQUORUM_GPU`` must be 1.
+
+    A deep copy of the model is sparsified too. A pickle or a new `state_dict` contains plain tensors. A `state_dict`
+    that you keep follows the weights, as in PyTorch, and updates stay sparse.
 
     Args:
         model: any module, or a single parameter that is a table. Call `sparsify` before wrapping the model in
             `DistributedDataParallel`. Calling it again is harmless.
         defer: whether updates may be deferred. False brings all rows up to date and keeps them up to date, for code
             that reads a table's memory directly, bypassing PyTorch.
-        min_numel: the minimum number of elements of a table to sparsify. None means 262,144, because a smaller table is
-            usually faster unmodified. A table that is already sparsified stays sparsified. Use the same value on every
+        min_numel: the minimum number of elements of a table to sparsify. None means 262,144 on the CPU and
+            134,217,728 on a GPU, because a smaller table is usually faster unmodified.
+            A table that is already sparsified stays sparsified. Use the same value on every
             DDP rank.
 
     Raises:
@@ -97,9 +102,10 @@ def sparsify(model: M, *, defer: bool = True, min_numel: int | None = None) -> M
 def sparsify_table(name: str, weight: Tensor, *, defer: bool = True, min_numel: int | None = None) -> None:
     """Sparsify one table. See `sparsify` for the options."""
     if type(weight) is not SparsifiedWeight:
-        _convert(name, weight, min_numel or SMALL_TABLE)
+        _convert(name, weight, min_numel)
     if type(weight) is SparsifiedWeight:
         watch_optimizers()
+        watch_cuda_graphs_from_now_on()
         weight.policy.log.name = name
         # Under `gradquorum run`, this callback turns a table back into a plain parameter during evaluation. Clear it,
         # because a table that the user has sparsified explicitly must stay sparsified.
@@ -149,6 +155,8 @@ def is_small(weight: Tensor, *, has_penalty: bool = False) -> bool:
     With Adam's L2 penalty, every update is a full one. Only the dense gradient is then saved, which takes a larger
     table to pay off. The decision depends on the size and not on measured speed, so that runs are deterministic.
     """
+    if is_on_gpu(weight):
+        return is_small_on_gpu(weight)
     return weight.numel() < (4 * SMALL_TABLE if has_penalty else SMALL_TABLE)
 
 
@@ -160,13 +168,23 @@ def _tables_of(model: object) -> dict[str, Tensor]:
     return {f"a table of shape {list(model.shape)}": model}
 
 
-def _convert(name: str, weight: Tensor, min_numel: int) -> None:
-    is_supported = type(weight) is nn.Parameter and weight.is_cpu and weight.dtype in SUPPORTED_DTYPES
-    if not is_supported or weight.layout is not torch.strided or weight.ndim != 2:
+def _convert(name: str, weight: Tensor, min_numel: int | None) -> None:
+    is_matrix = type(weight) is nn.Parameter and weight.layout is torch.strided and weight.ndim == 2
+    if not (is_matrix and weight.dtype in SUPPORTED_DTYPES and (weight.is_cpu or weight.is_cuda)):
         _logger.info(
-            "%s: sparsify skips this parameter, because it is not a plain float32 or float64 matrix on the CPU", name
+            "%s: sparsify skips this parameter, because it is not a plain float32 or float64 matrix on a CPU or GPU",
+            name,
         )
-    elif weight.numel() >= min_numel and passes_check() and not make_sparsified(weight):
+        return
+    if is_small(weight) if min_numel is None else weight.numel() < min_numel:
+        return
+    if is_on_gpu(weight) and (reason := why_no_gpu_kernels(weight)):
+        _logger.info("%s: sparsify skips this table, because %s", name, reason.replace("\n", ". "))
+    elif not passes_check():
+        return
+    elif make_sparsified(weight):
+        cast(SparsifiedWeight, weight).policy.min_numel = min_numel
+    else:
         _logger.warning(
             "%s: sparsify skips this table, because it is in use; call sparsify before the model is wrapped, compiled "
             "or run",

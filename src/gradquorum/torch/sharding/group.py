@@ -122,7 +122,7 @@ class ShardGroup:
             with np.errstate(all="ignore"):
                 sums /= self.channel.size
             mean = Rows(torch.from_numpy(distinct), torch.from_numpy(sums))
-            parts.set(None, mean if parts.mean is None else add_rows(parts.mean, mean))
+            parts.set(None, mean if parts.mean is None else add_rows(parts.mean, mean, len(shard.weight)))
         self._count_bytes([self.shards[index] for index in tables], ids)
 
     def _count_bytes(self, shards: Sequence[AbstractShard], ids: Sequence[Ints]) -> None:

@@ -14,8 +14,7 @@ from gradquorum.core.engine.row_updates import RowUpdate
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.frameworks import with_memory
 from gradquorum.tables.keyed import KeyedTable
-from gradquorum.torch.bags import are_merged
-from gradquorum.torch.kernels import kernels_for, kernels_on
+from gradquorum.torch.kernels.choice import is_on_gpu, kernels_for, kernels_on
 from gradquorum.torch.tensors import DTYPES, for_numpy
 from gradquorum.torch.weights.gradients import KeyedGradient, TableGradient, has_rows
 from gradquorum.torch.weights.keyed import USE_OUR_CHECKPOINTS, KeyedWeight
@@ -27,7 +26,11 @@ _PLAIN = (torch.Tensor, torch.nn.Parameter)
 def is_supported(parameter: Tensor, state: Iterable[Tensor]) -> bool:
     """Return whether the kernels can update a parameter with its `.grad`. `state` is its optimizer state."""
     memory = _memory_of(parameter)
-    if not memory.numel() or kernels_for(memory) is None:
+    if type(parameter) is SparsifiedWeight and is_on_gpu(memory):
+        kernels = parameter.find_kernels()
+    else:
+        kernels = kernels_for(memory) if memory.numel() and (memory.ndim == 2 or not is_on_gpu(memory)) else None
+    if kernels is None:
         return False
     for one in memory, *state:
         if not (_is_plain_like(one, memory) and one.layout is torch.strided and one.is_contiguous()):
@@ -35,12 +38,20 @@ def is_supported(parameter: Tensor, state: Iterable[Tensor]) -> bool:
     return is_supported_gradient(parameter.grad, memory)
 
 
+def is_layer_on_gpu(parameter: Tensor) -> bool:
+    """Return whether a parameter is on a GPU, and is no table for us. PyTorch updates many of those in one kernel."""
+    if type(parameter) not in _PLAIN or not is_on_gpu(parameter):
+        return False
+    grad = parameter.grad
+    return grad is None or not grad.is_sparse
+
+
 def is_supported_gradient(grad: Tensor | None, memory: Tensor) -> bool:
     """Return whether the kernels support this gradient. `memory` is the parameter as a plain tensor."""
     if grad is None or grad.shape != memory.shape:
         return False
     if type(grad) is TableGradient:
-        return grad.dtype is memory.dtype
+        return grad.dtype is memory.dtype and grad.device == memory.device
     return _is_plain_like(grad, memory) and (
         grad.layout is torch.strided or (grad.is_sparse and grad.sparse_dim() == 1)
     )
@@ -71,6 +82,7 @@ def gradient_of(
 
     Raises:
         InvalidArgumentError: the gradient has an id outside the parameter. PyTorch does not check that by default.
+            On a GPU, an assertion on the device fails instead.
     """
     grad = parameter.grad
     assert grad is not None
@@ -79,17 +91,20 @@ def gradient_of(
         return ids, (-rows if negate else rows).contiguous()
     if not grad.is_sparse:
         return None, _as_values(parameter, grad, negate=negate)
-    grad = for_numpy(grad)
-    ids, rows = grad._indices()[0].contiguous(), grad._values()
-    _check_ids(ids, grad.shape)
-    if merges and not are_merged(ids):
-        ids, rows = kernels_on(ids).merge_rows(ids, rows.reshape(len(ids), -1))
+    kernels = kernels_on(grad)
+    if not kernels.is_gpu:
+        grad = for_numpy(grad)
+        _check_ids(grad._indices(), grad.shape)
+    if merges or kernels.is_gpu:
+        ids, rows = kernels.coalesce(grad)
+    else:
+        ids, rows = grad._indices()[0].contiguous(), grad._values()
     return ids, _as_values(parameter, rows, negate=negate)
 
 
 def _check_ids(ids: Tensor, shape: torch.Size) -> None:
     array = ids.numpy()
-    if len(array) and not 0 <= array.min() <= array.max() < shape[0]:
+    if array.size and not 0 <= array.min() <= array.max() < shape[0]:
         raise InvalidArgumentError(
             f"step: expected gradient ids from 0 to {shape[0] - 1} for a parameter of shape {list(shape)}, "
             f"got {array.min()} to {array.max()}. Nothing has changed"

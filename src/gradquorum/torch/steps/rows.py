@@ -17,6 +17,7 @@ from gradquorum.core.engine.row_updates import RowUpdate
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.tables import optimizers
 from gradquorum.torch import _compat
+from gradquorum.torch.kernels.choice import is_on_gpu
 from gradquorum.torch.steps.arrays import FusedStep, KeyedStep, is_supported
 from gradquorum.torch.steps.stepper import AbstractStepper, Action, Group
 from gradquorum.torch.weights.gradients import has_rows
@@ -47,7 +48,7 @@ class AbstractRowStepper(AbstractStepper):
         batched, others = [], []
         with _compat.unguarded_if_possible():  # Disabling `__torch_function__` makes attribute reads faster.
             for parameter in group["params"]:
-                if self._try_add(batch, parameter, skips_zero_rows):
+                if not self._needs_dense(group, parameter) and self._try_add(batch, parameter, skips_zero_rows):
                     batched.append(parameter)
                 else:
                     others.append(parameter)
@@ -59,6 +60,8 @@ class AbstractRowStepper(AbstractStepper):
     def _try_add(self, batch: UpdateBatch, parameter: Tensor, skips_zero_rows: bool) -> bool:
         """Add an ordinary parameter whose state exists. `_prepare_parameter` handles all others, and all errors."""
         if type(parameter) not in (nn.Parameter, SparsifiedWeight) or (grad := parameter.grad) is None:
+            return False
+        if is_on_gpu(parameter):
             return False
         columns = []
         for name in self.rule.state_names:
@@ -129,7 +132,8 @@ class SGDStepper(AbstractRowStepper):
     """The step of `SGD`."""
 
     rule = optimizers.SGD()
-    unsupported_options = ("momentum", "weight_decay", "differentiable", "fused")
+    unsupported_options = ("momentum", "weight_decay", "differentiable")
+    dense_only_options = ("fused",)
     supported_options = ("dampening", "nesterov")  # These matter only with momentum.
 
     def _begin_step(self, group: Group, parameter: Any) -> RowUpdate:
@@ -140,7 +144,8 @@ class AdagradStepper(AbstractRowStepper):
     """The step of `Adagrad`."""
 
     rule = optimizers.Adagrad()
-    unsupported_options = ("weight_decay", "differentiable", "fused")
+    unsupported_options = ("weight_decay", "differentiable")
+    dense_only_options = ("fused",)
     supported_options = ("lr_decay", "initial_accumulator_value", "eps")
 
     @classmethod
@@ -152,7 +157,7 @@ class AdagradStepper(AbstractRowStepper):
         state = self.state[parameter]
         if not state:  # The parameter's group was added after construction.
             state.update(
-                step=torch.tensor(0.0),
+                step=torch.tensor(0.0, device=parameter.device if group.get("fused") else "cpu"),
                 sum=torch.full_like(parameter, self.optimizer.defaults["initial_accumulator_value"]),
             )
         if type(count := state["step"]) is Tensor:
@@ -190,22 +195,24 @@ class SparseAdamStepper(AbstractRowStepper):
     @torch.no_grad()
     def _step_unfused(self, groups: Sequence[Group]) -> None:
         for group in groups:
-            for parameter in group["params"]:
-                if parameter.grad is None:
-                    continue
+            parameters = [one for one in group["params"] if one.grad is not None]
+            for parameter in parameters:
                 _decay(group, parameter)
-                if parameter.grad.is_sparse:
-                    super()._step_unfused([{**group, "params": [parameter]}])
-                else:
-                    self._step_dense(group, parameter)
+            if sparse := [one for one in parameters if one.grad.is_sparse]:
+                super()._step_unfused([{**group, "params": sparse}])
+            if dense := [one for one in parameters if not one.grad.is_sparse]:
+                self._step_dense(group, dense)
 
-    def _step_dense(self, group: Group, parameter: Any) -> None:
-        state, (beta1, beta2) = self._get_or_create_state(parameter), group["betas"]
-        tensors = [parameter], [parameter.grad], [state["exp_avg"]], [state["exp_avg_sq"]]
+    def _step_dense(self, group: Group, parameters: list[Any]) -> None:
+        states, (beta1, beta2) = [self._get_or_create_state(one) for one in parameters], group["betas"]
+        means, squares = ([state[name] for state in states] for name in self.rule.state_names)
+        tensors = parameters, [one.grad for one in parameters], means, squares
         settings = {name: group[name] for name in ("lr", "eps", "maximize")}
-        count = [torch.tensor(float(state["step"]))]
-        adam_step(*tensors, [], count, amsgrad=False, beta1=beta1, beta2=beta2, weight_decay=0, **settings)
-        state["step"] += 1
+        settings["has_complex"] = any(one.is_complex() for one in parameters)
+        counts = [torch.tensor(float(state["step"]), device="cpu") for state in states]
+        adam_step(*tensors, [], counts, amsgrad=False, beta1=beta1, beta2=beta2, weight_decay=0, **settings)
+        for state in states:
+            state["step"] += 1
 
 
 class RowWiseAdagradStepper(AbstractRowStepper):

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, UntypedStorage, nn
 
 from gradquorum.torch import _compat
+from gradquorum.torch.kernels.choice import is_large_matrix
 
 _given_out: dict[int, _Addresses] = {}
 """The addresses by the `id` of their storage. An entry may outlive its storage."""
@@ -89,7 +90,7 @@ def give_address(memory: Tensor, *, is_for_saving: bool = False) -> int:
 def parameter_address(min_size: int, parameter: nn.Parameter) -> int:
     """Implement `Parameter.data_ptr`, and record the addresses of the matrices that `enable` may sparsify later."""
     is_plain = type(parameter) is nn.Parameter and not torch.compiler.is_compiling()
-    if is_plain and parameter.is_cpu and parameter.ndim == 2 and parameter.numel() >= min_size:
+    if is_plain and is_large_matrix(parameter, min_size):
         return give_address(parameter)
     return Tensor.data_ptr(parameter)
 

@@ -7,6 +7,7 @@ or `prepare_full_access` before user code sees its values.
 from __future__ import annotations
 
 import sys
+import threading
 import weakref
 from collections.abc import Callable, Sequence
 
@@ -22,6 +23,7 @@ from gradquorum.torch.weights.lockstep import Lockstep
 from gradquorum.torch.weights.reads import ReadCounter
 
 _instances: weakref.WeakSet[DeferredUpdates] = weakref.WeakSet()
+_parents_tables: list[AbstractDeferredTable | None] = []
 
 
 class DeferredUpdates:
@@ -31,6 +33,7 @@ class DeferredUpdates:
         lock: guards the table, because other threads may read during a step. It is also held while the weight or
             Adam's moments switch their `__class__` to or from our tensor subclasses.
         table: the memory of the weight and its moments, and the deferred steps. It is None unless there are any.
+        is_on_gpu: whether the table was on a GPU when its updates were last deferred.
         current: a plain tensor that shares the weight's memory after a flush, or None. It speeds up lookups while the
             model is being evaluated.
         full_access: describes the first operation since the last step that used the whole table, or is None.
@@ -45,6 +48,7 @@ class DeferredUpdates:
     def __init__(self) -> None:
         self.lock = new_rlock()
         self.table: AbstractDeferredTable | None = None
+        self.is_on_gpu = False
         self.current: Tensor | None = None
         # Setting `full_access` makes the first step update all rows. This matters when resuming from a checkpoint: the
         # original run updated all rows in the step after the save, and the resumed run must round the same way.
@@ -66,6 +70,7 @@ class DeferredUpdates:
 
         Every tensor that shares the table's memory must be a `Watched`.
         """
+        self.is_on_gpu = table.kernels.is_gpu
         self.table = table
 
     def record_reading_thread(self) -> None:
@@ -74,7 +79,7 @@ class DeferredUpdates:
         While a model is being evaluated, gradquorum may turn the weight back into a plain parameter. A read by any
         thread other than the training thread disables that optimization.
         """
-        if self.reads.has_one_reader and not self.reads.is_trainer:
+        if self.reads.trainer != threading.get_ident() and self.reads.has_one_reader:
             with self.lock:
                 self.reads.has_one_reader = False
 
@@ -112,9 +117,9 @@ class DeferredUpdates:
                 return cls.step_together(steps, num_locked + 1)
         tasks = []
         for deferred, step, ids, values in steps:
-            if deferred.table is None:
+            if (table := deferred.table) is None:
                 return [False] * len(steps)
-            tasks.append((deferred.table, step, ids, values))
+            tasks.append((table, step, ids, values))
         try:
             return tasks[0][0].kernels.step_deferred(tasks) if tasks else []
         finally:
@@ -199,14 +204,29 @@ def use_all_tables(what: str) -> None:
         deferred.flush()
 
 
+def flush_tables_on_gpus() -> None:
+    """Bring the rows of all tables on a GPU up to date."""
+    for deferred in list(_instances):
+        if deferred.is_on_gpu:
+            deferred.flush()
+
+
 def _before_fork() -> None:
     """Flush in the parent. A flush in the child would trigger copy-on-write of the table and its moments."""
     for deferred in list(_instances):
         # Flush only if the training thread forks. Other threads fork at unpredictable steps, and a flush changes
         # rounding, so flushing for them would make runs nondeterministic.
-        if deferred.is_private and deferred.reads.is_trainer:
+        if deferred.is_private and deferred.reads.is_trainer and not deferred.is_on_gpu:
             deferred.record_full_access("a fork")
             deferred.flush()
 
 
-at_fork(before=_before_fork)
+def _after_fork_in_child() -> None:
+    """Forget the tables on a GPU. The child cannot use CUDA, so it must neither flush them nor free their memory."""
+    for deferred in list(_instances):
+        if deferred.is_on_gpu:
+            _parents_tables.append(deferred.table)
+            deferred.table = None
+
+
+at_fork(before=_before_fork, after_in_child=_after_fork_in_child)

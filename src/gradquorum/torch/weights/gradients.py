@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Sequence
+from multiprocessing.reduction import ForkingPickler
 from typing import Any, Self, SupportsIndex, TypeGuard
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
+from torch.multiprocessing.reductions import reduce_tensor
 
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
@@ -48,7 +50,8 @@ class RowGradient(AbstractRowGradient):
 
     @classmethod
     def _holding(cls, content: _Content, shape: Sequence[int]) -> Self:
-        self = _compat.make_wrapper_subclass(cls, shape, dtype=content.rows.dtype, device=content.rows.device)
+        rows = content.rows
+        self = _compat.make_wrapper_subclass(cls, shape, dtype=rows.dtype, device=rows.device)
         self.content = content
         return self
 
@@ -192,7 +195,7 @@ class TableGradient(RowGradient, metaclass=TransparentTensorMeta):
 
     @data.setter
     def data(self, data: Tensor) -> None:
-        if has_rows(data) and (data.shape, data.dtype) == (self.shape, self.dtype):
+        if has_rows(data) and (data.shape, data.dtype, data.device) == (self.shape, self.dtype, self.device):
             self.content = data.content
             return
         dense = data.dense() if type(data) is TableGradient else data.detach()
@@ -203,7 +206,10 @@ class TableGradient(RowGradient, metaclass=TransparentTensorMeta):
         """Set elements. ``grad[rows] = 0``, a common way to freeze rows, keeps the gradient sparse."""
         picks_rows = type(index) in (int, slice) or (type(index) is Tensor and index.ndim == 1)
         if has_rows(self) and picks_rows and type(value) in (int, float) and value == 0:
-            is_picked = torch.from_numpy(np.zeros(len(self), bool))
+            if self.is_cpu:  # NumPy does not write the zeros.
+                is_picked = torch.from_numpy(np.zeros(len(self), bool))
+            else:
+                is_picked = self.rows.new_zeros(len(self), dtype=torch.bool)
             is_picked[index] = True
             self.rows[is_picked[self.content.ids]] = 0
         else:
@@ -267,6 +273,10 @@ def _on_dense(name: str) -> Callable[..., object]:
 # These methods bypass `__torch_dispatch__`, so forward them to the dense values.
 for _name in READ_MEMORY | {"data_ptr", "untyped_storage", "share_memory_", "__reduce_ex__", "__repr__"}:
     setattr(TableGradient, _name, _on_dense(_name))
+
+
+# `multiprocessing` finds its way to send a tensor by the exact class. Its default fails for a tensor on a GPU.
+ForkingPickler.register(TableGradient, lambda grad: reduce_tensor(grad.dense()))
 
 
 def has_rows(grad: object) -> TypeGuard[TableGradient]:

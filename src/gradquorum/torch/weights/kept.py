@@ -60,7 +60,7 @@ class KeptTensors:
 
 def _may_watch(memory: Tensor) -> bool:
     # A kept tensor may be the input of a compiled graph, which does not support an `Alias`.
-    return not (memory.is_shared() or is_storage_kept(memory) or _compat.has_compiled())
+    return not (_compat.is_shared(memory) or is_storage_kept(memory) or _compat.has_compiled())
 
 
 def _try_watch(tensor: Tensor, record: Record, memory: Tensor) -> bool:

@@ -54,15 +54,13 @@ class ReadCounter:
         self._cost = 0
         self._recorded_cost = 0
 
-    def add(self, cost: int, *, is_recorded: bool, table_size: int) -> bool:
-        """Count a read. Once the reads have cost as much as a pass over the table, reset the count and return True.
+    def allows(self, cost: int) -> bool:
+        """Count a read that autograd records, and return whether it is within the allowance."""
+        self._recorded_cost += cost
+        return self._recorded_cost <= (self._allowance or _FIRST_ALLOWANCE)
 
-        `is_recorded` says whether autograd records the read.
-        """
-        if is_recorded:
-            self._recorded_cost += cost
-            if self._recorded_cost <= (self._allowance or _FIRST_ALLOWANCE):
-                return False
+    def add(self, cost: int, *, table_size: int) -> bool:
+        """Count any other read. Once those have cost as much as a pass over the table, start over and return True."""
         self._cost += cost
         if self._cost < max(table_size, _MIN_BUDGET):
             return False

@@ -10,8 +10,9 @@ with other tables' gradients, and programs rely on ours not doing that.
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeGuard
 
 import numpy as np
 import torch
@@ -21,32 +22,35 @@ from torch.nn import functional
 from gradquorum.core.engine import get_engine
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
-from gradquorum.torch.kernels import kernels_for, kernels_on
+from gradquorum.torch.kernels.choice import is_on_gpu
+from gradquorum.torch.kernels.interface import AbstractKernels
 from gradquorum.torch.tensors import as_sparse, not_compiled, take_saved
 from gradquorum.torch.weights.gradients import TableGradient
 from gradquorum.torch.weights.lookups import as_bags, check_bounds, has_one_id_per_bag, pool_rows
 
 
-def _ids_for(weight: Tensor, ids: object, *, wraps: bool = False) -> Tensor | None:
-    """Return a copy of the ids, or None for an unsupported lookup. With `wraps`, negative ids count from the end."""
-    # Tracing and `torch.func` transforms would not see our kernels.
-    if _compat.is_transformed() or not _is_plain(ids, torch.int64, torch.int32) or not _is_table(weight):
+def _lookup_of(weight: Any, ids: object, *, is_index: bool = False) -> _Lookup | None:
+    """Return a lookup with a copy of the ids, or None if it is unsupported.
+
+    With `is_index`, negative ids count from the end, and ids on the CPU also select from a table on a GPU.
+    """
+    if not _is_plain(ids, torch.int64, torch.int32):
         return None
-    assert isinstance(ids, Tensor)
-    ids = ids.to(torch.int64, copy=True, memory_format=torch.contiguous_format)
-    if wraps:
+    # The shape, dtype and layout cannot change while updates are deferred, so they need no new check.
+    table = weight.deferred.table
+    kernels = table.kernels if table is not None and weight.requires_grad else weight.find_kernels()
+    if kernels is None:
+        return None
+    is_beside = ids.device == weight.device if kernels.is_gpu else ids.is_cpu
+    if is_beside and ids.dtype is torch.int64 and ids.is_contiguous():
+        ids = ids.clone()  # This takes half as long as a conversion.
+    elif is_beside or (is_index and ids.is_cpu):
+        ids = ids.to(weight.device, torch.int64, copy=True, memory_format=torch.contiguous_format)
+    else:
+        return None
+    if is_index:
         ids.add_(ids < 0, alpha=weight.shape[0])
-    return ids
-
-
-def _is_table(weight: Any) -> bool:
-    """Return whether the weight is a matrix that our kernels support."""
-    # `deferred.table` is set while updates are deferred. The shape, dtype and layout cannot change during that time, so
-    # they need no new check.
-    if weight.deferred.table is not None and weight.requires_grad:
-        return True
-    is_matrix = weight.ndim == 2 and weight.numel() and weight.is_contiguous()
-    return bool(is_matrix and kernels_for(weight))
+    return _Lookup(kernels, ids)
 
 
 def _is_any_outside(ids: Tensor, weight: Tensor) -> bool:
@@ -58,10 +62,8 @@ def _needs_gradient(weight: Tensor) -> bool:
     return torch.is_grad_enabled() and weight.requires_grad
 
 
-def _is_plain(thing: object, *dtypes: torch.dtype) -> bool:
-    if type(thing) is not Tensor:
-        return False
-    return thing.dtype in dtypes and thing.is_cpu and thing.layout is torch.strided and not thing.is_nested
+def _is_plain(thing: object, *dtypes: torch.dtype) -> TypeGuard[Tensor]:
+    return type(thing) is Tensor and thing.dtype in dtypes and thing.layout is torch.strided and not thing.is_nested
 
 
 def _are_supported(weight: Any, padding_idx: int | None, scale_grad_by_freq: bool) -> bool:
@@ -81,9 +83,7 @@ def _limit_norms(weight: Any, ids: Tensor, max_norm: float | None, norm_type: fl
 
 def _for_evaluation(weight: Any) -> Tensor | None:
     """Return a plain tensor for PyTorch's own lookup, if all rows are up to date and no gradient is needed."""
-    if _needs_gradient(weight) or _compat.is_transformed():
-        return None
-    plain: Tensor | None = weight.readable()
+    plain: Tensor | None = None if _needs_gradient(weight) else weight.readable()
     return plain
 
 
@@ -98,11 +98,15 @@ def _embedding(
 ) -> Tensor | None:
     if max_norm is None and type(input) is Tensor and (plain := _for_evaluation(weight)) is not None:
         return functional.embedding(input, plain, padding_idx)
-    ids = _ids_for(weight, input)
-    if ids is None or not _are_supported(weight, padding_idx, scale_grad_by_freq):
+    lookup = _lookup_of(weight, input)
+    if lookup is None:
         return None
-    _limit_norms(weight, ids, max_norm, norm_type)
-    return _Lookup(ids, padding_idx, sparse).of(weight)
+    if padding_idx is not None or max_norm is not None or scale_grad_by_freq:
+        if not _are_supported(weight, padding_idx, scale_grad_by_freq):
+            return None
+        _limit_norms(weight, lookup.ids, max_norm, norm_type)
+    lookup.padding_idx, lookup.is_sparse = padding_idx, sparse
+    return lookup.of(weight)
 
 
 def _embedding_bag(
@@ -120,76 +124,125 @@ def _embedding_bag(
 ) -> Tensor | None:
     is_usual = max_norm is None and per_sample_weights is None and not scale_grad_by_freq
     sums_all_ids = padding_idx is None and mode in ("sum", "mean")
-    if is_usual and sums_all_ids and has_one_id_per_bag(input, offsets, include_last_offset):
-        if _needs_gradient(weight) and (ids := _ids_for(weight, input)) is not None:
-            return as_bags(_record_rows(weight, _Lookup(ids.ravel(), None, sparse)), mode)
+    # On a GPU, the host would have to wait for the offsets.
+    may_compare = offsets is None or not is_on_gpu(weight)
+    if is_usual and sums_all_ids and may_compare and has_one_id_per_bag(input, offsets, include_last_offset):
+        if _needs_gradient(weight) and (lookup := _lookup_of(weight, input.reshape(-1))) is not None:
+            lookup.is_sparse = sparse
+            return as_bags(_record_rows(weight, lookup), mode)
         return _embedding(input.reshape(-1), weight, None, None, norm_type, False, sparse)
-    ids, factors = _ids_for(weight, input), per_sample_weights
-    if ids is None or not _are_supported(weight, padding_idx, scale_grad_by_freq):
+    lookup, factors = _lookup_of(weight, input), per_sample_weights
+    if lookup is None or not _are_supported(weight, padding_idx, scale_grad_by_freq):
         return None
+    ids = lookup.ids
     if mode not in ("sum", "mean", "max") or (mode == "max" and sparse) or (ids.ndim == 2 and not ids.numel()):
         return None
-    if offsets is not None and not _is_plain(offsets, torch.int64, torch.int32):
+    if offsets is not None and not (_is_plain(offsets, torch.int64, torch.int32) and offsets.device == ids.device):
         return None
     if factors is not None:
-        if mode != "sum" or not _is_plain(factors, weight.dtype) or factors.shape != ids.shape:
+        is_alike = _is_plain(factors, weight.dtype) and (factors.shape, factors.device) == (ids.shape, ids.device)
+        if mode != "sum" or not is_alike:
             return None
-        factors = factors.reshape(-1)
-    try:
-        bounds = check_bounds("", ids.numpy(), offsets, include_last_offset).copy()
-    except InvalidArgumentError:
-        return None
     if padding_idx is not None:
         padding_idx %= weight.shape[0]
-    elif max_norm is None and not torch.is_grad_enabled():
+    lookup.padding_idx, lookup.is_sparse = padding_idx, sparse
+    pool = _pool_on_gpu if lookup.kernels.is_gpu else _pool_on_cpu
+    return pool(weight, lookup, _Bags(offsets, factors, mode, include_last_offset, max_norm, norm_type))
+
+
+class _Bags(NamedTuple):
+    """The other arguments of `embedding_bag`. `factors` is short for `per_sample_weights`."""
+
+    offsets: Tensor | None
+    factors: Tensor | None
+    mode: str
+    include_last_offset: bool
+    max_norm: float | None
+    norm_type: float
+
+
+def _pool_on_gpu(weight: Tensor, lookup: _Lookup, bags: _Bags) -> Tensor | None:
+    """Read a row for each id, and let PyTorch pool them."""
+    ids, padding_idx = lookup.ids, lookup.padding_idx
+    if ids.ndim != (2 if bags.offsets is None else 1) or not 0 < ids.numel() <= weight.shape[0]:
+        return None  # With more ids than the table has rows, PyTorch needs less memory.
+    _limit_norms(weight, ids, bags.max_norm, bags.norm_type)
+    if bags.offsets is None and bags.factors is None and padding_idx is None and bags.mode != "max":
+        rows = lookup.of(weight)  # The backward pass of these reductions needs no sort.
+        return rows.sum(1) if bags.mode == "sum" else rows.mean(1)
+    places = torch.arange(ids.numel(), device=ids.device).view(ids.shape)
+    if padding_idx is not None:  # All padding refers to one more row, at the end.
+        places.masked_fill_(ids == padding_idx, ids.numel())
+        lookup.ids = functional.pad(ids.view(-1), (0, 1), value=padding_idx)
+    else:
+        lookup.ids = ids.view(-1)
+    return functional.embedding_bag(
+        places,
+        lookup.of(weight),
+        bags.offsets,
+        mode=bags.mode,
+        per_sample_weights=bags.factors,
+        include_last_offset=bags.include_last_offset,
+        padding_idx=None if padding_idx is None else -1,
+    )
+
+
+def _pool_on_cpu(weight: Tensor, lookup: _Lookup, bags: _Bags) -> Tensor | None:
+    """Read a row for each distinct id, and pool them."""
+    ids, padding_idx, mode = lookup.ids, lookup.padding_idx, bags.mode
+    factors = None if bags.factors is None else bags.factors.reshape(-1)
+    try:
+        bounds = check_bounds("", ids.numpy(), bags.offsets, bags.include_last_offset).copy()
+    except InvalidArgumentError:
+        return None
+    if padding_idx is None and bags.max_norm is None and not torch.is_grad_enabled():
         # Run PyTorch's `embedding_bag` on the table if it is up to date, or else on up-to-date copies of the rows.
         # Using one kernel for both cases gives the same rounding.
         if (plain := _for_evaluation(weight)) is None:
             groups = get_engine().group_ids(ids.numpy().ravel())
-            plain, ids = _Lookup(torch.from_numpy(groups.distinct)).of(weight), torch.from_numpy(groups.places)
+            lookup.ids, ids = torch.from_numpy(groups.distinct), torch.from_numpy(groups.places)
+            plain = lookup.of(weight)
         elif _is_any_outside(ids, weight):
             return None
         starts = torch.from_numpy(bounds[:-1])
         return functional.embedding_bag(ids.ravel(), plain, starts, mode=mode, per_sample_weights=factors)
     groups = get_engine().group_ids(ids.numpy().ravel())
-    distinct = torch.from_numpy(groups.distinct)
-    _limit_norms(weight, distinct, max_norm, norm_type)
-    rows = _Lookup(distinct, padding_idx, sparse, is_merged=True).of(weight)
-    return pool_rows(rows, groups, bounds, factors, mode, padding_idx)
+    lookup.ids, lookup.is_merged = torch.from_numpy(groups.distinct), True
+    _limit_norms(weight, lookup.ids, bags.max_norm, bags.norm_type)
+    return pool_rows(lookup.of(weight), groups, bounds, factors, mode, padding_idx)
 
 
 def _getitem(weight: Tensor, index: object) -> Tensor | None:
-    ids = _indexed_ids(weight, index)
-    if ids is None or not ids.ndim:  # For a single id, PyTorch returns a view, but we would return a copy.
+    ids = _as_index(index, weight)
+    if not isinstance(ids, Tensor) or not ids.ndim:  # For a single id, PyTorch returns a view, but we would copy.
         return None
-    lookup = _Lookup(ids)
-    if ids.ndim > 1 and not (ids_tensor := _as_index(index)).is_contiguous():
-        lookup = lookup._replace(strided_like=ids_tensor)
+    lookup = _lookup_of(weight, ids, is_index=True)
+    if lookup is None:
+        return None
+    if ids.ndim > 1 and not ids.is_contiguous():
+        lookup.strided_like = ids
     return lookup.of(weight)
 
 
 def written_ids(weight: Tensor, index: object, value: object) -> Tensor | None:
     """Return the ids of the rows that ``weight[index] = value`` writes, or None if other rows may be accessed."""
-    if type(value) not in (int, float, Tensor):
+    if type(value) not in (int, float, Tensor) or _compat.is_transformed():
         return None
-    ids = _indexed_ids(weight, index)
-    if ids is None or _is_any_outside(ids, weight):
+    lookup = _lookup_of(weight, _as_index(index, weight), is_index=True)
+    if lookup is None or (not lookup.kernels.is_gpu and _is_any_outside(lookup.ids, weight)):
         return None
-    return ids.ravel()
+    return lookup.ids.ravel()
 
 
-def _indexed_ids(weight: Tensor, index: object) -> Tensor | None:
-    """Return the ids that ``weight[index]`` selects, or None if that is not a supported selection of whole rows."""
-    return _ids_for(weight, _as_index(index), wraps=True)
-
-
-def _as_index(index: Any) -> Any:
-    """Convert an index that selects whole rows to a tensor. Return any other index unchanged."""
+def _as_index(index: Any, weight: Tensor) -> object:
+    """Convert an index that selects whole rows to a tensor of ids. Return any other index unchanged."""
     if type(index) is tuple and len(index) == 2 and _is_everything(index[1]):
         index = index[0]
-    is_array = type(index) is np.ndarray and index.dtype in (np.int64, np.int32)
+    is_array = type(index) is np.ndarray and index.dtype in (np.int64, np.int32, np.bool_)
     if is_array or type(index) is int or (type(index) is list and all(type(one) is int for one in index)):
-        return torch.as_tensor(index, device="cpu")
+        index = torch.as_tensor(index, device="cpu")
+    if _is_plain(index, torch.bool) and index.shape == weight.shape[:1]:
+        return index.nonzero().view(-1)
     return index
 
 
@@ -198,10 +251,10 @@ def _is_everything(index: object) -> bool:
 
 
 def _index_select(weight: Tensor, dim: int, index: Tensor, *, out: Tensor | None = None) -> Tensor | None:
-    ids = _ids_for(weight, index)
-    if ids is None or ids.ndim > 1 or dim not in (0, -2) or out is not None:
+    if dim not in (0, -2) or out is not None or (lookup := _lookup_of(weight, index)) is None or index.ndim > 1:
         return None
-    return _Lookup(ids.ravel()).of(weight)
+    lookup.ids = lookup.ids.ravel()
+    return lookup.of(weight)
 
 
 LOOKUPS: dict[object, tuple[int, Callable[..., Tensor | None]]] = {
@@ -214,9 +267,11 @@ LOOKUPS: dict[object, tuple[int, Callable[..., Tensor | None]]] = {
 """Maps each PyTorch function to the position of the table among its arguments, and to our implementation."""
 
 
-class _Lookup(NamedTuple):
+@dataclasses.dataclass(slots=True)
+class _Lookup:
     """The ids of a lookup, of any shape, and the options for its gradient."""
 
+    kernels: AbstractKernels
     ids: Tensor
     padding_idx: int | None = None
     is_sparse: bool = False
@@ -233,7 +288,8 @@ class _Lookup(NamedTuple):
         """Return the rows, `[*ids.shape, dim]`."""
         if _needs_gradient(weight):
             return _record_rows(weight, self)
-        return self.read(weight).clone()  # Clone, because users cannot resize a tensor that shares NumPy's memory.
+        rows = self.read(weight)
+        return rows if self.kernels.is_gpu else rows.clone()  # Users cannot resize a tensor on NumPy's memory.
 
     def read(self, weight: Any) -> Tensor:
         """Return the rows without recording a graph."""
@@ -264,17 +320,20 @@ class _Rows(torch.autograd.Function):
             rows = grad.to_dense().reshape(ids.numel(), shape[1])
         # Our kernels support neither double backward nor the batched gradients of `vmap`.
         is_plain = not rows.requires_grad and _compat.has_storage(rows)
-        if is_plain and not lookup.is_merged:
-            ids, rows = kernels_on(ids).merge_rows(ids, rows)
+        padding = None if lookup.padding_idx is None else lookup.padding_idx % shape[0]
+        # Autograd forgets that a sparse gradient is coalesced. On a GPU, the step could not find that out cheaply.
+        merges = is_plain and not lookup.is_merged and not (lookup.is_sparse and lookup.kernels.is_gpu)
+        if merges:
+            ids, rows = lookup.kernels.merge_rows(ids, rows, shape[0], padding)
         else:
             ids = ids.ravel()
-        if lookup.padding_idx is not None:
-            kept = (ids != lookup.padding_idx % shape[0]).nonzero().ravel()
-            ids, rows = ids.index_select(0, kept), rows.index_select(0, kept)
+            if padding is not None:
+                kept = (ids != padding).nonzero().ravel()
+                ids, rows = ids.index_select(0, kept), rows.index_select(0, kept)
         if lookup.is_sparse:
-            if lookup.is_merged or not is_plain:  # The ids belong to the graph, and the user may modify the gradient.
+            if not merges:  # The ids belong to the graph, and the user may modify the gradient.
                 ids = ids.clone()
-            return as_sparse(ids, rows, shape, is_coalesced=is_plain), None
+            return as_sparse(ids, rows, shape, is_coalesced=merges or (is_plain and lookup.is_merged)), None
         if is_plain:
             return TableGradient.of(ids, rows, shape), None
         return rows.new_zeros(shape).index_add(0, ids, rows), None

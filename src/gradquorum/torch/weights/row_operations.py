@@ -10,7 +10,7 @@ from torch import Tensor
 
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
-from gradquorum.torch.kernels import kernels_on
+from gradquorum.torch.kernels.choice import kernels_on
 from gradquorum.torch.tensors import SUPPORTED_DTYPES
 from gradquorum.torch.weights.base import name_of, replaced
 
@@ -145,9 +145,9 @@ class AbstractRowGradient(Tensor):
             return [None] * len(by_term)
         if call.kind in ("add", "sub") and len(operands) == 2:
             alpha = call.kwargs.get("alpha", 1) * (1 if call.kind == "add" else -1)
-            return [add_rows(first, second, alpha) for first, second in by_term]
+            return [add_rows(first, second, len(self), alpha) for first, second in by_term]
         if call.kind == "copy" and len(operands) == 2:  # Autograd clones with `new_empty_strided` and `copy_`.
-            return [add_rows(None, source) for _, source in by_term]
+            return [add_rows(None, source, len(self)) for _, source in by_term]
         if call.kind not in ELEMENTWISE or not all(_has_ids_of(one, term[0]) for term in by_term for one in term[1:]):
             return None
         return [term[0] and self._map_term(call, term) for term in by_term]
@@ -189,8 +189,8 @@ def _has_ids_of(rows: Rows | None, other: Rows | None) -> bool:
     return rows.ids is other.ids or torch.equal(rows.ids, other.ids)
 
 
-def add_rows(first: Rows | None, second: Rows | None, alpha: float = 1) -> Rows | None:
-    """Return ``first + alpha * second`` in new memory."""
+def add_rows(first: Rows | None, second: Rows | None, num_rows: int, alpha: float = 1) -> Rows | None:
+    """Return ``first + alpha * second`` in new memory. `num_rows` is that of their table."""
     if second is not None and alpha != 1:
         second = Rows(second.ids, second.values * alpha)
     if first is None or second is None:
@@ -199,5 +199,5 @@ def add_rows(first: Rows | None, second: Rows | None, alpha: float = 1) -> Rows 
     values = torch.cat([first.values.to(second.values), second.values])
     if values.dtype not in SUPPORTED_DTYPES:
         values = values.float()
-    ids, values = kernels_on(first.ids).merge_rows(torch.cat([first.ids, second.ids]), values)
+    ids, values = kernels_on(first.ids).merge_rows(torch.cat([first.ids, second.ids]), values, num_rows)
     return Rows(ids, values.to(second.values))

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import functools
 import logging
-import threading
 from collections.abc import Iterator
+from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from gradquorum.core.engine import engine_name
+from gradquorum.core.system.threads import run_in_new_thread
 from gradquorum.torch import _compat
 from gradquorum.torch.weights.bypasses import patch_bypasses
 from gradquorum.torch.weights.gradients import has_rows
@@ -32,27 +33,26 @@ def find_fault() -> str | None:
     """Return why no table can be sparsified in this process and how to fix that, or None if the test passes."""
     if engine_name != "native":
         return "gradquorum has no native engine; install it again, with a C++ compiler"
-    causes: list[str | None] = []
     try:
         patch_bypasses()  # Patch the PyTorch functions that read a tensor without `__torch_function__`.
-        # Test in a new thread, which has none of the caller's modes, such as `no_grad` or a default device. Do not use
-        # a `ThreadPoolExecutor`: it accepts no work after the main thread has exited.
-        thread = threading.Thread(target=lambda: causes.append(_first_wrong_assumption()))
-        thread.start()
-        thread.join()
+        # A new thread has none of the caller's modes, such as `no_grad` or a default device.
+        cause = run_in_new_thread(_first_wrong_assumption)
     except Exception as error:
-        causes.append(f"{type(error).__name__}: {error}")
-    cause = causes[0]
+        cause = f"{type(error).__name__}: {error}"
     if cause is None:
         return None
     return f"PyTorch {torch.__version__} fails our check ({cause}); upgrade gradquorum, or install an earlier PyTorch"
 
 
 def _first_wrong_assumption() -> str | None:
-    try:
-        return next((f"expected that {what}" for what, holds in _assumptions() if not holds), None)
-    except Exception as error:
-        return f"{type(error).__name__}: {error}"
+    return next((f"expected that {what}" for what, holds in _assumptions() if not holds), None)
+
+
+def _backward_by_hand(rows: Tensor) -> None:
+    """Run a lookup's backward pass. On a machine with a GPU, autograd's engine would then fail in a forked child."""
+    lookup: Any = rows.grad_fn
+    with torch.no_grad():
+        lookup.next_functions[0][0](lookup.apply(torch.ones_like(rows))[0])
 
 
 def _assumptions() -> Iterator[tuple[str, bool]]:
@@ -69,7 +69,7 @@ def _assumptions() -> Iterator[tuple[str, bool]]:
     table = torch.nn.Embedding.from_pretrained(memory, freeze=False)
     weight = table.weight
     hooked: list[Tensor] = []
-    weight.register_hook(hooked.append)
+    weight.register_post_accumulate_grad_hook(hooked.append)
     edge = torch.autograd.graph.get_gradient_edge(weight)
     yield "a reference to an AccumulateGrad node is detected", is_held_by_pytorch(weight)
     del edge
@@ -77,7 +77,7 @@ def _assumptions() -> Iterator[tuple[str, bool]]:
     yield "a parameter can change its class", type(weight) is SparsifiedWeight
     assert isinstance(weight, SparsifiedWeight)
     # Call `forward` directly, so that the user's global module hooks do not run.
-    table.forward(torch.tensor([1], device="cpu")).sum().backward()
+    _backward_by_hand(table.forward(torch.tensor([1], device="cpu")))
     yield "a lookup gives a row-sparse gradient", has_rows(weight.grad)
     yield "hooks survive a change of class", len(hooked) == 1
 

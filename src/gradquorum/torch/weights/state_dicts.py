@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from gradquorum.torch import _compat
+from gradquorum.torch.kernels.choice import is_large_matrix
 from gradquorum.torch.patches import SWAP_TENSORS, Function
 
 
@@ -43,7 +44,8 @@ _records: dict[int, Record] = {}
 
 def track(tensor: Tensor) -> Tensor:
     """Record a tensor that is going into a `state_dict`, and return it."""
-    if type(tensor) is Tensor and tensor.is_cpu and tensor.layout is torch.strided and not _compat.is_transformed():
+    is_plain = type(tensor) is Tensor and (tensor.is_cpu or tensor.is_cuda) and tensor.layout is torch.strided
+    if is_plain and not _compat.is_transformed():
         _records[id(tensor)] = Record(tensor)
     return tensor
 
@@ -66,7 +68,7 @@ def save_and_track(
     if torch.compiler.is_compiling():
         return
     for name, member in _compat.own_members(module):
-        if type(member) is nn.Parameter and member.is_cpu and member.ndim == 2 and member.numel() >= min_size:
+        if type(member) is nn.Parameter and is_large_matrix(member, min_size):
             entry = destination.get(prefix + name)
             if type(entry) is Tensor:
                 track(entry)

@@ -9,14 +9,17 @@ import copy
 import operator
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
+from multiprocessing.reduction import ForkingPickler
 from typing import Any, Self, SupportsIndex
 
 import torch
 from torch import Tensor
+from torch.multiprocessing.reductions import reduce_tensor
 from torch.nn.functional import embedding, embedding_bag
 
 from gradquorum.torch import _compat
-from gradquorum.torch.kernels import kernels_on
+from gradquorum.torch.kernels.choice import kernels_for, kernels_on
+from gradquorum.torch.kernels.interface import AbstractKernels
 from gradquorum.torch.weights.addresses import give_address
 from gradquorum.torch.weights.base import (
     NEED_NO_VALUES,
@@ -34,7 +37,7 @@ from gradquorum.torch.weights.state_dicts import track, tracked
 
 _NEED_NO_FLUSH = NEED_NO_VALUES | {"stride", "storage_offset", "is_pinned", "is_neg", "is_conj", "new_empty_strided"}
 """The functions that use only a tensor's metadata."""
-_MAY_DO_NOTHING = frozenset({"to", "cpu", "float", "double", "type", "type_as", "contiguous"})
+_MAY_DO_NOTHING = frozenset({"to", "cpu", "cuda", "float", "double", "type", "type_as", "contiguous"})
 """Conversions that are often no-ops. They flush only if they reach `__torch_dispatch__`."""
 
 
@@ -103,6 +106,11 @@ class Watched(Tensor):
         """Return a plain tensor that shares this tensor's memory if all rows are up to date, otherwise None."""
         return self.memory() if self.deferred.table is None else None
 
+    def find_kernels(self) -> AbstractKernels | None:
+        """Return the kernels for this tensor, or None unless it is a matrix that they support."""
+        memory = self.memory()
+        return kernels_for(memory) if memory.ndim == 2 and memory.numel() and memory.is_contiguous() else None
+
     def read_rows(self, ids: Tensor) -> Tensor:
         """Return up-to-date copies of the given rows, `[*ids.shape, dim]`."""
         rows = self.deferred.read(ids)
@@ -120,6 +128,15 @@ class Watched(Tensor):
             cost: the read's Python overhead, `LOOKUP_COST` or `OPERATION_COST`. Costly reads cause a flush sooner.
             num_elements: the number of elements that a lookup has read.
         """
+
+    @property
+    def __cuda_array_interface__(self) -> object:
+        """Describe the memory to CuPy or Numba, which may then read it at any time."""
+        if not self.is_cuda or self.requires_grad:
+            return self.memory().requires_grad_(self.requires_grad).__cuda_array_interface__  # This raises.
+        memory = self.flushed_memory("__cuda_array_interface__")
+        give_address(memory)
+        return memory.__cuda_array_interface__
 
     def detach(self) -> Tensor:
         """Like `Tensor.detach`. If the caller is `Module.state_dict`, flush and return a plain tensor."""
@@ -217,6 +234,10 @@ class Alias(Watched, metaclass=TransparentTensorMeta):
         return super().read_rows(ids)
 
 
+# `multiprocessing` finds its way to send a tensor by the exact class. Its default fails for a tensor on a GPU.
+ForkingPickler.register(Alias, lambda alias: reduce_tensor(alias.as_plain("pickling")))
+
+
 def _look_up(function: Callable[..., Tensor], args: Sequence[Any], kwargs: dict[str, object]) -> Tensor | None:
     """Run a lookup. Return None to fall back to PyTorch, which also raises its own errors for an invalid call."""
     position, look_up = LOOKUPS[function]
@@ -224,6 +245,8 @@ def _look_up(function: Callable[..., Tensor], args: Sequence[Any], kwargs: dict[
         return None
     weight.deferred.record_reading_thread()
     if not isinstance(weight, Watched):  # The training thread has just made the weight a plain parameter.
+        return None
+    if _compat.is_transformed():  # Tracing and `torch.func` transforms would not see our kernels.
         return None
     try:
         rows = look_up(*args, **kwargs)
