@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 from wordnet_data import WORDNET, read_kinds
 
-DIM, BATCH_SIZE, HELD_OUT = 32, 1024, 37_000
+BATCH_SIZE, HELD_OUT = 1024, 37_000
 
 
 def read_pairs(path: Path) -> Tensor:
@@ -25,10 +25,10 @@ def read_pairs(path: Path) -> Tensor:
 class Model(nn.Module):
     """A scorer for pairs of a noun and a kind. A positive score predicts that the noun is of that kind."""
 
-    def __init__(self, num_nouns: int) -> None:
+    def __init__(self, num_nouns: int, dim: int) -> None:
         super().__init__()
-        self.nouns = nn.Embedding(num_nouns, DIM)
-        self.kinds = nn.Embedding(num_nouns, DIM)
+        self.nouns = nn.Embedding(num_nouns, dim)
+        self.kinds = nn.Embedding(num_nouns, dim)
         for weight in self.parameters():
             nn.init.uniform_(weight, -0.05, 0.05)
 
@@ -39,7 +39,7 @@ class Model(nn.Module):
 def margins(model: Model, pairs: Tensor) -> Tensor:
     """Return each pair's score minus the score of a random noun with the same kind."""
     nouns, kinds = pairs.T
-    random_nouns = torch.randint(model.nouns.num_embeddings, nouns.shape)
+    random_nouns = torch.randint(model.nouns.num_embeddings, nouns.shape, device=nouns.device)
     true, random = model(torch.stack([nouns, random_nouns]), kinds)
     return true - random
 
@@ -48,23 +48,25 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--data", type=Path, default=WORDNET, help="WordNet's data.noun (default: %(default)s)")
     parser.add_argument("--steps", type=int, default=800, help="number of steps (default: %(default)s)")
+    parser.add_argument("--dim", type=int, default=32, help="elements in a row (default: %(default)s)")
+    parser.add_argument("--device", default="cpu", help="where to train (default: %(default)s)")
     args = parser.parse_args()
 
     torch.manual_seed(0)
     pairs = read_pairs(args.data)
-    pairs = pairs[torch.randperm(len(pairs))]
+    pairs = pairs[torch.randperm(len(pairs))].to(args.device)
     held_out, training = pairs[:HELD_OUT], pairs[HELD_OUT:]
-    model = Model(int(pairs.max()) + 1)
+    model = Model(int(pairs.max()) + 1, args.dim).to(args.device)
     optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
 
     started = time.perf_counter()
     for _ in range(args.steps):
-        batch = training[torch.randint(len(training), (BATCH_SIZE,))]
+        batch = training[torch.randint(len(training), (BATCH_SIZE,), device=args.device)]
         optimizer.zero_grad()
         nn.functional.softplus(-margins(model, batch)).mean().backward()
         optimizer.step()
     with torch.no_grad():
-        share = (margins(model, held_out) > 0).float().mean()
+        share = (margins(model, held_out) > 0).float().mean().item()
     print(f"trained in {time.perf_counter() - started:.1f} s; {share:.2%} of the held-out pairs beat a random noun")
 
 

@@ -38,6 +38,13 @@ runpy.run_path(sys.argv[0], run_name="__main__")
 """
 
 
+def test_table_on_the_host_learns_with_sparse_updates():
+    pytest.importorskip("torch")
+    output = output_of(ROOT / "examples" / "host_table.py", "--rows=20000", "--steps=60", OMP_NUM_THREADS="1")
+    first, last = map(float, re.findall(r"loss (\S+)", output))
+    assert last < first / 10 and "59 sparse updates" in output
+
+
 def test_torch_sparsify_uses_sparse_updates_and_matches_pytorch():
     pytest.importorskip("torch")
     output = output_of(ROOT / "examples" / "torch_sparsify.py", 10, OMP_NUM_THREADS="1")
