@@ -7,7 +7,11 @@ import sys
 
 import pytest
 
-LOADED = "import sys; print({'torch', 'jax', 'tensorflow', 'ray'} & {name.split('.')[0] for name in sys.modules})"
+import gradquorum as gq
+
+LOADED = (
+    "import sys; print({'torch', 'triton', 'jax', 'tensorflow', 'ray'} & {name.split('.')[0] for name in sys.modules})"
+)
 
 
 def output_of(code):
@@ -79,3 +83,10 @@ def test_import_error_names_the_keras_that_is_needed(keras, words):
         f"except ImportError as error: print(error)"
     )
     assert re.fullmatch(rf"gradquorum\.keras {words}.*\n", output_of(code))
+
+
+def test_a_gpu_without_pytorch_is_reported_at_once(monkeypatch):
+    monkeypatch.setitem(sys.modules, "torch", None)
+    assert gq.ConditionalAccumulator("float32", device="cpu").apply_grad([1.0])
+    with pytest.raises(gq.UnsupportedSystemError, match=r"PyTorch is not installed.*omit device="):
+        gq.ConditionalAccumulator("float32", device="cuda")

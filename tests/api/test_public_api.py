@@ -57,7 +57,7 @@ NAMES = [
 
 OPTIONS = """target=None, order='arrival', compact=True, accumulate_dtype=None, on_nonfinite='keep',
     expected_workers=None, max_per_worker=None, max_bytes=None, on_full='raise', staleness='strict',
-    num_threads=None, engine=None"""
+    num_threads=None, engine=None, device=None"""
 TAKE = "self, num_required, name=None, *, timeout=None, exact=False"
 MARKS = "worker=None, sequence=None, weight=1.0, copy=True, timeout=None"
 MERGED = MARKS.replace("weight=1.0", "weight=None")  # The result of a take has a weight of its own.

@@ -11,6 +11,7 @@ import torch
 
 from gradquorum.core import gpu
 
+os.environ["GRADQUORUM_GPU"] = "1"
 HAS_GPU = torch.cuda.is_available()
 if not HAS_GPU:
     os.environ.update(TRITON_INTERPRET="1", GRADQUORUM_SIMULATE_GPU="1")  # Triton reads this when it is imported.
@@ -27,7 +28,33 @@ def pytest_collection_modifyitems(config, items):
 @pytest.fixture(scope="session")
 def device():
     """Return the GPU, or the CPU that stands in for it."""
-    return torch.device("cuda", 0) if HAS_GPU else torch.device("cpu")
+    return gpu.current_device()
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _faster_interpreter():
+    """Let the interpreter patch Triton once in a launch, and not in each call of a helper, which is slow."""
+    if HAS_GPU:
+        yield
+        return
+    from triton.runtime import interpreter
+
+    patch_language, launch, scopes = interpreter._patch_lang, interpreter.GridExecutor.__call__, {}
+
+    def patch_once(function):
+        is_tritons = function.__module__.startswith("triton.")  # Triton's own helpers use another module.
+        if is_tritons not in scopes:
+            scopes[is_tritons] = patch_language(function)
+        return scopes[is_tritons]
+
+    def launch_afresh(*args, **kwargs):
+        scopes.clear()
+        return launch(*args, **kwargs)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(interpreter, "_patch_lang", patch_once)
+        patch.setattr(interpreter.GridExecutor, "__call__", launch_afresh)
+        yield
 
 
 @pytest.fixture(autouse=True)

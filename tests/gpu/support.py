@@ -9,6 +9,8 @@ import torch
 
 from gradquorum.core import gpu
 from gradquorum.core.gpu import streams
+from gradquorum.core.values.gradients import SparseGradient
+from gradquorum.torch.tensors import as_tensor
 
 _READS = ("item", "tolist", "numpy", "__bool__", "__int__", "__float__", "__index__", "coalesce")
 _READS_OF_SIZES = ("nonzero", "unique", "unique_consecutive", "equal", "masked_select")
@@ -73,6 +75,17 @@ def assert_same_bits(got, expected):
     got, expected = got.detach().cpu(), expected.detach().cpu()
     torch.testing.assert_close(got, expected, rtol=0, atol=0, equal_nan=True)
     assert torch.equal(got.signbit() & (got == 0), expected.signbit() & (expected == 0))
+
+
+def assert_same_gradient(got, expected, device):
+    """Compare one member's result on `device` with its result on the host."""
+    pairs = [(got, expected)]
+    if isinstance(expected, SparseGradient):
+        assert (got.shape.tolist(), got.num_gradients) == (expected.shape.tolist(), expected.num_gradients)
+        pairs = [(getattr(got, name), getattr(expected, name)) for name in ("indices", "values", "counts")]
+    for tensor, array in pairs:
+        assert tensor.device == device
+        assert_same_bits(tensor, as_tensor(array))
 
 
 def zipf_ids(n, num_rows, generator):

@@ -10,10 +10,11 @@ from typing import Any, Generic, Literal, SupportsFloat, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from gradquorum.api.argument_types import DTypeLike, ShapeLike, SparseGradientLike, TargetLike, TensorLike
+from gradquorum.api.argument_types import DeviceLike, DTypeLike, ShapeLike, SparseGradientLike, TargetLike, TensorLike
 from gradquorum.api.base import AbstractAccumulator
 from gradquorum.api.workers import AbstractWorker, DenseWorker, SparseWorker
 from gradquorum.core.inputs.arguments import check_timeout
+from gradquorum.core.inputs.devices import placed
 from gradquorum.core.inputs.plain import plain_gradient
 from gradquorum.core.inputs.slices import check_slices, split_slices
 from gradquorum.core.inputs.specs import AccumulatorSpec, DenseSpec, Options, Reduction, SparseSpec
@@ -22,6 +23,7 @@ from gradquorum.core.inputs.validation import check_dense, check_sparse, check_s
 from gradquorum.core.rounds.records import Merged
 from gradquorum.core.values.gradients import IndexedSlices, SparseGradient
 from gradquorum.core.values.receipts import ApplyReceipt
+from gradquorum.targets.factory import is_local
 
 R = TypeVar("R")
 
@@ -41,7 +43,8 @@ class ConditionalAccumulatorBase(AbstractAccumulator[R], Generic[R]):
     ) -> None:
         """Open the accumulator. `arguments` holds the arguments of the subclass's constructor, by name."""
         spec = AccumulatorSpec(type(self).__name__, {"": member}, Options.among(arguments))
-        super().__init__(spec, shared_name, name, arguments["target"])
+        target = arguments["target"]
+        super().__init__(placed(spec, arguments["device"], is_local=is_local(target)), shared_name, name, target)
 
     @property
     def dtype(self) -> np.dtype[Any]:
@@ -232,10 +235,13 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase[SparseGradient]):
         num_threads: the maximum number of threads that sum gradients. None uses all cores available to this process.
             Set it explicitly under a CPU quota, as in Kubernetes.
         engine: ``"native"`` (C++) or ``"reference"`` (NumPy). None selects the best one available.
+        device: a GPU, such as ``"cuda"``, on which to keep and average the gradients. Results are then PyTorch tensors
+            on that device. None or ``"cpu"`` means the host. `docs/gpu.md` has the details and limits.
 
     Raises:
         InvalidArgumentError: an argument is invalid, or the accumulator with that shared name has other options.
-        InvalidDTypeError: the dtype is not supported, or not supported with this reduction.
+        InvalidDTypeError: the dtype is not supported, or not supported with this reduction or on this device.
+        UnsupportedSystemError: `device` is a GPU, but this process has no GPU or no working Triton.
 
     Example:
         >>> import gradquorum as gq
@@ -275,6 +281,7 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase[SparseGradient]):
         staleness: Staleness = "strict",
         num_threads: int | None = None,
         engine: Literal["native", "reference"] | None = None,
+        device: DeviceLike | None = None,
     ) -> None:
         super().__init__(SparseSpec(dtype, shape, reduction_type), shared_name, name, locals())
 
@@ -495,6 +502,7 @@ class ConditionalAccumulator(ConditionalAccumulatorBase[NDArray[Any]]):
         staleness: Staleness = "strict",
         num_threads: int | None = None,
         engine: Literal["native", "reference"] | None = None,
+        device: DeviceLike | None = None,
     ) -> None:
         super().__init__(DenseSpec(dtype, shape, reduction_type), shared_name, name, locals())
 

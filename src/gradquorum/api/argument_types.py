@@ -3,11 +3,18 @@
 import os
 from typing import TypeAlias
 
-from gradquorum.core.inputs.array_types import DTypeLike, GradientLike, ShapeLike, SparseGradientLike, TensorLike
+from gradquorum.core.inputs.array_types import (
+    DeviceLike,
+    DTypeLike,
+    GradientLike,
+    ShapeLike,
+    SparseGradientLike,
+    TensorLike,
+)
 from gradquorum.targets.interface import AbstractServer
 from gradquorum.targets.ray.options import Target
 
-__all__ = ["DTypeLike", "GradientLike", "ShapeLike", "SparseGradientLike", "TargetLike", "TensorLike"]
+__all__ = ["DTypeLike", "DeviceLike", "GradientLike", "ShapeLike", "SparseGradientLike", "TargetLike", "TensorLike"]
 
 TargetLike: TypeAlias = str | os.PathLike[str] | AbstractServer | Target
 """The location of an accumulator: ``"local"``, a `Server` or its address, ``"ray"``, or a `gradquorum.ray.Target`.

@@ -7,10 +7,11 @@ from collections.abc import Generator, Mapping
 from typing import Any, Literal, SupportsFloat
 
 from gradquorum.api.accumulators import build_sparse
-from gradquorum.api.argument_types import DTypeLike, TargetLike
+from gradquorum.api.argument_types import DeviceLike, DTypeLike, TargetLike
 from gradquorum.api.base import AbstractAccumulator
 from gradquorum.api.workers import GroupWorker
 from gradquorum.core.inputs.arguments import check_timeout
+from gradquorum.core.inputs.devices import placed
 from gradquorum.core.inputs.slices import check_group, plain_group
 from gradquorum.core.inputs.specs import AbstractSpec, AccumulatorSpec, DenseSpec, Options, SparseSpec, check_members
 from gradquorum.core.inputs.staleness import Staleness
@@ -18,6 +19,7 @@ from gradquorum.core.inputs.validation import check_step
 from gradquorum.core.rounds.records import Merged
 from gradquorum.core.values.gradients import GroupGradient
 from gradquorum.core.values.receipts import ApplyReceipt
+from gradquorum.targets.factory import is_local
 
 
 class AccumulatorGroup(AbstractAccumulator[GroupGradient]):
@@ -46,6 +48,7 @@ class AccumulatorGroup(AbstractAccumulator[GroupGradient]):
             `gradquorum.Weighted` and `gradquorum.Defer`.
         num_threads: the maximum number of threads that sum gradients.
         engine: the implementation of the arithmetic: ``"native"`` (C++) or ``"reference"`` (NumPy).
+        device: a GPU for all members, or a mapping from member names to devices. Other members stay on the host.
 
     Raises:
         InvalidArgumentError: an argument is invalid, or the group with that shared name has different specs.
@@ -82,15 +85,16 @@ class AccumulatorGroup(AbstractAccumulator[GroupGradient]):
         staleness: Staleness = "strict",
         num_threads: int | None = None,
         engine: Literal["native", "reference"] | None = None,
+        device: DeviceLike | Mapping[str, DeviceLike | None] | None = None,
     ) -> None:
         options = Options.among(locals())
-        specs = check_members(members)
-        super().__init__(AccumulatorSpec(type(self).__name__, specs, options), shared_name, name, target)
+        spec = AccumulatorSpec(type(self).__name__, check_members(members), options)
+        super().__init__(placed(spec, device, is_local=is_local(target)), shared_name, name, target)
 
     @property
     def members(self) -> Mapping[str, SparseSpec | DenseSpec]:
         """The specs of the members, by name."""
-        return dict(self._spec.members)
+        return {name: spec._on(None) for name, spec in self._spec.members.items()}
 
     def apply(
         self,

@@ -123,7 +123,7 @@ class ParametersClosedError(ClosedError):
 
 
 class UnsupportedSystemError(GradQuorumError):
-    """This part of the library needs Linux. Nothing has changed."""
+    """This part of the library needs Linux, or a GPU. Nothing has changed."""
 
 
 class CheckpointError(GradQuorumError, OSError):

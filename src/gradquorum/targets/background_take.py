@@ -45,6 +45,7 @@ class BackgroundTake(Generic[T]):
         is_orphan: Callable[[], bool] | None = None,
     ) -> None:
         self._core = core
+        self._callers_streams = core.callers_streams()
         self._work: tuple[Callable[[Merged], T], Finish[T]] | None = (build, finish)
         """The two callbacks, or None after the take has ended. `build` converts merged gradients into the result."""
         self.is_orphan = is_orphan
@@ -106,7 +107,8 @@ class BackgroundTake(Generic[T]):
         try:
             take.raise_error()
             assert take.round is not None
-            result = build(self._core.merge(take.round))
+            with self._callers_streams:
+                result = build(self._core.merge(take.round))
         except BaseException as error:
             finish(take, None, error)
         else:

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 from numpy.typing import NDArray
 
-from gradquorum.core.accumulator.control import ExplainStall, Operation
+from gradquorum.core.accumulator.control import ExplainStall, Operation, Publish
 from gradquorum.core.accumulator.core import AccumulatorCore
 from gradquorum.core.errors import ClosedError, InvalidArgumentError, NoSuchNameError
 from gradquorum.core.inputs.plain import PlainGradient
@@ -251,6 +251,8 @@ class LocalClient(AbstractClient):
     def control(self, operation: Operation[T]) -> T:
         core = self._checked_core()
         _roll_back_orphaned_takes(core)
+        if core.devices and type(operation) is Publish:
+            core.wait_for_devices()
         return operation.run(core.state, self._handle)
 
     def wait_published(self, step: int, timeout: float | None) -> int:

@@ -31,8 +31,10 @@ Form = tuple[tuple[int, ...], torch.dtype]
 """Shape and dtype of a parameter's gradients."""
 
 
-def as_tensor(array: NDArray[Any]) -> torch.Tensor:
-    """Return a tensor that shares an array's memory."""
+def as_tensor(array: NDArray[Any] | torch.Tensor) -> torch.Tensor:
+    """Return a tensor that shares an array's memory. The result of a take on a GPU already is one."""
+    if not isinstance(array, np.ndarray):
+        return array
     if is_bfloat16(array.dtype):
         return torch.from_numpy(array.view(np.int16)).view(torch.bfloat16)
     return torch.from_numpy(array)

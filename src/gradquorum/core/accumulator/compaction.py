@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from gradquorum.core.accumulator.reducers import resolver_of
 from gradquorum.core.engine import trim_memory
 from gradquorum.core.engine.interface import Block, Reducer
 from gradquorum.core.inputs.specs import AccumulatorSpec, DenseSpec
@@ -54,7 +55,7 @@ class Compactor:
         """The size that a log must exceed before it is first checked for compaction."""
         self.is_low_memory = False
         """Whether saving memory has priority over speed."""
-        self._reducers = reducers
+        self._reducers, self._resolve = reducers, resolver_of(spec)
         self._spare_bytes = self.min_bytes if merges_late else 0
         self._growth = 1.0 if only_dense else _GROWTH  # With 1.0, each new gradient is added to a running sum.
 
@@ -146,4 +147,7 @@ class Compactor:
             distinct += self._reducers[i].distinct_bytes(log)
         if num_bytes <= growth * distinct:
             return None, distinct
-        return tuple(reducer.compact(log) for reducer, log in zip(self._reducers, logs, strict=True)), distinct
+        sums = [reducer.compact(log) for reducer, log in zip(self._reducers, logs, strict=True)]
+        if self._resolve is not None:
+            self._resolve(sums)
+        return tuple(sums), distinct

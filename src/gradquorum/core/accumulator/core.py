@@ -6,13 +6,14 @@ Every accumulator has an `AccumulatorCore`, whether the accumulator is in this p
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from numpy import ndarray, uint8
 from numpy.typing import NDArray
 
 from gradquorum.core.accumulator.compaction import Compactor, trim_large
-from gradquorum.core.accumulator.reducers import fast_paths, make_reducers
+from gradquorum.core.accumulator.reducers import fast_paths, make_reducers, resolver_of
 from gradquorum.core.dtypes import real_dtype, round_weight
 from gradquorum.core.engine import get_engine
 from gradquorum.core.engine.interface import AbstractSparseReducer, Block, Reducer
@@ -76,6 +77,8 @@ class AccumulatorCore:
         self._defers = self._policy.defers
         self._reducer_specs = spec.reducer_specs()
         self._reducers = list(reducers) if reducers is not None else make_reducers(spec)
+        self.devices = spec.devices
+        self._resolve = resolver_of(spec)
         self._compactor = compactor or Compactor(spec, self._reducers)
         self._weight_dtypes = spec.weight_dtypes()
         # Whether each member scales a gradient by the `weight` argument of `apply_grad`.
@@ -115,6 +118,21 @@ class AccumulatorCore:
     def make_room(self) -> None:
         """Sum the log now if that frees a large part of its memory. Call this before a large allocation."""
         self._compactor.make_room(self.state)
+
+    def wait_for_devices(self) -> None:
+        """Wait for this thread's work on the members' GPUs, so that other streams see the parameters that it wrote."""
+        from gradquorum.core.gpu.streams import current_stream
+
+        for device in self.devices:
+            current_stream(device).wait()
+
+    def callers_streams(self) -> AbstractContextManager[None]:
+        """Return a context in which another thread works on this thread's current streams."""
+        if not self.devices:
+            return nullcontext()
+        from gradquorum.core.gpu.streams import current_stream, using
+
+        return using([current_stream(device) for device in self.devices])
 
     # Applying gradients
 
@@ -258,7 +276,7 @@ class AccumulatorCore:
         """Return a gradient's log entry, with one weighted block per member. The gradient is `lag` steps late."""
         lateness = self._lag_weight(options, lag) if lag else 1.0
         blocks: list[Block] = []
-        num_bytes, finite, is_zero_copy, vanishes = 0, True, False, False
+        vanishes = False
         for i, (reducer, gradient) in enumerate(zip(self._reducers, gradients, strict=True)):
             weight, weight_dtype = 1.0, self._weight_dtypes[i]
             if weight_dtype is not None:
@@ -268,11 +286,14 @@ class AccumulatorCore:
             # A second copy is unnecessary if validation has already copied the array.
             zero_copy = options.zero_copy or not gradient.borrowed
             values: tuple[Any, ...] = gradient[:2] if isinstance(gradient, CheckedSparse) else gradient[:1]
-            block = reducer.block(*values, weight=weight, zero_copy=zero_copy, check_finite=self._check_finite)
-            blocks.append(block)
+            blocks.append(reducer.block(*values, weight=weight, zero_copy=zero_copy, check_finite=self._check_finite))
+        if self._resolve is not None:
+            self._resolve(blocks)
+        num_bytes, finite, is_zero_copy = 0, True, False
+        for i, block in enumerate(blocks):
             num_bytes += block.num_bytes
             finite = finite and block.finite
-            is_zero_copy = is_zero_copy or (block.is_zero_copy and gradient.borrowed)
+            is_zero_copy = is_zero_copy or (block.is_zero_copy and gradients[i].borrowed)
         row_shapes = tuple([gradient.row_shape for gradient in gradients])
         origin = options.worker, options.sequence, options.position
         contribution = Contribution(
@@ -377,6 +398,8 @@ class AccumulatorCore:
                     members.append(reducer.consume(blocks, shape, detached.num_gradients, kept))
                 else:
                     members.append(reducer.merge(blocks, shape, detached.num_gradients))
+            if self._resolve is not None:
+                self._resolve(members)
         except MemoryError as error:
             raise ResourceExhaustedError(
                 f"no memory for the result: {describe_memory_error(error)}; the round is kept for the next "

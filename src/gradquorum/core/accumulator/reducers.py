@@ -5,12 +5,13 @@ A client of a remote accumulator has reducers too: they sum the rows of repeated
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import TypeAlias
+from collections.abc import Callable, Sequence
+from typing import Any, TypeAlias
 
 from gradquorum.core.engine import get_engine
 from gradquorum.core.engine.interface import AbstractEngine, AbstractSparseReducer, Reducer
 from gradquorum.core.engine.records import ReducerSpec
+from gradquorum.core.gpu import ALL_ROWS
 from gradquorum.core.inputs.arrays import MAX_INT64
 from gradquorum.core.inputs.specs import AccumulatorSpec, DenseSpec, SparseSpec
 
@@ -29,11 +30,26 @@ def make_reducers(spec: AccumulatorSpec, *, num_threads: int | None = None) -> l
 
 def _reducer(engine: AbstractEngine, member: SparseSpec | DenseSpec, spec: ReducerSpec, *, weighs: bool) -> Reducer:
     """Return the reducer of a member. `weighs` means that it weights each gradient by how late it is."""
+    if member._device is not None:
+        from gradquorum.core.gpu.reducers import DenseReducer, SparseReducer
+
+        if isinstance(member, SparseSpec):
+            return SparseReducer(spec, member._device, _num_rows(member, unknown=ALL_ROWS))
+        return DenseReducer(spec, member._device)
     if not weighs:
         return engine.sparse_reducer(spec) if isinstance(member, SparseSpec) else engine.dense_reducer(spec)
     from gradquorum.core.engine.weighting import weighted_dense_reducer, weighted_sparse_reducer
 
     return (weighted_sparse_reducer if isinstance(member, SparseSpec) else weighted_dense_reducer)(engine, spec)
+
+
+def resolver_of(spec: AccumulatorSpec) -> Callable[[list[Any]], None] | None:
+    """Return the function that completes a list of the reducers' results in place. Only those on a GPU need one."""
+    if not spec.devices:
+        return None
+    from gradquorum.core.gpu.streams import resolve
+
+    return resolve
 
 
 def make_mergers(spec: AccumulatorSpec, *, num_threads: int | None = None) -> list[AbstractSparseReducer | None]:
@@ -63,14 +79,20 @@ They are the reducer, the row shape or None for any shape, and the table's numbe
 
 def fast_paths(spec: AccumulatorSpec, reducers: Sequence[Reducer | None]) -> list[FastPath]:
     """Return each member's fast path, or an empty list unless all have one. It needs a reducer in this process."""
-    if spec.policy.weighs:  # The fast path cannot give a stale gradient less weight.
+    if spec.policy.weighs or spec.devices:  # It cannot give a stale gradient less weight, and reads only the host.
         return []
     paths = []
     for member, reducer in zip(spec.members.values(), reducers, strict=True):
-        rows, *row_shape = member.shape or (None,)
+        row_shape = member.shape[1:]
         if not isinstance(reducer, AbstractSparseReducer) or None in row_shape:
             return []
         known = tuple(size for size in row_shape if size is not None)
-        num_rows = -1 if member.keyed else MAX_INT64 if rows is None else rows
-        paths.append((reducer, known if member.shape else None, num_rows))
+        paths.append((reducer, known if member.shape else None, _num_rows(member, unknown=MAX_INT64)))
     return paths
+
+
+def _num_rows(member: SparseSpec | DenseSpec, *, unknown: int) -> int:
+    """Return a table's number of rows, or -1 if it is keyed."""
+    if member.keyed:
+        return -1
+    return member.shape[0] if member.shape and member.shape[0] is not None else unknown

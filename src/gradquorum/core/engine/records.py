@@ -7,8 +7,8 @@ plain NumPy dtype.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any, NamedTuple
+from collections.abc import Iterable, Mapping
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -35,6 +35,20 @@ class ReducerSpec(NamedTuple):
     accumulate_dtype: np.dtype[Any]
     reduction_type: str
     num_threads: int | None = None
+
+
+class _Weighted(Protocol):
+    @property
+    def weight(self) -> float: ...
+
+
+def total_weight(blocks: Iterable[_Weighted]) -> float:
+    """Return the sum of the blocks' weights."""
+    # Avoid `sum`. From Python 3.12 on, it uses compensated summation, so it rounds differently from the native engine.
+    total = 0.0
+    for block in blocks:
+        total += block.weight
+    return total
 
 
 _LATE = "late."

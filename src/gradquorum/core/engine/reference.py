@@ -20,7 +20,7 @@ from gradquorum.core.engine import dense_adam, keys
 from gradquorum.core.engine.dense_adam import AdamStep, AdamTable, Backlog, DeferTask, Floats
 from gradquorum.core.engine.interface import AbstractDenseReducer, AbstractEngine, AbstractSparseReducer, Block
 from gradquorum.core.engine.partition import split
-from gradquorum.core.engine.records import DenseParts, IdGroups, ReducerSpec, SparseParts
+from gradquorum.core.engine.records import DenseParts, IdGroups, ReducerSpec, SparseParts, total_weight
 from gradquorum.core.engine.row_updates import RowUpdate, check_state, step_rows
 
 
@@ -161,7 +161,7 @@ class _SparseReducer(_Arithmetic, AbstractSparseReducer):
             sums[at[first]] = rows[first]
             sums[at[~first]] += rows[~first]
             counts[at] += 1 if block.counts is None else block.counts
-        return indices, sums, counts, _total_weight(blocks)
+        return indices, sums, counts, total_weight(blocks)
 
 
 class _DenseReducer(_Arithmetic, AbstractDenseReducer):
@@ -216,7 +216,7 @@ class _DenseReducer(_Arithmetic, AbstractDenseReducer):
             else:
                 total += value
         count = sum(block.num_carriers for block in blocks)
-        return _DenseBlock(total, count, _total_weight(blocks), weighted=True, is_zero_copy=False, finite=True)
+        return _DenseBlock(total, count, total_weight(blocks), weighted=True, is_zero_copy=False, finite=True)
 
 
 class ReferenceEngine(AbstractEngine):
@@ -348,15 +348,6 @@ def _check_in_table(indices: NDArray[np.int64], table: NDArray[Any]) -> None:
 def _width(blocks: Sequence[_SparseBlock]) -> int:
     """Return the width of the rows. Skip empty gradients, whose width may be unknown."""
     return next((block.rows.shape[1] for block in blocks if len(block.indices)), 0)
-
-
-def _total_weight(blocks: Sequence[_SparseBlock] | Sequence[_DenseBlock]) -> float:
-    """Return the sum of the blocks' weights."""
-    # Avoid `sum`. From Python 3.12 on, it uses compensated summation, so it rounds differently from the native engine.
-    total = 0.0
-    for block in blocks:
-        total += block.weight
-    return total
 
 
 def _ascends(indices: NDArray[np.int64]) -> bool:

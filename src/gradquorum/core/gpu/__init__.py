@@ -7,20 +7,46 @@ from __future__ import annotations
 
 import importlib
 import os
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
     import torch
 
+ANY_ID = -1
+"""The `num_rows` of a keyed table, in which negative ids are valid too."""
+ALL_ROWS = 2**63
+"""The `num_rows` of a table of unknown size."""
 _OLDEST_TRITON = (3, 6)
 
 is_simulated = os.environ.get("GRADQUORUM_SIMULATE_GPU") == "1"
 """Whether the CPU stands in for a GPU. Only our tests set this, together with ``TRITON_INTERPRET=1``."""
 
 
+class UncheckedIds(NamedTuple):
+    """A gradient's ids on a GPU. The kernel that copies them compares them with `num_rows`."""
+
+    tensor: torch.Tensor
+    num_rows: int = ANY_ID
+    check: Callable[[], object] = lambda: None
+    """Copies the ids to the host, and raises validation's error if one is out of range."""
+
+
 def is_gpu(device: torch.device) -> bool:
     """Return whether the kernels of this package are the ones for tensors on a device."""
     return device.type == "cuda" or (is_simulated and device.type == "cpu")
+
+
+def is_opted_in() -> bool:
+    """Return whether a program that passes no `device` may get our kernels. They are untried on a real GPU."""
+    return os.environ.get("GRADQUORUM_GPU") == "1"
+
+
+def current_device() -> torch.device:
+    """Return the device that ``"cuda"`` stands for in this thread."""
+    import torch
+
+    return torch.device("cpu") if is_simulated else torch.device("cuda", torch.cuda.current_device())
 
 
 def why_unavailable() -> str | None:

@@ -14,12 +14,11 @@ from typing import NamedTuple
 
 import torch
 
+from gradquorum.core.gpu import ALL_ROWS, ANY_ID
 from gradquorum.core.gpu import merge_kernels as kernels
 from gradquorum.core.gpu.launch import ALIGNMENT, Constant, num_tiles
 from gradquorum.core.gpu.streams import acquire_mailbox, current_stream
 
-ANY_ID = -1
-"""The `num_rows` of a keyed table, in which negative ids are valid too."""
 BY_COUNT = -1.0
 """The divisor that stands for each id's count."""
 
@@ -46,14 +45,14 @@ class Rows(NamedTuple):
 
 
 class Merge:
-    """The sum of some blocks, in two stages. The constructor sorts the ids, and waits once for the number of sums."""
+    """The sum of some blocks, in two stages. The caller waits for the current stream between them."""
 
-    def __init__(self, blocks: Sequence[Rows], num_rows: int) -> None:
+    def __init__(self, blocks: Sequence[Rows], row_shape: tuple[int, ...], num_rows: int) -> None:
         """Sort the blocks' ids. Those outside a table of `num_rows` rows are dropped."""
         self._blocks = blocks  # The workspace has only their addresses.
         self._device = device = blocks[0].ids.device
-        self._row_shape = blocks[0].rows.shape[1:]
-        self._width = math.prod(self._row_shape)
+        self._row_shape = row_shape
+        self._width = math.prod(row_shape)
         table, n, longest = self._table()
         if n > _MAX_INT32:
             raise MemoryError(f"a GPU sorts at most {_MAX_INT32} ids at once, got {n}")
@@ -63,8 +62,8 @@ class Merge:
         keys = torch.empty(n, dtype=torch.int32 if 0 <= num_rows <= _MAX_INT32 else torch.int64, device=device)
 
         lowest, highest = id_range(num_rows)
-        mailbox = acquire_mailbox(device, len(table) // 8)
-        mailbox.array.data.cast("B")[: len(table)] = table
+        self._mailbox = mailbox = acquire_mailbox(device, len(table) // 8)
+        mailbox.bytes.data[: len(table)] = table
         programs = min(num_tiles(longest, _TILE), num_tiles(_GATHERING_PROGRAMS, len(blocks)))
         kernels.gather_keys(device, (len(blocks), programs), mailbox.tensor, work, keys, n, lowest, highest)
         keys, self._order = keys.sort(stable=True)
@@ -72,9 +71,6 @@ class Merge:
         grid, arguments = (num_tiles(n, span), 1), (keys, self._order, work, n, len(blocks), lowest, span)
         kernels.count_segments(device, grid, *arguments)
         kernels.index_segments(device, grid, *arguments, mailbox.tensor)
-        current_stream(device).wait()
-        self._num_ids, self._num_long, self._num_short = mailbox.array[:3].tolist()
-        mailbox.release()
 
     def _table(self) -> tuple[bytes, int, int]:
         """Return the kernels' table of the blocks, the number of all rows, and that of the longest block."""
@@ -87,21 +83,15 @@ class Merge:
             first, longest = first + length, max(longest, length)
         return b"".join(entries), first, longest
 
-    def new_ids(self) -> torch.Tensor:
-        """Allocate an int64 vector with one element for each sum."""
-        return torch.empty(self._num_ids, dtype=torch.int64, device=self._device)
-
     def sums(
         self,
         dtype: torch.dtype,
         accumulate: torch.dtype,
         result: torch.dtype,
-        *,
         divisor: float = 1.0,
         is_weighted: bool = False,
-        counts: torch.Tensor | None = None,
-    ) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return the ascending distinct ids, and their sums in the dtype `result`. This does not wait.
+    ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
+        """Return the ascending distinct ids, their sums and their counts. Call this only once.
 
         Args:
             dtype: the gradients' dtype.
@@ -109,21 +99,22 @@ class Merge:
             result: the dtype to which each quotient is rounded.
             divisor: what the sums are divided by, or `BY_COUNT`.
             is_weighted: whether the blocks' weights apply.
-            counts: a result of `new_ids`, which gets the number of gradients that had each id.
         """
-        device, work, n, num_ids = self._device, self._work, self._n, self._num_ids
-        num_long, num_partials = self._num_long, self._num_long + self._num_short
+        num_ids, num_long, num_short = self._mailbox.array[:3].tolist()
+        self._mailbox.release()
+        device, work, n, num_partials = self._device, self._work, self._n, num_long + num_short
         partials = torch.empty(num_partials * self._width, dtype=accumulate, device=device)
         lanes, num_pieces, constants = _tiling(dtype, self._width, *_REPEATS_TILE)
-        grid = (num_long + num_tiles(self._num_short, lanes)) * num_pieces, 1
+        grid = (num_long + num_tiles(num_short, lanes)) * num_pieces, 1
         kernels.sum_repeats(device, grid, self._order, work, n, partials, num_long, num_partials, **constants)
 
-        ids, rows = self.new_ids(), torch.empty((num_ids, *self._row_shape), dtype=result, device=device)
+        ids = torch.empty(num_ids, dtype=torch.int64, device=device)
+        rows, counts = torch.empty((num_ids, *self._row_shape), dtype=result, device=device), torch.empty_like(ids)
         lanes, num_pieces, constants = _tiling(dtype, self._width, *_SEGMENTS_TILE)
         arguments = work, n, partials, ids, rows, counts, num_ids, divisor
         grid = num_tiles(num_ids, lanes) * num_pieces, 1
         kernels.sum_segments(device, grid, *arguments, IS_WEIGHTED=is_weighted, **constants)
-        return ids, rows
+        return ids, rows, counts
 
 
 @functools.cache
@@ -148,7 +139,7 @@ def aligned(tensor: torch.Tensor) -> torch.Tensor:
     return tensor.clone(memory_format=torch.contiguous_format)
 
 
-def sum_rows(ids: torch.Tensor, rows: torch.Tensor, num_rows: int = _MAX_INT64) -> tuple[torch.Tensor, torch.Tensor]:
+def sum_rows(ids: torch.Tensor, rows: torch.Tensor, num_rows: int = ALL_ROWS) -> tuple[torch.Tensor, torch.Tensor]:
     """Sum the rows of each id. The host waits once, for the number of distinct ids.
 
     Args:
@@ -161,5 +152,6 @@ def sum_rows(ids: torch.Tensor, rows: torch.Tensor, num_rows: int = _MAX_INT64) 
     """
     if not ids.numel():
         return ids.new_empty(0, dtype=torch.int64), rows.new_empty(rows.shape)
-    block = Rows(ids.long().contiguous(), aligned(rows))
-    return Merge([block], num_rows).sums(rows.dtype, rows.dtype, rows.dtype)
+    merge = Merge([Rows(ids.long().contiguous(), aligned(rows))], rows.shape[1:], num_rows)
+    current_stream(ids.device).wait()
+    return merge.sums(rows.dtype, rows.dtype, rows.dtype)[:2]

@@ -337,5 +337,4 @@ def sum_segments(
     tl.store(where, narrow(total, out_rows.dtype.element_ty), exists[:, None] & (column < WIDTH)[None, :])
     if piece == 0:
         tl.store(out_ids + slot, tl.load(work.ids + slot, exists), exists)
-        if out_counts is not None:
-            tl.store(out_counts + slot, count, exists)
+        tl.store(out_counts + slot, count, exists)

@@ -3,9 +3,17 @@
 from __future__ import annotations
 
 import collections
+import contextlib
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, Generic, TypeVar
 
+import numpy as np
 import torch
 from triton.runtime import driver
+
+from gradquorum.core.gpu.tensors import raising_memory_error
+
+T = TypeVar("T")
 
 
 class Stream:
@@ -33,6 +41,42 @@ def current_stream(device: torch.device) -> Stream:
     return _streams.get(key) or _streams.setdefault(key, Stream(device))
 
 
+@contextlib.contextmanager
+def using(streams: Iterable[Stream]) -> Iterator[None]:
+    """Make another thread's streams the current ones of this thread."""
+    with contextlib.ExitStack() as stack:
+        for stream in streams:
+            if stream.cuda is not None:
+                stack.enter_context(torch.cuda.stream(stream.cuda))
+        yield
+
+
+class Pending(Generic[T]):
+    """A result that needs the device's answer. `finish` returns it, but only after a wait for `stream`."""
+
+    __slots__ = ("finish", "stream")
+
+    def __init__(self, stream: Stream, finish: Callable[[], T]) -> None:
+        self.stream, self.finish = stream, finish
+
+    def result(self) -> T:
+        """Wait, and finish."""
+        self.stream.wait()
+        return self.finish()
+
+
+@raising_memory_error
+def resolve(results: list[Any]) -> None:
+    """Replace each `Pending` in a list with its result. Wait only once for each device."""
+    finished = []
+    for i, result in enumerate(results):
+        if type(result) is Pending:
+            if result.stream not in finished:
+                result.stream.wait()
+                finished.append(result.stream)
+            results[i] = result.finish()
+
+
 class Mailbox:
     """Pinned host memory, which kernels read and write in place.
 
@@ -42,13 +86,15 @@ class Mailbox:
     Attributes:
         tensor: the memory as int64, to pass to a kernel.
         array: the same memory, for the host.
+        bytes: that array as uint8.
     """
 
-    __slots__ = ("_idle", "array", "tensor")
+    __slots__ = ("_idle", "array", "bytes", "tensor")
 
     def __init__(self, size: int, is_pinned: bool, idle: list[Mailbox]) -> None:
         self.tensor = torch.empty(size, dtype=torch.int64, device="cpu", pin_memory=is_pinned)
         self.array = self.tensor.numpy()
+        self.bytes = self.array.view(np.uint8)
         self._idle = idle
         _mailboxes.append(self)
 

@@ -35,6 +35,11 @@ class _TensorFlowDType(Protocol):
     def as_numpy_dtype(self) -> object: ...
 
 
+class _TorchDevice(Protocol):
+    @property
+    def type(self) -> str: ...
+
+
 class _Vector(Protocol):
     def __len__(self) -> int: ...
     def __getitem__(self, index: int, /) -> object: ...
@@ -66,6 +71,9 @@ TensorLike: TypeAlias = (
 
 DTypeLike: TypeAlias = numpy.typing.DTypeLike | _TorchDType | _TensorFlowDType
 """A NumPy, PyTorch, JAX or TensorFlow dtype, or its name."""
+
+DeviceLike: TypeAlias = str | _TorchDevice
+"""A `torch.device`, or its name."""
 
 ShapeLike: TypeAlias = Sequence[int | None] | _Vector
 """A sequence of sizes, with None for an unknown size. A `tf.TensorShape` or a 1-d tensor also works."""

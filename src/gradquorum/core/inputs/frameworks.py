@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
+from gradquorum.core import gpu
 from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
 
 if TYPE_CHECKING:
@@ -180,7 +181,7 @@ def _split_torch(what: str, tensor: Any) -> tuple[Any, Any, Any]:
         )
     if tensor.requires_grad:
         tensor = tensor.detach()
-    indices = view_of(tensor._indices())
+    indices = tensor._indices() if tensor.is_cuda or gpu.is_simulated else view_of(tensor._indices())
     if indices is None:
         indices, _ = from_torch(f"{what}.indices", tensor._indices())
     return indices[0], tensor._values(), tuple(tensor.shape)

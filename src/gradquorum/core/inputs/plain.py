@@ -41,6 +41,8 @@ def plain_arrays(spec: SparseSpec, indices: object, values: object, shape: objec
 
     `shape` has then been checked. The caller must still check the arrays against `spec`, and against each other.
     """
+    if spec._device is not None:
+        return None
     ids: NDArray[Any] | None = indices if type(indices) is ndarray else view_of(indices)
     rows = values if type(values) is ndarray else view_of(values)
     if ids is None or rows is None:

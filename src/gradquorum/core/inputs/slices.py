@@ -148,8 +148,15 @@ def _joined(spec: SparseSpec, where: str, parts: list[CheckedSparse]) -> Checked
         if part.row_shape is not None:
             check_row_shape(f"{where}part {i}: ", spec, row_shape, part.row_shape)
     try:
-        indices = np.concatenate([part.indices for part in known])
-        values = np.concatenate([part.values for part in known])
+        indices, values = _concatenated(spec, [part.indices for part in known], [part.values for part in known])
     except MemoryError as error:
         raise no_memory(error) from error
     return CheckedSparse(indices, values, row_shape, borrowed=False)
+
+
+def _concatenated(spec: SparseSpec, ids: list[Any], rows: list[Any]) -> tuple[Any, Any]:
+    if spec._device is None:
+        return np.concatenate(ids), np.concatenate(rows)
+    from gradquorum.core.gpu.tensors import concatenated
+
+    return concatenated(ids, rows, spec._device)

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import copy
 import math
 from collections.abc import Mapping
-from typing import Any, Literal, NamedTuple, NoReturn, Self, get_args
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, NoReturn, Self, get_args
 
 import numpy as np
 
@@ -18,6 +19,9 @@ from gradquorum.core.inputs.arrays import as_dims
 from gradquorum.core.inputs.limits import MAX_MEMBERS
 from gradquorum.core.inputs.staleness import STRICT, AbstractStaleness, Staleness, as_policy
 
+if TYPE_CHECKING:
+    import torch
+
 EngineName = Literal["native", "reference"]
 Reduction = Literal["MEAN", "SUM", "MEAN_BY_COUNT", "MEAN_BY_WEIGHT"]
 REDUCTIONS = get_args(Reduction)
@@ -27,7 +31,7 @@ MAX_BYTES = 2**63 - 1
 class AbstractSpec:
     """The base class of `SparseSpec` and `DenseSpec`. Specs are immutable and compare by value."""
 
-    __slots__ = ("dtype", "reduction_type", "shape")
+    __slots__ = ("_device", "dtype", "reduction_type", "shape")
 
     dtype: np.dtype[Any]
     """The dtype of the gradients."""
@@ -37,6 +41,8 @@ class AbstractSpec:
     """The reduction that combines the gradients of a round."""
     keyed = False
     """Whether the ids are arbitrary 64-bit keys, as in a hash table, instead of row numbers."""
+    _device: torch.device | None
+    """The GPU on which an accumulator keeps this member, or None for the host. It is neither compared nor stored."""
 
     def __init__(self, dtype: DTypeLike, shape: ShapeLike | None = None, reduction_type: Reduction = "MEAN") -> None:
         found = as_dtype(dtype)
@@ -50,6 +56,15 @@ class AbstractSpec:
         object.__setattr__(self, "dtype", found)
         object.__setattr__(self, "shape", sizes)
         object.__setattr__(self, "reduction_type", reduction_type)
+        object.__setattr__(self, "_device", None)
+
+    def _on(self, device: torch.device | None) -> Self:
+        """Return this spec for another device."""
+        if device == self._device:
+            return self
+        spec = copy.copy(self)
+        object.__setattr__(spec, "_device", device)
+        return spec
 
     def _check_size(self, sizes: tuple[int | None, ...], dtype: np.dtype[Any]) -> None:
         # Skip unknown sizes. Skip sizes of 0 too, because NumPy rejects an empty array whose other sizes are too large.
@@ -86,7 +101,8 @@ class AbstractSpec:
     def describe(self) -> str:
         """Return the spec as text, for messages."""
         keyed = ", keyed" if self.keyed else ""
-        return f"{type(self).__name__}({self.dtype.name}, shape={self.shape or None}, {self.reduction_type}{keyed})"
+        text = f"{type(self).__name__}({self.dtype.name}, shape={self.shape or None}, {self.reduction_type}{keyed})"
+        return text if self._device is None else f"{text} on {self._device}"
 
 
 class SparseSpec(AbstractSpec):
@@ -286,6 +302,11 @@ class AccumulatorSpec(_AccumulatorSpec):
     def policy(self) -> AbstractStaleness:
         """The policy for stale gradients."""
         return as_policy(self.options.staleness)
+
+    @property
+    def devices(self) -> list[torch.device]:
+        """The GPUs that have members."""
+        return list({member._device: None for member in self.members.values() if member._device is not None})
 
     def reducer_specs(self) -> list[ReducerSpec]:
         """Return the settings of the engine's arithmetic for each member."""

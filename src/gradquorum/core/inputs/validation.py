@@ -14,6 +14,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
+from gradquorum.core.gpu import ALL_ROWS, UncheckedIds
+from gradquorum.core.inputs import on_gpu
 from gradquorum.core.inputs.arrays import (
     HASHES_IN_ARRAY,
     as_contiguous,
@@ -45,7 +47,7 @@ _SWAPPED = "; indices and values look swapped: expected (indices, values)"
 
 
 class CheckedSparse(NamedTuple):
-    """A validated sparse gradient."""
+    """A validated sparse gradient. For a member on a GPU, it may have `UncheckedIds` and a tensor instead of arrays."""
 
     indices: NDArray[np.int64]
     """The ids, `[n]`. This is a private copy."""
@@ -63,7 +65,7 @@ class CheckedSparse(NamedTuple):
 
 
 class CheckedDense(NamedTuple):
-    """A validated dense gradient. `value` is None if the gradient omits this member."""
+    """A validated dense gradient. `value` is None if the gradient omits this member. On a GPU it may be a tensor."""
 
     value: NDArray[Any] | None
     borrowed: bool = False
@@ -72,7 +74,7 @@ class CheckedDense(NamedTuple):
     @property
     def row_shape(self) -> tuple[int, ...] | None:
         """The shape that all gradients of a round must share. The name matches `CheckedSparse.row_shape`."""
-        return None if self.value is None else self.value.shape
+        return None if self.value is None else tuple(self.value.shape)
 
 
 CheckedGradient = Sequence[CheckedSparse | CheckedDense]
@@ -89,6 +91,14 @@ def empty_sparse(spec: SparseSpec) -> CheckedSparse:
     return CheckedSparse(np.empty(0, np.int64), np.empty(0, spec.dtype), None, borrowed=False)
 
 
+def check_ids_now(gradients: CheckedGradient) -> None:
+    """Check the range of any ids on a GPU. Call this if the kernel that would check them will not run."""
+    for part in gradients:
+        ids = getattr(part, "indices", None)
+        if isinstance(ids, UncheckedIds):
+            ids.check()
+
+
 def without_weighted(members: Iterable[SparseSpec | DenseSpec], gradients: CheckedGradient) -> CheckedGradient:
     """Return the gradient with an empty part for each member whose reduction type is "MEAN_BY_WEIGHT".
 
@@ -96,15 +106,17 @@ def without_weighted(members: Iterable[SparseSpec | DenseSpec], gradients: Check
     remain, and the mean would divide by 0 if all weights in the round were 0.
     """
     return [
-        _emptied(part) if spec.reduction_type == "MEAN_BY_WEIGHT" else part
+        _emptied(spec, part) if spec.reduction_type == "MEAN_BY_WEIGHT" else part
         for spec, part in zip(members, gradients, strict=True)
     ]
 
 
-def _emptied(part: CheckedSparse | CheckedDense) -> CheckedSparse | CheckedDense:
+def _emptied(spec: SparseSpec | DenseSpec, part: CheckedSparse | CheckedDense) -> CheckedSparse | CheckedDense:
     if isinstance(part, CheckedDense):
         return CheckedDense(None)
-    return CheckedSparse(np.empty(0, np.int64), part.values[:0].copy(), part.row_shape, borrowed=False)
+    check_ids_now([part])
+    no_rows = np.empty((0, *part.values.shape[1:]), spec.dtype)
+    return CheckedSparse(np.empty(0, np.int64), no_rows, part.row_shape, borrowed=False)
 
 
 def check_sparse(
@@ -146,10 +158,15 @@ def _check_fully(
     local_step: object,
     allow_empty_shape: bool,
 ) -> tuple[CheckedSparse, int | None]:
+    # A tensor that stays on the GPU gets the same checks as an array.
+    ids, array = (None, None) if spec._device is None else on_gpu.ids_and_rows(spec, indices, values)
     try:
-        array, borrowed = as_values(f"{where}grad_values", values, spec.dtype)  # check 1
+        borrowed = True
+        if array is None:
+            array, borrowed = as_values(f"{where}grad_values", values, spec.dtype)  # check 1
         step = check_step(local_step)  # check 2
-        ids = as_index_vector(indices, keyed=spec.keyed)
+        if ids is None:
+            ids = as_index_vector(indices, keyed=spec.keyed)
     except InvalidArgumentError as error:
         for argument in indices, values:
             if hasattr(argument, "dense_shape") or isinstance(argument, SparseGradient):
@@ -169,32 +186,44 @@ def _check_fully(
         raise InvalidArgumentError(
             f"{where}Input indices should be vector but received shape: {_brackets(ids.shape)}{hint}"
         )
-    if array.ndim == 0:  # check 4
+    values_shape, num_ids = tuple(array.shape), ids.shape[0]
+    if not values_shape:  # check 4
         raise InvalidArgumentError(f"{where}Values cannot be 0-dimensional.")
-    if array.shape[0] != len(ids):  # check 5
+    if values_shape[0] != num_ids:  # check 5
         raise InvalidArgumentError(
-            f"{where}Expected {len(ids)} non-empty input values, got {array.shape[0]}; pass one row per id"
+            f"{where}Expected {num_ids} non-empty input values, got {values_shape[0]}; pass one row per id"
         )
-    if array.shape == (0,):
-        return CheckedSparse(ids, array, None, borrowed=False), step
+    if values_shape == (0,):
+        return empty_sparse(spec), step
     dims = None
     if shape is not None:
         dims = as_dims("grad_shape", shape, unknown=(None, -1))
         if dims or not allow_empty_shape:
             _check_grad_shape(where, spec.shape, dims)  # checks 6, 7
-    if not spec.keyed:  # A keyed member is a hash table, in which any id is valid.
-        _check_range(where, ids, _known_rows(spec.shape, dims))  # checks 8, 9
-    row_shape = array.shape[1:]
-    if not 0 < array.size <= _SURELY_FITS:
-        _check_size(where, spec, array.shape)
+    num_rows = _known_rows(spec.shape, dims)
+    if type(ids) is not np.ndarray:
+        ids = _unchecked(spec, where, ids, num_rows)
+    elif not spec.keyed:  # A keyed member is a hash table, in which any id is valid.
+        _check_range(where, ids, num_rows)  # checks 8, 9
+    row_shape = values_shape[1:]
+    if not 0 < math.prod(values_shape) <= _SURELY_FITS:
+        _check_size(where, spec, values_shape)
     late = None
     if spec.shape and spec.shape[1:] != row_shape:
-        late = _declared_error(where, spec.shape, array.shape)  # check 10
+        late = _declared_error(where, spec.shape, values_shape)  # check 10
     if late is None and dims:
         late = _trailing_error(where, dims, row_shape)  # check 11
-    if late is None:
+    if late is None and type(array) is np.ndarray:
         array, borrowed = as_contiguous(array, borrowed)
     return CheckedSparse(ids, array, row_shape, borrowed, late), step
+
+
+def _unchecked(spec: SparseSpec, where: str, ids: Any, num_rows: int | None) -> Any:
+    """Leave the range of ids on a GPU to the kernel that copies them."""
+    if spec.keyed:
+        return UncheckedIds(ids)
+    limit = ALL_ROWS if num_rows is None else num_rows
+    return UncheckedIds(ids, limit, lambda: _check_range(where, as_index_vector(ids), num_rows))
 
 
 def plain_sparse(spec: SparseSpec, indices: object, values: object, shape: object = None) -> CheckedSparse | None:
@@ -311,8 +340,10 @@ def check_dense(spec: DenseSpec, where: str, value: Any) -> CheckedDense:
     """
     if type(value) is not np.ndarray and _is_sparse(value):
         raise _sparse_error(where, value)
+    array, borrowed = None if spec._device is None else on_gpu.floats(spec, value), True
     try:
-        array, borrowed = as_values(f"{where}grad", value, spec.dtype, convert_arrays=True)
+        if array is None:
+            array, borrowed = as_values(f"{where}grad", value, spec.dtype, convert_arrays=True)
     except InvalidArgumentError:
         if type(value) is tuple and len(value) in (2, 3) and hasattr(value[0], "__len__"):  # (ids, rows[, shape])
             raise _sparse_error(where, value) from None
@@ -323,7 +354,7 @@ def check_dense(spec: DenseSpec, where: str, value: Any) -> CheckedDense:
         and all(want is None or want == got for want, got in zip(declared, array.shape, strict=True))
     )
     late = None if fits else _dense_error(where, declared, array.shape)
-    if fits:
+    if fits and type(array) is np.ndarray:
         array, borrowed = as_contiguous(array, borrowed)
     return CheckedDense(array, borrowed, late)
 

@@ -25,13 +25,14 @@ def all_allow_zero_copy(gradients: CheckedGradient) -> bool:
 def allows_zero_copy(values: Any) -> bool:
     """Return whether `values` is an array whose memory stays valid for as long as the array is referenced.
 
-    A view of a PyTorch tensor is never safe, because the storage moves when the tensor is sent to another process.
+    A view of a PyTorch tensor is never safe, because the storage moves when the tensor is sent to another process. A
+    tensor on a GPU is safe if PyTorch owns its memory. JAX, for one, reuses an array's memory once it is donated.
 
     A memory map (`SharedMemory`, `np.memmap`) can be closed, and a bytearray can be resized. A memoryview prevents
     closing and resizing, so such memory is safe only if the array refers to it through a memoryview.
     """
     if not isinstance(values, np.ndarray):
-        return False
+        return is_torch(values) and bool(values.untyped_storage().resizable())
     owner: Any = values
     while True:
         if isinstance(owner, memoryview) and isinstance(owner.obj, (np.ndarray, *TENSOR_MEMORY)):

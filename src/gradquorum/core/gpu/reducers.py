@@ -1,0 +1,298 @@
+"""The reducers of members on a GPU. `core/engine/interface.py` documents their methods.
+
+They differ from an engine's in two ways. They take and return tensors, although `block` also accepts arrays. And where
+the host needs a number from the device, they return a `Pending`, so that all members of a group share one wait.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Any, cast
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from gradquorum.core.engine.interface import AbstractDenseReducer, AbstractSparseReducer, Block
+from gradquorum.core.engine.records import DenseParts, ReducerSpec, SparseParts, total_weight
+from gradquorum.core.gpu import UncheckedIds
+from gradquorum.core.gpu import block_kernels as kernels
+from gradquorum.core.gpu.blocks import GpuBlock, after_reading, before_reading
+from gradquorum.core.gpu.launch import num_tiles
+from gradquorum.core.gpu.merge import BY_COUNT, Merge, Rows, aligned, id_range
+from gradquorum.core.gpu.sketches import NUM_CELLS, Sketch, min_level_for
+from gradquorum.core.gpu.streams import Pending, acquire_mailbox, current_stream
+from gradquorum.core.gpu.tensors import as_array, raising_memory_error, to_device, torch_dtype
+
+_IDS_TILE, _VALUES_TILE = kernels.IDS_TILE.value, kernels.VALUES_TILE.value
+_CELLS = slice(kernels.CELLS.value, kernels.CELLS.value + NUM_CELLS)
+
+Sums = tuple[torch.Tensor, torch.Tensor, torch.Tensor]
+"""Ascending ids, their rows and their counts."""
+
+
+class _Member:
+    """The base class of the sparse and dense reducers. It makes blocks, and knows the denominators."""
+
+    def __init__(self, spec: ReducerSpec, device: torch.device) -> None:
+        self._device, self._spec = device, spec
+        self._dtype, self._accumulate = torch_dtype(spec.dtype), torch_dtype(spec.accumulate_dtype)
+        self._is_weighted = spec.reduction_type == "MEAN_BY_WEIGHT"
+        self._element_bytes = max(spec.dtype.itemsize, spec.accumulate_dtype.itemsize // 2)
+        self._largest = torch.finfo(self._accumulate).max
+
+    def _copy(
+        self, block: GpuBlock, ids: UncheckedIds | None, values: torch.Tensor, dtype: torch.dtype, check_finite: bool
+    ) -> Pending[GpuBlock]:
+        """Fill a new block with one launch. If it is zero-copy, it keeps `values`, which must have the dtype."""
+        device, given, size = self._device, aligned(values), values.numel()
+        copy = None if block.is_zero_copy else torch.empty_like(given, dtype=dtype)
+        block.is_zero_copy = copy is None and given is values
+        block.values = given.detach() if copy is None else copy  # The lender may give its own tensor another shape.
+        old_ids, num_ids, lowest, highest = None, 0, 0, 0
+        if ids is not None:
+            old_ids, num_ids = to_device(ids.tensor, device).contiguous(), ids.tensor.numel()
+            block.ids = torch.empty_like(old_ids, dtype=torch.int64)
+            lowest, highest = id_range(ids.num_rows)
+        block.num_bytes += 8 * num_ids + size * dtype.itemsize
+
+        # Below this size, the rows of a repeated id cannot add up to infinity.
+        large = self._largest / (2 * num_ids or 1) if check_finite else None
+        min_level = min_level_for(num_ids)
+        num_units, unit = kernels.in_units(size)
+        mailbox = acquire_mailbox(device, _CELLS.stop // 8)
+        mailbox.array.fill(0)
+        grid = max(num_tiles(num_ids, _IDS_TILE), num_tiles(size, _VALUES_TILE)), 1
+        of_ids = old_ids, block.ids, num_ids, lowest, highest, min_level
+        kernels.copy_gradient(device, grid, mailbox.tensor, *of_ids, given, copy, num_units, large, UNIT=unit)
+
+        def finish() -> GpuBlock:
+            has_bad_id, has_nonfinite, has_large = mailbox.bytes[:3].tobytes()
+            if ids is not None:
+                block.sketch = Sketch.of_cells(mailbox.bytes[_CELLS], min_level)
+            mailbox.release()
+            if has_bad_id and ids is not None:
+                ids.check()
+            block.finite = not has_nonfinite and (not has_large or self._has_finite_sums(block))
+            return block
+
+        return Pending(block.stream, finish)
+
+    def _has_finite_sums(self, block: GpuBlock) -> bool:
+        """Return whether a gradient of finite values stays finite when its repeats are summed."""
+        return True
+
+    def _divisor(self, blocks: Sequence[GpuBlock], count: float, num_gradients: int) -> float:
+        """Return the denominator of a take. `count` is that of ``"MEAN"``."""
+        if self._is_weighted:
+            return total_weight(blocks)
+        return {"SUM": 1.0, "MEAN": count, "MEAN_BY_COUNT": float(num_gradients)}[self._spec.reduction_type]
+
+    def _summed(self, blocks: Sequence[GpuBlock], *tensors: torch.Tensor) -> GpuBlock:
+        """Return the block that replaces `blocks`. The current stream is writing its values, ids and counts."""
+        stream = current_stream(self._device)
+        block = GpuBlock(stream, total_weight(blocks), is_sum=True, num_bytes=sum(one.nbytes for one in tensors))
+        block.values, block.ids, block.counts = (*tensors, None, None, None)[:3]
+        if tensors and stream.cuda is not None:
+            block.written = stream.cuda.record_event()
+        return block
+
+
+class SparseReducer(_Member, AbstractSparseReducer):
+    """The arithmetic of a sparse member whose table has `num_rows` rows."""
+
+    def __init__(self, spec: ReducerSpec, device: torch.device, num_rows: int) -> None:
+        super().__init__(spec, device)
+        self._num_rows = num_rows
+
+    @raising_memory_error
+    def block(  # type: ignore[override]
+        self,
+        indices: UncheckedIds | NDArray[np.int64],
+        values: torch.Tensor | NDArray[Any],
+        *,
+        weight: float = 1.0,
+        zero_copy: bool = False,
+        check_finite: bool = False,
+    ) -> GpuBlock | Pending[GpuBlock]:
+        device = self._device
+        block = GpuBlock(current_stream(device), weight)
+        if not values.shape[0]:
+            return block
+        if not isinstance(indices, UncheckedIds):
+            indices = UncheckedIds(to_device(indices, device))
+        rows = to_device(values, device)
+        block.is_zero_copy = zero_copy and rows is values
+        return self._copy(block, indices, rows, rows.dtype, check_finite)
+
+    @raising_memory_error
+    def merge(  # type: ignore[override]
+        self, blocks: Sequence[Block], row_shape: tuple[int, ...], num_gradients: int
+    ) -> Sums | Pending[Sums]:
+        log = cast("Sequence[GpuBlock]", blocks)
+        if all(block.ids is None for block in log):
+            ids = torch.empty(0, dtype=torch.int64, device=self._device)
+            return ids, ids.new_empty((0, *row_shape), dtype=self._dtype), ids.clone()
+        return self._sum(log, row_shape, self._dtype, self._divisor(log, BY_COUNT, num_gradients), self._is_weighted)
+
+    @raising_memory_error
+    def compact(self, blocks: Sequence[Block]) -> GpuBlock | Pending[GpuBlock]:  # type: ignore[override]
+        log = cast("Sequence[GpuBlock]", blocks)
+        if all(block.ids is None for block in log):
+            return self._summed(log)
+        pending = self._sum(log, (_width(log),), self._accumulate, 1.0, self._is_weighted)
+
+        def finish() -> GpuBlock:
+            ids, rows, counts = pending.finish()
+            block = self._summed(log, rows, ids, counts)
+            block.sketch = Sketch.union(block.sketch for block in log)
+            return block
+
+        return Pending(pending.stream, finish)
+
+    def distinct_bytes(self, blocks: Sequence[Block]) -> int:
+        log = cast("Sequence[GpuBlock]", blocks)
+        least = max((block.counts.numel() for block in log if block.counts is not None), default=1)
+        most = sum(block.ids.numel() for block in log if block.ids is not None)
+        estimate = Sketch.union(block.sketch for block in log).estimate()
+        return min(max(estimate, least), most) * (8 + _width(log) * self._element_bytes)
+
+    @raising_memory_error
+    def export_block(self, block: Block) -> SparseParts:
+        assert isinstance(block, GpuBlock)
+        if block.values is None:
+            arrays = np.empty(0, np.int64), np.empty((0, 0), self._spec.dtype), np.empty(0, np.int64)
+        else:
+            ids, rows, counts = self._coalesced(block)
+            if len(rows) == len(block.values):  # Nothing was summed, so this is exact.
+                rows = rows.to(block.values.dtype)
+            arrays = as_array(ids), as_array(rows), as_array(counts)
+        return SparseParts(arrays[0], arrays[1], arrays[2] if block.is_sum else None, block.weight)
+
+    @raising_memory_error
+    def import_block(self, parts: SparseParts, num_gradients: int) -> Block:
+        made = self.block(parts.indices, parts.rows, weight=parts.weight)
+        block = made.result() if isinstance(made, Pending) else made
+        block.is_sum = parts.counts is not None
+        if parts.counts is not None and block.ids is not None:
+            block.counts = torch.tensor(parts.counts, device=self._device)
+            block.num_bytes += parts.counts.nbytes
+        return block
+
+    def _has_finite_sums(self, block: GpuBlock) -> bool:
+        return bool(self._coalesced(block)[1].isfinite().all())
+
+    def _coalesced(self, block: GpuBlock) -> Sums:
+        """Sort one block, and sum its repeats. Its weight is not applied."""
+        return self._sum([block], (_width([block]),), self._accumulate, 1.0, is_weighted=False).result()
+
+    def _sum(
+        self, log: Sequence[GpuBlock], row_shape: tuple[int, ...], dtype: torch.dtype, divisor: float, is_weighted: bool
+    ) -> Pending[Sums]:
+        """Sum a log that has rows, and round the quotients to `dtype`."""
+        stream = current_stream(self._device)
+        before_reading(log, stream)
+        blocks = [
+            Rows(block.ids, block.values, block.counts, block.factor)
+            for block in log
+            if block.ids is not None and block.values is not None
+        ]
+        merge = Merge(blocks, row_shape, self._num_rows)
+
+        def finish() -> Sums:
+            sums = merge.sums(self._dtype, self._accumulate, dtype, divisor, is_weighted)
+            after_reading(log, stream)
+            return sums
+
+        return Pending(stream, finish)
+
+
+class DenseReducer(_Member, AbstractDenseReducer):
+    """The arithmetic of a dense member."""
+
+    @raising_memory_error
+    def block(  # type: ignore[override]
+        self,
+        value: torch.Tensor | NDArray[Any] | None,
+        *,
+        weight: float = 1.0,
+        zero_copy: bool = False,
+        check_finite: bool = False,
+    ) -> GpuBlock | Pending[GpuBlock]:
+        block = GpuBlock(current_stream(self._device), weight)
+        if value is None:
+            return block
+        values = to_device(value, self._device)
+        block.num_carriers = 1
+        block.is_zero_copy = zero_copy and values is value and values.dtype is self._dtype
+        return self._copy(block, None, values, self._dtype, check_finite)
+
+    @raising_memory_error
+    def merge(  # type: ignore[override]
+        self, blocks: Sequence[Block], shape: tuple[int, ...], num_gradients: int
+    ) -> torch.Tensor:
+        log = cast("Sequence[GpuBlock]", blocks)
+        num_carriers = sum(block.num_carriers for block in log)
+        if not num_carriers:
+            return torch.zeros(shape, dtype=self._dtype, device=self._device)
+        return self._sum(log, shape, self._dtype, self._divisor(log, float(num_carriers), num_gradients))
+
+    @raising_memory_error
+    def compact(self, blocks: Sequence[Block]) -> Block:
+        log = cast("Sequence[GpuBlock]", blocks)
+        num_carriers = sum(block.num_carriers for block in log)
+        if not num_carriers:
+            return self._summed(log)
+        block = self._summed(log, self._sum(log, (_size(log),), self._accumulate, 1.0))
+        block.num_carriers = num_carriers
+        return block
+
+    def distinct_bytes(self, blocks: Sequence[Block]) -> int:
+        return _size(cast("Sequence[GpuBlock]", blocks)) * self._element_bytes
+
+    def export_block(self, block: Block) -> DenseParts:
+        assert isinstance(block, GpuBlock)
+        before_reading([block], current_stream(self._device))
+        total = None if block.values is None else as_array(block.values).reshape(-1)
+        return DenseParts(total, block.num_carriers, block.weight, block.is_sum)
+
+    @raising_memory_error
+    def import_block(self, parts: DenseParts, num_gradients: int) -> Block:
+        block = GpuBlock(current_stream(self._device), parts.weight, is_sum=parts.weighted)
+        if parts.total is None:
+            return block
+        block.num_carriers, total = parts.num_carriers, to_device(parts.total, self._device)
+        return self._copy(block, None, total, total.dtype, check_finite=False).result()
+
+    def _sum(self, log: Sequence[GpuBlock], shape: tuple[int, ...], dtype: torch.dtype, divisor: float) -> torch.Tensor:
+        """Sum a log that has values, and round the quotient to `dtype`."""
+        device, stream = self._device, current_stream(self._device)
+        before_reading(log, stream)
+        terms = [(one.values, one.factor if self._is_weighted else 1.0) for one in log if one.values is not None]
+        result = torch.empty(shape, dtype=dtype, device=device)
+        num_units, unit = kernels.in_units(result.numel())
+        grid = num_tiles(result.numel(), _VALUES_TILE), 1
+
+        def add(first: tuple[torch.Tensor, float], second: Any, out: torch.Tensor, divisor: float) -> None:
+            kernels.add_dense(device, grid, *first, *second, out, num_units, divisor, WIDE=self._accumulate, UNIT=unit)
+
+        total, last = terms[0], terms[-1] if len(terms) > 1 else (None, 1.0)
+        if len(terms) > 2:
+            running = result if dtype is self._accumulate else torch.empty_like(result, dtype=self._accumulate)
+            for term in terms[1:-1]:
+                add(total, term, running, 1.0)
+                total = running, 1.0
+        add(total, last, result, divisor)
+        after_reading(log, stream)
+        return result
+
+
+def _width(log: Sequence[GpuBlock]) -> int:
+    """Return the number of elements in a row of a sparse log, or 0 if it has no row."""
+    return next((math.prod(block.values.shape[1:]) for block in log if block.values is not None), 0)
+
+
+def _size(log: Sequence[GpuBlock]) -> int:
+    """Return the number of elements in a gradient of a dense log, or 0 if it has none."""
+    return next((block.values.numel() for block in log if block.values is not None), 0)

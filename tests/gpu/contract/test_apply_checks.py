@@ -1,0 +1,1 @@
+from tests.contract.test_apply_checks import *  # noqa: F403

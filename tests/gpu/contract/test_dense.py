@@ -1,0 +1,1 @@
+from tests.contract.test_dense import *  # noqa: F403

@@ -1,0 +1,1 @@
+from tests.contract.test_groups import *  # noqa: F403

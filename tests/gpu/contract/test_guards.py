@@ -1,0 +1,1 @@
+from tests.contract.test_guards import *  # noqa: F403

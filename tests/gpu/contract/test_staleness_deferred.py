@@ -1,0 +1,1 @@
+from tests.contract.test_staleness_deferred import *  # noqa: F403

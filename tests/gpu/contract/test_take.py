@@ -1,0 +1,1 @@
+from tests.contract.test_take import *  # noqa: F403

@@ -1,0 +1,1 @@
+from tests.contract.test_weights import *  # noqa: F403
