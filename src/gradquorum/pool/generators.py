@@ -7,9 +7,10 @@ do not depend on which worker computes the batch, or on the batches that it comp
 from __future__ import annotations
 
 import contextlib
+import functools
 import random
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, TypeAlias, cast
 
 import numpy as np
@@ -104,6 +105,10 @@ def seeding(seed: tuple[int, ...], own: Iterable[tuple[Generator, int]], *, rest
         # Use three seeds. With a single seed, the three Mersenne Twisters would produce the same stream.
         for_torch, for_numpy, for_random = np.random.SeedSequence(seed).generate_state(3).tolist()
         if torch is not None:
+            if _has_cuda():
+                if restores_globals:
+                    stack.callback(_restorer_of_cuda())
+                torch.cuda.manual_seed_all(for_torch)
             torch.default_generator.manual_seed(for_torch)
         np.random.seed(for_numpy)
         random.seed(for_random)
@@ -113,3 +118,17 @@ def seeding(seed: tuple[int, ...], own: Iterable[tuple[Generator, int]], *, rest
                 stack.callback(_initialize, generator.bit_generator, generator.bit_generator.seed_seq)
             _seed(generator, np.random.SeedSequence([*seed, _draw(generator), copy]))
         yield
+
+
+@functools.cache
+def _has_cuda() -> bool:
+    """Return whether PyTorch sees a GPU. Unlike `is_available`, counting them leaves CUDA usable in a forked child."""
+    return bool(sys.modules["torch"].cuda.device_count())
+
+
+def _restorer_of_cuda() -> Callable[[], None]:
+    """Return a function that restores the GPUs' generators. Before CUDA has started, they have only the global seed."""
+    torch = sys.modules["torch"]
+    if torch.cuda.is_initialized():
+        return functools.partial(torch.cuda.set_rng_state_all, torch.cuda.get_rng_state_all())
+    return functools.partial(torch.cuda.manual_seed_all, torch.initial_seed())
