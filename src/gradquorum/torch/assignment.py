@@ -10,6 +10,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from gradquorum.core import gpu
 from gradquorum.core.errors import GradQuorumError, InvalidArgumentError, InvalidDTypeError
 from gradquorum.core.inputs.names import renamed
 from gradquorum.core.values.gradients import GroupGradient, IndexedSlices, SparseGradient
@@ -34,8 +35,7 @@ def assign_grads(
             and `DistributedDataParallel` add.
         gradients: the result of a `take_grad` call: ids and rows (a `SparseGradient` or `IndexedSlices`), an array or a
             tensor. For a mapping of parameters, pass a mapping of gradients by name, such as the result of
-            `AccumulatorGroup.take`. A CPU gradient is not copied if its parameter is on the CPU and has the same
-            strides.
+            `AccumulatorGroup.take`. A gradient is not copied if its parameter has the same device and strides.
 
     Raises:
         InvalidArgumentError: a gradient has no parameter or the wrong shape, or PyTorch does not accept it as the
@@ -107,7 +107,8 @@ def grad_for(name: str, parameter: Any, gradient: Any) -> Any:
     size = tuple(parameter.shape)
     if _has_no_rows(gradient):
         return without_rows(parameter, gradient_dtype(parameter))
-    is_unsized = isinstance(gradient, np.ndarray) and 0 in (gradient.ndim, gradient.size)
+    is_array = isinstance(gradient, np.ndarray) or _is_on_gpu(gradient)
+    is_unsized = is_array and (not gradient.ndim or 0 in gradient.shape)
     # An accumulator that got no gradient and does not know the shape returns a scalar zero or an empty array.
     if is_unsized and gradient.shape != size and not gradient.any():
         return None
@@ -131,6 +132,11 @@ def grad_for(name: str, parameter: Any, gradient: Any) -> Any:
     return like_parameter(tensor, parameter)
 
 
+def _is_on_gpu(array: object) -> bool:
+    """Return whether this may be an array of a take on a GPU."""
+    return type(array) is torch.Tensor and array.layout is torch.strided and gpu.is_gpu(array.device)
+
+
 def _has_no_rows(gradient: Any) -> bool:
     """Return whether this is a sparse gradient without rows. Such a gradient need not have the right shape."""
     if isinstance(gradient, torch.Tensor):
@@ -144,7 +150,9 @@ def _check_coalesced(name: str, gradient: IndexedSlices, size: tuple[int, ...]) 
     ``size[0] == -1`` allows any id. That is for a keyed table, which has no fixed number of rows.
     """
     indices, values, shape = gradient.indices, gradient.values, gradient.dense_shape
-    if not isinstance(indices, np.ndarray) or not isinstance(values, np.ndarray) or indices.dtype != np.int64:
+    is_on_gpu = _is_on_gpu(indices) and _is_on_gpu(values) and indices.dtype is torch.int64
+    are_arrays = isinstance(indices, np.ndarray) and isinstance(values, np.ndarray) and indices.dtype == np.int64
+    if not is_on_gpu and not are_arrays:
         raise InvalidArgumentError(
             f"{name}: expected NumPy arrays with int64 ids, as take_grad returns them; pass other gradients through an "
             "accumulator first"
@@ -155,8 +163,10 @@ def _check_coalesced(name: str, gradient: IndexedSlices, size: tuple[int, ...]) 
         raise InvalidArgumentError(
             f"{name}: expected a gradient of shape {list(size)}, got {list(got)} with values {list(values.shape)}"
         )
-    is_inside = rows < 0 or not len(indices) or (indices[0] >= 0 and indices[-1] < rows)
-    if not (is_inside and (indices[1:] > indices[:-1]).all()):
+    is_valid = (indices[1:] > indices[:-1]).all()
+    if rows >= 0 and len(indices):
+        is_valid &= (indices[0] >= 0) & (indices[-1] < rows)  # Unlike `and`, this does not wait for a GPU.
+    if not is_valid:
         raise InvalidArgumentError(
             f"{name}: expected unique ids in ascending order, as take_grad returns "
             f"them{'' if rows < 0 else f', from 0 to {rows - 1}'}; got {indices[0]} to {indices[-1]}"

@@ -21,6 +21,7 @@ from gradquorum.api.parameters import Parameters, check_updates
 from gradquorum.core.dtypes import as_dtype
 from gradquorum.core.errors import InvalidArgumentError, show
 from gradquorum.core.inputs.names import renamed
+from gradquorum.core.inputs.on_gpu import on_host
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
 from gradquorum.core.values.gradients import GroupGradient, SparseGradient
 
@@ -136,7 +137,7 @@ class _TorchUpdate(AbstractUpdate):
 
         for name, parameter in self._params.items():
             member = _member(gradient, name)
-            if isinstance(member, SparseGradient):
+            if isinstance(member, SparseGradient) and member.shape[0] != parameter.shape[0]:
                 _check_rows(member, parameter)
             parameter.grad = grad_for(name, parameter, member)
         for optimizer in self._optimizers:
@@ -286,6 +287,7 @@ def _log_cost_of_dense(group: AbstractAccumulator[Any], params: dict[str, Any]) 
 
 
 def _dense(member: Any, parameter: Any) -> NDArray[Any]:
+    member = on_host(member)
     if member is None or (isinstance(member, SparseGradient) and not len(member.indices)):
         return np.zeros(parameter.shape, parameter.dtype)
     if not isinstance(member, SparseGradient):

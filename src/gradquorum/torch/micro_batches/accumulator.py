@@ -10,6 +10,7 @@ from typing import Any, Literal, Protocol, SupportsFloat
 import torch
 
 from gradquorum.api.groups import AccumulatorGroup
+from gradquorum.core import gpu
 from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
 from gradquorum.core.inputs.arguments import check_count
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
@@ -17,15 +18,18 @@ from gradquorum.core.values.gradients import GroupGradient, SparseGradient
 from gradquorum.targets.local import LocalClient
 from gradquorum.torch.clipping import is_finite, scale_down
 from gradquorum.torch.gradients import as_sparse_grad
-from gradquorum.torch.layouts import as_dense, as_rows, touched_rows
+from gradquorum.torch.layouts import as_dense, as_rows, touched_on_device, touched_rows
 from gradquorum.torch.micro_batches.arguments import check_forms, check_max_norm
 from gradquorum.torch.micro_batches.handed_out import HandedOut
 from gradquorum.torch.micro_batches.loss_scale import LossScale
 from gradquorum.torch.modules import sparse_spec
-from gradquorum.torch.tensors import as_tensor, check_parameters, form_of, like_parameter
+from gradquorum.torch.tensors import as_tensor, check_parameters, form_of, gradient_dtype, like_parameter
+from gradquorum.torch.weights.keyed import is_keyed
 
 GROWTH = 2.0
 """Compact when there are this many stored rows per unique id. The value is low, to save memory rather than time."""
+GROWTH_ON_GPU = 1.5
+"""Below 2, each dense gradient is added to a running sum at once. A GPU has less memory to spare, and adds faster."""
 WARN_AFTER_SKIPPED = 10
 """Warn after this many consecutive skipped micro-batches, because the optimizer is making no progress."""
 
@@ -43,6 +47,9 @@ class MicroBatchAccumulator:
     PyTorch accumulates sparse gradients by concatenation, and copies all rows for each new gradient. This class sums
     the rows with the same id, so memory is proportional to the number of unique ids. The rows are summed whenever
     there are twice as many rows as unique ids, and also after half of the `steps` micro-batches.
+
+    The gradients of a parameter on a GPU are accumulated on the host. With the environment variable
+    ``GRADQUORUM_GPU=1`` and a working Triton, they stay on the GPU.
 
     Call `step()` after each backward pass. It moves every `.grad` into the accumulator, and sets the `.grad` to None.
     After `steps` micro-batches, it merges them into one gradient per parameter, puts that into `.grad`, and returns
@@ -119,16 +126,13 @@ class MicroBatchAccumulator:
             on_nonfinite = "keep"
         # Declare a dense and a sparse member for each parameter, because a gradient's layout is unknown until it
         # arrives, and may change. Unused members cost nothing.
-        members: dict[str, SparseSpec | DenseSpec] = {}
+        self._specs: dict[str, SparseSpec | DenseSpec] = {}
         for i, (size, dtype) in enumerate(self._forms):
-            members[_dense(i)] = DenseSpec(dtype, None, reduction_type)
+            self._specs[_dense(i)] = DenseSpec(dtype, None, reduction_type)
             if size:
-                members[_sparse(i)] = sparse_spec(self._parameters[i], dtype, reduction_type)
-        self._group = AccumulatorGroup(members, name="micro_batches", target="local", on_nonfinite=on_nonfinite)
-        client = self._group._client
-        assert isinstance(client, LocalClient)
-        self._core = client.core
-        self._core.low_memory(GROWTH)
+                self._specs[_sparse(i)] = sparse_spec(self._parameters[i], dtype, reduction_type)
+        self._on_nonfinite = on_nonfinite
+        self._open_group()
         self._is_mean = reduction_type == "MEAN"
         self._touched: dict[int, tuple[int, Any]] = {}
         """For "MEAN", maps a parameter's index to (its number of dense gradients, how many of them touch each row)."""
@@ -142,6 +146,20 @@ class MicroBatchAccumulator:
         self._handed_out = HandedOut()
         """Tracks the merged gradients that were put into `.grad`, to detect a forgotten `zero_grad`."""
         self._total_norm: float | None = None
+
+    def _open_group(self) -> None:
+        """Create the group, with each parameter's members on the device that the parameter is on now."""
+        devices = [_gpu_of(parameter) for parameter in self._parameters]
+        placement = {
+            name: one for i, one in enumerate(devices) for name in (_dense(i), _sparse(i)) if name in self._specs
+        }
+        group = AccumulatorGroup(
+            self._specs, name="micro_batches", target="local", on_nonfinite=self._on_nonfinite, device=placement
+        )
+        assert isinstance(group._client, LocalClient)
+        core = group._client.core
+        core.low_memory(GROWTH_ON_GPU if core.devices else GROWTH)
+        self._group, self._core, self._devices = group, core, devices
 
     @property
     def steps(self) -> int:
@@ -188,6 +206,9 @@ class MicroBatchAccumulator:
         check_forms(self._parameters, self._forms)
         if not self._members:
             self._scale.begin()
+            has_moved = self._devices != [_gpu_of(parameter) for parameter in self._parameters]
+            if has_moved and not self._is_due() and not self.num_accumulated():
+                self._open_group()
         gradients = self._collect()
         touched = self._count_touched(gradients) if self._is_mean else {}
         receipt = self._group.apply(gradients, local_step=None, weight=weight)
@@ -284,9 +305,9 @@ class MicroBatchAccumulator:
                 )
             grad = grad.detach() if factor == 1 else grad.detach() * factor
             if grad.layout is torch.strided or not grad.ndim:
-                gradients[_dense(i)] = as_dense(_dense(i), grad)
+                gradients[_dense(i)] = as_dense(_dense(i), grad, self._devices[i])
             else:
-                gradients[_sparse(i)] = as_rows(_dense(i), grad)
+                gradients[_sparse(i)] = as_rows(_dense(i), grad, self._devices[i])
         if not gradients:
             raise InvalidArgumentError("grad: no parameter has a gradient; call backward()")
         return gradients
@@ -297,7 +318,9 @@ class MicroBatchAccumulator:
         for i, (size, _) in enumerate(self._forms):
             if size and _dense(i) in gradients:
                 number, rows = touched.get(i, (0, 0))
-                touched[i] = number + 1, rows + touched_rows(_dense(i), gradients[_dense(i)])
+                grad, device = gradients[_dense(i)], self._devices[i]
+                flags = touched_rows(_dense(i), grad) if device is None else touched_on_device(grad).to(device)
+                touched[i] = number + 1, rows + flags
         return touched
 
     def _merged(self, i: int, taken: GroupGradient) -> Any:
@@ -311,12 +334,14 @@ class MicroBatchAccumulator:
             if sparse is not None:
                 return as_sparse_grad(self._parameters[i], sparse.indices, sparse.values)
             # Return zeros if the parameter had dense gradients, but only from micro-batches of weight 0.
-            return torch.zeros(size, dtype=dtype, device="cpu") if _dense(i) in self._members else None
+            return (
+                torch.zeros(size, dtype=dtype, device=self._devices[i] or "cpu") if _dense(i) in self._members else None
+            )
         if sparse is None:
             return as_tensor(dense)
         if i in self._touched:
             return _mean_by_row(as_tensor(dense), *self._touched[i], sparse)
-        return as_tensor(dense).index_add(0, torch.from_numpy(sparse.indices), as_tensor(sparse.values))
+        return as_tensor(dense).index_add(0, as_tensor(sparse.indices), as_tensor(sparse.values))
 
     def _count_skipped(self) -> None:
         self._num_skipped += 1
@@ -341,13 +366,25 @@ class MicroBatchAccumulator:
         )
 
 
+def _gpu_of(parameter: torch.Tensor) -> torch.device | None:
+    """Return the GPU on which to accumulate a parameter's gradients, or None for the host."""
+    device = parameter.device
+    if not gpu.is_gpu(device) or not gpu.is_opted_in():
+        return None
+    if is_keyed(parameter) or not gradient_dtype(parameter).is_floating_point:
+        return None
+    from gradquorum.core.gpu.self_check import find_fault
+
+    return None if find_fault(device) else device
+
+
 def _mean_by_row(dense: Any, num_dense: int, touched: Any, sparse: SparseGradient) -> Any:
     """Combine a parameter's dense and sparse means. Divide each row by the number of gradients that touched it."""
     wide = torch.promote_types(dense.dtype, torch.float64)
     column = (-1, *[1] * (dense.ndim - 1))
-    ids, counts = torch.from_numpy(sparse.indices), torch.from_numpy(sparse.counts)
+    ids, counts = as_tensor(sparse.indices), as_tensor(sparse.counts)
     sums = (dense.to(wide) * num_dense).index_add_(0, ids, as_tensor(sparse.values).to(wide) * counts.view(column))
-    totals = torch.from_numpy(touched).index_add(0, ids, counts).clamp_(min=1)
+    totals = as_tensor(touched).index_add(0, ids, counts).clamp_(min=1)
     return sums.div_(totals.view(column)).to(dense.dtype)
 
 
