@@ -15,11 +15,14 @@ from typing import Any
 import click
 import numpy as np
 from click.exceptions import Exit
+from numpy.typing import NDArray
 
 import gradquorum as gq
 from gradquorum.cli.output import escaped_lines
+from gradquorum.core import gpu
 from gradquorum.core.engine import available_engines
 from gradquorum.core.errors import UnsupportedSystemError
+from gradquorum.core.inputs.on_gpu import on_host
 from gradquorum.core.system.cores import num_cores
 from gradquorum.core.system.support import how_to_compile, require_processes, require_ray
 from gradquorum.pool.calls import call_each
@@ -42,9 +45,10 @@ def doctor() -> None:
 
     This command checks the engine, which is the C++ or NumPy code that averages gradients. It also starts an
     accumulator server and a worker process, and imports the optional packages that are installed, such as PyTorch.
+    If PyTorch sees a GPU, it averages gradients there too.
 
     The exit status is 1 if a check fails. A missing optional package is not a failure, and neither is a feature that
-    needs another operating system.
+    needs another operating system or a GPU.
     """
     required = [line.partition(">")[0] for line in importlib.metadata.requires("gradquorum") or () if ";" not in line]
     versions = ", ".join(f"{name} {importlib.metadata.version(name)}" for name in required if name != "numpy")
@@ -59,6 +63,7 @@ def doctor() -> None:
         checks["keras"] = _check_keras
     if "torch" in checks:
         checks["run"] = _check_run
+        checks["gpu"] = _check_gpu
     has_failed = False
     for name, check in checks.items():
         try:
@@ -75,14 +80,15 @@ def doctor() -> None:
         raise Exit(1)
 
 
-def _merge(engine: Any, target: str = "local") -> bytes:
+def _merge(engine: Any, target: str = "local", device: str | None = None) -> bytes:
     """Return the mean of two gradients, as bytes."""
     rng = np.random.default_rng(0)
-    with gq.SparseConditionalAccumulator("float32", (None, 64), engine=engine, target=target) as acc:
+    with gq.SparseConditionalAccumulator("float32", (None, 64), engine=engine, target=target, device=device) as acc:
         for _ in range(2):
             # Only large gradients reach a server through shared memory, and we want to test that path.
             acc.apply_grad(rng.integers(1000, size=4096), rng.standard_normal((4096, 64), np.float32))
-        return acc.take_grad(2, timeout=30).values.tobytes()
+        values: NDArray[np.float32] = on_host(acc.take_grad(2, timeout=30).values)
+        return values.tobytes()
 
 
 def _check_engine() -> str:
@@ -119,6 +125,24 @@ def _check_run() -> str:
     if fault := why_no_ddp_exchange():
         return f"can speed tables up, but DistributedDataParallel will all-reduce whole tables, because {fault}"
     return "this PyTorch passes our check, so `gradquorum run` and `sparsify` can speed tables up"
+
+
+def _check_gpu() -> str:
+    """Check that an accumulator on the current GPU agrees with one on the host, bit for bit."""
+    if reason := gpu.why_unavailable():
+        raise UnsupportedSystemError(reason)
+    import torch
+    import triton
+
+    from gradquorum.core.gpu.self_check import find_fault
+
+    device = gpu.current_device()
+    if fault := find_fault(device):
+        raise RuntimeError(fault)
+    if _merge(gq.engine_name, device="cuda") != _merge(gq.engine_name):
+        raise RuntimeError(f"{device} gives a different result than the host")
+    name = "Triton's interpreter" if gpu.is_simulated else torch.cuda.get_device_name(device)
+    return f"{name}, Triton {triton.__version__}; self-check passed"
 
 
 def _check_extra(package: str, module: str) -> str:

@@ -1,0 +1,1 @@
+"""The benchmarks on a GPU. `make bench-gpu` runs them, and `docs/gpu.md` has their figures."""
