@@ -5,6 +5,7 @@ only at function entries, at backward jumps and after calls of C functions. So n
 of `take_grad` and the statement after the assignment, and the test never loses a returned result.
 """
 
+import concurrent.futures
 import contextlib
 import gc
 import os
@@ -106,7 +107,10 @@ class Appliers:
 
 
 def interrupted_takes(num_interrupts, seed, take, **interrupts):
-    """Call `take()` until it has been interrupted `num_interrupts` times. Return its results and that count."""
+    """Call `take()` until it has been interrupted `num_interrupts` times. Return its results and that count.
+
+    A slow machine may run out of time first. Check the results before the count, so that this cannot hide a loss.
+    """
     results, deadline = [], time.monotonic() + 4 * TIMEOUT
     with Interrupts(seed, **interrupts) as interrupts:
         while interrupts.count < num_interrupts and time.monotonic() < deadline:
@@ -120,6 +124,10 @@ def interrupted_takes(num_interrupts, seed, take, **interrupts):
             except gq.DeadlineExceededError:
                 interrupts.armed = False
     return results, interrupts.count
+
+
+def assert_not_too_slow(count, num_interrupts):
+    assert count >= num_interrupts, "nothing was lost, but the time ran out before all interrupts had arrived"
 
 
 def offer_row(acc):
@@ -147,9 +155,9 @@ def test_ctrl_c_at_any_moment_of_a_take_loses_nothing(make, num_interrupts, numb
     appliers = Appliers(offer_row(acc))
     results, count = interrupted_takes(num_interrupts, number, lambda: acc.take_grad(number, timeout=0.01))
     accepted = appliers.stop()
-    assert count >= num_interrupts
     assert_each_is_taken_once(acc, results, accepted)
     assert acc.global_step == len(results)
+    assert_not_too_slow(count, num_interrupts)
 
 
 @pytest.mark.parametrize("num_interrupts", NUM_INTERRUPTS)
@@ -176,11 +184,11 @@ def test_ctrl_c_at_any_moment_of_a_waiting_apply_counts_each_sequence_number_onc
     finally:
         stop.set()
     taking.result()
-    assert count >= num_interrupts
     taken = [index for grad in results + drain(acc) for index in np.repeat(grad.indices, grad.counts)]
     assert len(taken) == len(set(taken))
     for sequence, status in outcomes:
         assert (sequence in taken) == (status is gq.ApplyStatus.ACCEPTED)
+    assert_not_too_slow(count, num_interrupts)
 
 
 @pytest.mark.linux
@@ -205,17 +213,20 @@ def test_round_is_back_on_the_server_when_an_interrupted_submit_take_raises(monk
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("num_interrupts", [LEAST_INTERRUPTS, pytest.param(6000, marks=pytest.mark.soak)])
-def test_ctrl_c_at_any_moment_of_submitting_a_take_loses_nothing(make, num_interrupts):
-    acc = make.sparse("float64", (2, 1), reduction_type="SUM")
-    appliers = Appliers(offer_row(acc))
-    futures, count = interrupted_takes(
-        num_interrupts, 5, lambda: acc.submit_take(1, timeout=1.0), longest=2e-3, handler_seconds=3e-3
-    )
-    accepted = appliers.stop()
-    results = [future.result() for future in futures if future.exception(TIMEOUT) is None]
-    assert count >= num_interrupts
-    assert_each_is_taken_once(acc, results, accepted)
+@pytest.mark.parametrize("num_runs", [1, pytest.param(100, marks=pytest.mark.soak)])
+@pytest.mark.timeout(900, method="thread")
+def test_ctrl_c_at_any_moment_of_submitting_a_take_loses_nothing(make, num_runs):
+    for seed in range(5, 5 + num_runs):  # Each short run has its own time limit, and a loss shows at once.
+        with make.sparse("float64", (2, 1), reduction_type="SUM") as acc:
+            appliers = Appliers(offer_row(acc))
+            futures, count = interrupted_takes(
+                LEAST_INTERRUPTS, seed, lambda: acc.submit_take(1, timeout=1.0), longest=2e-3, handler_seconds=3e-3
+            )
+            concurrent.futures.wait(futures, TIMEOUT)  # Once the appliers stop, each waiting take would time out.
+            accepted = appliers.stop()
+            results = [future.result() for future in futures if future.exception(TIMEOUT) is None]
+            assert_each_is_taken_once(acc, results, accepted)
+            assert_not_too_slow(count, LEAST_INTERRUPTS)
 
 
 @pytest.mark.parametrize("num_interrupts", NUM_INTERRUPTS)
@@ -228,11 +239,11 @@ def test_ctrl_c_at_any_moment_of_an_exact_take_loses_nothing(make, num_interrupt
 
     results, count = interrupted_takes(num_interrupts, 3, take)
     accepted = appliers.stop()
-    assert count >= num_interrupts
     assert all(grad.num_gradients == 5 for grad in results)
     while acc.num_undelivered or acc.num_accumulated():
         results.append(acc.take_grad(1, timeout=TIMEOUT))
     assert sum(float(grad.values.sum()) for grad in results) == accepted
+    assert_not_too_slow(count, num_interrupts)
 
 
 def test_ctrl_c_at_any_moment_of_a_group_take_keeps_members_together(make):
@@ -247,9 +258,9 @@ def test_ctrl_c_at_any_moment_of_a_group_take_keeps_members_together(make):
     accepted = appliers.stop()
     while group.num_undelivered or group.num_accumulated():
         results.append(group.take(1, timeout=TIMEOUT))
-    assert count >= LEAST_INTERRUPTS
     assert all(taken["total"][0] == taken["one"].values.sum() == taken.num_gradients for taken in results)
     assert sum(taken.num_gradients for taken in results) == accepted
+    assert_not_too_slow(count, LEAST_INTERRUPTS)
 
 
 def test_ctrl_c_loses_nothing_while_another_thread_also_takes(make):
@@ -272,8 +283,8 @@ def test_ctrl_c_loses_nothing_while_another_thread_also_takes(make):
     results += others
     while acc.num_undelivered or acc.num_accumulated():
         results.append(acc.take_grad(1, timeout=TIMEOUT))
-    assert count >= LEAST_INTERRUPTS
     assert sum(float(grad.values.sum()) for grad in results) == accepted
+    assert_not_too_slow(count, LEAST_INTERRUPTS)
 
 
 def test_ctrl_c_interrupts_a_waiting_take_at_once(make):
