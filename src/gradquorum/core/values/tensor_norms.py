@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
@@ -38,7 +37,7 @@ def clip_rows(values: Tensor, max_norm: float) -> Tensor:
     clipped = values.new_empty(values.shape)
     for rows, numbers, scales, roots in _rows(values):
         allowed = scales.new_full((), max_norm) / scales
-        factors = (allowed / roots).where((roots > allowed) & (scales != 0), 1.0).where(scales.isfinite(), math.nan)
+        factors = (allowed / roots).where((roots > allowed) & (scales != 0), 1.0)
         clipped[rows] = (numbers * factors[:, None]).view(-1, *values.shape[1:])
     return clipped
 
