@@ -1,5 +1,6 @@
 """The options of a `Target` are checked, also against an accumulator that already exists."""
 
+import itertools
 import pickle
 
 import pytest
@@ -69,6 +70,12 @@ def test_folder_is_a_local_path(monkeypatch, tmp_path):
     assert Target(durability="checkpoint", folder="~/run").folder == str(tmp_path / "run")
     with pytest.raises(gq.InvalidArgumentError, match=r"folder: .* got the URL"):
         Target(durability="checkpoint", folder="gs://bucket/run")
+
+
+@pytest.mark.parametrize("bounds", [range(10**12), itertools.count()], ids=["range", "endless"])
+def test_too_many_bounds_are_refused_without_reading_them(bounds):
+    with pytest.raises(gq.InvalidArgumentError, match="bounds: expected 1 ascending ids for 2 shards"):
+        Target(2, bounds=bounds)
 
 
 @pytest.mark.parametrize(
