@@ -91,21 +91,18 @@ for _ in range(2):
 """
 
 BESIDE = """
-import glob, os, re, subprocess, sys, gradquorum as gq
+import os, subprocess, sys, gradquorum as gq
 
-def top(**variables):
-    command = [sys.executable, "-m", "gradquorum", "top", "--address", "ray"]
-    return subprocess.run(command, env=environment | variables, capture_output=True, text=True)
+def run(command):
+    command = command.replace("gradquorum top", f"{sys.executable} -m gradquorum top")
+    return subprocess.run(command, shell=True, env=environment, capture_output=True, text=True)
 
 environment = dict(os.environ)
 with gq.ray.local_cluster(num_cpus=1, object_store_memory=100 << 20) as ray:
     acc = gq.SparseConditionalAccumulator("float32", (5, 1), "watched", target="ray")
-    environment["RAY_ADDRESS"] = ray.get_runtime_context().gcs_address
-    done = top(RAY_AUTH_MODE="token")  # Without this setting, Ray retries for 20 s before it fails.
+    done = run("RAY_AUTH_MODE=token gradquorum top --address ray")  # Without this setting, Ray may retry for 20 s.
     if done.returncode:  # Older releases of Ray have no tokens.
-        [pattern] = re.findall(r"RAY_AUTH_TOKEN_PATH .* local_cluster, that is (\\S+)\\. ", done.stderr)
-        [file] = glob.glob(pattern)
-        done = top(RAY_AUTH_MODE="token", RAY_AUTH_TOKEN_PATH=file)
+        done = run(done.stderr.splitlines()[-1])
     assert "watched" in done.stdout, done.stderr
 """
 

@@ -10,6 +10,7 @@ import atexit
 import contextlib
 import functools
 import os
+import shlex
 import shutil
 import site
 import tempfile
@@ -22,6 +23,8 @@ from gradquorum.core.system.support import require_ray
 from gradquorum.targets.ray._compat import loopback_only, own_token
 
 _HOME_PREFIX = "gradquorum-ray-"
+_ADDRESS = "address"
+"""The file in a cluster's home folder that has its address while it runs."""
 
 
 @contextlib.contextmanager
@@ -45,22 +48,29 @@ def local_cluster(**options: object) -> Iterator[Any]:
             "local_cluster: this process is already connected to a Ray cluster; use that one, or call ray.shutdown() "
             "first"
         )
+    address = Path(_home(), _ADDRESS)
     with own_token():
         try:
             with confined(), unbound():  # OpenMP may have pinned this thread to a core. Ray must not inherit that.
                 ray.init(address="local", include_dashboard=False, log_to_driver=False, **options)
+            address.write_text(ray.get_runtime_context().gcs_address)
             yield ray
         finally:
+            address.unlink(missing_ok=True)
             ray.shutdown()
 
 
-def token_advice() -> str:
-    """Return the advice for a process that cannot join a cluster. Ray's own error does not always name the token."""
-    file = Path(tempfile.gettempdir(), f"{_HOME_PREFIX}*", ".ray", "auth_token")
-    return (
-        "If it needs a token, set RAY_AUTH_MODE=token, and RAY_AUTH_TOKEN_PATH to the token's file. For a "
-        f"local_cluster, that is {file}"
-    )
+def join_settings() -> list[str]:
+    """Return, for each running `local_cluster` of this user, the shell's assignments that let a command join it."""
+    found = []
+    for home in Path(tempfile.gettempdir()).glob(f"{_HOME_PREFIX}*"):
+        with contextlib.suppress(OSError):  # Its cluster has ended.
+            if home.stat().st_uid == os.getuid():
+                settings, token = f"RAY_ADDRESS={shlex.quote((home / _ADDRESS).read_text())}", home / ".ray/auth_token"
+                if token.exists():
+                    settings += f" RAY_AUTH_MODE=token RAY_AUTH_TOKEN_PATH={shlex.quote(str(token))}"
+                found.append(settings)
+    return found
 
 
 @contextlib.contextmanager
