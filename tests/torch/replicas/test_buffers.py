@@ -115,7 +115,7 @@ def test_one_clipped_worker_with_micro_batches_equals_pytorch(target, as_mapping
 
 @pytest.mark.filterwarnings("ignore::gradquorum.StaleGradientWarning")
 @pytest.mark.parametrize("reduction", ["MEAN_BY_COUNT", "SUM", "MEAN_BY_WEIGHT"])
-def test_buffers_become_the_mean_over_the_accepted_workers_that_changed_them(target, reduction):
+def test_statistics_become_the_mean_over_the_accepted_workers_that_changed_them(target, reduction):
     model = make_model()
     optimizers = {name: gq.optim.Adagrad(0.1, weight_decay=0.5) for name, _ in model.named_parameters()}
     group, params = gqt.make_parameters(model, optimizers, target=target, reduction_type=reduction)
@@ -131,7 +131,7 @@ def test_buffers_become_the_mean_over_the_accepted_workers_that_changed_them(tar
             assert gqt.apply_grad(group, {}, local_step=step)
             params.update(3, timeout=TIMEOUT)
             mean = {name: ((one[name] + other[name]) / 2).to(one[name].dtype) for name in one}
-            torch.testing.assert_close(buffers_of(loaded(params)), mean)
+            torch.testing.assert_close(buffers_of(loaded(params)), mean | {"2.center": other["2.center"]})
 
 
 def test_one_workers_float32_statistics_arrive_bitwise_in_every_replica():
@@ -276,19 +276,64 @@ def test_buffer_that_starts_far_from_its_next_value_gets_that_value():
     assert_equal(buffers_of(model), expected)
 
 
+@pytest.mark.parametrize(
+    "options", [{}, {"compact": False}, {"staleness": gq.Weighted("inverse")}, {"order": "worker"}], ids=str
+)
+@pytest.mark.parametrize("dtype", [torch.int64, torch.float32])
+def test_buffer_of_ids_gets_one_workers_values(target, dtype, options):
+    model = tracking(torch.zeros(2, dtype=dtype), lambda *_: None)
+    model[1].momentum = 0.9  # As in a memory queue.
+    group, params = gqt.make_parameters(model, SGD, target=target, **options)
+    with group, params:
+        for name, ids in enumerate([[10, 20], [70, 90], [0, 0]]):  # The last worker leaves the buffer unchanged.
+            backward(replica := gqt.make_replica(model, params), 0)
+            replica[1].seen.copy_(torch.tensor(ids))
+            gqt.apply_grad(group, replica, local_step=0, worker=name)
+        saved = group.state_dict()
+        group.discard()
+        group.load_state_dict(saved)
+        params.update(3, timeout=TIMEOUT)
+        gqt.load_parameters(model, params)
+    assert model[1].seen.tolist() == [70, 90]
+
+
+def test_pending_mean_of_a_buffer_from_release_0_13_loads():
+    model = tracking(torch.zeros(60_000), lambda *_: None)
+    group, params = gqt.make_parameters(model, SGD)
+    old = gq.AccumulatorGroup({**group.members, "1.seen": gq.DenseSpec("float64", (60_000,), "MEAN")})
+    for _ in range(20):
+        old.apply({"1.seen": np.full(60_000, 3.0)})
+    assert len(header_of(old.state_dict()).log) < 20  # Some of them are summed.
+    group.load_state_dict(old.state_dict())
+    params.update(20)
+    assert set(params.export("1.seen")) == {3.0}
+
+
+class Counts(nn.Module):
+    """A module with running statistics that are integers."""
+
+    def __init__(self):
+        super().__init__()
+        self.momentum = 0.1
+        self.register_buffer("running_counts", torch.zeros(4, dtype=torch.int64))
+
+    def forward(self, x):
+        return x
+
+
 def test_counts_become_the_mean_of_the_workers_counts_and_can_be_reset():
-    model = tracking(torch.zeros(4, dtype=torch.int64), lambda *_: None)
+    model = nn.Sequential(nn.Embedding(20, 3), Counts())
     group, params = gqt.make_parameters(model, SGD)
     replicas = [gqt.make_replica(model, params) for _ in range(4)]
 
     def run(change):
         for index, replica in enumerate(replicas):
             backward(replica, 0)
-            change(replica[1].seen, index)
+            change(replica[1].running_counts, index)
             gqt.apply_grad(group, replica, local_step=params.step)
         params.update(4)
         gqt.load_parameters(model, params)
-        return model[1].seen.tolist()
+        return model[1].running_counts.tolist()
 
     counts = [run(lambda seen, index: seen[index].add_(1))[0] for _ in range(10)]
     assert counts == [0, 1, 1, 1, 1, 2, 2, 2, 2, 3]

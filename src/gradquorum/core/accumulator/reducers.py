@@ -6,14 +6,15 @@ A client of a remote accumulator has reducers too: they sum the rows of repeated
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, cast
 
 from gradquorum.core.engine import get_engine
-from gradquorum.core.engine.interface import AbstractEngine, AbstractSparseReducer, Reducer
+from gradquorum.core.engine.interface import AbstractDenseReducer, AbstractEngine, AbstractSparseReducer, Reducer
+from gradquorum.core.engine.last import LastReducer
 from gradquorum.core.engine.records import ReducerSpec
 from gradquorum.core.gpu import ALL_ROWS
 from gradquorum.core.inputs.arrays import MAX_INT64
-from gradquorum.core.inputs.specs import AccumulatorSpec, DenseSpec, SparseSpec
+from gradquorum.core.inputs.specs import LAST, AccumulatorSpec, DenseSpec, SparseSpec
 
 
 def make_reducers(spec: AccumulatorSpec, *, num_threads: int | None = None) -> list[Reducer]:
@@ -30,6 +31,9 @@ def make_reducers(spec: AccumulatorSpec, *, num_threads: int | None = None) -> l
 
 def _reducer(engine: AbstractEngine, member: SparseSpec | DenseSpec, spec: ReducerSpec, *, weighs: bool) -> Reducer:
     """Return the reducer of a member. `weighs` means that it weights each gradient by how late it is."""
+    if spec.reduction_type == LAST:
+        summing = _reducer(engine, member, spec._replace(reduction_type="SUM"), weighs=False)
+        return LastReducer(cast("AbstractDenseReducer", summing))
     if member._device is not None:
         from gradquorum.core.gpu.reducers import DenseReducer, SparseReducer
 

@@ -14,7 +14,7 @@ import msgspec
 import numpy as np
 
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.core.inputs.specs import AccumulatorSpec, Options, SparseSpec
+from gradquorum.core.inputs.specs import LAST, AbstractSpec, AccumulatorSpec, Options, SparseSpec
 from gradquorum.core.inputs.staleness import AbstractStaleness, to_settings
 
 _CHANGE_ONLY_SPEED = ("engine", "num_threads")
@@ -56,12 +56,17 @@ class SavedSpec(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
 def to_saved(spec: AccumulatorSpec) -> SavedSpec:
     """Convert a spec to its stored form."""
     members = [
-        SavedMember(name, isinstance(one, SparseSpec), one.dtype.name, one.shape, one.reduction_type, one.keyed)
+        SavedMember(name, isinstance(one, SparseSpec), one.dtype.name, one.shape, _reduction_of(one), one.keyed)
         for name, one in spec.members.items()
     ]
     options = {name: _plain(value) for name, value in spec.options._asdict().items() if name not in _CHANGE_ONLY_SPEED}
     changed = {name: value for name, value in options.items() if value != _plain(Options._field_defaults[name])}
     return SavedSpec(spec.kind, members, changed)
+
+
+def _reduction_of(member: AbstractSpec) -> str:
+    """Return the stored reduction. All buffers of a model share one, because their gradients are stored alike."""
+    return "MEAN" if member.reduction_type == LAST else member.reduction_type
 
 
 def check_same(saved: SavedSpec | str, spec: AccumulatorSpec) -> None:
@@ -85,7 +90,7 @@ def without_new_buffers(spec: AccumulatorSpec, saved: SavedSpec | str) -> Accumu
         return spec
     members, count = list(spec.members.items()), len(saved.members)
     for _, one in members[count:]:
-        if isinstance(one, SparseSpec) or (one.dtype.name, one.reduction_type) != ("float64", "MEAN"):
+        if isinstance(one, SparseSpec) or (one.dtype.name, _reduction_of(one)) != ("float64", "MEAN"):
             return spec
     shorter = spec._replace(members=dict(members[:count]))
     return shorter if to_saved(shorter) == saved else spec

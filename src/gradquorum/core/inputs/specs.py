@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import math
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, NoReturn, Self, get_args
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, NoReturn, Self, cast, get_args
 
 import numpy as np
 
@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 EngineName = Literal["native", "reference"]
 Reduction = Literal["MEAN", "SUM", "MEAN_BY_COUNT", "MEAN_BY_WEIGHT"]
 REDUCTIONS = get_args(Reduction)
+LAST = cast("Reduction", "LAST")
+"""The reduction of a dense member that must not be averaged: the last gradient's value. It is not public."""
 MAX_BYTES = 2**63 - 1
 
 
@@ -46,7 +48,8 @@ class AbstractSpec:
 
     def __init__(self, dtype: DTypeLike, shape: ShapeLike | None = None, reduction_type: Reduction = "MEAN") -> None:
         found = as_dtype(dtype)
-        reduction_type = check_choice("reduction_type", reduction_type, REDUCTIONS)
+        if not (isinstance(self, DenseSpec) and isinstance(reduction_type, str) and reduction_type == LAST):
+            reduction_type = check_choice("reduction_type", reduction_type, REDUCTIONS)
         if found.kind == "i" and reduction_type != "SUM":
             raise InvalidDTypeError(
                 f"reduction_type: expected 'SUM' for {found.name}, got {reduction_type!r}: a mean can be a fraction"

@@ -1,16 +1,16 @@
 """The buffers that travel with the parameters, such as the running statistics of `BatchNorm`.
 
 Such a buffer is a dense float64 member with the `Statistic` optimizer. A worker that has changed the buffer submits
-its values in place of a gradient, and the update sets the member to the mean of those workers' buffers. In float64,
-that is exact for one worker's float32 values and for counts. Workers do not submit differences, because late ones
-would add up and overshoot, for example to a negative variance.
+its values in place of a gradient. The update sets a running statistic to the mean of those workers' values, and any
+other buffer to one worker's. In float64, that is exact for float32 values and for counts. Workers do not submit
+differences, because late ones would add up and overshoot, for example to a negative variance.
 """
 
 from __future__ import annotations
 
 import contextlib
 import zlib
-from collections.abc import Collection, Container, Iterable, Iterator
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -21,6 +21,7 @@ from torch import Tensor, nn
 from gradquorum.api.parameters import Parameters
 from gradquorum.core.errors import ClosedError, InvalidArgumentError
 from gradquorum.core.inputs.names import renamed
+from gradquorum.core.inputs.specs import LAST, DenseSpec
 from gradquorum.tables.trees import bytes_of, has_plain_values
 from gradquorum.torch import _compat
 from gradquorum.torch.weights.dense import DenseLayers
@@ -30,6 +31,8 @@ Values = NDArray[np.float64]
 
 MAX_ELEMENTS = 1 << 16
 """A larger buffer is taken for constant data, unless its module has a `momentum`. Each step would have to fetch it."""
+_STATISTICS = "running_", "num_batches_tracked"
+"""How the names of running statistics begin."""
 _LARGE_INTEGERS = "float64 would round its integers; keep them below 2**53"
 
 
@@ -42,6 +45,11 @@ class Place(NamedTuple):
     def tensor(self) -> Any:
         """The current buffer. A module may replace it with another tensor, or with None."""
         return getattr(*self.owners[0], None)
+
+    @property
+    def has_momentum(self) -> bool:
+        """Whether the module has a `momentum`, as PyTorch's layers with running statistics do."""
+        return "momentum" in vars(self.owners[0][0])
 
     def replace(self, tensor: Tensor) -> None:
         """Give all owners another tensor."""
@@ -84,7 +92,7 @@ def _obstacle(place: Place, *, accepts_infinity: bool) -> str | None:
     buffer = place.tensor
     if (obstacle := _kind_obstacle(place)) is not None:
         return obstacle
-    if buffer.numel() > MAX_ELEMENTS and "momentum" not in vars(place.owners[0][0]):
+    if buffer.numel() > MAX_ELEMENTS and not place.has_momentum:
         return f"it has over {MAX_ELEMENTS} elements; name it in the `init` of make_parameters, with its first values"
     values = _values_of(buffer)
     if not buffer.is_floating_point() and _has_large_integers(values):
@@ -148,6 +156,16 @@ def initial_buffers(model: nn.Module, asked: Container[str], *, accepts_infinity
         if name in asked or _obstacle(place, accepts_infinity=accepts_infinity) is None:
             found[name] = _values_of(place.tensor)
     return found
+
+
+def buffer_specs(model: nn.Module, buffers: Mapping[str, Values]) -> dict[str, DenseSpec]:
+    """Return the specs of `initial_buffers`. Only running statistics are averaged: a mean of ids is no worker's id."""
+    specs = {}
+    for name, place in _places_in(model).items():
+        if name in buffers:
+            is_statistic = place.has_momentum and place.owners[0][1].startswith(_STATISTICS)
+            specs[name] = DenseSpec(np.float64, buffers[name].shape, "MEAN" if is_statistic else LAST)
+    return specs
 
 
 def match_buffers(model: nn.Module, params: Parameters) -> dict[str, Place]:
