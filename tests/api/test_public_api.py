@@ -87,7 +87,7 @@ SIGNATURES = {
     "SparseConditionalAccumulator.apply_grad": "self, grad_indices, grad_values, grad_shape=None, local_step=0,"
     f" name=None, *, {MARKS}",
     "SparseConditionalAccumulator.apply_indexed_slices_grad": f"self, grad, local_step=0, name=None, *, {MERGED}",
-    "ConditionalAccumulator.apply_grad": f"self, grad, local_step=0, name=None, *, {MARKS}",
+    "ConditionalAccumulator.apply_grad": f"self, grad, local_step=0, name=None, *, {MERGED}",
     "AccumulatorGroup.apply": f"self, gradients, local_step=0, *, {MERGED}",
     "AccumulatorGroup.take": "self, num_required, *, timeout=None, exact=False",
     "SparseConditionalAccumulator.take_grad": TAKE,
@@ -239,6 +239,7 @@ SHOWN = {
         "load",
         "lookup",
         "num_rows",
+        "positions",
         "remove",
         "save",
         "step",

@@ -15,6 +15,7 @@ from gradquorum.api import autosave
 from gradquorum.core.system import file_locks
 from gradquorum.optim import SGD, Adagrad
 from gradquorum.tables import folder as folders
+from gradquorum.tables.checkpoint import has_checkpoint
 from tests.support import TIMEOUT, wait_until
 from tests.tables.test_checkpoints import files_in
 
@@ -48,8 +49,7 @@ def elsewhere(folder, **options):
 
 
 def saved_step(folder):
-    with elsewhere(folder) as params:
-        return params.step
+    return gq.load_tables(folder).step if has_checkpoint(folder) else 0
 
 
 @pytest.mark.parametrize("read", [elsewhere, gq.load_tables])
@@ -124,12 +124,91 @@ def test_unchanged_parameters_are_not_saved(start, tmp_path):
     assert files_in(tmp_path) == before
 
 
-def test_load_from_another_folder_counts_as_a_change_at_the_same_step(start, tmp_path):
+def test_load_from_another_folder_is_saved_to_a_folder_without_a_checkpoint(start, tmp_path):
     with elsewhere(None, init={"bias": [7.0]}) as other:
         other.save(tmp_path / "other")
     with start() as params:
         params.load(tmp_path / "other")
     assert elsewhere(tmp_path).export("bias").tolist() == [7]
+
+
+@pytest.mark.parametrize("is_second_program", [False, True])
+def test_loading_the_best_model_leaves_the_latest_step_in_the_folder(start, tmp_path, is_second_program):
+    params = train(start(), 3)
+    params.save(tmp_path / "best")
+    train(params, 7)
+    if is_second_program:
+        params.close()
+        params = start()
+    params.load(tmp_path / "best")
+    params.extra["test score"] = 0.9
+    assert params.export("bias").tolist() == [-3]
+    params.close()
+    assert (saved_step(tmp_path), gq.load_tables(tmp_path).export("bias").tolist()) == (10, [-10])
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"), [(lambda params: train(params, 1), 4), (lambda params: params.assign("bias", None, [7]), 3)]
+)
+def test_change_after_a_load_is_saved(start, tmp_path, change, expected):
+    params = train(start(), 3)
+    params.save(tmp_path / "best")
+    train(params, 7).load(tmp_path / "best")
+    change(params)
+    params.close()
+    assert saved_step(tmp_path) == expected
+
+
+@pytest.mark.posix
+def test_rollback_to_the_own_folder_saves_nothing_first_under_any_path(start, tmp_path):
+    params = train(start(checkpoint_every=2), 3)
+    (tmp_path / "link").symlink_to(tmp_path)
+    params.load(tmp_path / "link")
+    assert (params.step, saved_step(tmp_path)) == (2, 2)
+
+
+def test_load_cures_diverged_tables_without_saving_them(start, tmp_path):
+    params = train(start(checkpoint_every=2), 1)
+    params.save(tmp_path / "best")
+    train(train(params, 1), 1, np.nan).load(tmp_path / "best")
+    params.close()
+    assert saved_step(tmp_path) == 2
+
+
+def test_first_load_keeps_changes_that_cannot_be_saved_and_the_second_discards_them(start, tmp_path):
+    params = train(start(), 1)
+    params.save(tmp_path / "best")
+    train(params, 1)
+    train(elsewhere(None), 7).save(tmp_path)
+    with pytest.raises(gq.CheckpointError, match="another training run"):
+        params.load(tmp_path / "best")
+    assert params.step == 2
+    params.load(tmp_path / "best")
+    assert (params.step, saved_step(tmp_path)) == (1, 7)
+
+
+@pytest.mark.parametrize("every", [None, 5])
+def test_cell_that_runs_twice_goes_on_from_its_latest_step(start, tmp_path, every):
+    first = train(start(checkpoint_every=every), 12)
+    second = start(checkpoint_every=every)
+    assert second.step == 12
+    train(second, 12).close()
+    first.close()
+    assert saved_step(tmp_path) == 24
+
+
+def test_cell_starts_afresh_after_its_folder_was_removed(start, tmp_path):
+    first = train(start(checkpoint_every=2), 3)
+    shutil.rmtree(tmp_path)
+    second = start()
+    first.close()
+    train(second, 1).close()
+    assert saved_step(tmp_path) == 1
+
+
+def test_cell_that_has_diverged_resumes_from_the_checkpoint(start):
+    train(train(start(checkpoint_every=2), 2), 1, np.nan)
+    assert start().step == 2
 
 
 def test_automatic_save_keeps_and_identifies_the_checkpoint_of_another_run(start, tmp_path):

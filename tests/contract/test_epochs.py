@@ -6,6 +6,7 @@ from collections import Counter
 import pytest
 
 import gradquorum as gq
+from tests.interpreters import run_python
 from tests.replicas import apply_and_leave, begin_and_apply, ignore, make_acc, one
 from tests.support import TIMEOUT, wait_for_waiters
 
@@ -29,7 +30,7 @@ def die(sync, index):
         raise ZeroDivisionError
 
 
-@pytest.mark.parametrize("staleness", ["strict", gq.Window(1), gq.Defer()])
+@pytest.mark.parametrize("staleness", ["strict", gq.Window(1)])
 @pytest.mark.parametrize("num_required", [4, 3, "all", "all-1"])
 def test_each_epoch_uses_every_batch_once(make, run_thread, num_required, staleness):
     def start_late(index, end):
@@ -53,8 +54,11 @@ def test_second_epoch_waits_for_the_workers(make):
             apply_and_leave(sync, index)
         assert sync.run(None, timeout=TIMEOUT) == 1
         sync.worker(0).leave()
-        with pytest.raises(gq.DeadlineExceededError, match="each call waits for all workers to join"):
+        with pytest.raises(
+            gq.DeadlineExceededError, match=r"waits for every worker to join and finish: start 1$"
+        ) as caught:
             sync.run(None, timeout=0.05)
+        assert caught.value.missing == (1,)
         apply_and_leave(sync, 1)
         assert sync.run(None, timeout=TIMEOUT) == 1
 
@@ -90,7 +94,7 @@ def test_death_without_a_backup_raises_and_a_replacement_completes_the_epoch(mak
     with gq.SyncReplicas(make_acc(make, 2), 2, num_workers=2, update=ignore) as sync:
         apply_and_leave(sync, 0)
         die(sync, 1)
-        with pytest.raises(gq.UnavailableError, match="2 gradients needed"):
+        with pytest.raises(gq.UnavailableError, match="these have died: 1"):
             sync.run(None, timeout=TIMEOUT)
         apply_and_leave(sync, 1)
         assert [update.workers for update in sync.rounds(timeout=TIMEOUT)] == [(0, 1)]
@@ -148,19 +152,182 @@ def test_state_of_an_earlier_body_rolls_the_loop_back(make, run_thread):
 def test_death_of_all_workers_raises(make):
     with gq.SyncReplicas(make_acc(make, 1), "all", num_workers=1, update=ignore) as sync:
         die(sync, 0)
-        with pytest.raises(gq.UnavailableError, match="0 workers live"):
+        with pytest.raises(gq.UnavailableError, match="these have died: 0"):
             sync.run(None, timeout=TIMEOUT)
 
 
+def dead_in(sync):
+    """Run an epoch that must raise, and return the workers that it names."""
+    with pytest.raises(gq.UnavailableError, match=r"these have died.*Restart the workers") as caught:
+        sync.run(None, timeout=TIMEOUT)
+    return caught.value.left
+
+
+def awaited_in(sync):
+    """Run an epoch that must not end, and return the workers that it waits for."""
+    with pytest.raises(gq.DeadlineExceededError) as caught:
+        sync.run(None, timeout=0.05)
+    return caught.value.missing
+
+
+@pytest.fixture
+def interrupted(make):
+    """A job of three workers. Workers 0 and 1 have trained a batch and finished, and the epoch has raised for 2."""
+    with gq.SyncReplicas(make_acc(make, 3), 2, num_workers=3, update=ignore) as sync:
+        die(sync, 2)
+        apply_and_leave(sync, 0)
+        apply_and_leave(sync, 1)
+        assert dead_in(sync) == (2,)
+        yield sync
+
+
 @pytest.mark.parametrize("num_required", [2, "all"])
-def test_epoch_outlasts_a_death_that_a_backup_covers_and_names_it(make, caplog, num_required):
+def test_others_train_on_after_a_death_that_a_backup_covers_and_then_the_epoch_raises(make, run_thread, num_required):
     with gq.SyncReplicas(make_acc(make, 3), num_required, num_workers=3, update=ignore) as sync:
         die(sync, 2)
-        for _ in range(2):
-            apply_and_leave(sync, 0)
-            sync.worker(1).leave()
-            assert sync.run(None, timeout=TIMEOUT) == 1
-    assert caplog.text.count("without the remaining batches of the workers that died: 2") == 2
+        calls, seen = [run_thread(work, sync, index, 5) for index in range(2)], []
+        with pytest.raises(gq.UnavailableError) as caught:
+            for update in sync.rounds(timeout=TIMEOUT):
+                seen += update.metrics
+        assert (len(seen), caught.value.left, caught.value.live) == (10, (2,), 0)
+        assert [call.result() for call in calls] == [None, None]
+
+
+def test_next_loop_waits_only_for_the_dead_worker(interrupted, run_thread):
+    assert awaited_in(interrupted) == (2,)
+    run_thread(work, interrupted, 2, 3)
+    assert interrupted.run(None, timeout=TIMEOUT) == 3
+    assert awaited_in(interrupted) == (0, 1, 2)
+
+
+def test_epoch_raises_again_if_the_restarted_worker_dies(interrupted):
+    die(interrupted, 2)
+    assert dead_in(interrupted) == (2,)
+
+
+def test_chief_can_give_up_a_dead_workers_batches_in_each_epoch(interrupted):
+    begin_and_apply(worker := interrupted.worker(2))
+    with pytest.raises(KeyboardInterrupt), worker:
+        raise KeyboardInterrupt
+    assert dead_in(interrupted) == (2,)
+    interrupted.worker(2).leave()
+    assert interrupted.run(None, timeout=TIMEOUT) == 0
+    for _ in range(2):
+        interrupted.worker(2).leave()
+        apply_and_leave(interrupted, 0)
+        apply_and_leave(interrupted, 1)
+        assert interrupted.run(None, timeout=TIMEOUT) == 1
+
+
+def test_loop_with_a_count_does_not_wait_for_a_dead_worker(interrupted):
+    with pytest.raises(gq.UnavailableError, match="0 workers live"):
+        interrupted.run(1, timeout=TIMEOUT)
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+def test_finished_worker_that_is_restarted_too_does_not_count_for_the_next_epoch(interrupted, is_late):
+    sync = interrupted
+    work(sync, 1, 1)
+    if not is_late:
+        work(sync, 0, 1)
+    apply_and_leave(sync, 2)
+    assert sync.run(None, timeout=TIMEOUT) == 1
+    if is_late:
+        work(sync, 0, 1)
+    assert awaited_in(sync) == (0, 1, 2)
+    work(sync, 0, 1)  # Its data may also have run out.
+    apply_and_leave(sync, 1)
+    apply_and_leave(sync, 2)
+    assert sync.run(None, timeout=TIMEOUT) == 1
+
+
+def test_next_epoch_needs_no_extra_start_if_only_the_dead_worker_was_restarted(interrupted):
+    for workers in [2], [0, 1, 2], [0, 1, 2]:
+        for index in workers:
+            apply_and_leave(interrupted, index)
+        assert interrupted.run(None, timeout=TIMEOUT) == 1
+
+
+def test_worker_that_is_restarted_in_the_loops_body_needs_no_error(make):
+    with gq.SyncReplicas(make_acc(make, 2), 1, num_workers=2, update=ignore) as sync:
+        die(sync, 1)
+        apply_and_leave(sync, 0)
+        workers = []
+        for update in sync.rounds(timeout=TIMEOUT):
+            workers += update.workers
+            if workers == [0]:
+                with sync.worker(1) as worker:
+                    sync.group.publish()
+                    begin_and_apply(worker)
+        assert workers == [0, 1]
+
+
+def test_others_train_on_while_the_epoch_waits_for_a_failed_thread(make, run_thread):
+    with gq.SyncReplicas(make_acc(make, 2), "all", num_workers=2, update=ignore) as sync:
+        with pytest.raises(ZeroDivisionError), sync.worker(1):
+            raise ZeroDivisionError
+        with pytest.raises(ZeroDivisionError):
+            sync.run(None, timeout=TIMEOUT)
+        working = run_thread(work, sync, 0, 3)
+        assert sync.run(3, timeout=TIMEOUT) == 3
+        working.result()
+        assert awaited_in(sync) == (1,)
+        apply_and_leave(sync, 1)
+        assert sync.run(None, timeout=TIMEOUT) == 1
+
+
+def test_error_names_each_death_once(make):
+    with gq.SyncReplicas(make_acc(make, 3), 3, num_workers=3, update=ignore) as sync:
+        live = sync.worker(0)
+        sync.worker(2)
+        die(sync, 1)
+        assert dead_in(sync) == (1,)
+        die(sync, 2)
+        assert dead_in(sync) == (2,)
+        live.leave()
+        assert awaited_in(sync) == (1, 2)
+
+
+def test_worker_that_finishes_unaware_of_a_dropped_batch_counts_as_dead(make):
+    with gq.SyncReplicas(make_acc(make, 1), 1, num_workers=1, update=ignore) as sync:
+        with sync.worker(0) as worker:
+            begin_and_apply(worker)
+            assert worker.position == 1
+            sync.group.discard()
+        assert dead_in(sync) == (0,)
+
+
+def test_new_chief_waits_for_the_workers_that_it_restarts(make):
+    acc = make_acc(make, 2)
+    old = gq.SyncReplicas(acc, 1, num_workers=2, update=None)
+    apply_and_leave(old, 0)
+    die(old, 1)
+    with gq.SyncReplicas(acc, 1, num_workers=2, update=ignore) as sync:
+        assert sync.run(1, timeout=TIMEOUT) == 1
+        work(sync, 0, 1)
+        assert awaited_in(sync) == (1,)
+        apply_and_leave(sync, 1)
+        assert sync.run(None, timeout=TIMEOUT) == 1
+        assert awaited_in(sync) == (0, 1)
+
+
+CRASH = """
+import sys
+import gradquorum as gq
+
+worker = gq.attach("model", sys.argv[1]).worker(0)
+raise ZeroDivisionError
+"""
+
+
+@pytest.mark.linux
+@pytest.mark.slow
+def test_process_that_exits_without_leaving_has_not_finished():
+    with gq.Server() as server:
+        group = server.group({"bias": gq.DenseSpec("float32", (1,))}, "model", expected_workers=1, max_per_worker=1)
+        with gq.SyncReplicas(group, 1, num_workers=1, update=ignore) as sync:
+            run_python("-c", CRASH, server.address, status=1)
+            assert dead_in(sync) == (0,)
 
 
 @pytest.mark.parametrize("num_rounds", [None, 1])

@@ -20,8 +20,8 @@ from tests.tables.test_checkpoints import files_in
 
 
 def saved(folder):
-    with elsewhere(folder) as params:
-        return params.step, params.extra
+    tables = gq.load_tables(folder)
+    return tables.step, tables.extra
 
 
 def test_load_replaces_the_items_of_extra_in_place(start, tmp_path):
@@ -133,8 +133,35 @@ def test_only_a_checkpoint_with_extra_needs_the_new_format(tmp_path, extra, vers
         params.extra = extra
         params.save(tmp_path)
     assert read_arrays(tmp_path / checkpoint.MANIFEST).metadata["version"] == version
-    with pytest.raises(gq.InvalidArgumentError, match="read-only"):
-        _ = gq.load_tables(tmp_path).extra
+    assert gq.load_tables(tmp_path).extra == extra
+
+
+def long_list_with_itself():
+    values = list(range(200_000))
+    values.append(values)
+    return values
+
+
+@pytest.mark.parametrize(
+    ("make_value", "words"),
+    [
+        (long_list_with_itself, "contains itself"),
+        (lambda: [10**5000], r"extra\['value'\]\[0\]: expected an integer of at most 14000 bits"),
+        (lambda: -(10**4299), "at most 14000 bits"),
+        (lambda: {10**5000: 1}, "at most 14000 bits"),
+        (lambda: range(10**5000), "at most 14000 bits"),
+    ],
+)
+def test_value_that_could_not_be_saved_or_loaded_is_rejected(make_value, words):
+    with elsewhere(None) as params, pytest.raises(gq.InvalidArgumentError, match=words):
+        params.extra = {"value": make_value()}
+
+
+def test_large_integer_and_a_list_that_appears_twice_are_saved(tmp_path):
+    values = [1 - 2**14_000]
+    with elsewhere(tmp_path) as params:
+        params.extra.update(a=values, b=[values, values])
+    assert saved(tmp_path) == (0, {"a": values, "b": [values, values]})
 
 
 def test_extra_is_saved_at_exit_without_importing_torch(tmp_path):

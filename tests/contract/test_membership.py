@@ -276,7 +276,7 @@ def test_take_keeps_waiting_unless_expected_workers_and_max_per_worker_are_set(m
 
 
 def test_second_leave_finishes_an_interrupted_leave(acc, monkeypatch):
-    def interrupted(target, worker, has_finished):
+    def interrupted(target, worker, finished_at):
         raise KeyboardInterrupt
 
     with acc.worker("a") as worker:

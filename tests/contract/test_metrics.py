@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
+from gradquorum.api import dense_weights
 from tests.replicas import ignore, make_acc, one
 from tests.support import TIMEOUT, unchanged
 
@@ -141,6 +142,30 @@ def test_merged_sparse_gradient_keeps_its_weight(make):
     acc.worker(0).apply(merged(1.0, 8, 8)["emb"])
     acc.apply_indexed_slices_grad(merged(10.0, 1, 2)["emb"])
     assert acc.take_grad(2).values.item() == 46 / 19
+
+
+def merged_dense(value, count):
+    own = gq.ConditionalAccumulator("float64")
+    for _ in range(count):
+        own.apply_grad(value)
+    return own.take_grad(count)
+
+
+@pytest.mark.parametrize("shape", [(), (2,)])
+def test_merged_dense_gradient_keeps_its_weight(make, shape):
+    first, second = merged_dense(np.full(shape, 1.0), 16), merged_dense(np.full(shape, 10.0), 3)
+    acc = make.dense("float64", reduction_type="MEAN_BY_WEIGHT")
+    acc.worker(0).apply(first)
+    acc.apply_grad(second)
+    np.testing.assert_array_equal(acc.take_grad(2), np.full(shape, 46 / 19))
+
+
+def test_weight_of_a_dense_take_ends_with_its_array():
+    array = merged_dense([1.0], 3)
+    key = id(array)
+    assert (dense_weights.get_weight(array), dense_weights.get_weight(array.copy())) == (3, 1)
+    del array
+    assert key not in dense_weights._weights
 
 
 def test_explicit_weight_and_metrics_replace_those_of_a_merged_gradient(make):

@@ -184,9 +184,114 @@ def test_deferred_gradient_does_not_set_the_saved_position_back(make, tmp_path):
         assert late.apply({"emb": one(0)}).status is gq.ApplyStatus.DEFERRED
         step_with(params, late)
         params.update(1, timeout=TIMEOUT)
+        assert params.positions == {0: 2, 1: 1}
+
+
+def test_position_cannot_be_read_under_defer(make):
+    worker = make_acc(make, 1, staleness=gq.Defer()).worker(0)
+    for _ in range(2):
+        with pytest.raises(gq.InvalidArgumentError, match=r"got Defer.*gq\.Window\(1\)"):
+            _ = worker.position
+        worker.begin()
+    assert worker.apply(one(0), wait=True, timeout=0)
+
+
+def test_chief_and_load_tables_give_the_positions_of_the_tables(make, tmp_path):
+    group = make.group(MEMBERS)
+    first, second = group.worker(0), group.worker("b")
+    with gq.Parameters(group, gq.optim.SGD(1.0), checkpoint=tmp_path) as params:
+        step_with(params, first, second)
+        step_with(params, first)
+        second.begin()
+        second.apply({"emb": one(0)})  # The tables lack this gradient.
+        params.positions[0] = 7
+        assert (params.positions, params.positions["absent"]) == ({0: 2, "b": 1}, 0)
+        group.close(for_all=True)
+        assert params.positions == {0: 2, "b": 1}
+    assert gq.load_tables(tmp_path).positions == {0: 2, "b": 1}
+
+
+def run_job(make, folder, num_workers, num_steps=1):
+    """Return `Parameters` on a folder, after each of their workers has trained some batches."""
+    group = make.group(MEMBERS, expected_workers=num_workers, max_per_worker=1)
+    params = gq.Parameters(group, gq.optim.SGD(1.0), checkpoint=folder)
+    for _ in range(num_steps):
+        step_with(params, *map(group.worker, range(num_workers)))
+    return params
+
+
+def test_new_job_that_loads_another_jobs_result_starts_at_position_0(make, tmp_path):
+    run_job(make, tmp_path / "old", 2, 3).close()
+    with run_job(make, tmp_path / "new", 1, 0) as params:
+        params.load(tmp_path / "old")
+        assert (params.export("emb")[0], positions(params._group, 0), params.positions) == (-6, [0], {})
+        step_with(params, params._group.worker(0))
+    with run_job(make, tmp_path / "new", 1, 0) as params:
+        assert positions(params._group, 0) == [1]
+
+
+@pytest.mark.parametrize("folder", ["run", None])
+def test_resumed_job_keeps_the_positions_of_its_own_earlier_checkpoint(make, tmp_path, folder):
+    with run_job(make, tmp_path / "run", 1, 2) as params:
+        params.save(tmp_path / "best")
+    run_job(make, tmp_path / "run", 1).close()
+    with run_job(make, folder and tmp_path / folder, 1, 0) as params:
+        params.load(tmp_path / "best")
+        assert positions(params._group, 0) == [2]
+
+
+@pytest.mark.parametrize(("before", "after"), [(4, 2), (2, 4)])
+def test_position_cannot_be_read_after_a_resume_on_another_number_of_workers(make, tmp_path, before, after):
+    run_job(make, tmp_path / "run", before).close()
+    for _ in range(2):  # A job that never reads it trains, and its save does not make the positions valid.
+        with run_job(make, tmp_path / "run", after) as params:
+            worker = params._group.worker(0)
+            worker.begin()
+            with pytest.raises(gq.InvalidArgumentError, match=f"of {before} workers, but the group expects {after}"):
+                _ = worker.position
+    with run_job(make, tmp_path / "run", before, 0) as params:
+        assert positions(params._group, 0) == [3]
+    with run_job(make, tmp_path / "new", after, 0) as params:
+        params.load(tmp_path / "run")
+        assert positions(params._group, 0) == [0]
+
+
+def test_checkpoint_from_before_the_first_step_resumes_on_any_number_of_workers(make, tmp_path):
+    with run_job(make, tmp_path, 4, 0) as params:
         params.save(tmp_path)
-        params.load(tmp_path)
-        assert positions(group, 0) == [2]
+    with run_job(make, tmp_path, 2) as params:
+        assert positions(params._group, 0) == [1]
+
+
+@pytest.mark.linux
+def test_load_whose_names_do_not_fit_in_a_request_changes_nothing(server, tmp_path):
+    group = gq.AccumulatorGroup(MEMBERS)
+    with gq.Parameters(group, gq.optim.SGD(1.0), checkpoint=tmp_path) as params:
+        step_with(params, *(group.worker(f"{index:60000}") for index in range(20)))
+    group = gq.AccumulatorGroup(MEMBERS, target=server.address)
+    with group, gq.Parameters(group, gq.optim.SGD(1.0)) as params:
+        with pytest.raises(gq.InvalidArgumentError, match="do not fit in one request to a server"):
+            params.load(tmp_path)
+        assert (params.step, group.global_step, params.export("emb").any()) == (0, 0, False)
+
+
+@pytest.mark.parametrize("step", [0, 1])
+def test_gradient_after_an_interrupted_apply_is_a_retry_only_at_the_same_step(make, monkeypatch, step):
+    def interrupt(*arguments):
+        raise KeyboardInterrupt
+
+    acc = make_acc(make, 1)
+    worker = acc.worker(0)
+    worker.begin()
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr(worker._pacer, "record", interrupt)
+        worker.apply(one(0))
+    if step:
+        acc.take_grad(1)
+        acc.publish()
+    assert worker.begin() == step
+    assert worker.apply(one(1)).status.name == ("ACCEPTED" if step else "DUPLICATE")
+    assert acc.take_grad(1, timeout=TIMEOUT).indices.tolist() == [step]
 
 
 def test_positions_are_saved_after_the_group_has_closed(make, tmp_path):

@@ -83,7 +83,7 @@ def test_chief_continues_after_a_worker_exits(make, end):
         apply_and_leave(sync, 0)
         with pytest.raises(end), sync.worker(1):
             raise end
-        assert sync.run(None, timeout=TIMEOUT) == 1
+        assert sync.run(1, timeout=TIMEOUT) == 1
 
 
 def test_worker_exception_is_raised_by_an_unbounded_run(make):

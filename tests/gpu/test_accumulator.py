@@ -469,4 +469,5 @@ def test_norms_of_no_rows_and_of_infinite_rows(acc, ids, rows):
     acc.apply_grad(ids, rows, local_step=None)
     taken = acc.take_grad(1)
     assert (taken.norm(), taken.is_finite(), taken.row_norms()[0].item()) == (np.inf, False, np.inf)
-    assert taken.clip_rows_by_norm(99).values.isnan().tolist() == [[True] * 3, [False] * 3]
+    with pytest.raises(gq.InvalidArgumentError, match="expected a finite gradient"):
+        taken.clip_rows_by_norm(99)

@@ -181,6 +181,20 @@ def test_format_4_folder_restores_extra_and_has_the_positions(tmp_path, sample):
         assert [(name, params._group.worker(name).position) for name, _ in expected] == expected
 
 
+@pytest.mark.parametrize("sample", ["job", "folder"], ids=["saved number", "number of names"])
+def test_format_4_folder_has_the_positions_of_three_workers(tmp_path, sample):
+    params = format_4.make(2, checkpoint=shutil.copytree(FORMATS / "4" / sample, tmp_path / "copy"))
+    with params, pytest.raises(gq.InvalidArgumentError, match="positions of 3 workers"):
+        _ = params._group.worker(0).position
+
+
+@pytest.mark.parametrize(("own", "other"), [("job", "job"), ("folder", "encoded_names"), ("job", "folder")])
+def test_format_4_folder_tells_whether_it_is_of_the_same_job(tmp_path, own, other):
+    with format_4.make(checkpoint=shutil.copytree(FORMATS / "4" / own, tmp_path / "copy")) as params:
+        params.load(FORMATS / "4" / other)
+        assert params.positions[0] == (0 if (own, other) == ("job", "folder") else 3)
+
+
 def add_option(monkeypatch, value):
     """Simulate a later release, which has a new option with the default 5 and prints specs differently."""
     as_dict = Options._asdict

@@ -101,6 +101,8 @@ def test_checkpoint_loads_without_an_optimizer_and_with_load_tables(with_optimiz
     gqt.load_checkpoint(tmp_path, other)
     models.assert_same(state_of(other, other_optimizer), [model.state_dict(), kept])
     tables = gq.load_tables(tmp_path)
+    with pytest.raises(gq.InvalidArgumentError, match="load_checkpoint returns its extra"):
+        _ = tables.extra
     models.assert_same(tables.export_rows("user.weight"), model.user.export_rows())
     models.assert_same(tables.export("fixed.weight"), model.fixed.weight.detach().numpy())
 

@@ -190,12 +190,6 @@ def test_torch_replicas_resumes_after_a_kill_and_learns(tmp_path):
     assert dict(manifest.positions) == {index: len(scores) * size for index, size in enumerate((40, 30, 35, 15))}
 
 
-def test_manual_quotes_torch_replicas():
-    example = (ROOT / "examples" / "torch_replicas.py").read_text(encoding="utf-8")
-    for excerpt in [*block("epochs-worker").split("...\n"), block("epochs-chief")]:
-        assert " ".join(excerpt.split()) in " ".join(example.split())
-
-
 @pytest.mark.timeout(300)
 @pytest.mark.linux
 def test_jax_word_vectors_learns_and_compiles_once_in_each_worker(tmp_path):

@@ -1,49 +1,59 @@
-"""A training job whose workers and chief are killed at seeded moments. Each batch adds 1 to a row of its own."""
+"""A training job whose workers and chief are killed at seeded moments. Each batch adds 1 to a row of its own.
+
+The chief never looks at the table. It takes the end of a loop for the end of the epoch.
+"""
 
 import contextlib
-import itertools
 import multiprocessing
 import os
 import random
 import signal
 import threading
+import time
 
 import numpy as np
 
 import gradquorum as gq
 
-SIZES = (30, 7, 0, 21)
+SIZES = (20, 3, 0, 14)
+NUM_EPOCHS = 3
 MEMBERS = {"count": gq.SparseSpec("float32", (len(SIZES) * max(SIZES), 1), "SUM")}
-EXPECTED = [float(batch < size) for size in SIZES for batch in range(max(SIZES))]
+EXPECTED = [NUM_EPOCHS * float(batch < size) for size in SIZES for batch in range(max(SIZES))]
+RESTARTS = "after the loop", "in the body", "with all the others"
+TIMEOUT = 60
 
 
-class Killed(Exception):
-    """Ends a worker that is a thread."""
+class Killed(BaseException):
+    """Ends a worker that is a thread, without telling the chief why."""
 
 
-def work(sync, index, seed, is_thread):
+def work(sync, index, epoch, seed, is_thread):
+    """Train a worker's batches of an epoch. Return True unless the worker dies."""
+
     def maybe_die():
-        if rng.random() < 0.02:
+        if rng.random() < 0.03:
             if is_thread:
                 raise Killed
             os.kill(os.getpid(), signal.SIGKILL)
 
     rng = random.Random(seed)
+    time.sleep(rng.choice([0, 0, 0.3]))  # The others may finish before a late worker joins.
     with contextlib.suppress(Killed, gq.UnavailableError), sync.worker(index) as worker:
         for _ in worker:
-            if worker.position == SIZES[index]:
-                break
-            gradient = {"count": ([index * max(SIZES) + worker.position], np.float32([[-1]]))}
+            if worker.position >= (epoch + 1) * SIZES[index]:
+                return True
+            gradient = {"count": ([index * max(SIZES) + worker.position % SIZES[index]], np.float32([[-1]]))}
             maybe_die()
             worker.apply(gradient, wait=rng.random() < 0.5)
             maybe_die()
+    return False
 
 
 def start_thread(*arguments):
-    """Start a worker, and return a function that tells whether it is still running."""
-    thread = threading.Thread(target=work, args=(*arguments, True), daemon=True)
-    thread.start()
-    return thread.is_alive
+    """Start a worker. Return a function that gives None while it runs, and then whether it has finished."""
+    results = []
+    threading.Thread(target=lambda: results.append(work(*arguments, True)), daemon=True).start()
+    return lambda: next(iter(results), None)
 
 
 def start_process(*arguments):
@@ -51,32 +61,84 @@ def start_process(*arguments):
     context.set_forkserver_preload([__name__])
     process = context.Process(target=work, args=(*arguments, False), daemon=True)
     process.start()
-    return process.is_alive
+    return lambda: None if process.is_alive() else process.exitcode == 0
 
 
 def start_task(*arguments):
     import ray
 
+    def outcome():
+        try:
+            return ray.get(call, timeout=0)
+        except ray.exceptions.GetTimeoutError:
+            return None
+        except ray.exceptions.WorkerCrashedError:
+            return False
+
     call = ray.remote(num_cpus=0, max_retries=0)(work).remote(*arguments, False)
-    return lambda: not ray.wait([call], timeout=0)[0]
+    return outcome
+
+
+def wait_until(is_over, seconds=TIMEOUT):
+    until = time.monotonic() + seconds
+    while not is_over() and time.monotonic() < until:
+        time.sleep(0.005)
+
+
+def run_epoch(sync, start, epoch, rng):
+    """Yield the updates of one epoch, and restart the workers that die."""
+
+    def restart(*endings):
+        """Start the workers again that have ended in one of these ways."""
+        for index, outcome in outcomes.items():
+            if outcome() in endings:
+                outcomes[index] = start(sync, index, epoch, rng.random())
+
+    when = RESTARTS[(epoch + rng.randrange(2)) % len(RESTARTS)]
+    outcomes = {index: start(sync, index, epoch, rng.random()) for index in range(len(SIZES))}
+    while True:
+        try:
+            for update in sync.rounds(timeout=TIMEOUT):
+                yield update
+                if when == "in the body":
+                    restart(False)
+            break
+        except gq.UnavailableError as error:
+            assert error.left, error
+            if when == "with all the others":
+                restart(True)
+            for index in error.left:
+                # The body may have restarted the worker already. Otherwise its end is about to show.
+                wait_until(lambda index=index: outcomes[index]() is not None, 1 if when == "in the body" else TIMEOUT)
+            restart(False)
+    wait_until(lambda: all(outcome() is not None for outcome in outcomes.values()))
 
 
 def lead(target, start, folder, seed, num_rounds_to_live):
-    """Train until all batches are used, and replace the workers that die. Die after some rounds, unless None."""
+    """Train all epochs. Die after some rounds, unless that number is None."""
     group = gq.AccumulatorGroup(MEMBERS, "once", target=target, expected_workers=len(SIZES), max_per_worker=1)
     params = gq.Parameters(group, gq.optim.SGD(1.0), checkpoint=folder, checkpoint_every=4)
-    seeds, rounds, is_running = itertools.count(seed * 1000), itertools.count(1), {}
+    rng, num_rounds = random.Random(seed), 0
     with params, gq.SyncReplicas(group, len(SIZES) - 1, num_workers=len(SIZES), update=params) as sync:
-        while params.export("count").sum() < sum(SIZES):
-            for index in range(len(SIZES)):
-                if index not in is_running or not is_running[index]():
-                    is_running[index] = start(sync, index, next(seeds))
-            with contextlib.suppress(Killed, gq.UnavailableError, gq.DeadlineExceededError):
-                for _ in sync.rounds(timeout=0.3):
-                    if next(rounds) == num_rounds_to_live:
-                        os.kill(os.getpid(), signal.SIGKILL)
-        with contextlib.suppress(Killed, gq.UnavailableError, gq.DeadlineExceededError):
-            sync.run(None, timeout=0.3)  # Any further batch would be one too many.
+        for epoch in range(params.extra.setdefault("epoch", 0), NUM_EPOCHS):
+            for _ in run_epoch(sync, start, epoch, rng):
+                num_rounds += 1
+                if num_rounds == num_rounds_to_live:
+                    os.kill(os.getpid(), signal.SIGKILL)
+            assert [params.positions[index] >= (epoch + 1) * size for index, size in enumerate(SIZES)] == [True] * 4
+            params.extra["epoch"] = epoch + 1
+
+
+def resume_on_fewer_workers(folder):
+    """Return the error of a job that resumes on two workers."""
+    group = gq.AccumulatorGroup(MEMBERS, expected_workers=2, max_per_worker=1)
+    params = gq.Parameters(group, gq.optim.SGD(1.0), checkpoint=folder)
+    with params, gq.SyncReplicas(group, 2, num_workers=2, update=params) as sync:
+        try:
+            work(sync, 0, NUM_EPOCHS, 0, True)
+        except gq.InvalidArgumentError as error:
+            return str(error)
+    return ""
 
 
 def lead_threads(*arguments):
@@ -91,7 +153,7 @@ def lead_processes(*arguments):
 def lives(seed):
     """Return the seed of each chief, and the number of rounds that it lives. The last one finishes."""
     rng = random.Random(seed)
-    return [(10 * seed + life, rng.randrange(5, 10) if life < 2 else None) for life in range(3)]
+    return [(10 * seed + life, rng.randrange(6, 20) if life < 2 else None) for life in range(3)]
 
 
 def counts(folder):

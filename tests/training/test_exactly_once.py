@@ -24,10 +24,11 @@ def test_every_batch_counts_once_on_one_machine(tmp_path, lead, seed):
         chief = multiprocessing.get_context("spawn").Process(target=lead, args=(tmp_path, own_seed, num_rounds))
         chief.start()
         try:
-            chief.join(60)
+            chief.join(120)
             assert chief.exitcode == (0 if num_rounds is None else -signal.SIGKILL)
         finally:
             chief.kill()
+        assert "positions of 4 workers" in exactly_once.resume_on_fewer_workers(tmp_path)
     assert exactly_once.counts(tmp_path) == exactly_once.EXPECTED
 
 

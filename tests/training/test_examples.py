@@ -6,9 +6,11 @@ from pathlib import Path
 
 import pytest
 
+import gradquorum as gq
+from tests.interpreters import run_python
 from tests.manual import block
 from tests.resuming import steps_after_kill
-from tests.support import STRICT_PYTHON
+from tests.support import STRICT_PYTHON, TIMEOUT
 
 pytestmark = pytest.mark.slow
 
@@ -47,6 +49,46 @@ def test_backup_workers_example_learns(tmp_path):
     (tmp_path / "program.py").write_text(code + check)
     done = subprocess.run([*STRICT_PYTHON, "program.py"], cwd=tmp_path, capture_output=True, text=True, timeout=100)
     assert (done.returncode, done.stdout, done.stderr) == (0, "200 rounds\n", "")
+
+
+@pytest.mark.linux
+def test_epochs_example_trains_each_batch_once_in_each_epoch_although_workers_crash(tmp_path):
+    crash = "if worker.position == 7:\n                print(end='crash ', flush=True)"
+    (tmp_path / "program.py").write_text(block("epochs").replace("if random.random() < 0.02:", crash))
+    outputs = [run_python("program.py", cwd=tmp_path).stdout for _ in range(2)]
+    assert (outputs[0].count("crash") >= 3, outputs[0].endswith(" 2.0 2.0\n"), outputs[1]) == (True, True, "2.0 2.0\n")
+
+
+def test_documented_schedule_ends_with_the_last_batch(make):
+    names = {"gq": gq, "total_batches": 4}
+    exec(block("epochs-schedule"), names)
+    group = make.group({"bias": gq.DenseSpec("float64", (1,))})
+    with gq.Parameters(group, names["optimizer"]) as names["params"]:
+        for workers in [0, 1], [0], [1], [0]:
+            for name in workers:
+                group.apply({"bias": [-1.0]}, None, worker=name)
+            names["params"].update(len(workers), timeout=TIMEOUT)
+        assert names["params"].export("bias").item() == pytest.approx(0.1 * (1 + 0.5 + 0.25 + 0))
+
+
+@pytest.mark.linux
+def test_documented_fine_tuning_starts_from_the_weights_alone_and_resumes(make, tmp_path, monkeypatch):
+    def train(params):
+        params._group.apply({"user": ([1], [[-1.0]]), "item": ([7], [[-1.0]])}, None, worker=0)
+        params.update(1, timeout=TIMEOUT)
+
+    monkeypatch.chdir(tmp_path)
+    members = {"user": gq.SparseSpec("float32", (2, 1)), "item": gq.SparseSpec("float32", (None, 1), keyed=True)}
+    with gq.Parameters(gq.AccumulatorGroup(members), gq.optim.Adagrad(1.0), checkpoint="pretrained") as params:
+        train(params)
+    for step in range(2):
+        names = {"gq": gq, "group": make.group(members), "optimizer": gq.optim.Adagrad(1.0)}
+        exec(block("fine-tuning"), names)
+        with names["params"] as params:
+            rows = params.lookup({"user": [1], "item": [7]})
+            assert (params.step, params.positions[0]) == (step, step)
+            assert (rows["user"].item(), rows["item"].item()) == (1 + step, 1 + step)  # Adagrad's first step is 1.
+            train(params)
 
 
 @pytest.mark.linux

@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 from gradquorum.api.argument_types import DeviceLike, DTypeLike, ShapeLike, SparseGradientLike, TargetLike, TensorLike
 from gradquorum.api.base import AbstractAccumulator
+from gradquorum.api.dense_weights import set_weight
 from gradquorum.api.workers import AbstractWorker, DenseWorker, SparseWorker
 from gradquorum.core.inputs.arguments import check_timeout
 from gradquorum.core.inputs.devices import placed
@@ -514,7 +515,7 @@ class ConditionalAccumulator(ConditionalAccumulatorBase[NDArray[Any]]):
         *,
         worker: int | str | None = None,
         sequence: int | None = None,
-        weight: SupportsFloat = 1.0,
+        weight: SupportsFloat | None = None,
         copy: bool = True,
         timeout: float | None = None,
     ) -> ApplyReceipt:
@@ -527,6 +528,7 @@ class ConditionalAccumulator(ConditionalAccumulatorBase[NDArray[Any]]):
             worker: the worker's name.
             sequence: the worker's sequence number for this gradient.
             weight: the weight for ``"MEAN_BY_WEIGHT"``: a finite, non-negative number, or a 0-d array or tensor.
+                None means 1 or, for the very array that `take_grad` has returned, the weight of its round.
             copy: if False, borrow the array (zero-copy), provided it is C-contiguous and has the accumulator's dtype.
             timeout: the maximum wait for memory, in seconds.
 
@@ -540,6 +542,8 @@ class ConditionalAccumulator(ConditionalAccumulatorBase[NDArray[Any]]):
         """
         step = check_step(local_step, "for (indices, values), use a SparseConditionalAccumulator")
         gradient = check_dense(self._member, "", grad)
+        if weight is None:
+            weight = self._weight_of(grad) if self._weight_dtypes else 1.0
         return self._apply((gradient,), step, worker, sequence, weight, copy, timeout)
 
     def worker(self, name: int | str) -> DenseWorker:
@@ -556,6 +560,7 @@ class ConditionalAccumulator(ConditionalAccumulatorBase[NDArray[Any]]):
 
     def _build(self, merged: Merged) -> NDArray[Any]:
         array: NDArray[Any] = merged.members[0]
+        set_weight(array, float(merged.num_gradients) if merged.weight is None else merged.weight)
         return array
 
 

@@ -13,6 +13,7 @@ from gradquorum.core.inputs.specs import Options
 from gradquorum.core.system.memory import available_bytes
 from gradquorum.tables import checkpoint
 from gradquorum.tables import folder as folders
+from gradquorum.tables.saved_state import SavedState
 from gradquorum.tables.settings import TableSpec
 from gradquorum.tables.table import TableLayout
 from gradquorum.tables.view import TableView
@@ -22,8 +23,9 @@ from gradquorum.targets.store import check_fit
 def load_tables(folder: str | os.PathLike[str]) -> Parameters:
     """Load the tables of a `Parameters` checkpoint for evaluation or serving. No accumulator is needed.
 
-    The result is a read-only `Parameters` with `lookup`, `export`, `export_rows`, `num_rows` and `step`. It holds
-    the rows but not the optimizer state, and does not reflect later saves. Threads and forked children can share it.
+    The result is a read-only `Parameters` with `lookup`, `export`, `export_rows`, `num_rows`, `step`, `positions` and
+    `extra`. It holds the rows but not the optimizer state, and does not reflect later saves. Threads and forked
+    children can share it.
 
     Args:
         folder: a checkpoint written by `Parameters` or `gradquorum.torch.save_checkpoint`. Training may have run in one
@@ -72,5 +74,8 @@ def _load(folder: str) -> Parameters:
         for name, array in split.items():
             for at, rows in checkpoint.read_split(folder, array):
                 view.tables[name].restore({"ids": np.arange(at.start, at.stop, dtype=np.int64), "rows": rows})
+        saved_state = SavedState(folder, manifest)
     view.freeze(manifest.step)
-    return read_only(Parameters, {name: layout.spec for name, layout in layouts.items()}, view)
+    tables = read_only(Parameters, {name: layout.spec for name, layout in layouts.items()}, view)
+    tables._saved = saved_state
+    return tables

@@ -134,6 +134,10 @@ class CheckpointError(GradQuorumError, OSError):
     """
 
 
+class DivergedError(CheckpointError):
+    """An automatic save would have replaced finite values with NaNs or infinities."""
+
+
 class ResourceExhaustedError(GradQuorumError, MemoryError):
     """There is not enough memory for a gradient or a result. Nothing has changed, and no gradient is lost.
 
@@ -220,6 +224,10 @@ class NoSuchNameError(InvalidArgumentError):
 
 class AuthenticationError(UnavailableError):
     """A server is running, but this process lacks its key."""
+
+
+class NoAnswerError(UnavailableError):
+    """The coordinator on Ray is alive, but does not answer."""
 
 
 class NoTablesError(UnavailableError):

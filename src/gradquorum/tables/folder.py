@@ -22,10 +22,11 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple, ParamSpec, TypeVar
 
+from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from gradquorum.core.checkpoint.files import replacing
-from gradquorum.core.errors import CheckpointError, InvalidArgumentError, escaped
+from gradquorum.core.errors import CheckpointError, DivergedError, InvalidArgumentError, escaped
 from gradquorum.core.system.file_locks import folder_lock
 from gradquorum.core.system.files import sync_folder
 from gradquorum.tables import checkpoint
@@ -50,21 +51,44 @@ class History(NamedTuple):
 
     training: str
     """The run's random id, which is stored in every manifest that the run writes."""
+    job: str
+    """The id of the job, which a run takes over from the checkpoint that it resumes."""
     loaded: frozenset[str] = frozenset()
     """The unique id (`Manifest.mark`) of each checkpoint that this run has loaded from another run."""
 
     @classmethod
     def new(cls) -> History:
         """Return the history of a new training run."""
-        return cls(secrets.token_hex(8))
+        return cls(secrets.token_hex(8), secrets.token_hex(8))
 
     def has(self, manifest: Manifest) -> bool:
         """Return whether this run wrote or loaded the checkpoint."""
         return manifest.training == self.training or manifest.mark in self.loaded
 
     def after_load(self, manifest: Manifest) -> History:
-        """Return this history with the loaded checkpoint added."""
-        return self if self.has(manifest) else self._replace(loaded=self.loaded | {manifest.mark})
+        """Return this history with a checkpoint added that `for_run` has returned."""
+        loaded = self.loaded if self.has(manifest) else self.loaded | {manifest.mark}
+        return self._replace(job=manifest.job, loaded=loaded)
+
+
+def for_run(folder: str, manifest: Manifest, settings: Settings, history: History) -> Manifest:
+    """Return a folder's manifest with the job and the positions that a run has once it has loaded the folder.
+
+    A run that has a folder of its own stays its own job. Another job's positions are in other data, so they start at 0.
+    """
+    manifest = replace(manifest)
+    if settings.folder is not None and not is_same(folder, settings.folder) and manifest.job != history.job:
+        manifest.job = history.job
+        manifest.set_positions({}, None)
+    expected = settings.options.expected_workers
+    if manifest.num_workers is None and expected is not None and len(manifest.positions) > expected:
+        manifest.num_workers = len(manifest.positions)  # The number was not saved, but was at least this.
+    return manifest
+
+
+def is_same(folder: str, other: str) -> bool:
+    """Return whether two paths lead to the same folder, which need not exist."""
+    return os.path.realpath(folder) == os.path.realpath(other)
 
 
 # Saving
@@ -113,7 +137,7 @@ def save(
                     checkpoint.write_rest(folder, rest, manifest)
                 if extra:
                     manifest.extra = checkpoint.write_part(folder, extra)
-                manifest.training, manifest.writer = history.training, _this_process()
+                manifest.training, manifest.job, manifest.writer = history.training, history.job, _this_process()
                 if is_automatic:
                     _check_finite(folder, _own_manifest(folder, history), manifest)
                 checkpoint.write_manifest(file, manifest)
@@ -169,7 +193,7 @@ def _check_finite(folder: str, old: Manifest | None, new: Manifest) -> None:
         if old is None:
             _logger.warning("%s; they are saved anyway, because there is no better checkpoint", words)
         elif name not in old.tables or table.num_nonfinite > checkpoint.num_nonfinite(folder, old.tables[name]):
-            raise CheckpointError(
+            raise DivergedError(
                 f"{words}. The checkpoint of step {old.step} is kept: call load to roll back to it, or save to replace "
                 "it. A group with on_nonfinite='skip' drops the gradients that cause this"
             )

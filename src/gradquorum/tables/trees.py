@@ -27,6 +27,8 @@ Arrays = dict[str, NDArray[Any]]
 
 _SCALARS: dict[type, Callable[[Any], object]] = {str: str.__str__, int: int.__int__, float: float.__float__}
 """These functions convert an instance of a subclass, such as ``torch.__version__``, to the built-in type."""
+_MAX_INTEGER_BITS = 14_000
+"""Python converts at most 4,300 digits to or from text."""
 _TEXTS: dict[str, type] = {"float": float, "complex": complex}
 """Values of these types are rebuilt from their `str`."""
 _SEQUENCES: dict[str, Any] = {"list": list, "tuple": tuple, "set": set}
@@ -57,6 +59,8 @@ class Encoder:
 
     def __init__(self) -> None:
         self._arrays: Arrays = {}
+        self._parents: set[int] = set()
+        """The `id` of each container around the value that is being encoded."""
 
     def to_arrays(self, values: Mapping[str, object]) -> Arrays:
         """Return the tensors in `values` as zero-copy arrays, and everything else as JSON under the key ``tree``.
@@ -95,6 +99,11 @@ class Encoder:
                 value = plain(value)
         if type(value) is str and value != value.encode(errors="replace").decode():
             raise InvalidArgumentError(f"{path}: expected text that is encodable in UTF-8, got {value!r}; store bytes")
+        if type(value) is int and value.bit_length() > _MAX_INTEGER_BITS:
+            raise InvalidArgumentError(
+                f"{path}: expected an integer of at most {_MAX_INTEGER_BITS} bits, got one of {value.bit_length()}; "
+                "store its to_bytes()"
+            )
         if value is None or type(value) in (bool, int, str) or (type(value) is float and math.isfinite(value)):
             return value
         if type(value) in _TEXTS.values():
@@ -105,9 +114,18 @@ class Encoder:
             case bytes():
                 return ["bytes", value.hex()]
             case range():
-                return ["range", value.start, value.stop, value.step]
+                return ["range", *(self._encode(path, part) for part in (value.start, value.stop, value.step))]
             case np.ndarray() if value.dtype.kind in "biuf" and value.itemsize <= 8:
                 return ["array", self._add(value)]
+        if id(value) in self._parents:  # A long list would take minutes to reach the recursion limit.
+            raise RecursionError
+        self._parents.add(id(value))
+        node = self._encode_container(path, value)
+        self._parents.remove(id(value))
+        return node
+
+    def _encode_container(self, path: str, value: object) -> list[object]:
+        match value:
             case deque():
                 return ["deque", self._encode(path, list(value)), value.maxlen]
             case defaultdict(default_factory=type() as factory) if factory in _FACTORIES.values():

@@ -268,9 +268,9 @@ class LocalClient(AbstractClient):
         self._state.join(self._handle, worker)
         return False  # True would mean that the same worker has also joined from another process.
 
-    def leave(self, worker: int | str, has_finished: bool) -> None:
+    def leave(self, worker: int | str, finished_at: int | None) -> None:
         if not self._is_foreign:
-            self._state.leave(worker, has_finished=has_finished)
+            self._state.leave(worker, finished_at=finished_at)
 
     def state(self) -> dict[str, NDArray[Any]]:
         core = self._checked_core()

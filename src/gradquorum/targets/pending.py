@@ -86,9 +86,9 @@ class PendingClient:
     def apply_plain(self, gradient: PlainGradient, options: ApplyOptions) -> ApplyReceipt | None:
         return None if self._client is None else self._client.apply_plain(gradient, options)
 
-    def leave(self, worker: int | str, has_finished: bool) -> None:
+    def leave(self, worker: int | str, finished_at: int | None) -> None:
         if self._client is not None:
-            self._client.leave(worker, has_finished)
+            self._client.leave(worker, finished_at)
 
     def close(self, for_all: bool) -> int:
         with self._lock:

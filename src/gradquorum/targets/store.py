@@ -92,6 +92,10 @@ class AbstractTableStore(ABC):
         """Call `read`, which uses `reader`, while no update can change the tables."""
 
     @abstractmethod
+    def positions(self) -> Mapping[int | str, int]:
+        """Return the workers' positions after the gradients that the tables have."""
+
+    @abstractmethod
     def update(self, num_required: Quorum, timeout: float | None) -> Summary:
         """Wait for `num_required` gradients, update the tables with them, and publish the next step.
 

@@ -9,9 +9,11 @@ import pytest
 import gradquorum as gq
 from gradquorum.api import base
 from tests.interpreters import TORCH, run_python
+from tests.support import TIMEOUT
 
 torch = pytest.importorskip("torch")
 gqt = pytest.importorskip("gradquorum.torch")
+following = pytest.importorskip("gradquorum.torch.replicas.following")
 pytestmark = pytest.mark.linux
 
 NUM_STEPS = 30
@@ -23,12 +25,13 @@ def chief_elsewhere(monkeypatch):
     monkeypatch.setattr(base.AbstractAccumulator, "_has_chief_here", lambda self: False)
 
 
-def train(chief, own, follow=None, *, lr=0.1, through="worker"):
-    """Run a chief and one worker in turns. The worker computes on `own`, and calls `follow` before each step."""
+def train(chief, own, follow=None, *, lr=0.1, through="worker", every=1, warm_up=0):
+    """Run a chief and one worker in turns. The worker computes on `own`, and calls `follow` before some steps."""
     optimizer = torch.optim.SGD(chief.parameters(), lr)
     with gq.AccumulatorGroup(gqt.module_specs(chief)) as group, group.worker(0) as worker:
         for step in itertools.islice(worker, NUM_STEPS):
-            if follow is not None:
+            optimizer.param_groups[0]["lr"] = lr * (step >= warm_up)
+            if follow is not None and step % every == 0:
                 with torch.no_grad():
                     follow(own.weight, chief.weight)
             own.zero_grad()
@@ -53,7 +56,7 @@ def models(request, chief_elsewhere):
 
 @pytest.mark.parametrize("through", ["worker", "group"])
 def test_private_parameters_that_never_change_raise(models, through):
-    with pytest.raises(gq.InvalidArgumentError, match=r"20 steps have changed none.*share_memory"):
+    with pytest.raises(gq.InvalidArgumentError, match=r"29 steps have changed none.*share_memory"):
         train(*models, through=through)
 
 
@@ -64,6 +67,34 @@ def test_private_parameters_raise_even_if_something_else_refers_to_their_memory(
     with pytest.raises(gq.InvalidArgumentError, match="share_memory"):
         train(chief, own)
     del kept
+
+
+def test_private_parameters_raise_before_a_long_loop_ends(models, monkeypatch):
+    monkeypatch.setattr(following, "MAX_UNCHANGED_STEPS", 25)
+    with pytest.raises(gq.InvalidArgumentError, match="25 steps have changed none"):
+        train(*models)
+
+
+def test_thread_with_a_deep_copy_raises_in_the_chief(run_thread):
+    def work(own):
+        with sync.worker(0) as worker:
+            for _ in itertools.islice(worker, NUM_STEPS):
+                own.zero_grad()
+                (own.weight - 1).square().sum().backward()
+                gqt.apply_grad(worker, own)
+
+    model = torch.nn.Linear(1, 1, bias=False)
+    group = gq.AccumulatorGroup(gqt.module_specs(model), expected_workers=1, max_per_worker=1)
+    with gq.SyncReplicas(group, 1, num_workers=1, update=torch.optim.SGD(model.named_parameters(), 0.1)) as sync:
+        working = run_thread(work, copy.deepcopy(model))
+        with pytest.raises(gq.InvalidArgumentError, match=r"For threads, set each parameter's \.data"):
+            sync.run(None, timeout=TIMEOUT)
+    assert isinstance(working.error(), gq.InvalidArgumentError)
+
+
+def test_thread_may_use_the_chiefs_own_model_at_a_rate_of_zero():
+    model = torch.nn.Embedding(5, 2)
+    assert train(model, model, lr=0.0) == NUM_STEPS
 
 
 def test_thread_may_share_its_memory_with_a_chief_at_a_rate_of_zero():
@@ -86,6 +117,7 @@ def test_single_private_parameter_raises(chief_elsewhere):
             gqt.apply_grad(worker, table.weight)
             acc.take_grad(1)
             acc.publish()
+        worker.leave()
 
 
 FOLLOWERS = {
@@ -100,8 +132,13 @@ def test_worker_may_copy_the_weights_even_at_a_rate_of_zero(models, how, lr):
     assert train(*models, FOLLOWERS[how], lr=lr) == NUM_STEPS
 
 
-def test_worker_may_copy_the_weights_through_data(models):
-    assert train(*models, lambda own, chief: own.data.copy_(chief)) == NUM_STEPS
+@pytest.mark.parametrize("warm_up", [0, 25])
+def test_worker_may_copy_the_weights_through_data(models, warm_up):
+    assert train(*models, lambda own, chief: own.data.copy_(chief), warm_up=warm_up) == NUM_STEPS
+
+
+def test_worker_may_copy_the_weights_only_every_25_steps(models):
+    assert train(*models, FOLLOWERS["copy_"], every=25) == NUM_STEPS
 
 
 def test_shared_parameters_may_stay_the_same(models):
@@ -135,11 +172,9 @@ with gq.Server() as server:
     with gq.SyncReplicas(group, 1, num_workers=1, update=optimizer) as sync:
         child = fork.Process(target=work, args=(sync, model, errors))
         child.start()
-        try:
-            sync.run(100, timeout=60)
-        except gq.UnavailableError:
-            print(errors.get())
+        sync.run(100, timeout=60)
     child.join()
+print(errors.get())
 """
 
 

@@ -140,14 +140,32 @@ class Position(Operation[int], frozen=True):
         return state.position(self.worker)
 
 
-class EndEpoch(Operation[str], frozen=True):
-    """Expect the workers that have finished to join again. Return the names of the dead ones, for a message."""
+class EndEpoch(Operation[bool], frozen=True):
+    """End the epoch if it is over, or raise if workers have died; see `AccumulatorState.end_epoch`."""
 
     mutates = True
     is_idempotent = False
 
-    def run(self, state: AccumulatorState, handle: Handle) -> str:
+    def run(self, state: AccumulatorState, handle: Handle) -> bool:
         return state.end_epoch(handle)
+
+
+class ExpectRestart(Operation[None], frozen=True):
+    """Let the epoch wait for a worker that has failed, or for all dead workers if `worker` is None."""
+
+    worker: Worker | None
+
+    def run(self, state: AccumulatorState, handle: Handle) -> None:
+        state.expect_restart(handle, self.worker)
+
+
+class HasFinished(Operation[bool], frozen=True):
+    """Whether a worker has finished the current epoch."""
+
+    worker: Worker
+
+    def run(self, state: AccumulatorState, handle: Handle) -> bool:
+        return state.has_finished(self.worker)
 
 
 class Publish(Operation[int], frozen=True):
@@ -217,9 +235,15 @@ class RollBack(Operation[None], frozen=True):
     step: Step
     positions: tuple[tuple[Worker, Annotated[int, Meta(ge=0, le=MAX_STEP)]], ...] | None = None
     """The positions of all workers at that step. None only takes back the dropped gradients."""
+    num_workers: Count | None = None
+    """The number of workers that `positions` are for, if it is known."""
+    is_dry_run: bool = False
+    """Whether only to check that the request can be sent."""
 
     def run(self, state: AccumulatorState, handle: Handle) -> None:
-        state.roll_back(handle, self.step, None if self.positions is None else dict(self.positions))
+        if not self.is_dry_run:
+            state.note_num_workers(self.num_workers)
+            state.roll_back(handle, self.step, None if self.positions is None else dict(self.positions))
 
 
 class ObserveArrivals(Operation[None], frozen=True):

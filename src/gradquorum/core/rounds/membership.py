@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import itertools
 from collections import OrderedDict
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from gradquorum.core.errors import InvalidArgumentError, UnavailableError, one_line
@@ -19,6 +19,8 @@ Worker = int | str
 
 NUM_NAMED = 5
 """The most workers that a message names."""
+UNDONE = "finished before its gradients were dropped"
+"""The reason why a worker counts as dead although it has finished."""
 _MAX_NAME_CHARACTERS = 80
 _MAX_REASON_CHARACTERS = 160
 
@@ -62,6 +64,14 @@ class Membership:
 
         Workers may run several epochs without waiting for the chief, who must then not wait for them to come back.
         """
+        self._restarting: dict[Worker, None] = {}
+        """The workers whose death the chief knows. An epoch waits for them to join again, instead of raising again."""
+        self._repeats: dict[Worker, int | None] = {}
+        """Where each worker finished an interrupted epoch, or None until it has.
+
+        The chief may restart all workers, and not only the dead. One that then finishes at the same position has
+        repeated that epoch. If it counted for the next one, that could end before the worker has joined.
+        """
         self.num_live = 0
         self.num_left = 0
         """The number of workers that have left. While it is 0, every valid quorum can be reached."""
@@ -69,7 +79,7 @@ class Membership:
         """A counter that increases with every change."""
         self._reasons: OrderedDict[Worker, str] = OrderedDict()
         """The reason why each worker left, if a reason was given, as one short line."""
-        self._expected = expected_workers
+        self.expected = expected_workers
         self._max_per_worker = max_per_worker
         self._max_quorum = (
             None if expected_workers is None or max_per_worker is None else expected_workers * max_per_worker
@@ -82,12 +92,31 @@ class Membership:
         if self._reasons:
             self._reasons.pop(worker, None)
 
-    def leave(self, worker: Worker, has_finished: bool, why: str | None, log: Log, deferred: Log) -> None:
+    def leave(self, worker: Worker, finished_at: int | None, why: str | None, log: Log, deferred: Log) -> None:
+        """Record that a worker has finished at a position, or has died if that is None."""
         if worker in self._live:
-            if self._live[worker]:  # A worker that has finished stays so, however its process ends.
-                self._set(worker, False, log, deferred, self.finishes.get(worker, 0) + 1 if has_finished else 0)
             if why is not None:
                 self._reasons[worker] = one_line(why, _MAX_REASON_CHARACTERS)
+            if not self._live[worker]:  # A worker that has finished stays so, however its process ends.
+                return
+            if finished_at is None:
+                self._set(worker, False, log, deferred)
+            else:
+                self._finish(worker, finished_at, log, deferred)
+
+    def _finish(self, worker: Worker, position: int, log: Log, deferred: Log) -> None:
+        is_repeat = False
+        if worker in self._repeats and self._repeats[worker] is None:
+            self._repeats[worker] = position
+        elif position:  # At 0, the worker has no batches at all, or the chief has given them up.
+            is_repeat = self._repeats.pop(worker, None) == position
+        if not is_repeat:
+            self._set(worker, False, log, deferred, self.finishes.get(worker, 0) + 1)
+        elif worker in self.finishes:
+            self._set(worker, False, log, deferred, self.finishes[worker])
+        else:  # The repeated epoch has ended meanwhile, so the worker has yet to join the current one.
+            others = {other: is_live for other, is_live in self.all.items() if other != worker}
+            self.replace(others, self.finishes, log, deferred)
 
     def _set(self, worker: Worker, is_live: bool, log: Log, deferred: Log, num_finishes: int = 0) -> None:
         # Commit.
@@ -102,6 +131,8 @@ class Membership:
         if worker in source:
             del source[worker]
         destination[worker] = None
+        if (is_live or num_finishes) and worker in self._restarting:
+            del self._restarting[worker]
         if is_live:
             if worker in self._dead:
                 del self._dead[worker]
@@ -111,6 +142,8 @@ class Membership:
             self._dead[worker] = None
             if worker in self.finishes:
                 del self.finishes[worker]
+            if worker in self._repeats:
+                self._repeats[worker] = None
         if log.num_from_departed is not None and worker in log.by_worker:
             log.num_from_departed -= change * log.by_worker[worker]
         if deferred.num_from_departed is not None and worker in deferred.by_worker:
@@ -121,18 +154,45 @@ class Membership:
         for worker in workers:
             if worker in self.finishes and not self._live[worker]:
                 self._set(worker, False, log, deferred)
-                self._reasons[worker] = "finished before its gradients were dropped"
+                self._reasons[worker] = UNDONE
 
-    def end_epoch(self, log: Log, deferred: Log) -> Sample:
-        """Expect the workers that have finished to join again. Return those that have died instead."""
+    def end_epoch(self, log: Log, deferred: Log) -> bool:
+        """End the epoch if every worker has finished and no gradient is left. Return whether it has ended.
+
+        The next epoch waits for the workers to join again.
+        """
+        if self._dead or self.max_gradients(log) != 0 or deferred.contributions:
+            return False
         finishes = {worker: count - 1 for worker, count in self.finishes.copy().items() if count > 1}
-        workers = self.all
-        for worker in self.finishes.keys() - finishes.keys():
-            if not workers[worker]:
-                del workers[worker]
-        self.replace(workers, finishes, log, deferred)
-        dead = _first(NUM_NAMED, self._dead, without=())
-        return Sample({worker: self._reasons.get(worker) for worker in dead}, len(self._dead))
+        self.replace(dict.fromkeys(finishes, False), finishes, log, deferred)
+        return True
+
+    @property
+    def newly_dead(self) -> list[Worker]:
+        """The workers that have died, except for those that `expect_restarts` was given."""
+        return [worker for worker in self._dead.copy() if worker not in self._restarting]
+
+    def death_error(self, dead: Sequence[Worker]) -> UnavailableError:
+        """Return the error of an epoch that cannot end without the batches of these workers."""
+        sample = Sample({worker: self._reasons.get(worker) for worker in dead[:NUM_NAMED]}, len(dead))
+        return UnavailableError(
+            f"epoch: expected every worker to finish, but these have died: {sample.describe()}. No batch is lost. "
+            "Restart the workers in this error's `left`, and loop again to go on with the same epoch. To give up a "
+            "worker's remaining batches instead, first call sync.worker(number).leave()",
+            live=self.num_live,
+            left=sort_workers(dead),
+        )
+
+    def expect_restarts(
+        self, dead: Iterable[Worker], repeating: Iterable[Worker], positions: Mapping[Worker, int]
+    ) -> None:
+        """Let the epoch wait for the `dead` workers, and allow each worker in `repeating` to run it once more."""
+        self._repeats |= {worker: positions.get(worker) if worker in self.finishes else None for worker in repeating}
+        self._restarting |= dict.fromkeys(dead)
+
+    def awaits_restarts(self, quorum: Quorum) -> bool:
+        """Return whether a quorum is part of an epoch that waits for its dead workers, and so must not fail."""
+        return isinstance(quorum, LiveQuorum) and quorum.drains and bool(self._dead) and not self.newly_dead
 
     def replace(self, workers: dict[Worker, bool], finishes: Mapping[Worker, int], log: Log, deferred: Log) -> None:
         """Replace all workers. `workers` maps each new worker to whether it is live."""
@@ -202,7 +262,7 @@ class Membership:
     @property
     def _num_awaited(self) -> int:
         """The number of expected workers that have not joined yet."""
-        return max((self._expected or 0) - len(self._live), 0)
+        return max((self.expected or 0) - len(self._live), 0)
 
     def _can_drain(self, quorum: LiveQuorum) -> bool:
         """Return whether a quorum is part of an epoch, and the workers that have not died would be enough for it."""
@@ -213,15 +273,13 @@ class Membership:
 
     def unreachable_error(self, quorum: Quorum, num_possible: int, num_arrived: int) -> UnavailableError:
         """Return the error of a take whose quorum the live workers cannot reach."""
-        is_epoch = isinstance(quorum, LiveQuorum) and quorum.drains
-        is_over = isinstance(quorum, LiveQuorum) and self._can_drain(quorum)
-        num_required = 0 if is_over else self.smallest_size(quorum)
+        num_required = self.smallest_size(quorum)
         return UnavailableError(
             f"take: {self.num_live} workers live, {num_required} gradients needed, but at most {num_possible} are "
             f"possible ({num_arrived} have arrived); left: {self.left().describe()}",
             live=self.num_live,
             needed=num_required,
-            left=sort_workers(self._dead if is_epoch else self._departed),  # A finished worker needs no restart.
+            left=sort_workers(self._departed),
         )
 
     def max_gradients(self, log: Log) -> int | None:
@@ -233,7 +291,7 @@ class Membership:
             None if there is no bound: an expected worker has not joined yet, or `expected_workers` or `max_per_worker`
                 is not set.
         """
-        if self._max_per_worker is None or self._expected is None or len(self._live) < self._expected:
+        if self._max_per_worker is None or self.expected is None or len(self._live) < self.expected:
             return None
         return self._max_per_worker * self.num_live + self._num_from_departed(log)
 

@@ -22,7 +22,7 @@ class LiveQuorum(NamedTuple):
     drains: bool = False
     """Whether the take is part of an epoch. `fixed` then shrinks as workers finish, so that no gradient is left.
 
-    Once the epoch is over, the take raises an `UnavailableError` whose `needed` is 0.
+    Once no round can be completed, the take raises, and `AccumulatorState.end_epoch` decides what that means.
     """
 
     def __str__(self) -> str:

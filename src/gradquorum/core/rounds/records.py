@@ -74,8 +74,8 @@ CONTRIBUTION_BYTES = 1 << 10
 """The approximate memory that a log entry needs for Python and C++ objects, in addition to its rows."""
 
 
-Start = tuple[int, int]
-"""What a worker begins a step with: the published step, and the worker's position."""
+Start = tuple[int, int | None]
+"""What a worker begins a step with: the published step, and the worker's position if the program may read it."""
 Span = tuple[int, int]
 """The position of a worker's first gradient in a list, and its position after the last one."""
 

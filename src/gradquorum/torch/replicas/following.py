@@ -1,7 +1,7 @@
 """Detects a worker whose model does not follow the chief's updates.
 
-Only gradients travel from a worker to the chief. A worker process whose parameters are a private copy, as after a fork
-without ``share_memory()``, would compute every gradient from the initial values.
+Only gradients travel from a worker to the chief. A worker whose parameters are a private copy, as after a `deepcopy` or
+a fork without ``share_memory()``, would compute every gradient from the initial values.
 """
 
 from __future__ import annotations
@@ -18,8 +18,10 @@ from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.system.mappings import is_in_shared_mapping
 from gradquorum.torch import _compat
 
-MAX_UNCHANGED_STEPS = 20
-"""The number of steps in which a worker's private parameters may all stay the same."""
+MAX_UNCHANGED_STEPS = 1000
+"""The number of steps in which a worker's private parameters may all stay the same. It may refresh them that seldom."""
+_MIN_STEPS = 20
+"""After this many steps without a change, the worker's end raises too."""
 
 
 class _Sample:
@@ -37,10 +39,12 @@ class _Sample:
         parameter = self.parameter()
         return parameter is None or _marks_of(parameter) != self._marks
 
-    def is_frozen(self) -> bool:
-        """Return whether the parameter has kept its values, in memory that no other process can write."""
+    def is_frozen(self, has_chief_here: bool) -> bool:
+        """Return whether the parameter has kept its values, in memory that the chief cannot write."""
         parameter = self.parameter()
         if parameter is None or not torch.equal(_rows_of(parameter)[self._row], self._values):
+            return False
+        if has_chief_here and _compat.num_users(parameter) > 1:  # The chief may not be updating yet.
             return False
         return not is_in_shared_mapping(parameter.data_ptr())
 
@@ -55,21 +59,29 @@ class _Probe:
             self._samples = [_Sample(one, one.grad) for one in parameters if _has_values(one.grad)]
 
     def check(self, worker: LoopWorker) -> bool:
-        """Return whether the probe must go on, or raise if the parameters are frozen."""
+        """Return whether the probe must go on, or raise if the parameters have been frozen for too long."""
         if not self._samples or any(sample.is_marked() for sample in self._samples):
             return False
         self._num_steps += worker.step != self._step
         self._step = worker.step
-        if self._num_steps < MAX_UNCHANGED_STEPS:
-            return True
-        # A thread may share its memory with a chief that is not updating yet.
-        if not worker._has_chief_here() and all(sample.is_frozen() for sample in self._samples):
+        if self._num_steps >= MAX_UNCHANGED_STEPS:
+            self.raise_if_frozen(worker)
+            return False
+        return self._num_steps != _MIN_STEPS or self._is_frozen(worker)
+
+    def _is_frozen(self, worker: LoopWorker) -> bool:
+        is_here = worker._has_chief_here()
+        return all(not sample.is_marked() and sample.is_frozen(is_here) for sample in self._samples)
+
+    def raise_if_frozen(self, worker: LoopWorker) -> None:
+        """Raise if enough steps have shown that the parameters do not follow the chief."""
+        if self._num_steps >= _MIN_STEPS and self._is_frozen(worker):
             raise InvalidArgumentError(
                 "grad: expected parameters that follow the chief's updates, but this worker's are not shared, and "
-                f"{MAX_UNCHANGED_STEPS} steps have changed none of them. Call model.share_memory() before you start "
-                "the workers, or use make_replica. If they are meant to stay fixed that long, pass each one's .grad"
+                f"{self._num_steps} steps have changed none of them. For processes, call model.share_memory() before "
+                "you start them. For threads, set each parameter's .data to that of the chief's parameter. If they are "
+                "meant to stay fixed that long, pass each one's .grad"
             )
-        return False
 
 
 _probes: weakref.WeakKeyDictionary[LoopWorker, _Probe | None] = weakref.WeakKeyDictionary()
@@ -85,8 +97,10 @@ def check_follows_chief(receiver: object, given: Iterable[object]) -> None:
         probe = _probes[worker]
     except KeyError:
         probe = _probes[worker] = _Probe([one for one in given if isinstance(one, torch.nn.Parameter)], worker.step)
+        worker._set_final_check(probe.raise_if_frozen)
     if probe is not None and not probe.check(worker):
         _probes[worker] = None
+        worker._set_final_check(None)
 
 
 def _marks_of(parameter: torch.Tensor) -> tuple[type, int, int]:

@@ -221,11 +221,11 @@ class ActorClient(AbstractClient):
         # Wrap the reference in a list, or Ray would wait for its result.
         self._session.ask(self._session.coordinator.watch_worker, self._number, worker, [call])
 
-    def leave(self, worker: int | str, has_finished: bool) -> None:
-        if _moved_off_io_thread(lambda: self.leave(worker, has_finished)):
+    def leave(self, worker: int | str, finished_at: int | None) -> None:
+        if _moved_off_io_thread(lambda: self.leave(worker, finished_at)):
             return
         with contextlib.suppress(UnavailableError, ClosedError):  # Either error means that the worker already left.
-            self._session.leave(worker, has_finished)
+            self._session.leave(worker, finished_at)
 
     def state(self) -> dict[str, NDArray[Any]]:
         self._taker.reclaim()

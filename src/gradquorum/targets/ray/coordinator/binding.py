@@ -35,7 +35,7 @@ class Binding:
         """Whether the accumulator's tables are missing, or the shards have different versions of them."""
         return self.status.is_bound and self.status.version is None
 
-    def announce(self, step: int, position: int = 0) -> Published:
+    def announce(self, step: int, position: int | None = 0) -> Published:
         """Return the reply that tells a caller of a step. Its lookups then wait for the latest update."""
         return Published(step, self.stamp, position)
 
@@ -68,6 +68,7 @@ class Binding:
         self.stamp, self.first_serial, self._is_new = (incarnation, 0), 0, False
         if self.status.is_bound:
             state.bind_parameters(own_handle)
+            state.note_num_workers(self.status.num_workers)
         if (version := self.status.version) is not None:
             # A restored accumulator may hold complete rounds that have not updated the tables yet. The tables should be
             # at the step of the oldest such round, or at the accumulator's step if there is no such round.
@@ -83,6 +84,7 @@ class Binding:
             return False
         self._is_new = False
         state.bind_parameters(own_handle)
+        state.note_num_workers(self.status.num_workers)
         if version.is_from_initializer:  # The tables were initialized, not loaded from a checkpoint.
             state.publish(own_handle, version.step)
         else:

@@ -179,8 +179,11 @@ class CommittedState:
         self._step = min((taken.step for taken in snapshot.undelivered), default=snapshot.step)
         self._published, self._is_live = snapshot.published_step, snapshot.workers
         detached = [one for taken in snapshot.undelivered for one in taken.contributions]
-        self._positions = snapshot.positions | positions_before([*detached, *snapshot.log, *snapshot.deferred])
-        self._finishes = snapshot.finishes
+        undone = positions_before([*detached, *snapshot.log, *snapshot.deferred])
+        self._positions, self._finishes = snapshot.positions | undone, snapshot.finishes
+        for worker in undone:
+            if not self._is_live.get(worker):  # It cannot repeat its lost batches, so it will count as dead.
+                self._finishes.pop(worker, None)
         self.watermark.pop(self.incarnation, None)
         self.watermark[self.incarnation] = core.state.oldest_serial
         while len(self.watermark) > _MAX_WATERMARKS:

@@ -34,14 +34,15 @@ class Leases:
             if self._table.release(worker, session.token):
                 self._recovery.core.state.leave(worker)
 
-    def end(self, worker: Worker, why: str | None = None, *, has_finished: bool) -> None:
+    def end(self, worker: Worker, why: str | None = None, *, finished_at: int | None) -> None:
         """End all leases on a worker, and make it leave. `why` is the reason to show in error messages."""
         self._recovery.forget_worker(worker)
         self._table.revoke(worker)
-        self._recovery.core.state.leave(worker, why, has_finished=has_finished)
+        self._recovery.core.state.leave(worker, why, finished_at=finished_at)
 
     def watch(self, worker: Worker, call: Any) -> None:
         """Make a worker leave when a call ends. If the call fails, its error is recorded as the reason."""
+        self._recovery.watched.add(worker)
         watch = asyncio.ensure_future(self._leave_with(worker, call))
         self._watches.add(watch)
         watch.add_done_callback(self._watches.discard)
@@ -54,4 +55,4 @@ class Leases:
             cause = getattr(error, "cause", None) or error
             why = f"raised {type(cause).__name__}: {cause}"
         await self._recovery.ready()
-        self.end(worker, why, has_finished=why is None)
+        self.end(worker, why, finished_at=0 if why is None else None)

@@ -310,14 +310,14 @@ class ServerClient(AbstractClient):
     def join(self, worker: int | str) -> bool:
         return bool(self._call_for_int(m.Join(self._handle, to_worker(worker))))
 
-    def leave(self, worker: int | str, has_finished: bool) -> None:
+    def leave(self, worker: int | str, finished_at: int | None) -> None:
         # If the server runs in this process, our caller may be a finalizer that interrupted the server's code. Waiting
         # for a reply could then deadlock.
         if is_inside(self._session.path):
-            background.jobs.put(functools.partial(self.leave, worker, has_finished))
+            background.jobs.put(functools.partial(self.leave, worker, finished_at))
             return
         with contextlib.suppress(UnavailableError, ClosedError):  # After these errors, the worker counts as gone.
-            self._call_for_int(m.Leave(self._handle, to_worker(worker), has_finished))
+            self._call_for_int(m.Leave(self._handle, to_worker(worker), finished_at))
 
     def state(self) -> dict[str, NDArray[Any]]:
         self._check_open()

@@ -261,7 +261,8 @@ class Leave(Request, tag=17):
 
     handle: Size
     worker: Text
-    has_finished: bool
+    finished_at: Size | None
+    """The position that the worker has last seen, or None if it has died."""
 
 
 class Goodbye(Request, tag=16):
@@ -329,7 +330,7 @@ class ApplyReply(Reply, tag=35):
     """Buffers that this connection may write to again."""
     reclaimed: Ids
     """Buffers whose memory the server has released. The client must unmap them."""
-    start: tuple[Int64, Size] | None = None
+    start: tuple[Int64, Size | None] | None = None
     """After a hold, the step and the position at which the worker may begin, or None if the hold has ended early."""
 
 

@@ -334,11 +334,11 @@ class AccumulatorRegistry:
         with self._lock:
             return hosted.leases.acquire(worker, session)
 
-    def end_lease(self, hosted: HostedAccumulator, worker: Worker, session: object, has_finished: bool) -> None:
+    def end_lease(self, hosted: HostedAccumulator, worker: Worker, session: object, finished_at: int | None) -> None:
         """End a session's lease on a worker. After the last lease, the accumulator stops waiting for the worker."""
         with self._lock:
             if hosted.leases.release(worker, session):
-                hosted.state.leave(worker, has_finished=has_finished)
+                hosted.state.leave(worker, finished_at=finished_at)
 
     def all(self) -> list[HostedAccumulator]:
         """Return the accumulators, after closing the handles that were garbage-collected."""

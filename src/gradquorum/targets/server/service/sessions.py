@@ -91,18 +91,18 @@ class Session:
             self._leases.setdefault(hosted, set()).add(worker)
             return self._registry.lease(hosted, worker, self)
 
-    def leave(self, hosted: HostedAccumulator, worker: Worker, has_finished: bool) -> None:
+    def leave(self, hosted: HostedAccumulator, worker: Worker, finished_at: int | None) -> None:
         """Remove a worker from an accumulator's live workers, even if other sessions hold leases on it."""
         with self._lock:
             self._leases.get(hosted, set()).discard(worker)
-        self._registry.end_lease(hosted, worker, self, has_finished)
-        hosted.state.leave(worker, has_finished=has_finished)
+        self._registry.end_lease(hosted, worker, self, finished_at)
+        hosted.state.leave(worker, finished_at=finished_at)
 
     def end(self, *, end_leases: bool = True) -> None:
         """Close the handles and end the leases.
 
-        The workers of a client that exits cleanly have finished. If the client died, an accumulator that the user has
-        named stays open for later clients.
+        A worker that has not left counts as dead, because a client also exits cleanly after an exception. If the client
+        died, an accumulator that the user has named stays open for later clients.
 
         A server that is shutting down passes ``end_leases=False``, which keeps the leases. Ending them would make the
         server's checkpoints record that all workers have left.
@@ -120,7 +120,7 @@ class Session:
             else:
                 self._registry.close_for_dead_client(hosted, handle)
         for hosted, worker in leases if end_leases else ():
-            self._registry.end_lease(hosted, worker, self, self.orderly)
+            self._registry.end_lease(hosted, worker, self, None)
 
     def say_bye(self) -> None:
         """Tell the client that the server is shutting down cleanly."""
