@@ -40,6 +40,12 @@ def as_tensor(array: NDArray[Any] | torch.Tensor) -> torch.Tensor:
     return torch.from_numpy(array)
 
 
+def address_of(tensor: torch.Tensor) -> int:
+    """Return a tensor's address for our own use. `data_ptr` would flush a table, and end its deferred updates."""
+    with _compat.unguarded_if_possible():
+        return torch.Tensor.data_ptr(tensor)
+
+
 def as_array(tensor: torch.Tensor) -> NDArray[Any]:
     """Return an array that shares the memory of a plain, contiguous float32 or float64 tensor.
 

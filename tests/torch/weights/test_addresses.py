@@ -1,4 +1,4 @@
-"""A table whose storage or address the program has stays up to date. A glance at them keeps updates sparse."""
+"""A table whose storage or address the program has stays up to date. Saving it keeps updates sparse."""
 
 import copy
 import ctypes
@@ -22,7 +22,7 @@ def read_address(address):
 def compared_address(tensor):
     address = tensor.data_ptr()
     assert address != 0
-    return address
+    return ctypes.c_void_p(address)
 
 
 HANDLES = {
@@ -31,6 +31,8 @@ HANDLES = {
     "pointer": (lambda one: ctypes.c_void_p(one.data_ptr()), read_address),
     "compared_address": (compared_address, read_address),
 }
+if hasattr(torch.Tensor, "const_data_ptr"):
+    HANDLES["const_address"] = (lambda one: one.const_data_ptr(), read_address)
 
 
 @pytest.mark.parametrize("handle", HANDLES)
@@ -52,9 +54,7 @@ def test_kept_handle_reads_current_rows(compare, handle, of):
     assert ("its exp_avg" if of == "moment" else "data_ptr()") in " ".join(str(gqt.explain()).split())
 
 
-def test_address_still_reads_current_rows_after_a_save_and_a_collection(compare, monkeypatch):
-    monkeypatch.setattr("gradquorum.torch._compat.SAVE_LEAKS", True)
-
+def test_address_still_reads_current_rows_after_a_save_and_a_collection(compare):
     @compare
     def program(run):
         address = run.model.weight.data_ptr()
@@ -66,10 +66,30 @@ def test_address_still_reads_current_rows_after_a_save_and_a_collection(compare,
     assert "data_ptr()" in " ".join(str(gqt.explain()).split())
 
 
-def test_updates_are_deferred_again_once_the_storage_is_dropped(compare):
+def test_address_of_the_storage_reads_current_rows(compare):
     @compare
     def program(run):
-        storage = run.model.weight.untyped_storage()
+        run.train()
+        address = run.model.weight.untyped_storage().data_ptr()
+        run.train(defers=False)
+        return read_address(address)
+
+
+@pytest.mark.parametrize("handle", HANDLES)
+def test_handle_of_a_gradient_outlives_zeroing(handle):
+    take, read = HANDLES[handle]
+    table = gqt.sparsify(torch.nn.Embedding(1024, 2, dtype=torch.float64), min_numel=1)
+    table(torch.tensor([0])).sum().backward()
+    kept = take(table.weight.grad)
+    table.zero_grad(set_to_none=False)
+    table(torch.tensor([1])).sum().backward()
+    assert read(kept).nonzero().ravel().tolist() == [2, 3]
+
+
+def test_updates_are_deferred_again_once_a_savers_storage_is_dropped(compare):
+    @compare
+    def program(run):
+        storage = run.model.state_dict()["weight"].untyped_storage()
         run.train(defers=False)
         del storage
         run.train()
@@ -82,10 +102,9 @@ def save_with_safetensors(model, kept):
 
 
 GLANCES = {
-    "tied": lambda model, kept: model.weight.data_ptr() == model.weight.data_ptr(),
-    "differs": lambda model, kept: kept["weight"].data_ptr() != model.weight.data_ptr(),
-    "counted": lambda model, kept: sum({one.data_ptr(): one.numel() for one in model.parameters()}.values()),
-    "size": lambda model, kept: model.weight.untyped_storage().nbytes(),
+    "tied": lambda model, kept: kept["weight"].data_ptr() == model.state_dict()["weight"].data_ptr(),
+    "size": lambda model, kept: kept["weight"].untyped_storage().nbytes(),
+    "probe": lambda model, kept: hasattr(model.weight, "__cuda_array_interface__"),
     "save": lambda model, kept: torch.save((model, kept), io.BytesIO()),
     "deepcopy": lambda model, kept: copy.deepcopy((model, kept)),
     "stack": lambda model, kept: gqt.StackedEmbedding.from_tables([model]),
@@ -104,12 +123,30 @@ def test_glance_keeps_updates_sparse(compare, glance):
         return run.model.weight
 
 
-def test_address_acts_as_a_number_and_disable_restores_the_method():
-    weight = torch.nn.Parameter(torch.zeros(1 << 15, 1))
-    plain = weight.data_ptr()
+def test_checkpoints_keep_updates_sparse(compare, tmp_path):
+    @compare
+    def program(run):
+        for _ in range(2):
+            gqt.save_checkpoint(tmp_path, run.model, run.optimizer)
+            with run.model.register_load_state_dict_post_hook(lambda *_: None):  # This makes the load keep a backup.
+                gqt.load_checkpoint(tmp_path, run.model, run.optimizer)
+            run.train()
+        return run.model.weight
+
+
+def test_savers_address_acts_as_a_number(compare):
+    @compare
+    def program(run):
+        kept = run.model.state_dict()
+        run.train()
+        address = kept["weight"].data_ptr()
+        assert type(pickle.loads(pickle.dumps(address))) is int and repr(address) == repr(int(address))
+        run.train(defers=False)
+        return read_address(address)
+
+
+def test_disable_restores_the_methods():
+    before = dict(vars(torch.nn.Parameter))
     with gqt.enable(quiet=True):
-        address = weight.data_ptr()
-        assert address == plain and plain == address and address in {plain} and address != plain + 1
-        assert repr(address) == repr(plain)
-        assert type(pickle.loads(pickle.dumps(address))) is int
-    assert "data_ptr" not in vars(torch.nn.Parameter)
+        assert "data_ptr" in vars(torch.nn.Parameter)
+    assert vars(torch.nn.Parameter).keys() == before.keys()

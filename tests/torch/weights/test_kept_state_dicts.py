@@ -1,7 +1,6 @@
 """A kept `state_dict` follows the weights as in plain PyTorch, and updates stay sparse."""
 
 import copy
-import gc
 import io
 import pickle
 import threading
@@ -13,6 +12,7 @@ import pytest
 torch = pytest.importorskip("torch")
 gqt = pytest.importorskip("gradquorum.torch")
 programs = pytest.importorskip("tests.torch.weights.programs")
+memory_of = pytest.importorskip("gradquorum.torch.weights.base").memory_of
 
 
 class Training:
@@ -84,22 +84,6 @@ def test_checkpoint_of_each_epoch_costs_one_full_update(compare, evaluates):
     assert [table.num_quick_steps for table in gqt.explain().tables] == [196]
 
 
-def test_storage_that_the_program_holds_causes_only_one_full_collection(compare, monkeypatch):
-    monkeypatch.setattr("gradquorum.torch._compat.SAVE_LEAKS", True)
-    generations = []
-
-    @compare
-    def program(run):
-        kept = run.model.state_dict()
-        storage = kept["weight"].untyped_storage()
-        with monkeypatch.context() as patch:
-            patch.setattr(gc, "collect", generations.append)
-            run.train(8, defers=False)
-        return kept, storage.nbytes()
-
-    assert generations == [1, 2]
-
-
 def test_tensor_outlives_its_dict_and_keeps_its_attributes(compare):
     @compare
     def program(run):
@@ -157,7 +141,7 @@ def test_state_dict_that_outlives_its_model_keeps_no_moment_alive(compare):
     @compare
     def program(run):
         kept = run.keep()
-        moment = weakref.ref(run.optimizer.state[run.model.weight]["exp_avg"].untyped_storage())
+        moment = weakref.ref(memory_of(run.optimizer.state[run.model.weight]["exp_avg"]).untyped_storage())
         run.train()
         run.optimizer.param_groups.clear()
         del run.model, run.optimizer

@@ -18,7 +18,6 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.adagrad import Adagrad
 from torch.optim.adam import Adam
-from torch.optim.adamw import AdamW
 from torch.optim.sgd import SGD
 from torch.optim.sparse_adam import SparseAdam
 
@@ -29,7 +28,7 @@ from gradquorum.torch.automatic.closing import report_at_exit
 from gradquorum.torch.automatic.matrices import Matrices
 from gradquorum.torch.patches import SWAP_TENSORS, TO_DLPACK, Function, Patches
 from gradquorum.torch.report import ledger
-from gradquorum.torch.weights.addresses import parameter_address
+from gradquorum.torch.weights.addresses import watch_parameters
 from gradquorum.torch.weights.cuda_graphs import watch_cuda_graphs
 from gradquorum.torch.weights.state_dicts import save_and_track
 
@@ -75,10 +74,9 @@ class _Switch:
         # A table is a plain parameter before its first step and after an evaluation, which is when programs save it.
         if _compat.SAVE_METHOD in vars(torch.nn.Module):
             self._patches.wrap(torch.nn.Module, _compat.SAVE_METHOD, functools.partial(save_and_track, LARGE))
-        if defers and "data_ptr" not in vars(torch.nn.Parameter):
-            torch.nn.Parameter.data_ptr = _parameter_address  # type: ignore[method-assign, assignment]
-            self._patches.callback(delattr, torch.nn.Parameter, "data_ptr")
-        for kind in Adam, AdamW, Adagrad, SGD, SparseAdam:
+        if defers:
+            watch_parameters(self._patches, LARGE)
+        for kind in Adam, Adagrad, SGD, SparseAdam:  # AdamW inherits Adam's step.
             if not self._wrap_step(kind):
                 _logger.warning("torch.optim.%s is not sped up, because its step has been replaced", kind.__name__)
         for name in _ONLY_REPORTED:
@@ -101,8 +99,6 @@ class _Switch:
     def _wrap_step(self, kind: type[Optimizer]) -> bool:
         """Patch the `step` of an optimizer class. Return False if other code has already replaced it."""
         original = inspect.unwrap(kind.step)
-        if kind is AdamW and original is inspect.unwrap(Adam.step):  # AdamW inherits Adam's step since PyTorch 2.7.
-            return True
         is_pytorchs = original.__module__.startswith("torch.optim.")
         return is_pytorchs and self._patches.wrap_inside(kind.step, functools.partial(self._step, kind))
 
@@ -159,10 +155,6 @@ def _model_of(ddp: torch.nn.Module, /, module: object = None, *_: object, **__: 
     return module if isinstance(module, torch.nn.Module) else None
 
 
-def _parameter_address(parameter: torch.nn.Parameter) -> int:
-    return parameter_address(LARGE, parameter)
-
-
 def _may_be_table(parameter: torch.Tensor) -> bool:
     if torch.nn.parameter.is_lazy(parameter) or parameter.ndim != 2:
         return False
@@ -190,7 +182,8 @@ def enable(*, defer: bool = True, quiet: bool = False) -> AbstractContextManager
     * While a table is being trained, its weight and its gradient are tensor subclasses, so `type(weight)` changes.
       So does the type of its tensor in a `state_dict` that you keep during training.
     * `enable` notices ``weight.data_ptr()``, and then keeps that table up to date. An address can show out-of-date
-      rows if you took it before `enable`, or from another tensor or a storage that you have since dropped.
+      rows if you took it before `enable`, or from another tensor, such as ``weight.data``, or from the storage
+      of a table that is not yet being trained.
     * `enable` patches `to_dlpack` in the globals of every module, which covers imports. If you stored that function
       elsewhere before calling `enable`, it can export out-of-date rows.
     * `torch.compile`, TorchScript or `disable` can raise while another thread uses a table. A second thread can also

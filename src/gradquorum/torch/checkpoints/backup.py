@@ -24,6 +24,7 @@ from gradquorum.tables.trees import bytes_of, has_plain_values
 from gradquorum.targets.ray.client.store import ShardStore
 from gradquorum.torch.checkpoints import custom
 from gradquorum.torch.sharding.weight import ShardedTable
+from gradquorum.torch.tensors import address_of
 from gradquorum.torch.weights.base import MemberWeight
 from gradquorum.torch.weights.keyed import KeyedWeight
 from gradquorum.torch.weights.partial import PartialTensor
@@ -156,7 +157,7 @@ class _Backup:
                 pieces.append((rows[at], self._write(bytes_of(rows[at]))))
 
         def restore() -> None:
-            if (tensor.data_ptr(), tensor.shape) != (memory.data_ptr(), memory.shape):
+            if (address_of(tensor), tensor.shape) != (memory.data_ptr(), memory.shape):
                 tensor.data = memory
             for piece, read in pieces:
                 old = read()

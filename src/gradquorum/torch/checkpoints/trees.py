@@ -21,13 +21,13 @@ from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.tables import checkpoint
 from gradquorum.tables.trees import Decoder, Encoder, bytes_of, has_plain_values
 from gradquorum.torch.sharding.shard import FixedShard
-from gradquorum.torch.tensors import with_huge_pages
+from gradquorum.torch.tensors import address_of, with_huge_pages
 
 
 def _view_key(tensor: Tensor) -> object:
     """Return a key that is equal for two live tensors only if they are the same view of the same memory."""
     form = tensor.shape, tensor.stride(), tensor.dtype, tensor.is_conj(), tensor.is_neg()
-    return tensor.device, tensor.data_ptr(), form
+    return tensor.device, address_of(tensor) or tensor.data_ptr(), form  # A subclass may keep its memory elsewhere.
 
 
 def _is_same_view(tensor: Tensor, other: object) -> bool:

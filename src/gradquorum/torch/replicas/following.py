@@ -17,6 +17,7 @@ from gradquorum.api.receiver import current_worker
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.system.mappings import is_in_shared_mapping
 from gradquorum.torch import _compat
+from gradquorum.torch.tensors import address_of
 
 MAX_UNCHANGED_STEPS = 1000
 """The number of steps in which a worker's private parameters may all stay the same. It may refresh them that seldom."""
@@ -46,7 +47,7 @@ class _Sample:
             return False
         if has_chief_here and _compat.num_users(parameter) > 1:  # The chief may not be updating yet.
             return False
-        return not is_in_shared_mapping(parameter.data_ptr())
+        return not is_in_shared_mapping(address_of(parameter))
 
 
 class _Probe:
@@ -106,7 +107,7 @@ def check_follows_chief(receiver: object, given: Iterable[object]) -> None:
 def _marks_of(parameter: torch.Tensor) -> tuple[type, int, int]:
     if type(parameter) is not torch.nn.Parameter:  # It has become one of our tables, whose address we must not read.
         return type(parameter), 0, 0
-    return type(parameter), _compat.version_of(parameter), parameter.data_ptr()
+    return type(parameter), _compat.version_of(parameter), address_of(parameter)
 
 
 def _has_values(grad: torch.Tensor | None) -> TypeGuard[torch.Tensor]:

@@ -15,6 +15,7 @@ from torch.multiprocessing.reductions import reduce_tensor
 
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
+from gradquorum.torch.weights.addresses import ADDRESSES, STORAGES, give_out, is_handed_out
 from gradquorum.torch.weights.base import READ_MEMORY, TransparentTensorMeta, name_of, replaced, user_call_site
 from gradquorum.torch.weights.row_operations import (
     COMPARISONS,
@@ -221,8 +222,9 @@ class TableGradient(RowGradient, metaclass=TransparentTensorMeta):
 
     def _allows(self, call: Call, operands: Sequence[Self], of_other_rows: Tensor | None) -> bool:
         kind, content = call.kind, self.content
-        # Zeroing makes the gradient sparse again, unless another tensor shares the dense values.
-        if kind == "zero" and content.dense is not None and _compat.num_users(content.dense) == 1:
+        # Zeroing makes the gradient sparse again, unless the program can still read the dense values.
+        dense = content.dense
+        if kind == "zero" and dense is not None and _compat.num_users(dense) == 1 and not is_handed_out(dense):
             content.dense = None
         if not all(has_rows(one) and one.shape == self.shape and one.dtype is self.dtype for one in operands):
             return False
@@ -267,11 +269,13 @@ def _is_dense_like(thing: object, grad: Tensor) -> bool:
 
 
 def _on_dense(name: str) -> Callable[..., object]:
+    if name in ADDRESSES | STORAGES:
+        return lambda self: give_out(self.dense(), name)
     return lambda self, *args, **kwargs: getattr(self.dense(), name)(*args, **kwargs)
 
 
 # These methods bypass `__torch_dispatch__`, so forward them to the dense values.
-for _name in READ_MEMORY | {"data_ptr", "untyped_storage", "share_memory_", "__reduce_ex__", "__repr__"}:
+for _name in READ_MEMORY | ADDRESSES | STORAGES | {"share_memory_", "__reduce_ex__", "__repr__"}:
     setattr(TableGradient, _name, _on_dense(_name))
 
 

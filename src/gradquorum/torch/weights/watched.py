@@ -20,7 +20,7 @@ from torch.nn.functional import embedding, embedding_bag
 from gradquorum.torch import _compat
 from gradquorum.torch.kernels.choice import kernels_for, kernels_on
 from gradquorum.torch.kernels.interface import AbstractKernels
-from gradquorum.torch.weights.addresses import give_address
+from gradquorum.torch.weights.addresses import ADDRESSES, STORAGES, give_out
 from gradquorum.torch.weights.base import (
     NEED_NO_VALUES,
     READ_MEMORY,
@@ -29,6 +29,7 @@ from gradquorum.torch.weights.base import (
     memory_of,
     name_of,
     replaced,
+    written_by,
 )
 from gradquorum.torch.weights.deferred import DeferredUpdates, is_weight_of
 from gradquorum.torch.weights.reads import LOOKUP_COST, OPERATION_COST
@@ -135,7 +136,7 @@ class Watched(Tensor):
         if not self.is_cuda or self.requires_grad:
             return self.memory().requires_grad_(self.requires_grad).__cuda_array_interface__  # This raises.
         memory = self.flushed_memory("__cuda_array_interface__")
-        give_address(memory)
+        give_out(memory, "data_ptr")
         return memory.__cuda_array_interface__
 
     def detach(self) -> Tensor:
@@ -172,11 +173,16 @@ class Watched(Tensor):
                 return _alias(function, args[0])
             if name == "data=" and args[0] is args[1]:  # A no-op `Module.to` runs `weight.data = weight`.
                 return None
-            if name == "data_ptr":  # Savers such as safetensors read a `state_dict` through its addresses.
-                is_for_saving = any(one is args[0] for one, _ in tracked())
-                return give_address(args[0].flushed_memory(name), is_for_saving=is_for_saving)
+            if name in ADDRESSES or name in STORAGES:
+                # Savers such as safetensors read a `state_dict` through its addresses. The compiler reads no values.
+                is_for_saving = torch.compiler.is_compiling() or any(one is args[0] for one, _ in tracked())
+                return give_out(args[0].flushed_memory(name), name, is_for_saving=is_for_saving)
             if name not in _MAY_DO_NOTHING:
                 _prepare_full_access(name, (*args, *kwargs.values()))
+                # Autocast would miss the parts of an operation such as `einsum`. In this mode, PyTorch takes it apart
+                # only after `__torch_dispatch__`.
+                if torch.is_inference_mode_enabled() and written_by(name, args, kwargs) is None:
+                    args, kwargs = replaced(Watched, memory_of, (args, kwargs))
             if name in READ_MEMORY and isinstance(args[0], Watched):
                 return function(args[0].memory().requires_grad_(args[0].requires_grad), *args[1:], **kwargs)
             if all(kind is Tensor or issubclass(kind, Watched) for kind in types):
