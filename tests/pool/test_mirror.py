@@ -74,6 +74,14 @@ PROGRAMS = {  # Each defines `read()`, and `change(value)`.
     "computed name": (
         "class C: pass\nc = C(); c.w1 = [1]\ndef read(i=1): return getattr(c, f'w{i}')[0]\ndef change(v): c.w1[0] = v"
     ),
+    "name with a default": (
+        "class C: pass\nc = C(); c.w = [1]\nname = 'w'\n"
+        "def read(): return getattr(c, name, None)[0]\ndef change(v): c.w[0] = v"
+    ),
+    "read by a library": (
+        "import operator\nclass C: pass\nc = C(); c.w = [1]\nget = operator.attrgetter('w')\n"
+        "def read(): return get(c)[0]\ndef change(v): c.w[0] = v"
+    ),
     "slots": "class C: __slots__ = ('x',)\nc = C(); c.x = 1\ndef read(): return c.x\ndef change(v): c.x = v",
     "frozen slots": (
         "import dataclasses\n@dataclasses.dataclass(slots=True, frozen=True)\nclass C: x: list\n"
@@ -163,14 +171,9 @@ class Trainer:
         self.features = np.ones(1 << 20)
         self.options = {"scale": 1, "weights": np.ones(1 << 20)}
         self.vocabulary = {str(number): number for number in range(100_000)}
-        self.unused = np.ones(1 << 20)
-        self.history = []
 
     def loss(self):
         return self.temperature, self.options["scale"], self.features[0], self.vocabulary["7"]
-
-    def fit(self):
-        self.history.append(self.unused.sum())
 
 
 def test_changed_scalar_does_not_resend_the_large_values_beside_it(pool, sent):
@@ -180,7 +183,6 @@ def test_changed_scalar_does_not_resend_the_large_values_beside_it(pool, sent):
         if value == 4:  # Both workers have the job by now.
             sent.clear()
         trainer.temperature = trainer.options["scale"] = value
-        trainer.history.append(np.ones(10_000))
 
     check_follows(pool, trainer.loss, change, 8)
     assert sum(size > 2000 for size in sent) <= 1
@@ -247,7 +249,7 @@ def test_assigned_value_that_fails_to_unpickle_is_harmless_until_a_worker_uses_i
     check_follows(pool, lambda: state.value, lambda value: vars(state).update(value=value, broken=Unloadable()))
 
 
-def test_constant_is_read_once_per_step_and_only_if_the_code_mentions_it(pool, monkeypatch):
+def test_constant_is_read_once_per_step(pool, monkeypatch):
     trainer, sizes = Trainer(), []
     trainer.features = trainer.options["weights"]
     checksum = anatomy.checksum
@@ -281,7 +283,7 @@ def test_hash_of_references_shows_each_change_of_a_container(engine):
 
 def test_large_graph_of_objects_follows_with_few_nodes(pool):
     tree = [[types.SimpleNamespace(weight=1) for _ in range(100)] for _ in range(100)]
-    assert len(ChiefMirror(lambda: tree, "tree", anatomy.Anatomy(PLAIN), is_inline=False)._nodes) < 3000
+    assert len(ChiefMirror(lambda: tree, "tree", anatomy.Anatomy(PLAIN), is_inline=False).graph._nodes) < 3000
     check_follows(pool, lambda: tree[-1][-1].weight, lambda value: setattr(tree[-1][-1], "weight", value))
 
 
@@ -314,14 +316,11 @@ def test_log_file_that_the_body_opens_raises_in_a_worker_that_writes_to_it(pool,
             state.log = log
 
 
-def test_assigned_attribute_that_only_a_library_reads_raises(pool):
+def test_assigned_attribute_that_only_a_library_reads_follows(pool):
     trainer = Trainer()
     trainer.data = [1]
     read = functools.partial(collections.UserList.__getitem__, trainer, 0)
-    with pytest.raises(gq.InvalidArgumentError, match=r"data: the loop's body has assigned .* reads `.data`"):
-        for outputs in steps(pool, read):
-            assert outputs == [1, 1]
-            trainer.data = [2]
+    check_follows(pool, read, lambda value: setattr(trainer, "data", [value]))
 
 
 GENERATORS = {

@@ -117,7 +117,7 @@ def test_captured_global_rng_is_not_copied(pool, group):
 
 
 def test_workers_share_one_hash_seed_and_have_one_thread(pool):
-    step = next(pool.apply(lambda batch: ({}, (hash("id"), os.environ["OMP_NUM_THREADS"])), range(3)))
+    step = next(pool.apply(lambda batch: ({}, ("id".__hash__(), os.environ["OMP_NUM_THREADS"])), range(3)))
     expected = subprocess.check_output([sys.executable, "-c", "print(hash('id'))"], env={"PYTHONHASHSEED": "0"})
     assert set(step.outputs) == {(int(expected), "1")}
 

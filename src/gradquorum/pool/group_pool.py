@@ -21,10 +21,17 @@ from gradquorum.core.values.receipts import ApplyStatus
 from gradquorum.pool.loop import AbstractPool, AbstractWork, Chief, Steps
 from gradquorum.pool.mirror.anatomy import Anatomy
 from gradquorum.pool.mirror.chief import ChiefMirror
+from gradquorum.pool.mirror.graph import ObjectGraph
+from gradquorum.pool.mirror.guards import Guard
 from gradquorum.pool.mirror.worker import Layout, Place, WorkerMirror
 from gradquorum.pool.pickling import PLAIN, Call, Packer, reduce_global_generator, unpack
 from gradquorum.pool.worker import AbstractJob, Answer, Parcel, Task, seeded
 from gradquorum.targets.server.protocol.keys import known_key, remember_key
+
+_LOST_WRITE = (
+    "gradient_of updates {name}, but each worker has its own copy, so your process would miss the updates. Write "
+    "`return gradient, extra` in gradient_of, and update it in the loop's body: `for extra in step.outputs: ...`"
+)
 
 _logger = logging.getLogger("gradquorum")
 
@@ -131,8 +138,8 @@ class WorkerPool(AbstractPool):
             timeout: the time limit for each step, in seconds; None for no limit.
 
         Raises:
-            InvalidArgumentError: an argument is invalid or cannot be pickled, another loop is open, or the loop's body
-                did not consume the gradients.
+            InvalidArgumentError: an argument is invalid or cannot be pickled, another loop is open, `gradient_of` kept
+                a running total or hashed a string, or the loop's body did not consume the gradients.
             DeadlineExceededError: a step timed out.
             UnavailableError: three workers died while computing the same batch.
             Exception: any exception from `gradient_of`, with the worker's traceback as its cause.
@@ -231,7 +238,7 @@ class _Work(AbstractWork[PoolStep]):
         self._mirror = ChiefMirror(
             self._gradient_of, "gradient_of", self._anatomy, is_inline=self._is_inline, late_code=late_code
         )
-        layout = self._mirror.layout()
+        layout = self._mirror.graph.layout(is_inline=self._is_inline)
         if self._is_inline:  # There are no workers. Skip pickling, so that the parameters need not be shareable.
             self.job = Parcel(_Job(self._round.group, layout, is_inline=True))
             return
@@ -284,10 +291,24 @@ class _Job(AbstractJob):
     def receive(self, key: Place, content: bytes) -> None:
         self._mirror.receive(key, content)
 
-    def run(self, task: Task) -> Answer:
+    @functools.cached_property
+    def _guard(self) -> Guard:
+        graph = ObjectGraph(self._mirror.function, "gradient_of", Anatomy(PLAIN))
+        return Guard(graph, self._mirror.layout, _LOST_WRITE)
+
+    def _call(self, task: Task) -> object:
         [batch] = unpack(task.batch)
         with seeded(task, self._mirror.generators(), is_inline=self._is_inline):
-            returned = self._mirror.function(batch)
+            return self._mirror.function(batch)
+
+    def run(self, task: Task) -> Answer:
+        if self._is_inline:  # The function runs on the originals.
+            returned = self._call(task)
+        else:
+            self._guard.before_batch(task)
+            returned = self._call(task)
+            if suspects := self._guard.after_batch():
+                self._guard.check(suspects, functools.partial(self._call, task))
         gradient, output = returned if isinstance(returned, tuple) and len(returned) == 2 else (returned, None)
         if not isinstance(gradient, Mapping):
             raise InvalidArgumentError(

@@ -3,7 +3,6 @@
 import copy
 import pickle
 
-import numpy as np
 import pytest
 
 import gradquorum as gq
@@ -158,10 +157,9 @@ def test_captured_view_of_a_parameter_is_not_sent(pool, sent):
     assert max(sent) < 2000
 
 
-def test_chief_reads_a_constant_once_per_step_and_skips_what_no_code_mentions(pool, monkeypatch):
+def test_chief_reads_a_constant_once_per_step(pool, monkeypatch):
     model, sizes = Model(), []
     model.register_buffer("features", features := model.config.weights)
-    model.unmentioned = np.ones(1 << 20)
     checksum, begin = anatomy.checksum, Backward.begin
 
     def recording(work):

@@ -319,7 +319,7 @@ def test_state_that_is_slow_to_send_warns_once(caplog, monkeypatch, step_seconds
     ("kind", "step_seconds", "names"),
     [
         ("buffer", 0.02, ["features"]),
-        ("closure", 0.02, ["loss_of"]),
+        ("closure", 0.02, ["features"]),
         ("closure", 1, []),
         ("frozen", 0.02, []),
         ("mapped", 0.02, []),

@@ -32,19 +32,22 @@ def add_to_item(model, ids, loss):
 
 
 def add_and_keep_the_last(model, ids, loss):
-    model.kept += 1
+    model.kept += len(ids)
     model.last = ids * loss.detach()
 
 
 TOTALS = {
     "count in a buffer": (torch.tensor(0), lambda model, ids, loss: model.kept.add_(len(ids))),
-    "count in an attribute": (0, lambda model, ids, loss: setattr(model, "kept", model.kept + 1)),
+    "count in an attribute": (0, lambda model, ids, loss: setattr(model, "kept", model.kept + len(ids))),
     "uneven count": (7, lambda model, ids, loss: setattr(model, "kept", model.kept + int(ids[1]))),
     "float": (0.0, lambda model, ids, loss: setattr(model, "kept", model.kept + loss.item())),
     "float32": (torch.tensor(1000.0), lambda model, ids, loss: model.kept.add_(loss.item())),
     "histogram": (torch.zeros(160), lambda model, ids, loss: model.kept.add_(ids.bincount(minlength=160))),
     "array": (np.zeros(7, np.int32), lambda model, ids, loss: np.add.at(model.kept, ids.numpy() % 7, 1)),
     "dict": ({"loss": 0}, add_to_item),
+    "list of losses": ([], lambda model, ids, loss: model.kept.append(loss.item())),
+    "list of tensors": ([], lambda model, ids, loss: model.kept.append(loss.detach())),
+    "list in a dict": ({"loss": []}, lambda model, ids, loss: model.kept["loss"].append((1, loss.item()))),
     "beside an array": (0, add_and_keep_the_last),
 }
 
@@ -112,6 +115,12 @@ RIGHT = {
     "moving average": (torch.tensor(0.0), lambda model, ids, rows: model.kept.mul_(0.9999).add_(0.0001)),
     "mean with its count": (torch.zeros(4), keep_mean),
     "maximum": (0, lambda model, ids, rows: setattr(model, "kept", max(model.kept, int(ids.max())))),
+    "maximum that has stopped growing": (
+        torch.tensor(0.0),
+        lambda model, ids, rows: model.kept.clamp_(min=min(int(ids.max()), 19)),
+    ),
+    "step counter": (0, lambda model, ids, rows: setattr(model, "kept", model.kept + 1)),
+    "schedule by examples": (0, lambda model, ids, rows: setattr(model, "kept", model.kept + len(ids))),
     "assigned step": (0, lambda model, ids, rows: setattr(model, "kept", int(ids[0]) // 16 + 1)),
 }
 
@@ -138,11 +147,27 @@ def test_growing_state_that_is_no_total_trains_as_before(caplog, kind, num_worke
     assert not caplog.messages
 
 
-def test_growing_list_warns_once_because_it_may_be_a_memory_bank(caplog):
-    model = make_model([])
+def test_memory_bank_in_lists_gets_the_first_batch_of_each_step(caplog):
+    def loss_of(model, ids):
+        model.kept["rows"].append(model(ids).detach())
+        model.kept["ids"].extend(ids.tolist())
+        return model(ids).sum()
+
+    model = make_model({"rows": [], "ids": []})
     with gq.torch.WorkerPool(model, 0, batches_per_step=2) as pool:
-        list(pool.backward(lambda model, ids: model.kept.append(ids) or model(ids).sum(), BATCHES))
-    assert [message.split(",")[0] for message in caplog.messages] == ["loss_of appends to kept"]
+        list(pool.backward(loss_of, BATCHES))
+    assert (len(model.kept["rows"]), model.kept["ids"], caplog.messages) == (20, torch.cat(BATCHES[::2]).tolist(), [])
+
+
+def test_step_counter_that_only_later_affects_the_loss_counts_steps():
+    def loss_of(model, ids):
+        model.kept += 1
+        return model(ids).sum() * (model.kept > 8)
+
+    model = make_model(torch.tensor(0))
+    with gq.torch.WorkerPool(model, 0, batches_per_step=4) as pool:
+        list(pool.backward(loss_of, BATCHES))
+    assert model.kept == 10
 
 
 def test_metric_on_the_model_raises_if_it_would_miss_batches():

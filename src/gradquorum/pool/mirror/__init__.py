@@ -4,7 +4,9 @@ A job gives each worker a copy of the user's function, and of all that it refers
 what has changed, and sends only that. The workers change their copies in place, so references to them stay valid.
 
 * `anatomy.py` says what an object consists of.
-* `reach.py` finds the code that the function may run, and the names that this code mentions.
+* `reach.py` finds the code that the function may run.
 * `snapshots.py` detects that a value has changed.
-* `chief.py` numbers the mutable objects, and pickles their changes. `worker.py` finds the copies, and changes them.
+* `graph.py` numbers the mutable objects, and finds their changes.
+* `chief.py` pickles the changes. `worker.py` finds the copies, and changes them.
+* `guards.py` rejects what a worker cannot do in the chief's place, such as adding to a meter.
 """

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import abc
 import collections
 import contextlib
 import enum
@@ -11,7 +10,6 @@ import gc
 import io
 import operator
 import types
-import typing
 from collections.abc import Callable, Collection, Hashable, Iterator
 from typing import NamedTuple, cast
 
@@ -20,6 +18,7 @@ import numpy as np
 from gradquorum.core.engine.checksums import checksum
 from gradquorum.pool import generators
 from gradquorum.pool.installed import is_users
+from gradquorum.pool.language import is_constant_type
 from gradquorum.pool.pickling import ChiefOnly, Packer, PicklingRules, is_importable, is_resource
 from gradquorum.pool.unsent import Unsent
 from gradquorum.pool.variables import digest_of
@@ -51,6 +50,7 @@ _CONSTANT_TYPES = (
 _CONSTANT_PACKAGES = frozenset(
     [
         "gradquorum",
+        "annotationlib",
         "datetime",
         "decimal",
         "fractions",
@@ -111,6 +111,11 @@ def variable(owner: object, name: str) -> object:
     return object.__getattribute__(owner, name) if name in slots_of(type(owner)) else vars(owner)[name]
 
 
+def cell_of(function: types.FunctionType, name: str) -> types.CellType:
+    """Return the cell of a variable in a function's closure."""
+    return (function.__closure__ or ())[function.__code__.co_freevars.index(name)]
+
+
 def slots_of(cls: type) -> list[str]:
     """Return the names of a class's slots, including inherited ones."""
     with_slots = [vars(base) for base in cls.__mro__ if vars(base).get("__slots__")]
@@ -157,10 +162,6 @@ class Anatomy:
         rules: how the job pickles the user's variables. The objects in `rules.known` count as constants.
     """
 
-    plain_bases: frozenset[type] = frozenset({object, abc.ABC, cast(type, typing.Generic), cast(type, typing.Protocol)})
-    """The libraries' base classes whose code uses no attribute of a subclass, except those in `library_names`."""
-    library_names: frozenset[str] = frozenset()
-
     def __init__(self, rules: PicklingRules) -> None:
         self.rules = rules
         self._kinds: dict[type, Kind] = {}
@@ -200,7 +201,7 @@ class Anatomy:
             or str(cls.__module__).split(".")[0] in _CONSTANT_PACKAGES
         ):
             return Kind.CONSTANT
-        if is_resource(cls):
+        if is_resource(cls) or is_constant_type(cls):
             return Kind.CONSTANT
         return Kind.INSTANCE if _is_pickled_as_attributes(cls) else Kind.OPAQUE
 
@@ -227,7 +228,10 @@ class Anatomy:
                 return []
             keys = thing if isinstance(thing, dict) else range(len(thing))
             return [Link(operator.getitem, key) for key in keys if type(key) in SCALARS]
-        return [Link(getattr, name) for name in _wrapped_names(thing) if getattr(thing, name) is not None]
+        links = [Link(getattr, name) for name in _wrapped_names(thing) if getattr(thing, name) is not None]
+        if isinstance(thing, types.FunctionType) and is_users(thing):
+            links += [Link(cell_of, name) for name in thing.__code__.co_freevars]
+        return links
 
     # Arrays, generators and opaque objects
 
@@ -317,7 +321,7 @@ class Anatomy:
 def _wrapped_names(wrapper: object) -> tuple[str, ...]:
     """Return the attributes through which a function, a method or the like refers to other objects."""
     if isinstance(wrapper, types.FunctionType) and is_users(wrapper):
-        return "__closure__", "__defaults__", "__kwdefaults__", "__dict__"
+        return "__defaults__", "__kwdefaults__", "__dict__"
     for kind, names in _WRAPPED.items():
         if isinstance(wrapper, kind):
             return names

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import collections
-from collections.abc import Callable, Collection, Container, Sized
+from collections.abc import Collection, Container, Sized
 
 import numpy as np
 
@@ -80,13 +80,7 @@ class Snapshot:
     """
 
     def __init__(
-        self,
-        value: object,
-        anatomy: Anatomy,
-        borders: Container[int] = (),
-        is_read: Callable[[object, str], bool] = lambda owner, name: True,
-        *,
-        opens_value: bool = False,
+        self, value: object, anatomy: Anatomy, borders: Container[int] = (), *, opens_value: bool = False
     ) -> None:
         """Read a value in full.
 
@@ -94,7 +88,6 @@ class Snapshot:
             value: any object.
             anatomy: takes the objects apart.
             borders: the `id` of each object that counts only by its identity.
-            is_read: says whether to look inside an attribute of an instance.
             opens_value: whether to look inside `value` even if it is in `borders`.
         """
         self._anatomy = anatomy
@@ -111,7 +104,7 @@ class Snapshot:
         self._num_quick_items = 0
         self._mutable: set[int] = set()
         seen = {id(value)} if opens_value else set()
-        level = self._open(value, is_read) if opens_value else [value]
+        level = self._open(value) if opens_value else [value]
         while level:
             following: list[object] = []
             for thing in without_scalars(level):
@@ -121,19 +114,20 @@ class Snapshot:
                 if id(thing) in borders:
                     self.borders.add(id(thing))
                 else:
-                    following += self._open(thing, is_read)
+                    following += self._open(thing)
             level = following
         self._quick_items = Items(self._quick_containers, self._kept)
         self._slow_items = Items(self._slow_containers, self._kept)
         self._tiny_summary = self._tiny_arrays.summary()
         self.is_large = bool(self._slow_items or self._slow_summaries or self._tiny_summary)
 
-    def _open(self, thing: object, is_read: Callable[[object, str], bool]) -> Collection[object]:
+    def _open(self, thing: object) -> Collection[object]:
         """Record the state of one object, and return the objects that it refers to."""
         kind = self._anatomy.kind_of(thing)
         if kind is Kind.WRAPPER:
             return self._anatomy.wrapped(thing)
-        self._mutable.add(id(thing))
+        if kind is not Kind.CONSTANT:
+            self._mutable.add(id(thing))
         if kind is Kind.CONTAINER:
             items = items_in(thing)
             self._add_container(thing, items)
@@ -142,7 +136,7 @@ class Snapshot:
             attributes, containers = attributes_of(thing)
             for container in containers:
                 self._add_container(container, items_in(attributes))
-            return [value for name, value in attributes.items() if is_read(thing, name)]
+            return attributes.values()
         if kind in (Kind.ARRAY, Kind.GENERATOR, Kind.OPAQUE):
             self._add_summary(thing, kind)
         return ()

@@ -21,6 +21,8 @@ class _Absent(enum.Enum):
 
 ABSENT = _Absent.ABSENT
 """The value of a variable that does not exist."""
+HASHED = "gradquorum"
+"""Two processes that agree on the hash of this string agree on all."""
 
 
 class Place(NamedTuple):
@@ -44,15 +46,17 @@ class Layout(NamedTuple):
     """The names of the user's modules, by number. A worker may not have imported them all."""
     links: dict[int, list[tuple[Link, int]]]
     """For an object's number, the ways to the objects that it refers to, and their numbers."""
-    originals: Container[int]
+    originals: Container[int] = ()
     """If the worker runs inside the chief, the `id` of each numbered object. These need no changes."""
+    string_hash: int = hash(HASHED)
+    """The chief's hash of `HASHED`."""
 
 
 class WorkerMirror:
     """The copies of one job."""
 
     def __init__(self, layout: Layout, anatomy: Anatomy) -> None:
-        self._layout = layout
+        self.layout = layout
         self._anatomy = anatomy
         self._sent_generators: dict[Hashable, Sequence[Generator]] = {}
         """The random generators that arrived in each parcel."""
@@ -60,19 +64,19 @@ class WorkerMirror:
     @property
     def function(self) -> Callable[..., object]:
         """The copy of the user's function."""
-        return cast(list[Callable[..., object]], self._layout.roots[0])[0]
+        return cast(list[Callable[..., object]], self.layout.roots[0])[0]
 
     @functools.cached_property
     def _copies(self) -> dict[int, list[object]]:
         """The copies of each numbered object. They are found on first use, when the modules' variables are set."""
-        found = list(self._layout.roots.items())
-        found += [(number, sys.modules[name]) for number, name in self._layout.modules.items() if name in sys.modules]
+        found = list(self.layout.roots.items())
+        found += [(number, sys.modules[name]) for number, name in self.layout.modules.items() if name in sys.modules]
         copies: dict[int, list[object]] = {}
         for number, copy in found:  # The list grows as we iterate, so this is a breadth-first search.
             if any(copy is one for one in copies.setdefault(number, [])):
                 continue
             copies[number].append(copy)
-            for link, child in self._layout.links.get(number, ()):
+            for link, child in self.layout.links.get(number, ()):
                 # A copy lacks an attribute that its class's `__getstate__` has left out.
                 with contextlib.suppress(Exception):
                     found.append((child, link.follow(copy, link.key)))
@@ -109,7 +113,7 @@ class WorkerMirror:
             if place.variable is None:
                 raise
             value = Unsent(unpicklable(place.variable, error))
-        copies = [copy for copy in self._copies.get(place.number, ()) if id(copy) not in self._layout.originals]
+        copies = [copy for copy in self._copies.get(place.number, ()) if id(copy) not in self.layout.originals]
         for copy in copies:
             if place.variable is None:
                 self._anatomy.overwrite(copy, value)

@@ -17,6 +17,7 @@ from gradquorum.pool.mirror.anatomy import Anatomy, Kind
 from gradquorum.pool.pickling import PicklingRules
 from gradquorum.torch import _compat
 from gradquorum.torch.pool.pickling import bytes_of
+from gradquorum.torch.tensors import address_of
 from gradquorum.torch.weights.copies import is_expired, make_guard
 
 
@@ -42,9 +43,6 @@ def _version(tensor: Tensor) -> int | None:
 class TorchAnatomy(Anatomy):
     """Takes apart the objects of a PyTorch program."""
 
-    plain_bases = Anatomy.plain_bases | {nn.Module}
-    library_names = frozenset({"forward", *vars(nn.Module())})
-
     def _kind_of_type(self, cls: type) -> Kind:
         if issubclass(cls, Tensor):
             return Kind.ARRAY
@@ -66,7 +64,7 @@ class TorchAnatomy(Anatomy):
             return super().header(thing)
         # The version counter misses writes through `.data` and by `BatchNorm`, which only `summary` detects.
         if is_dense(thing):
-            return _version(thing), thing.shape, thing.dtype, thing.requires_grad, thing.data_ptr()
+            return _version(thing), thing.shape, thing.dtype, thing.requires_grad, address_of(thing)
         with _compat.unguarded():
             return _version(thing)
 
@@ -76,7 +74,7 @@ class TorchAnatomy(Anatomy):
         return bytes_of(array).data if array.is_contiguous() and not (array.is_conj() or array.is_neg()) else None
 
     def addresses_of(self, arrays: list[object]) -> object:
-        return [array.data_ptr() for array in arrays if type(array) is Tensor or type(array) is nn.Parameter]
+        return [address_of(array) for array in arrays if type(array) is Tensor or type(array) is nn.Parameter]
 
     def _bytes_of(self, array: object) -> NDArray[np.uint8]:
         if is_expired(array):  # It was a plain tensor when it was first read.
@@ -134,3 +132,14 @@ class PlainAnatomy(TorchAnatomy):
         if kind is Kind.CONTAINER or isinstance(thing, Tensor | np.ndarray | tuple) or is_record(thing):
             return kind
         return Kind.CONSTANT
+
+
+class GuardedAnatomy(TorchAnatomy):
+    """Takes PyTorch's own layers for constants, so that a teacher's `BatchNorm` may run in training mode."""
+
+    def kind_of(self, thing: object) -> Kind:
+        kind = super().kind_of(thing)
+        if kind is not Kind.INSTANCE or not isinstance(thing, nn.Module) or type(thing) is nn.Module:
+            return kind
+        is_layer = type(thing).__module__.startswith("torch.nn.") and next(thing.children(), None) is None
+        return Kind.CONSTANT if is_layer else kind

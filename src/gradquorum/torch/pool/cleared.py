@@ -5,12 +5,11 @@ from __future__ import annotations
 import logging
 import math
 import weakref
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from gradquorum.core.errors import InvalidArgumentError
 
@@ -46,14 +45,6 @@ class ClearedGradients:
         """Whether an optimizer has applied gradients in this step."""
         self._has_warned = False
         self._num_cleared = 0
-        # The hook must not keep the pool's parameters alive.
-        before_step = weakref.WeakMethod(self._before_step)
-
-        def hook(optimizer: Optimizer, args: Sequence[object], kwargs: Mapping[str, object]) -> None:
-            if (method := before_step()) is not None:
-                method(optimizer, any(map(callable, (*args[1:], *kwargs.values()))))
-
-        self.close = weakref.finalize(self, register_optimizer_step_pre_hook(hook).remove)
 
     def after_backward(self, parameters: Iterable[Tensor]) -> None:
         """Record the gradients that the pool has just assigned."""
@@ -61,7 +52,7 @@ class ClearedGradients:
         self._usable = set()
         self._is_applied = False
         if self._is_first_step or self._is_suspicious:
-            norms = {key: _norm_of_gradient(one) for key, one in self._pending.items()}
+            norms = {key: norm_of_gradient(one) for key, one in self._pending.items()}
             if all(map(math.isfinite, norms.values())):
                 self._usable = {key for key, norm in norms.items() if norm}
         self._is_first_step = False
@@ -70,13 +61,14 @@ class ClearedGradients:
         """Raise if the loop has ended, and its steps were cleared."""
         self._check_count(_MAX_CLEARED_AT_END)
 
-    def _before_step(self, optimizer: Optimizer, has_closure: bool) -> None:
+    def before_update(self, optimizer: Optimizer, has_closure: bool) -> None:
+        """Raise if the loop keeps clearing the gradients before its updates."""
         # A closure computes its gradients after this hook has run.
         if not has_closure and optimizer not in self._trained:
             ours = [one for group in optimizer.param_groups for one in group["params"] if id(one) in self._pending]
             if not ours:
                 return
-            if not any(map(_norm_of_gradient, ours)):
+            if not any(map(norm_of_gradient, ours)):
                 self._report_cleared(ours)
                 return
             self._trained.add(optimizer)
@@ -90,7 +82,7 @@ class ClearedGradients:
         if self._usable.isdisjoint(map(id, parameters)):
             return
         # Clearing only a part of the model is a way to freeze that part, so it never raises.
-        if not self._is_applied and not any(map(_norm_of_gradient, self._pending.values())):
+        if not self._is_applied and not any(map(norm_of_gradient, self._pending.values())):
             self._usable = set()  # Count the step once, even if it has several optimizers.
             self._num_cleared += 1
             self._check_count(_MAX_CLEARED)
@@ -107,7 +99,8 @@ class ClearedGradients:
             )
 
 
-def _norm_of_gradient(parameter: Tensor) -> float:
+def norm_of_gradient(parameter: Tensor) -> float:
+    """Return the norm of a parameter's gradient, or 0 if it has none."""
     gradient = parameter.grad
     if gradient is None:
         return 0.0

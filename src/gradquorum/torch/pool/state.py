@@ -18,6 +18,7 @@ import torch
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.pool.mirror.anatomy import SCALARS, Anatomy
 from gradquorum.pool.mirror.chief import ChiefMirror
+from gradquorum.pool.mirror.graph import ObjectGraph
 from gradquorum.pool.mirror.snapshots import Snapshot, is_same
 from gradquorum.pool.mirror.worker import ABSENT
 from gradquorum.torch import _compat
@@ -107,12 +108,24 @@ class ModelState(ABC):
         else:
             self._dict_of(key)[key[2]] = into if _overwrite(into, value) else value
 
+    def apply(self, changes: Mapping[Key, Change]) -> None:
+        """Make the changes that were found in a copy of the model."""
+        for key, (value, is_in_place) in changes.items():
+            self.set(key, value, self.get(key) if is_in_place else None)
+
     def accept(self, key: Key) -> None:
         """Record that the other process has an entry's current value, so that the next check reports no change."""
         if (value := self.get(key)) is ABSENT:
             self._seen.pop(key, None)
         else:
             self._seen[key] = _Seen(value, None if type(value) in SCALARS else self._snapshot(key, value) or None)
+
+    def attach_hooks(self, graph: ObjectGraph) -> None:
+        """Let a graph watch what the modules' hooks refer to."""
+        for module in self._modules:
+            for name, hooks in vars(module).items():
+                if name in _OF_EVERY_MODULE and name.endswith("_hooks") and hooks:
+                    graph.attach((id(module), name), module, name, name)
 
     def changes(self) -> dict[Key, Change]:
         """Return the entries that have changed. Each must be passed to `accept` before the next call."""
@@ -132,8 +145,8 @@ class ModelState(ABC):
         return changes
 
     @abstractmethod
-    def _snapshot(self, key: Key, value: object) -> Snapshot | None:
-        """Return a snapshot of an entry's value, or None if only its identity counts."""
+    def _snapshot(self, key: Key, value: object) -> Snapshot:
+        """Return a snapshot of an entry's value."""
 
     @abstractmethod
     def _has_changed(self, key: Key, seen: _Seen, snapshot: Snapshot) -> bool:
@@ -155,24 +168,18 @@ class ChiefState(ModelState):
         """The entries to send in the first step, because a worker finds their random generators only in a parcel."""
         for key, value in self._entries():
             self._seen[key] = seen = _Seen(value, None)
-            if type(value) in SCALARS or not self._is_read(key):
+            if type(value) in SCALARS:
                 continue
             is_whole = key[1] or isinstance(value, torch.Tensor | np.ndarray | list | set | collections.deque)
-            borders = () if is_whole else mirror.attach(key, self.module_of(key), key[2])
-            seen.snapshot = Snapshot(value, anatomy, borders, mirror.is_read) or None
+            borders = () if is_whole else mirror.graph.attach(key, self.module_of(key), key[2], self.name_of(key))
+            seen.snapshot = Snapshot(value, anatomy, borders) or None
             if seen.snapshot is not None and seen.snapshot.has_generator:
                 self._due.add(key)
-        for module in self._modules:
-            for name, hooks in vars(module).items():
-                if name in _OF_EVERY_MODULE and name.endswith("_hooks") and hooks:
-                    mirror.attach((id(module), name), module, name)
+        self.attach_hooks(mirror.graph)
 
-    def _is_read(self, key: Key) -> bool:
-        return key[1] or self._mirror.is_read(self.module_of(key), key[2])
-
-    def _snapshot(self, key: Key, value: object) -> Snapshot | None:
+    def _snapshot(self, key: Key, value: object) -> Snapshot:
         self._due.discard(key)
-        return Snapshot(value, self._anatomy, (), self._mirror.is_read) if self._is_read(key) else None
+        return Snapshot(value, self._anatomy)
 
     def _has_changed(self, key: Key, seen: _Seen, snapshot: Snapshot) -> bool:
         return key in self._due or self._mirror.has_changed(snapshot, lambda: self.name_of(key))
@@ -200,6 +207,17 @@ class WorkerState(ModelState):
         self.verifies_all = False
         for key, _ in self._entries():
             self.accept(key)
+
+    def attach_objects(self, graph: ObjectGraph) -> None:
+        """Let a graph watch the objects on the model, whose attributes do not go back to the chief."""
+        for key, value in self._entries():
+            if not (key[1] or isinstance(value, torch.Tensor | np.ndarray)):
+                graph.attach(key, self.module_of(key), key[2], self.name_of(key))
+        self.attach_hooks(graph)
+
+    def holds(self, thing: object) -> bool:
+        """Return whether an object is part of an entry, so that its changes go back to the chief."""
+        return any(seen.snapshot is not None and seen.snapshot.holds_any([id(thing)]) for seen in self._seen.values())
 
     def accept_holders(self, changed: Collection[int]) -> None:
         """Call `accept` for each entry that holds an object whose `id` is in `changed`."""

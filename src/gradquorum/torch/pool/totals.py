@@ -3,18 +3,20 @@
 A pool keeps only the changes of each step's first batch, so a running total would miss the other batches. But a value
 that grows may also be a moving average, a maximum, an assigned step number, or the position in a memory bank. Its
 values alone cannot tell, so the chief *rehearses* one step: it adds an offset to the growing value, computes the step,
-and discards the gradients. The value is a total if it keeps the whole offset, and no array, such as a memory bank,
-depends on it.
+and discards the gradients. The value is a total if it keeps the whole offset, grows, and nothing depends on
+it: no array, such as a memory bank, and for a single number not the loss.
+
+A value that grows by 1 counts steps, as under `DistributedDataParallel`. A list is a total if it collects numbers.
 """
 
 from __future__ import annotations
 
 import collections
 import copy
-import logging
 import math
 import sys
 from collections.abc import Iterable, Iterator, Mapping
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -22,21 +24,24 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.pool.mirror.snapshots import is_same
 from gradquorum.torch.pool.anatomy import is_record
 from gradquorum.torch.pool.state import Change, Key, ModelState
 
 _RISES = 2
 """Rehearse a value once it has grown in this many steps in a row."""
-_LIST_RISES = 8
-"""Warn of a list once it has grown in this many steps in a row."""
+_LIST_RISES = 4
+"""Reject a list once it has gained numbers in this many steps in a row."""
 _TOLERANCE = 2e-6
 """The share of the offset that rounding may change. A moving average with a decay of 0.99999 loses five times that."""
-_CURE = (
-    "To count all batches, write `return loss, values` in loss_of, and sum the values in the loop's body: "
-    "`for values in step.outputs: ...`"
-)
+CURE = "Write `return loss, extra` in loss_of, and update it in the loop's body: `for extra in step.outputs: ...`"
 
-_logger = logging.getLogger("gradquorum")
+
+class Rehearsal(NamedTuple):
+    """What the first batch of a rehearsed step has computed."""
+
+    changes: Mapping[Key, Change]
+    loss: float
 
 
 class Totals:
@@ -49,8 +54,8 @@ class Totals:
         """The number of elements of each value that awaits its rehearsal, by name."""
         self._shifted: Key | None = None
         self._offset = 0
-        self.rehearsed: Mapping[Key, Change] = {}
-        """The changes that the first batch made in the rehearsal of the current step."""
+        self.rehearsed: Rehearsal | None = None
+        """The rehearsal of the current step, unless it has failed."""
 
     @property
     def has_suspects(self) -> bool:
@@ -69,7 +74,7 @@ class Totals:
                 return key, _plus(value, self._offset)
         return None
 
-    def check(self, state: ModelState, changes: Mapping[Key, Change]) -> None:
+    def check(self, state: ModelState, changes: Mapping[Key, Change], loss: float) -> None:
         """Raise if `changes`, which a step's first batch made and `state` does not have yet, add to a running total."""
         shifted, self._shifted = self._shifted, None
         for key, change in changes.items():
@@ -77,41 +82,47 @@ class Totals:
             module = state.module_of(key)
             if _is_metric(module):
                 raise _total_error(name.rpartition(".")[0])
-            if key == shifted and self._is_total(key, state, changes):
+            if key == shifted and self._is_total(key, state, changes, loss):
                 self._suspects[name] = 0  # A loop that tries again must get the same error.
                 raise _total_error(name)
             if name not in self._decided and not _keeps_averages(module):
                 self._record(name, state.get(key), change.value)
 
     def _record(self, name: str, old: object, new: object) -> None:
-        """Count a rise, or else stop watching the value."""
-        self._rises[name] += 1
-        if isinstance(old, list) and isinstance(new, list) and len(new) > len(old):
-            if self._rises[name] == _LIST_RISES:
-                self._decided.add(name)
-                # A memory bank also grows until it is full, so the program may be right.
-                _logger.warning("loss_of appends to %s, which keeps only each step's first batch. %s", name, _CURE)
+        """Count a rise. Stop watching a number that falls."""
+        if _has_gained_a_number(_fields_or_self(old), _fields_or_self(new)):
+            self._rises[name] += 1
+            if self._rises[name] >= _LIST_RISES:
+                raise _total_error(name)
             return
         before = _amount(old)
         after = _amount(new)
-        if after is not None and before is None and self._rises[name] == 1:
-            return  # The batch has created the value.
-        if before is None or after is None or after <= before:
+        if before is None or after is None or math.isclose(after - before, 1):
+            self._rises[name] = 0
+        elif after <= before:
             self._decided.add(name)
-        elif self._rises[name] == _RISES:
-            self._decided.add(name)
-            self._suspects[name] = _size(new)
+        else:
+            self._rises[name] += 1
+            if self._rises[name] == _RISES:
+                self._decided.add(name)
+                self._suspects[name] = _size(new)
 
-    def _is_total(self, key: Key, state: ModelState, changes: Mapping[Key, Change]) -> bool:
-        """Return whether the rehearsal's offset survived in the entry `key`, and reached no other array."""
+    def _is_total(self, key: Key, state: ModelState, changes: Mapping[Key, Change], loss: float) -> bool:
+        """Return whether the entry `key` has grown and kept the rehearsal's offset, and nothing depends on it."""
+        value = changes[key].value
+        if self.rehearsed is None or _differs_by(value, state.get(key), 0):
+            return False
+        if _size(value) == 1 and not is_same(self.rehearsed.loss, loss):
+            return False
         offsets = {
             other: 0
             for other, change in changes.items()
             if _size(change.value) > 1 and not _keeps_averages(state.module_of(other))
         }
         offsets[key] = self._offset
+        rehearsed = self.rehearsed.changes
         return all(
-            one in self.rehearsed and _differs_by(self.rehearsed[one].value, changes[one].value, offset)
+            one in rehearsed and _differs_by(rehearsed[one].value, changes[one].value, offset)
             for one, offset in offsets.items()
         )
 
@@ -119,7 +130,7 @@ class Totals:
 def _total_error(name: str) -> InvalidArgumentError:
     return InvalidArgumentError(
         f"loss_of adds to {name}, a running total, but the pool keeps only the change made by the first batch of each "
-        f"step. {_CURE}. To count steps, add to it in the loop's body"
+        f"step. {CURE}"
     )
 
 
@@ -141,6 +152,17 @@ def _is_numeric(value: object) -> bool:
     if isinstance(value, np.ndarray | np.number):
         return value.dtype.kind in "iuf" and value.itemsize >= 4
     return type(value) is float or (type(value) is int and abs(value) < 2**63)
+
+
+def _has_gained_a_number(old: object, new: object) -> bool:
+    """Return whether a list has grown by one item of numbers, such as a loss. A memory bank gains rows instead."""
+    if isinstance(old, dict) and isinstance(new, dict):
+        return any(_has_gained_a_number(old.get(name), items) for name, items in new.items())
+    if not isinstance(old, list | collections.deque) or not isinstance(new, list | collections.deque):
+        return False
+    if len(new) != len(old) + 1 or getattr(new, "maxlen", None):  # A bounded window is a moving average.
+        return False
+    return {array.ndim for array in _arrays_in(new[-1])} == {0}
 
 
 def _fields_or_self(value: object) -> object:

@@ -3,22 +3,26 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
+import functools
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, cast
 
 import torch
 
 from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.pool.mirror.graph import ObjectGraph
+from gradquorum.pool.mirror.guards import Guard
 from gradquorum.pool.mirror.worker import Layout, Place, WorkerMirror
 from gradquorum.pool.pickling import Known, Packer, PicklingRules, unpack
 from gradquorum.pool.worker import AbstractJob, Answer, Task, seeded
 from gradquorum.torch import _compat
 from gradquorum.torch.nn.fuse import fuse_bag
-from gradquorum.torch.pool.anatomy import PlainAnatomy, TorchAnatomy
+from gradquorum.torch.pool.anatomy import GuardedAnatomy, PlainAnatomy, TorchAnatomy
 from gradquorum.torch.pool.captures import foreign_tensor, name_in
 from gradquorum.torch.pool.pickling import as_state, as_variable, by_value, has_graph
 from gradquorum.torch.pool.placement import AbstractLink, write_error
-from gradquorum.torch.pool.state import Change, WorkerState
+from gradquorum.torch.pool.state import Change, Key, WorkerState
+from gradquorum.torch.pool.totals import CURE
 
 SETTINGS = 0
 """The key of the `Settings` parcel. A buffer or attribute has a tuple key, and the link's parcels have string keys."""
@@ -27,6 +31,10 @@ LAST_STEP = 1
 
 In that step, the worker checks the model's buffers and attributes for changes more thoroughly than usual.
 """
+_LOST_WRITE = (
+    f"loss_of updates {{name}}, but each worker has its own copy, so your process would miss the updates. {CURE}. "
+    "If the loss needs this state, as with a memory bank, make it a buffer of the model"
+)
 
 
 class Settings(NamedTuple):
@@ -144,36 +152,61 @@ class Job(AbstractJob):
         with self._link.together(list(self._batches.values())):
             yield len(self._batches)
 
+    @functools.cached_property
+    def _guard(self) -> Guard:
+        """It is created on first use, when the modules' variables are set."""
+        anatomy = GuardedAnatomy(self.rules())
+        graph = ObjectGraph(self._mirror.function, "loss_of", anatomy, self._model.modules.values())
+        self._state.attach_objects(graph)
+        return Guard(graph, self._mirror.layout, _LOST_WRITE, self._state.holds)
+
     def run(self, task: Task) -> Answer:
-        parameters, before = self._model.parameters, self._identities()
-        batch = self._batches.pop(task.slot)
-        # `loss_of` must not write to parameters. `trace_writes` enables an extra, slow check for such writes.
-        # Such a write can crash a worker, and `is_suspect` means that a worker has already died on this task.
-        trace_writes = self._is_first or task.is_suspect or self._is_inline
-        seeding = seeded(task, self._mirror.generators(), is_inline=self._is_inline)
-        with self._link.computing(parameters, trace_writes), seeding:
-            loss, output = self._backward(batch, task.weight)
+        before = self._identities()
+        self._guard.before_batch(task)
+        loss, output, gradients = self._compute(self._batches.pop(task.slot), task)
         after = self._identities()
         if after != before:
             raise write_error(next(name for name in (*before, *after) if before.get(name) != after.get(name)))
         if self._is_first or any(one.grad is not None for one in self._others):
             self._check_leaves(loss)
             self._is_first = False
-        gradients = {name: one.grad for name, one in parameters.items() if one.grad is not None}
-        for name in gradients:
-            parameters[name].grad = None
-        report = self._link.submit(gradients, task)
-        gradients = {name: one.coalesce() if one.is_sparse else one for name, one in gradients.items()}
         changes = self._state.changes()
         self._state.verifies_all = False
         # The chief keeps only the changes that the step's first batch made to buffers and attributes.
-        kept = {key: _without_graph(change) for key, change in changes.items()} if task.slot == 0 else {}
+        packer = self._pack_state(changes if task.slot == 0 else {})
+        packer.add((loss.item(), output), "the output of loss_of", by_value)
+        if suspects := self._guard.after_batch():
+            self._guard.check(suspects, functools.partial(self._repeat, task, self._pack_state(changes).finish()))
+            changes |= self._state.changes()
+        report = self._link.submit(gradients, task)
+        gradients = {name: one.coalesce() if one.is_sparse else one for name, one in gradients.items()}
+        return Answer(packer.add((gradients, report), "the gradients", by_value).finish(), list(changes))
+
+    def _compute(self, batch: object, task: Task) -> tuple[torch.Tensor, object, dict[str, torch.Tensor]]:
+        """Return a batch's loss, its output and its gradients. The parameters are left without gradients."""
+        parameters = self._model.parameters
+        # `loss_of` must not write to parameters. `trace_writes` enables an extra, slow check for such writes.
+        # Such a write can crash a worker, and `is_suspect` means that a worker has already died on this task.
+        trace_writes = self._is_first or task.is_suspect or self._is_inline
+        seeding = seeded(task, self._mirror.generators(), is_inline=self._is_inline)
+        try:
+            with self._link.computing(parameters, trace_writes), seeding:
+                loss, output = self._backward(batch, task.weight)
+        finally:
+            gradients = {name: one.grad for name, one in parameters.items() if one.grad is not None}
+            for name in gradients:
+                parameters[name].grad = None
+        return loss, output, gradients
+
+    def _pack_state(self, changes: Mapping[Key, Change]) -> Packer:
+        detached = {key: _without_graph(change) for key, change in changes.items()}
         packer = Packer(self._known, stays_here=self._is_inline)
-        packer.add(kept, "the state that loss_of has left on the model", as_state)
-        return Answer(
-            packer.add((loss.item(), output, gradients, report), "the output of loss_of", by_value).finish(),
-            list(changes),
-        )
+        return packer.add(detached, "the state that loss_of has left on the model", as_state)
+
+    def _repeat(self, task: Task, state: bytes) -> None:
+        """Compute a batch again, after restoring the buffers and attributes that `_pack_state` has saved."""
+        self._state.apply(unpack(state, self._known)[0])
+        self._compute(unpack(task.batch)[0], task)
 
     def rules(self) -> PicklingRules:
         return PicklingRules(self._known, as_variable)
@@ -226,7 +259,7 @@ class Job(AbstractJob):
 def _address(parameter: torch.Tensor) -> int:
     # Bypass `__torch_function__`, or `data_ptr` would make a table apply the deferred updates of all its rows.
     with _compat.unguarded():
-        return parameter.data_ptr() if parameter.layout is torch.strided and parameter.numel() else 0
+        return torch.Tensor.data_ptr(parameter) if parameter.layout is torch.strided and parameter.numel() else 0
 
 
 def _without_graph(change: Change) -> Change:

@@ -200,13 +200,13 @@ class _Link(AbstractLink):
             self._lookahead = Lookahead({member: parameters[name] for name, member in self._members.items()})
         with self._lookahead.serving(self._batches):
             yield
-        del self._batches[0]
         for bundle in self._bundles.values():
             if (name := bundle.find_change()) is not None:
                 raise write_error(name)
 
     def submit(self, gradients: dict[str, Any], task: Task) -> list[str]:
         """Queue the tables' gradients for submission, and return the names of the tables that have a gradient."""
+        del self._batches[0]
         reached = [name for name in self._members if name in gradients]
         if self._group is not None:
             slices = {self._members[name]: as_slices(gradients.pop(name)) for name in reached}
