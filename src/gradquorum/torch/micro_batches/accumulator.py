@@ -24,7 +24,9 @@ from gradquorum.torch.micro_batches.handed_out import HandedOut
 from gradquorum.torch.micro_batches.loss_scale import LossScale
 from gradquorum.torch.modules import sparse_spec
 from gradquorum.torch.tensors import as_tensor, check_parameters, form_of, gradient_dtype, like_parameter
+from gradquorum.torch.weights.gradients import TableGradient, as_slices, has_rows
 from gradquorum.torch.weights.keyed import is_keyed
+from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
 GROWTH = 2.0
 """Compact when there are this many stored rows per unique id. The value is low, to save memory rather than time."""
@@ -143,6 +145,8 @@ class MicroBatchAccumulator:
         """`_taken` after in-place rescaling and clipping. It is kept so that a retried `flush` does not scale twice."""
         self._members: set[str] = set()
         """The members that have a gradient in any accumulated micro-batch."""
+        self._sparsified: set[int] = set()
+        """The indices of the sparsified tables. Their gradients look dense, but only their rows are accumulated."""
         self._handed_out = HandedOut()
         """Tracks the merged gradients that were put into `.grad`, to detect a forgotten `zero_grad`."""
         self._total_norm: float | None = None
@@ -251,10 +255,7 @@ class MicroBatchAccumulator:
             merged = [self._merged(i, self._taken) for i in range(len(self._parameters))]
             self._rescale_and_clip([grad for grad in merged if grad is not None])
             self._scaled = merged
-        on_devices = [
-            None if grad is None else like_parameter(grad, parameter)
-            for parameter, grad in zip(self._parameters, self._scaled, strict=True)
-        ]
+        on_devices = [None if grad is None else self._for_parameter(i, grad) for i, grad in enumerate(self._scaled)]
         self._handed_out.clear()
         for i, (parameter, grad) in enumerate(zip(self._parameters, on_devices, strict=True)):
             parameter.grad = grad
@@ -263,8 +264,18 @@ class MicroBatchAccumulator:
         self._taken = self._scaled = None
         if not self._group.num_accumulated():
             self._members.clear()
+            self._sparsified.clear()
             self._touched = {}
         return True
+
+    def _for_parameter(self, i: int, merged: torch.Tensor) -> torch.Tensor:
+        """Return a merged gradient on its parameter's device, with the layout that the micro-batches seemed to have."""
+        parameter = self._parameters[i]
+        grad = like_parameter(merged, parameter)
+        if i not in self._sparsified or not grad.is_sparse:
+            return grad
+        rows = TableGradient.of(grad._indices()[0], grad._values(), grad.shape)
+        return rows if type(parameter) is SparsifiedWeight else rows.dense()  # An evaluation may have made it plain.
 
     def _rescale_and_clip(self, gradients: list[Any]) -> None:
         """Rescale merged gradients to the scaler's current scale, and clip their unscaled norm to `max_norm`."""
@@ -304,7 +315,10 @@ class MicroBatchAccumulator:
                     f"params[{i}].grad: expected a gradient of {self._forms[i][1]}, got {grad.dtype}"
                 )
             grad = grad.detach() if factor == 1 else grad.detach() * factor
-            if grad.layout is torch.strided or not grad.ndim:
+            if has_rows(grad) and not self._is_mean:  # "MEAN" divides a dense gradient's rows by a common count.
+                gradients[_sparse(i)] = as_slices(grad)
+                self._sparsified.add(i)
+            elif grad.layout is torch.strided or not grad.ndim:
                 gradients[_dense(i)] = as_dense(_dense(i), grad, self._devices[i])
             else:
                 gradients[_sparse(i)] = as_rows(_dense(i), grad, self._devices[i])
