@@ -11,10 +11,10 @@ import time
 from typing import NamedTuple
 
 import torch
-from benchmarks.gpu.timing import synchronize
 from torch import nn
 
 import gradquorum.torch as gqt
+from benchmarks.gpu.timing import synchronize
 
 IDS_PER_EXAMPLE, NUM_BATCHES, WARM_UP, STEPS_AT_ONCE = 16, 100, 10, 20
 

@@ -35,6 +35,7 @@ def with_pool(comparison: Comparison, batch_size: int, stack: contextlib.ExitSta
     options = {"target": Target(1), "optimizer": optimizer, "worker_options": {"num_cpus": 0}}
     pool = stack.enter_context(gq.torch.WorkerPool(model, num_workers, batches_per_step=num_workers, **options))
     for column, name in enumerate(TABLES):  # The touched rows get the same initial values as in the other systems.
+        torch.nn.init.zeros_(model[name].weight)
         ids = torch.cat([batch[column] for batch in batches]).unique().numpy()
         pool.parameters.assign(f"{name}.weight", ids, INIT.draw(0, name, ids, DIM).astype(np.float32))
 

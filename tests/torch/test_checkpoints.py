@@ -433,8 +433,6 @@ def test_adam_table_loads_and_serves_from_a_new_and_the_golden_format_3_checkpoi
     for folder in tmp_path, GOLDEN_SPLIT:
         extra = gqt.load_checkpoint(folder, *(loaded := tied_training(0)))
         assert repr(extra) == repr(MORE)
-        if "decoupled_weight_decay" not in saved[1].param_groups[0]:  # The golden folder is from a newer PyTorch.
-            assert not loaded[1].param_groups[0].pop("decoupled_weight_decay", False)
         torch.testing.assert_close(state_of(*loaded), state_of(*saved))
         models.assert_same(gq.load_tables(folder).export("weight"), loaded[0].weight.detach().numpy())
 
@@ -685,7 +683,8 @@ def test_checkpoint_moves_between_one_process_and_any_number_of_shards(ray_pool,
     for num_shards, device in (2, "meta"), (1, None):
         model, optimizer = trained(make, 0, seed=1, device=device)
         with ray_pool.used(), on_ray(model, optimizer, num_shards) as pool:
-            train_in(pool, optimizer, BATCHES[:1])
+            if not device:
+                train_in(pool, optimizer, BATCHES[:1])
             done = gqt.load_checkpoint(tmp_path, model, optimizer)
             train_in(pool, optimizer, BATCHES[done : done + 3])
             with model.register_load_state_dict_post_hook(refuse), pytest.raises(LookupError, match="refused"):

@@ -1,5 +1,7 @@
 """Tables on the CPU train beside layers on another device. PyTorch's `lazy` device stands in for a GPU."""
 
+import copy
+
 import pytest
 
 import gradquorum as gq
@@ -77,6 +79,29 @@ def test_sparse_and_keyed_gradients_are_clipped_with_the_other_layers(is_table_f
     assert_same_and_sparse(train(keyed, gqt.optim.Adagrad, **options), expected)
     with gqt.enable(quiet=True):
         assert_same_and_sparse(train(new_table(sparse=True), torch.optim.Adagrad, **options), expected)
+
+
+def under_default_device():
+    with torch.device("lazy"):
+        return gqt.KeyedEmbedding(2)
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: copy.deepcopy(gqt.KeyedEmbedding(2).to("lazy")),
+        lambda: gqt.KeyedEmbedding(2, device="lazy"),
+        under_default_device,
+    ],
+)
+def test_keyed_module_gives_its_output_on_its_device(make):
+    assert make()(torch.tensor([1])).device.type == "lazy"
+
+
+def test_keyed_module_under_a_default_device_of_meta_stays_usable():
+    with torch.device("meta"):
+        module = gqt.KeyedEmbedding(2)
+    assert module(torch.tensor([1])).is_cpu
 
 
 @pytest.mark.parametrize("shape", [(100,), (100, 8), (100, 2, 4)])

@@ -82,6 +82,14 @@ class Normal(Initializer, frozen=True):
         return values
 
 
+class Unset(Initializer, frozen=True):
+    """NaN, for a table whose values come later."""
+
+    def draw(self, seed: int, member: str, ids: NDArray[np.int64], width: int) -> NDArray[np.float64]:
+        """Return rows of NaN."""
+        return np.full((len(ids), width), np.nan)
+
+
 DISTRIBUTIONS: tuple[type[Uniform] | type[Normal] | None, ...] = (None, Uniform, Normal)
 """The initializers that a keyed table supports. None means zeros. The table stores an index into this tuple."""
 

@@ -168,6 +168,10 @@ class Table(AbstractTable):
     def assign(self, ids: NDArray[np.int64] | None, rows: NDArray[Any]) -> None:
         self._shaped[... if ids is None else self._slots.of(ids)] = rows
 
+    def has_nan(self) -> bool:
+        """Return whether any element is NaN."""
+        return bool(np.isnan(self._rows.max(initial=0)))
+
     def draw(self, initializer: Initializer, seed: int, member: str) -> None:
         """Fill all rows with their initial values. `member` is the table's name, which is part of the random seed."""
         for slots in slices(len(self), 1 << 16):

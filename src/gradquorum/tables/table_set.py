@@ -64,6 +64,10 @@ class TableSet(dict[str, AbstractTable]):
             elif isinstance(init, np.ndarray):
                 table.assign(None, init)
 
+    def has_nan(self, name: str) -> bool:
+        """Return whether a table that is not keyed has a NaN."""
+        return isinstance(table := self[name], Table) and table.has_nan()
+
     def lookup(self, ids: Wanted, initialize_missing: bool) -> dict[str, NDArray[Any]]:
         """Return copies of rows. An id without a row gets zeros, or its initial values if `initialize_missing`."""
         return {name: self[name].lookup(wanted, initialize_missing) for name, wanted in ids.items()}

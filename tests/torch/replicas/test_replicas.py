@@ -195,7 +195,9 @@ def test_ray_task_trains_a_table_that_exists_only_on_the_shards(ray_cluster):
                 gq.torch.apply_grad(worker, replica)
 
     model = small(device="meta")
-    group, params = gqt.make_parameters(model, gq.optim.Adagrad(0.5), target="ray", num_workers=1)
+    group, params = gqt.make_parameters(
+        model, gq.optim.Adagrad(0.5), init=gq.init.Normal(0, 1), target="ray", num_workers=1
+    )
     with params:
         with gq.SyncReplicas(group, 1, num_workers=1, update=params) as sync:
             task = work.remote(sync, gqt.make_replica(model, params))
@@ -254,7 +256,9 @@ def test_meta_tables_are_initialized_and_stay_tied_after_loading(tmp_path):
         return model
 
     model = make()
-    _, params = gqt.make_parameters(model, SGD, checkpoint=tmp_path)
+    with pytest.raises(gq.InvalidArgumentError, match=r"initializer for '0\.weight'.*init=gq\.init\.Normal"):
+        gqt.make_parameters(model, SGD)
+    _, params = gqt.make_parameters(model, SGD, init=gq.init.Normal(0, 1), checkpoint=tmp_path)
     gqt.load_parameters(model, params)
     assert model.tied.weight is model[0].weight
     assert (model[0].weight.std().item(), model[0].weight[3].tolist()) == (pytest.approx(1, abs=0.05), [0, 0])
@@ -262,7 +266,8 @@ def test_meta_tables_are_initialized_and_stay_tied_after_loading(tmp_path):
         assert gqt.make_parameters(make(), SGD, init=init)[1].export("0.weight")[4:].min() >= 2
     params.assign("0.weight", [3], [[1.0, 1.0]])
     params.close()
-    assert gqt.make_parameters(make(), SGD, checkpoint=tmp_path)[1].export("0.weight")[3].tolist() == [1, 1]
+    _, resumed = gqt.make_parameters(make(), SGD, init=gq.init.Normal(0, 1), checkpoint=tmp_path)
+    assert resumed.export("0.weight")[3].tolist() == [1, 1]
 
 
 @pytest.mark.linux
@@ -339,7 +344,7 @@ BAD = {
     "model: expected a torch.nn.Module": lambda p, r: gqt.make_parameters(small().state_dict(), SGD),
     "0: .* got Embedding.10, 2, max_norm=1": lambda p, r: gqt.make_parameters(small(max_norm=1), SGD),
     "scale_grad_by_freq=True": lambda p, r: gqt.make_replica(small(scale_grad_by_freq=True), p),
-    "1.weight: .* has no values": lambda p, r: gqt.make_parameters(small().to("meta"), SGD),
+    "1.weight: .* has no values": lambda p, r: gqt.make_parameters(small().to("meta"), SGD, init=gq.init.Normal(0, 1)),
     "has all its values": lambda p, r: gqt.make_parameters(small(), SGD, init=gq.init.Normal(0, 1)),
     "init: expected gq.init": lambda p, r: gqt.make_parameters(small(), SGD, init=nn.init.zeros_),
     "lazy module": lambda p, r: gqt.make_parameters(nn.LazyLinear(1), SGD),
@@ -373,7 +378,7 @@ def test_failed_make_parameters_leaves_no_group():
 
 def test_zeroing_the_padding_row_does_not_trigger_a_save(tmp_path):
     model = torch.nn.Embedding(5, 2, padding_idx=1, device="meta")
-    _, params = gqt.make_parameters(model, gq.optim.SGD(), checkpoint=tmp_path)
+    _, params = gqt.make_parameters(model, gq.optim.SGD(), init=gq.init.Normal(0, 1), checkpoint=tmp_path)
     params.close()
     assert list(tmp_path.iterdir()) == []
 
@@ -447,6 +452,6 @@ def test_worker_that_attaches_at_the_first_chance_reads_the_models_rows(target, 
 
     for kind in LocalStore, ShardStore:
         monkeypatch.setattr(kind, "start", functools.partialmethod(start_and_attach, kind.start))
-    group, params = gqt.make_parameters(model, SGD, shared_name=name, target=target)
+    group, params = gqt.make_parameters(model, SGD, init=gq.init.Normal(0, 1), shared_name=name, target=target)
     with group, params:
         assert seen == [10, 0]

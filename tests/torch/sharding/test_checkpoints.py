@@ -42,6 +42,9 @@ def trained(kind="dense", name="AdamW", options=None, *, steps=3, seed=0, is_sha
         model.bag.weight = model.table.weight
     if is_sharded:
         model = wrap(model, shard_tables=[model.table] if kind.startswith("one ") else True)
+        if kind == "meta":
+            model.module.table.reset_parameters()
+            model.module.bag.reset_parameters()
     optimizer = getattr(gqt.optim, name)(model.parameters(), 0.05, **options or {})
     train(model, optimizer, range(steps))
     return model, optimizer
@@ -304,6 +307,8 @@ def train_meta_table(folder, num_rows):
     if checkpoint.has_checkpoint(folder):
         saved_rows = gqt.load_checkpoint(folder, wrapper, optimizer)
         torch.testing.assert_close(table(ids), saved_rows)
+    else:
+        table.reset_parameters()
     for _ in range(3):
         optimizer.zero_grad()
         wrapper(ids).square().sum().backward()

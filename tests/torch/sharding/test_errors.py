@@ -271,10 +271,10 @@ def test_sharding_nothing_warns():
 
 
 @on_ranks
-def test_detached_tensors_that_training_has_made_inconsistent_raise():
+def test_saved_tensors_that_training_has_made_inconsistent_raise():
     wrapper = wrap()
     with wrapper.gathered():
-        kept = [parameter.detach() for parameter in wrapper.parameters()]
+        kept = list(wrapper.state_dict().values())
     train(wrapper, gqt.optim.SGD(wrapper.parameters()))
     for name, tensor in zip(["table.weight", "bag.weight"], kept, strict=False):
         with rejects(f"outdated copy of {name}"):

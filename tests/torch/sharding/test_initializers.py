@@ -1,4 +1,4 @@
-"""An initializer of a sharded table takes effect, or training raises."""
+"""An initializer of a sharded table takes effect, and a table from ``meta`` needs one."""
 
 import copy
 
@@ -30,7 +30,7 @@ def test_apply_zeros_the_padding_row_of_each_table_in_a_sharded_stack():
 
 @on_ranks
 def test_tracing_a_step_of_a_sharded_table_raises():
-    ddp = wrap(support.Model(device="meta"))
+    ddp = wrap()
     optimizer = gqt.optim.SGD(ddp.parameters(), lr=0.1)
     support.backward(ddp, 1)
     with pytest.raises(gq.InvalidArgumentError, match="outside the traced function"):
@@ -47,35 +47,61 @@ def train(ddp):
     support.train(ddp, gqt.optim.SGD(ddp.parameters(), lr=0.1), [1])
 
 
+class Small(nn.Embedding):
+    def reset_parameters(self):
+        self.weight.data.normal_(0, 0.01)
+
+
+def on_meta():
+    model = support.Model()
+    model.table = nn.Embedding(support.ROWS, support.DIM, padding_idx=0, device="meta", dtype=torch.float64)
+    return model
+
+
+BEFORE_WRAPPING = {
+    "nothing": lambda table: None,
+    "init": lambda table: nn.init.normal_(table.weight, std=0.01),
+    "data": lambda table: table.weight.data.normal_(0, 0.02),
+    "truncated": lambda table: nn.init.trunc_normal_(table.weight, std=0.02),
+    "own method": Small.reset_parameters,
+}
+
+
+def uninitialized():
+    return pytest.raises(
+        gq.InvalidArgumentError, match=r"all rows of 'table\.weight'.*After wrapping.*reset_parameters"
+    )
+
+
+@pytest.mark.parametrize("before", BEFORE_WRAPPING)
 @on_ranks
-def test_step_raises_until_an_initializer_on_meta_is_repeated():
-    model = initialize(support.Model(device="meta"))
-    ddp, head = wrap(model), model.head.weight.clone()
+def test_first_use_raises_until_the_table_is_initialized_after_wrapping(before, tmp_path):
+    BEFORE_WRAPPING[before]((model := on_meta()).table)
+    ddp = wrap(model := copy.deepcopy(model))
     model.table.weight.data[0] = 0
-    for _ in range(2):
-        with pytest.raises(gq.InvalidArgumentError, match=r"'table\.weight' to have the values of your initializer"):
+    for use in train, lambda ddp: model.table(torch.tensor([0])), lambda ddp: gqt.save_checkpoint(tmp_path, ddp):
+        with uninitialized():
+            use(ddp)
+    model.table.reset_parameters()
+    rows = model.table(torch.arange(support.ROWS))
+    assert not rows[0].any() and 0.5 < rows.std() < 2
+    train(ddp)
+
+
+@on_ranks
+def test_first_use_raises_while_any_element_lacks_a_value():
+    ddp = wrap(model := on_meta())
+    weight = model.table.weight.data
+    for write in (
+        lambda: weight.mul_(0.01),
+        lambda: weight.__setitem__(slice(-1), 1),
+        lambda: weight.__setitem__((-1, 0), 1),
+    ):
+        write()
+        with uninitialized():
             train(ddp)
-    assert torch.equal(model.head.weight, head)
-    initialize(model)
+    weight[-1] = 1
     train(ddp)
-
-
-@on_ranks
-def test_step_raises_while_most_rows_lack_the_initializer():
-    model = initialize(support.Model(device="meta"))
-    ddp = wrap(model)
-    model.table.weight.data[: support.ROWS // 3] = 0.01
-    with pytest.raises(gq.InvalidArgumentError, match="To keep the standard normal values"):
-        train(ddp)
-    model.table.weight.data[: support.ROWS * 3 // 4] = 0.01
-    train(ddp)
-
-
-@on_ranks
-def test_copy_of_a_table_on_meta_trains_from_standard_normal_values():
-    model = copy.deepcopy(support.Model(device="meta"))
-    train(wrap(model))
-    assert 0.5 < model.table(torch.arange(support.ROWS)).std() < 2
 
 
 def assert_trains(ddp):
@@ -86,33 +112,10 @@ def assert_trains(ddp):
         assert not torch.equal(ddp.module.table.weight, before)
 
 
-@on_ranks
-def test_checkpoint_whose_rows_equal_the_drawn_ones_counts_as_an_initializer(tmp_path):
-    torch.manual_seed(0)
-    gqt.save_checkpoint(tmp_path, wrap(support.Model(device="meta")))
-    torch.manual_seed(0)
-    ddp = wrap(initialize(support.Model(device="meta")))
-    gqt.load_checkpoint(tmp_path, ddp)
-    assert_trains(ddp)
-
-
-@on_ranks
-def test_own_reset_parameters_on_meta_makes_the_step_raise():
-    class Small(nn.Embedding):
-        def reset_parameters(self):
-            self.weight.data.normal_(0, 0.01)
-
-    model = support.Model()
-    model.table = Small(support.ROWS, support.DIM, device="meta", dtype=torch.float64)
-    with pytest.raises(gq.InvalidArgumentError, match="values of your initializer"):
-        train(wrap(model))
-
-
-@pytest.mark.parametrize("way", ["checkpoint", "gathered", "assignment", "scaling"])
+@pytest.mark.parametrize("way", ["checkpoint", "gathered", "assignment", "filling"])
 @on_ranks
 def test_table_that_is_filled_after_wrapping_trains(way, tmp_path):
-    model = initialize(support.Model(device="meta"))
-    ddp = wrap(model)
+    ddp = wrap(model := on_meta())
     if way == "checkpoint":
         gqt.save_checkpoint(tmp_path, wrap())
         gqt.load_checkpoint(tmp_path, ddp)
@@ -122,14 +125,5 @@ def test_table_that_is_filled_after_wrapping_trains(way, tmp_path):
     elif way == "assignment":
         model.table.weight.data[torch.arange(support.ROWS)] = 0.5
     else:
-        model.table.weight.data.mul_(0.01)
+        model.table.weight.data.fill_(0.01)
     assert_trains(ddp)
-
-
-@on_ranks
-def test_stack_on_meta_trains_with_its_default_values():
-    for kind in gqt.StackedEmbedding, gqt.StackedEmbeddingBag:
-        ddp = wrap(kind([5, 6], 4, padding_idx=0, device="meta"))
-        gqt.optim.SGD(ddp.parameters(), lr=0.1).step()
-        with ddp.gathered():
-            assert (ddp.module.weight == 0).all(1).nonzero().ravel().tolist() == [0, 5]

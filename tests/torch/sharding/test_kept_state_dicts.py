@@ -32,7 +32,9 @@ def test_random_programs_get_pytorchs_result_or_an_error(kind):
 @support.on_ranks
 def test_state_dict_from_before_the_sharding_raises_once_the_table_has_changed(kind):
     model = keeping.make_model(kind, seed=dist.get_rank())
-    kept = model.state_dict()
+    other = torch.nn.Module()
+    other.register_buffer("adjacency", torch.eye(2).to_sparse())
+    kept, _others = model.state_dict(), other.state_dict()
     _, step = wrap(model)
     if dist.get_rank() == 0:
         keeping.saved(kept)
@@ -44,7 +46,7 @@ def test_state_dict_from_before_the_sharding_raises_once_the_table_has_changed(k
         keeping.saved(kept)
 
 
-@pytest.mark.parametrize("way", ["nothing", "itself", "detached"])
+@pytest.mark.parametrize("way", ["nothing", "itself"])
 @support.on_ranks
 def test_pretrained_vectors_stay_the_programs_own(way):
     weight = torch.arange(6.0 * keeping.ROWS).view(-1, 3)
@@ -64,6 +66,17 @@ def test_pretrained_vectors_stay_the_programs_own(way):
         if kept:
             with rejects("outdated"):
                 keeping.saved(kept)
+
+
+@support.on_ranks
+def test_tensor_from_inside_gathered_raises_without_its_dict():
+    wrapper, step = wrap(model := keeping.make_model("dense"))
+    with wrapper.gathered():
+        kept = {"renamed": model.state_dict()["0.weight"].cpu()}
+    keeping.saved(kept)
+    step(keeping.IDS)
+    with rejects("outdated"):
+        keeping.saved(kept)
 
 
 @support.on_ranks

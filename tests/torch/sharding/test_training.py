@@ -236,6 +236,12 @@ def test_gathered_keeps_the_changes_of_rank_0_unless_the_block_raises():
     assert (table(torch.arange(ROWS)) == 7).all()
 
 
+def initialize(model):
+    for module in model.table, model.bag:
+        if isinstance(module, nn.Embedding | nn.EmbeddingBag):
+            module.reset_parameters()
+
+
 @pytest.mark.parametrize("kind", ["dense", "keyed"])
 @on_ranks
 def test_meta_tables_do_not_depend_on_the_number_of_ranks(kind):
@@ -245,6 +251,7 @@ def test_meta_tables_do_not_depend_on_the_number_of_ranks(kind):
         model = Model(kind, "meta")
         optimizer = gqt.optim.Adagrad(model.parameters(), initial_accumulator_value=1)
         wrapper = wrap(model, process_group=group)
+        initialize(model)
         wrapper(batch(4, rank=0)).backward()
         optimizer.step()
         with wrapper.gathered():
@@ -308,6 +315,7 @@ def test_new_adagrad_reloads_its_own_state_without_allocating_a_table(device):
         wrap(model)
     optimizer = gqt.optim.Adagrad(model.parameters(), initial_accumulator_value=2)
     wrapper = wrap(model)
+    initialize(model)
     assert "sum" not in optimizer.state_dict()["state"][0]
     optimizer.load_state_dict(optimizer.state_dict())
     with wrapper.gathered():

@@ -1,8 +1,7 @@
-"""The `state_dict` of a keyed table works until the table changes, and then raises."""
+"""The `state_dict` of a keyed table works until the table changes, and then raises or saves the current rows."""
 
 import copy
 import gc
-import pickle
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
@@ -47,15 +46,14 @@ CHANGES = {
 }
 
 
-def test_kept_state_dict_expires_after_a_save_and_a_collection(monkeypatch):
-    monkeypatch.setattr("gradquorum.torch._compat.SAVE_LEAKS", True)
+def test_kept_state_dict_expires_after_a_save_and_a_collection():
     model, step = start()
     best = model.state_dict()
     keeping.saved(best)
     gc.collect()
     step()
     with outdated():
-        keeping.saved(best)
+        copy.deepcopy(best)
 
 
 @pytest.mark.parametrize("change", CHANGES)
@@ -64,10 +62,11 @@ def test_kept_state_dict_raises_once_the_table_has_changed(change, mode):
     model, step = start()
     with mode():
         best, snapshot = model.state_dict(), copy.deepcopy(model.state_dict())
-        row, array = best["0.weight"][1], best["0.weight"].numpy()
+        rows, array = best["0.weight"], best["0.weight"].numpy()
     keeping.assert_same(keeping.saved(best), snapshot)
     CHANGES[change](model, step)
-    for use in lambda: keeping.saved(best), lambda: copy.deepcopy(best), row.sum, lambda: row.mul_(2):
+    keeping.assert_same(keeping.saved(best), model.state_dict())
+    for use in lambda: copy.deepcopy(best), rows.sum, lambda: rows.mul_(2):
         with outdated():
             use()
     with pytest.raises((RuntimeError, gq.InvalidArgumentError), match="outdated"):
@@ -86,14 +85,50 @@ def test_state_dict_that_a_profiler_holds_raises_too():
         best["0.weight"].sum()
         step()
     with outdated():
-        keeping.saved(best)
+        best["0.weight"].sum()
+    keeping.assert_same(keeping.saved(best), model.state_dict())
     with ThreadPoolExecutor(1) as thread:
-        thread.submit(keeping.saved, best).result()
+        thread.submit(copy.deepcopy, best).result()
+
+
+@pytest.mark.parametrize("in_background", [False, True])
+def test_state_dict_that_is_taken_once_saves_the_current_model_each_time(in_background):
+    model = gqt.KeyedEmbedding(2, admit_after=2)
+    state, step = model.state_dict(), keeping.stepper(model, gqt.optim.SGD(model.parameters(), 0.1))
+    with ThreadPoolExecutor(1) as thread:
+        for epoch in range(4):
+            step(torch.arange(epoch + 2))
+            saved = thread.submit(keeping.saved, state).result() if in_background else keeping.saved(state)
+            keeping.assert_same(saved, model.state_dict())
+
+
+@pytest.mark.parametrize("num_before", [0, 1, 5])
+def test_background_save_that_a_step_overtakes_holds_one_state(num_before):
+    model = gqt.KeyedEmbedding(2)
+    step = keeping.stepper(model, gqt.optim.SGD(model.parameters(), 0.1))
+    state = model.state_dict()
+    keys = list(state)
+    with ThreadPoolExecutor(1) as thread:
+        for count in 1, 2:  # The tensors are plain in the first save, and have expired in the second.
+            before = copy.deepcopy(model.state_dict())
+            first = thread.submit(keeping.saved, {key: state[key] for key in keys[:num_before]}).result()
+            step(torch.arange(3 * count))
+            rest = thread.submit(keeping.saved, {key: state[key] for key in keys[num_before:]}).result()
+            keeping.assert_same(first | rest, before if num_before else model.state_dict())
+
+
+def test_saves_beside_the_training_can_be_loaded():
+    model = gqt.KeyedEmbedding(2, admit_after=2)
+    state, step = model.state_dict(), keeping.stepper(model, gqt.optim.SGD(model.parameters(), 0.1))
+    with ThreadPoolExecutor(1) as thread:
+        for _ in range(20):
+            saving = thread.submit(keeping.saved, state)
+            while not saving.done():
+                step(torch.randint(20_000, (200,)))
+            gqt.KeyedEmbedding(2).load_state_dict(saving.result())
 
 
 READS = {
-    "save": keeping.saved,
-    "pickle": lambda state: pickle.loads(pickle.dumps(state)),
     "deepcopy": copy.deepcopy,
     "clone": lambda state: {key: value.detach().cpu().clone() for key, value in state.items()},
     "numpy": lambda state: {key: torch.tensor(value.numpy()) for key, value in state.items()},
@@ -101,7 +136,7 @@ READS = {
 
 
 @pytest.mark.parametrize("read", READS)
-def test_background_save_works_although_a_step_overtakes_it(read):
+def test_background_copy_works_although_a_step_overtakes_it(read):
     model, step = start()
     state, snapshot = model[0].state_dict(), copy.deepcopy(model[0].state_dict())
     step()
@@ -140,35 +175,18 @@ def test_state_dict_raises_after_training_in_a_thread():
     with ThreadPoolExecutor(1) as thread:
         thread.submit(step).result()
     with outdated():
-        keeping.saved(best)
+        copy.deepcopy(best)
 
 
-@pytest.mark.parametrize("view", [lambda value: value.detach().cpu(), lambda value: value.numpy()])
-def test_recent_views_need_no_search_of_all_objects(view):
+def test_expiry_does_not_search_the_heap():
     model, step = start()
-    step()
-    gc.collect()
-    _kept = {key: view(value) for key, value in model.state_dict().items()}
-    with mock.patch.object(gc, "get_objects", wraps=gc.get_objects) as search:
-        step()
-    assert all(call.args in ((0,), (1,)) for call in search.call_args_list)
-
-
-def test_old_view_raises_too():
-    model, step = start()
-    view = model.state_dict()["0.weight"].detach()
-    gc.collect()
-    step()
-    with outdated():
-        view.sum()
-
-
-def test_state_dict_without_views_needs_no_search():
-    model, step = start()
-    _kept = model.state_dict()
+    kept = model.state_dict()
+    view = kept["0.weight"].detach()
+    before = view.clone()
     with mock.patch.object(gc, "get_objects", wraps=gc.get_objects) as search:
         step()
     search.assert_not_called()
+    assert view.equal(before)
 
 
 def test_tied_tables_load_their_own_state_dict():

@@ -15,6 +15,8 @@ from gradquorum.core.inputs.arguments import check_count
 from gradquorum.torch import _compat
 from gradquorum.torch.nn.embeddings import check_mode
 from gradquorum.torch.nn.stacked_ids import Layout, join_bags
+from gradquorum.torch.tensors import address_of
+from gradquorum.torch.weights.remote import AbstractRemoteTable
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
 E = TypeVar("E", nn.Embedding, nn.EmbeddingBag)
@@ -98,7 +100,11 @@ class AbstractStack(nn.Module, Generic[E]):
         return list(itertools.compress(rows, are_nonzero))
 
     def _zero_padding_rows(self) -> None:
-        if self._layout.padding_rows and not self.weight.is_meta:  # A write on ``meta`` would count as an initializer.
+        if not self._layout.padding_rows:
+            return
+        if isinstance(self.weight, AbstractRemoteTable):
+            self.weight.zero_rows(list(self._layout.padding_rows))
+        else:
             with torch.no_grad():
                 self.weight[torch.tensor(self._layout.padding_rows, device="cpu")] = 0
 
@@ -387,7 +393,7 @@ def _check_tables(tables: object, kind: type[E]) -> list[E]:
     for name, module in named.items():
         table = _check_table(name, module, kind)
         modules.append(table)
-        owner = owners.setdefault(table.weight.data_ptr() or id(table.weight), name)  # On ``meta``, addresses are 0.
+        owner = owners.setdefault(address_of(table.weight) or id(table.weight), name)  # On ``meta``, addresses are 0.
         if owner != name:
             raise InvalidArgumentError(
                 f"{name}: expected a weight of its own, got that of {owner}; leave a shared table out of the stack"

@@ -15,7 +15,6 @@ from torch.optim import Optimizer
 from gradquorum.core.engine.checksums import checksum
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.system.signals import HeldSignals
-from gradquorum.tables.initializers import Normal
 from gradquorum.torch import _compat
 from gradquorum.torch.modules import Usage
 from gradquorum.torch.sharding.channel import Channel
@@ -24,14 +23,13 @@ from gradquorum.torch.sharding.group import ShardGroup
 from gradquorum.torch.sharding.optimizers import set_shard_state, shard_state
 from gradquorum.torch.sharding.shard import AbstractShard, FixedShard, KeyedShard, per_row_entries
 from gradquorum.torch.sharding.weight import ShardedTable
-from gradquorum.torch.sharding.writes import patch_initializers
 from gradquorum.torch.weights.base import memory_of
 from gradquorum.torch.weights.copies import Copies
+from gradquorum.torch.weights.initializers import patch_initializers
 from gradquorum.torch.weights.keyed import KeyedWeight, checksum_of
-from gradquorum.torch.weights.meta import has_lost_initializer
 from gradquorum.torch.weights.optimizer_check import watch_optimizers
 from gradquorum.torch.weights.sparsified import SparsifiedWeight, make_plain
-from gradquorum.torch.weights.state_dicts import SaveGuard
+from gradquorum.torch.weights.state_dicts import SaveGuard, tracking
 from gradquorum.torch.weights.swapping import (
     free_for_swap,
     held_error,
@@ -42,7 +40,7 @@ from gradquorum.torch.weights.swapping import (
 
 
 def distribute(tables: Sequence[Usage], process_group: dist.ProcessGroup) -> ShardGroup:
-    """Shard tables, with rank 0's values. A table on ``meta`` is initialized as `nn.Embedding` would do it."""
+    """Shard tables, with rank 0's values. A table on ``meta`` gets only its padding rows."""
     if type(weight := tables[0].weight) is ShardedTable:  # `choose_tables` has checked that they are one group's.
         if weight.group.channel.ranks != dist.get_process_group_ranks(process_group):
             raise InvalidArgumentError(
@@ -64,13 +62,11 @@ def distribute(tables: Sequence[Usage], process_group: dist.ProcessGroup) -> Sha
         if type(usage.weight) is SparsifiedWeight:
             make_plain(usage.weight)  # Even if the swap fails, the rows and the moments are then up to date.
         if usage.weight.is_meta and isinstance(shard, FixedShard):
-            shard.draw(Normal(0, 1))
+            shard.clear()
             # A stack of tables has a padding row for each table.
             rows = [row for one in usage.embeddings for row in getattr(one, "padding_rows", [one.padding_idx])]
             padding = np.array([row for row in rows if row is not None], np.int64)
             shard.assign(padding, torch.zeros(len(padding), 1, device="cpu"))
-            if has_lost_initializer(usage.weight, usage.embeddings):
-                shard.expect_initializer()
         else:
             shard.scatter()
         with group.reader.copies[shard].leaving(shard.weight):
@@ -119,6 +115,7 @@ def gathered(group: ShardGroup, model: nn.Module, optimizers: Sequence[Optimizer
                 _agree_to_move(group, "gathered()")
                 reason = group.why_inconsistent("gathered()")
                 _gather_tables(group, undo)
+                undo.enter_context(tracking())
                 if reason:  # Do not raise yet, because the block may be about to load a good state.
                     is_mixed = _guard_mixed_tables(group, model, reason, undo)
         yield
@@ -143,7 +140,7 @@ def _gather_tables(group: ShardGroup, undo: contextlib.ExitStack) -> None:
         group.reader.drop_rows(shard)
         whole = shard.gather()
         if isinstance(whole, KeyedWeight):
-            whole.own.copies = copies
+            whole.own.adopt_copies(copies)
         else:
             whole = nn.Parameter(copies.returned(whole.detach()))
         _replace(shard, whole)

@@ -17,7 +17,7 @@ from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.system.signals import HeldSignals
 from gradquorum.torch.sharding.gradient import ShardedTableGradient
 from gradquorum.torch.sharding.group import GROUPS, parts_in
-from gradquorum.torch.sharding.shard import AbstractShard, FixedShard, State
+from gradquorum.torch.sharding.shard import AbstractShard, State
 from gradquorum.torch.sharding.weight import ShardedTable
 from gradquorum.torch.weights.partial import InMemory, PartialTensor
 from gradquorum.torch.weights.row_operations import Rows
@@ -127,9 +127,6 @@ def groups_with_shards(optimizer: Optimizer) -> Iterator[list[dict[str, Any]]]:
         )
     with contextlib.ExitStack() as undo:
         undo.enter_context(HeldSignals()).hold()  # No checkpoint may see half a step.
-        for shard in tables[0].group.shards:  # This includes frozen tables, which may be in no optimizer.
-            if isinstance(shard, FixedShard) and shard.drawn_rows is not None:
-                shard.check_initialized()
         for group in {table.group for table in tables}:
             undo.enter_context(group.channel.exclusively("step"))
         updated = [table for table in tables if _prepare_shard(optimizer, table.shard, undo)]

@@ -203,6 +203,8 @@ class Reader:
                 f"Expected to have finished reduction before {operation}, but some parameters still lack a gradient. "
                 "Pass find_unused_parameters=True to DistributedDataParallel"
             )
+        for shard in requests:
+            shard.check_initialized(operation)
         groups = {shard: get_engine().group_ids(request.ids) for shard, request in requests.items()}
         route = self._router.route([groups[shard].distinct if shard in groups else NO_IDS for shard in self.shards])
         flags = [shard in requests and requests[shard].initialize_missing for shard in self.shards]

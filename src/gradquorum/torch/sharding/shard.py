@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
@@ -16,7 +17,6 @@ from gradquorum.core.engine.dense_adam import Floats
 from gradquorum.core.engine.keys import INIT_CHUNK_ELEMENTS
 from gradquorum.core.engine.partition import parts_of
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.tables.initializers import Initializer
 from gradquorum.tables.settings import TableSpec
 from gradquorum.tables.share import Share, Slots, slices
 from gradquorum.torch.report import ledger
@@ -24,8 +24,8 @@ from gradquorum.torch.sharding.channel import Channel, Ints
 from gradquorum.torch.tensors import as_array, as_sparse, with_huge_pages
 from gradquorum.torch.weights.copies import Copies
 from gradquorum.torch.weights.gradients import KeyedGradient, TableGradient
+from gradquorum.torch.weights.initializers import Drawing, uninitialized_error
 from gradquorum.torch.weights.keyed import OPTIMIZERS, KeyedWeight
-from gradquorum.torch.weights.meta import excess_of_unchanged, lost_initializer_error, sample_ids
 from gradquorum.torch.weights.module_table import ModuleTable, remove_from_state
 from gradquorum.torch.weights.row_operations import Rows
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
@@ -49,6 +49,7 @@ class AbstractShard(ABC):
         is_sparse: whether the table's gradient would be sparse in one process.
         max_rows: an upper bound on the number of rows.
         last_step: the number of gradient exchanges before the latest update. It is equal on all ranks between steps.
+        lacks_values: whether the table is from ``meta``, and a rank has rows that were never written.
         leftovers: the optimizer states that the program may have kept from `gathered` since the latest update.
     """
 
@@ -57,6 +58,7 @@ class AbstractShard(ABC):
     is_sparse: bool
     max_rows: int
     last_step = 0
+    lacks_values = False
 
     def __init__(self, name: str, weight: Tensor, channel: Channel) -> None:
         self.name = name
@@ -71,6 +73,11 @@ class AbstractShard(ABC):
         """The model's parameter: a placeholder, except inside `gathered`. Once it is freed, this is an empty tensor."""
         weight = self._weight()
         return torch.empty(0, device="cpu") if weight is None else weight
+
+    def check_initialized(self, operation: str) -> None:
+        """Raise if the table lacks values."""
+        if self.lacks_values:
+            raise uninitialized_error(operation, self.name, "After wrapping the model, on all ranks")
 
     def broadcast(self, array: NDArray[Any], source: int) -> NDArray[Any]:
         """Return a copy of a piece of the table that one rank has. This is a collective."""
@@ -113,8 +120,8 @@ class FixedShard(AbstractShard):
     """A shard of an `nn.Embedding` or `nn.EmbeddingBag`. A row's local id is its slot."""
 
     local: SparsifiedWeight
-    drawn_rows: Floats | None = None
-    """A sample of the rows, while the program still has to replace them."""
+    _unchecked: collections.deque[slice]
+    """While the table lacks values, the rows that may still have a NaN."""
 
     def __init__(self, name: str, weight: Tensor, channel: Channel, is_sparse: bool) -> None:
         super().__init__(name, weight, channel)
@@ -142,26 +149,27 @@ class FixedShard(AbstractShard):
         shape = self.max_rows, self.spec.shape[1]
         return as_sparse(*rows, shape) if self.is_sparse else TableGradient.of(*rows, shape)
 
-    def draw(self, initializer: Initializer, generator: torch.Generator | None = None) -> None:
+    def draw(self, drawing: Drawing) -> None:
         """Fill the table with values that depend only on rank 0's random generator. This is a collective."""
-        seed = int(torch.randint(2**63 - 1, (), generator=generator, device="cpu"))
-        seed = int(self.channel.announce(f"the initialization of {self.name}", flags=seed).flags[0, 0])
+        seed = int(self.channel.announce(f"the initialization of {self.name}", flags=drawing.draw_seed()).flags[0, 0])
         rows = self._rows()
         for some in slices(len(rows), INIT_CHUNK_ELEMENTS // rows.shape[1]):
-            rows[some] = initializer.draw(seed, self.name, self.slots.ids(some), rows.shape[1])
-        self.drawn_rows = None
+            rows[some] = drawing.initializer.draw(seed, self.name, self.slots.ids(some), rows.shape[1])
+        self.lacks_values = False
 
-    def expect_initializer(self) -> None:
-        """Make the first step raise unless the table is initialized or loaded before it."""
-        self.drawn_rows = self._read_rows(sample_ids(self.max_rows))
+    def clear(self) -> None:
+        """Start a table from ``meta``."""
+        self._rows().fill(np.nan)
+        self.lacks_values = True
+        self._unchecked = collections.deque(self._chunks(self.max_rows))
 
-    def check_initialized(self) -> None:
-        """Raise if most of the table is unchanged since `expect_initializer`. This is a collective."""
-        assert self.drawn_rows is not None
-        excess = excess_of_unchanged(self.drawn_rows, self._read_rows(sample_ids(self.max_rows)))
-        if self.channel.announce(f"the first step of {self.name}", flags=excess).flags.sum() > 0:
-            raise lost_initializer_error(self.name, "initialize it on all ranks after wrapping the model")
-        self.drawn_rows = None
+    def note_write(self) -> None:
+        """Update `lacks_values`. This is a collective."""
+        if self.lacks_values:
+            while self._unchecked and not np.isnan(self._rows()[self._unchecked[0]]).any():
+                self._unchecked.popleft()
+            flags = self.channel.announce(f"the end of a write to {self.name}", flags=bool(self._unchecked)).flags
+            self.lacks_values = bool(flags.any())
 
     def assign(self, ids: Ints | range, rows: Tensor, columns: int | slice = slice(None)) -> None:
         """Overwrite rows with rank 0's values, in pieces. This is a collective, with the same ids on all ranks."""
@@ -174,6 +182,7 @@ class FixedShard(AbstractShard):
             slots = self.slots.of(part[owned])
             self.local.deferred.use_rows(self.local, torch.from_numpy(slots))
             as_array(self.local.memory())[slots, columns] = values
+        self.note_write()
 
     def scatter(self) -> None:
         whole = self.weight.detach().numpy()

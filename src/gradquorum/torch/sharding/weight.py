@@ -116,6 +116,9 @@ class ShardedTable(AbstractRemoteTable):
                     rows = rows[..., columns].clone(memory_format=torch.contiguous_format)
         return rows
 
+    def zero_rows(self, ids: list[int]) -> None:
+        self.data[ids] = 0
+
     def check_pytorchs_optimizer(self, name: str) -> NoReturn:
         raise InvalidArgumentError(
             f"optimizer: torch.optim.{name} does not support the sharded table {self.member!r}; use SGD, Adagrad, "
@@ -162,7 +165,7 @@ class ShardedTable(AbstractRemoteTable):
 
 def groups_in(model: nn.Module) -> list[ShardGroup]:
     """Return the groups of a model's sharded tables. A table does not count while it is gathered."""
-    if not torch.compiler.is_compiling() and not GROUPS:  # The compiler of PyTorch 2.6 cannot trace a `WeakSet`.
+    if not torch.compiler.is_compiling() and not GROUPS:  # Compiled code must not depend on a global.
         return []
     groups = []
     for parameter in model.parameters():

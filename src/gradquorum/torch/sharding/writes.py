@@ -3,76 +3,35 @@
 from __future__ import annotations
 
 import functools
-import math
 import zlib
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
-from torch import Tensor, nn
+from torch import Tensor
 
-from gradquorum.core.engine.keys import fractions
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.tables.initializers import Initializer, Normal, Uniform
 from gradquorum.tables.settings import check_ids
-from gradquorum.torch import _compat
 from gradquorum.torch.nn.stacked import PaddingRow
-from gradquorum.torch.patches import Function, Patches
+from gradquorum.torch.patches import Function
 from gradquorum.torch.sharding.channel import Ints
 from gradquorum.torch.sharding.shard import FixedShard
 from gradquorum.torch.weights.base import name_of
+from gradquorum.torch.weights.initializers import as_drawing
 from gradquorum.torch.weights.remote import AbstractRemoteTable
 
 Write = Callable[[], None]
 
 
-class _TruncatedNormal(Initializer, frozen=True):
-    mean: float
-    std: float
-    low: float
-    high: float
-
-    def _from_bits(self, bits: NDArray[np.uint64]) -> NDArray[np.float64]:
-        std = -self.std if self.low > self.mean else self.std  # The distribution function is precise in its left tail.
-        first, last = (math.erfc((self.mean - bound) / std / math.sqrt(2)) / 2 for bound in (self.low, self.high))
-        quantiles = first + (last - first) * (fractions(bits >> np.uint64(12), 52) + 2.0**-53)
-        values: Tensor = torch.special.ndtri(torch.from_numpy(quantiles)) * std + self.mean
-        return values.clamp(self.low, self.high).numpy()
-
-
-def _truncated_normal(tensor: Tensor, mean: float, std: float, a: float, b: float) -> Initializer:
-    return _TruncatedNormal(float(mean), float(std), *np.nan_to_num([float(a), float(b)]).tolist())
-
-
-def _kaiming_uniform(tensor: Tensor, a: float, mode: str, nonlinearity: Any) -> Initializer:
-    fans = {"fan_in": tensor.shape[1], "fan_out": tensor.shape[0]}
-    if mode.lower() not in fans:
-        raise InvalidArgumentError(f"mode: expected 'fan_in' or 'fan_out', got {mode!r}")
-    bound = nn.init.calculate_gain(nonlinearity, a) * math.sqrt(3 / fans[mode.lower()])
-    return Uniform(-bound, bound)
-
-
-_INITIALIZERS: dict[str, Callable[..., Initializer]] = {
-    "normal_": lambda tensor, mean=0.0, std=1.0: Normal(mean, std),
-    "uniform_": lambda tensor, a=0.0, b=1.0: Uniform(a, b),
-    "constant_": lambda tensor, val: Uniform(val, val),
-    "zero_": lambda tensor: Uniform(0, 0),
-    "kaiming_uniform_": _kaiming_uniform,
-    _compat.TRUNCATED_NORMAL: _truncated_normal,
-}
-"""The functions behind `nn.init`, with PyTorch's names for their arguments."""
 _ARITHMETIC = frozenset({"fill_", "mul_", "div_", "__idiv__", "add_", "sub_", "clamp_", "clip_"})
 
 
 def as_write(shard: FixedShard, function: Function, args: Sequence[Any], kwargs: dict[str, Any]) -> Write | None:
     """Validate a call whose first argument is the table. Return a function that runs it, or None if none can."""
     name = name_of(function)
-    if name in _INITIALIZERS:
-        options = dict(kwargs)
-        generator = options.pop("generator", None)
-        return functools.partial(shard.draw, _INITIALIZERS[name](*args, **options), generator)
+    if drawing := as_drawing(name, args, kwargs):
+        return functools.partial(shard.draw, drawing)
     write = None
     if name == "__setitem__":
         write = _as_assignment(shard, *args[1:])
@@ -89,6 +48,7 @@ def _apply(shard: FixedShard, function: Function, others: Sequence[Any], kwargs:
     numbers = [one if one is None or isinstance(one, str) else float(one) for one in (*others, *kwargs.values())]
     shard.channel.announce(f"{name_of(function)} of {shard.name} with {numbers}")
     function(shard.local.flushed_memory(name_of(function)), *others, **kwargs)
+    shard.note_write()
 
 
 def split_index(shard: FixedShard, index: Any) -> tuple[Ints | range, int | slice] | None:
@@ -135,26 +95,3 @@ def _as_assignment(shard: FixedShard, index: object, value: object) -> Write | N
         shard.assign(ids if isinstance(ids, range) else ids.ravel(), rows, columns)
 
     return assign
-
-
-@functools.cache
-def patch_initializers() -> None:
-    """Handle the two initializers of PyTorch that read a table or take a view of it after they have overwritten it."""
-
-    def truncated_normal(original: Function, tensor: Tensor, *args: object, **kwargs: object) -> object:
-        if isinstance(tensor, AbstractRemoteTable):
-            return tensor.__torch_function__(original, (), (tensor, *args), kwargs)
-        return original(tensor, *args, **kwargs)
-
-    def zero_padding(original: Function, module: nn.Embedding | nn.EmbeddingBag) -> None:
-        if module.padding_idx is not None and isinstance(module.weight, AbstractRemoteTable):
-            module.weight.data[module.padding_idx] = 0
-        else:
-            original(module)
-
-    patches = Patches()
-    if hasattr(nn.init, _compat.TRUNCATED_NORMAL):
-        patches.wrap(nn.init, _compat.TRUNCATED_NORMAL, truncated_normal)
-    for kind in nn.Embedding, nn.EmbeddingBag:
-        if _compat.ZERO_PADDING_METHOD in vars(kind):
-            patches.wrap(kind, _compat.ZERO_PADDING_METHOD, zero_padding)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import hashlib
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, NoReturn, Protocol, Self, SupportsIndex
 
 import torch
@@ -52,15 +52,23 @@ class InMemory(NamedTuple):
 
 
 class Outdated(NamedTuple):
-    """The values of an expired copy, and the thread that changed its table."""
+    """What an expired copy can still do."""
 
     values: Tensor
     trainer: threading.Thread
+    """The thread that changed the table."""
+    for_saving: Callable[[bool], Tensor | None]
+    """Returns the current values if it can. Its argument says whether this is a background thread."""
 
-    def is_readable(self) -> bool:
-        """Return whether this thread works beside the training, and so may have got the copy while it was current."""
+    def read(self, *, is_pickled: bool = False) -> Tensor | None:
+        """Return the values for this thread, or None. A background thread may have got the copy when it was current."""
         reader = threading.current_thread()
-        return reader is not self.trainer and (self.trainer.is_alive() or reader is not threading.main_thread())
+        is_background = reader is not self.trainer and (
+            self.trainer.is_alive() or reader is not threading.main_thread()
+        )
+        if is_pickled and (current := self.for_saving(is_background)) is not None:
+            return current
+        return self.values if is_background else None
 
 
 class PartialTensor(Tensor):
@@ -70,7 +78,7 @@ class PartialTensor(Tensor):
         source: where the rows are. It is None if they are gone.
         what: describes the tensor and the remedy, for errors.
         has_all_rows: whether no other rank has rows, so that reductions work too.
-        outdated: if this is an expired copy, what a background thread reads instead.
+        outdated: if this is an expired copy, the values for pickling and for background threads.
     """
 
     source: Source | None
@@ -100,7 +108,8 @@ class PartialTensor(Tensor):
 
     def for_this_thread(self) -> Tensor:
         """Return an expired copy's values if this thread may read them, or else the guard itself."""
-        return self.outdated.values if self.outdated and self.outdated.is_readable() else self
+        values = self.outdated.read() if self.outdated else None
+        return self if values is None else values
 
     def alias(self, what: str, *, has_all_rows: bool) -> Self:
         """Return another guard for the same rows."""
@@ -195,12 +204,16 @@ class PartialTensor(Tensor):
         """Return the address of the rows."""
         return self._memory("data_ptr").data_ptr()
 
+    const_data_ptr = data_ptr
+
     def untyped_storage(self) -> torch.UntypedStorage:
         """Return the storage of the rows."""
         return self._memory("untyped_storage").untyped_storage()
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
-        if not self.has_all_rows and self.for_this_thread() is self:
+        if self.outdated and (values := self.outdated.read(is_pickled=True)) is not None:
+            return values.__reduce_ex__(protocol)
+        if not self.has_all_rows:
             self.reject("pickling")
         return self._memory("pickling").__reduce_ex__(protocol)
 

@@ -18,6 +18,7 @@ from gradquorum.torch._compat import unguarded
 from gradquorum.torch.tensors import check_order
 from gradquorum.torch.weights.base import NEED_NO_VALUES, find, name_of
 from gradquorum.torch.weights.copies import Copies
+from gradquorum.torch.weights.initializers import Drawing, as_drawing
 from gradquorum.torch.weights.remote import AbstractRemoteTable
 from gradquorum.torch.weights.table import TableWeight
 
@@ -33,12 +34,13 @@ class _Round(Protocol):
     check_loaded: Callable[[str, str], None]
 
     def norm(self, name: str, order: float) -> float: ...
+    def draw(self, name: str, drawing: Drawing) -> None: ...
     def make_steps(self) -> None: ...
     def fetch_gradients(self) -> None: ...
 
 
 class RayTable(AbstractRemoteTable, TableWeight):
-    """An embedding weight whose values are on the shards. Any use of the values other than a lookup raises.
+    """An embedding weight whose values are on the shards. Any use of the values but a lookup or an initializer raises.
 
     Attributes:
         table_round: in the chief, the object that tracks the gradient that the workers have sent to the shards.
@@ -84,7 +86,7 @@ class RayTable(AbstractRemoteTable, TableWeight):
             yield self.params
 
     def check_loaded(self, operation: str) -> None:
-        """Raise if the table lacks the rows that an earlier pool has saved."""
+        """Raise if the table is from ``meta``, and the program has yet to initialize or load it."""
         if self.table_round is not None:
             self.table_round.check_loaded(operation, self.member)
 
@@ -108,7 +110,14 @@ class RayTable(AbstractRemoteTable, TableWeight):
             raise hooks_error(self.member)
         if name in NEED_NO_VALUES or name in ("__format__", "share_memory_"):
             return TableWeight.__torch_function__(function, (), args, kwargs)
-        self.raise_no_values(name)
+        if self.table_round is None or self.table.is_keyed or not (drawing := as_drawing(name, args, kwargs)):
+            self.raise_no_values(name)
+        self.table_round.draw(self.member, drawing)
+        return self
+
+    def zero_rows(self, ids: list[int]) -> None:
+        """Set padding rows to zeros."""
+        self.assign(ids, np.zeros((len(ids), self.table.shape[1]), self.table.dtype))
 
     def raise_no_values(self, what: str) -> NoReturn:
         """Raise the error for an operation that needs the table's values."""

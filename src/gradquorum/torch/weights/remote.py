@@ -29,6 +29,10 @@ class AbstractRemoteTable(AbstractTableWeight):
         """Raise the error for an operation that needs the whole table."""
         raise NotImplementedError
 
+    def zero_rows(self, ids: list[int]) -> None:
+        """Set padding rows to zeros."""
+        raise NotImplementedError
+
     def _call(self, function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         """Run a function that this base class does not handle, or raise."""
         raise NotImplementedError

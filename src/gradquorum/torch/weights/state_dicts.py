@@ -1,4 +1,4 @@
-"""Tracks the tensors that `Module.state_dict` has returned for tables, so that `kept.py` can find them.
+"""Tracks the tensors that `Module.state_dict` has returned for tables, so that `kept.py` and `copies.py` find them.
 
 `SaveGuard` stops a `state_dict` that would lack a table's values.
 """
@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import gc
 import weakref
-from collections.abc import Callable, Iterator
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
 
 import torch
@@ -16,7 +18,8 @@ from torch import Tensor, nn
 
 from gradquorum.torch import _compat
 from gradquorum.torch.kernels.choice import is_large_matrix
-from gradquorum.torch.patches import SWAP_TENSORS, Function
+from gradquorum.torch.patches import SWAP_TENSORS, Function, Patches
+from gradquorum.torch.weights.base import memory_of
 
 
 class Record:
@@ -55,7 +58,6 @@ def tracked(storage_id: int | None = None) -> list[tuple[Tensor, Record]]:
     found = []
     for record in _records.copy().values():
         if storage_id in (None, record.storage_id) and (tensor := record.reference()) is not None:
-            _compat.revive(tensor)
             found.append((tensor, record))
     return found
 
@@ -72,6 +74,32 @@ def save_and_track(
             entry = destination.get(prefix + name)
             if type(entry) is Tensor:
                 track(entry)
+
+
+@contextlib.contextmanager
+def tracking() -> Iterator[None]:
+    """Return a context manager in which `state_dict` tracks all matrices."""
+    with Patches() as patches:
+        if _compat.SAVE_METHOD in vars(nn.Module):
+            patches.wrap(nn.Module, _compat.SAVE_METHOD, functools.partial(save_and_track, 0))
+        yield
+
+
+def entries_showing(memory: Tensor) -> list[Tensor]:
+    """Return the tensors that `state_dict` has handed out for a weight that had this memory."""
+
+    def showing(tensors: Iterable[object]) -> dict[int, Tensor]:
+        plain = [one for one in tensors if isinstance(one, Tensor) and not isinstance(one, nn.Parameter)]
+        with _compat.unguarded():
+            sharing = [one for one in plain if _compat.has_storage(one) and _compat.is_alias_of(one, memory)]
+        return {id(one): one for one in sharing if memory_of(one).is_set_to(memory)}
+
+    entries = showing(tensor for tensor, _ in tracked(id(memory.untyped_storage())))
+    if _compat.num_users(memory) > 1 + len(entries):
+        # Nothing tracks a `state_dict` from before the model was wrapped. But PyTorch marks the dict itself.
+        states = [one for one in gc.get_objects() if type(one) is OrderedDict and hasattr(one, _compat.METADATA)]
+        entries |= showing(value for state in states for value in list(state.values()))
+    return list(entries.values())
 
 
 def swap_untracked(original: Function, /, *args: object, **kwargs: object) -> object:

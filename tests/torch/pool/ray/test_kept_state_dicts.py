@@ -15,8 +15,11 @@ KINDS = ["sparse", "keyed"]
 
 
 def start(model):
+    is_on_meta = model[0].weight.is_meta
     optimizer = gqt.optim.SGD(model.parameters(), 0.1)
     pool = gqt.WorkerPool(model, 0, batches_per_step=1, target=Target(1), optimizer=optimizer)
+    if is_on_meta and not isinstance(model[0], gqt.KeyedEmbedding):
+        model[0].reset_parameters()
     return pool, keeping.pools_stepper(pool, optimizer)
 
 

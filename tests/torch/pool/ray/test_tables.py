@@ -420,6 +420,8 @@ def test_meta_tables_are_initialized_saved_and_resumed_on_the_shards(tmp_path):
         with on_ray(model, optimizer, num_shards) as pool:
             if resumes:
                 pool.parameters.load(tmp_path)
+            else:
+                model[0].reset_parameters()
             for _ in pool.backward(total, batches):
                 optimizer.step()
             pool.parameters.save(tmp_path)

@@ -153,7 +153,7 @@ class _ClosedPool:
 
     def __init__(self, weight: SparsifiedWeight) -> None:
         storage = weight.memory().untyped_storage()
-        self._storage = _compat.weak_storage(storage)
+        self._storage = weakref.ref(storage)
         self._address = storage.data_ptr()
 
     def has(self, weight: SparsifiedWeight) -> bool:

@@ -12,6 +12,7 @@ from gradquorum.tables.optimizers import RowOptimizer
 from gradquorum.targets.ray.client.store import ShardStore
 from gradquorum.targets.ray.protocol.parameters import MemberStep, pack_optimizer
 from gradquorum.torch.gradients import apply_grad, take_grad
+from gradquorum.torch.weights.initializers import Drawing
 from gradquorum.torch.weights.ray import RayTableGradient, reporting_deaths
 
 
@@ -30,7 +31,7 @@ class TableRound:
         stamp: the id of the last update. Workers wait for that update to finish before they read rows.
         has_updated: whether the shards have applied any update.
         pending: the gradients in the round that have no update request yet and were not dropped, by table name.
-        check_loaded: raises if an operation would use a table that the program has yet to load.
+        check_loaded: raises if an operation would use a table that the program has yet to initialize or load.
     """
 
     def __init__(self, group: AccumulatorGroup, params: Parameters, weights: Mapping[str, Any]) -> None:
@@ -93,6 +94,12 @@ class TableRound:
         self._update_from_chief(grads, {name: _member_step(optimizers[name], 1.0) for name in grads})
         for name in grads:
             self._weights[name].grad = None
+
+    def draw(self, name: str, drawing: Drawing) -> None:
+        """Run an initializer on the shards."""
+        self.make_steps()
+        with reporting_deaths():
+            self.store.draw(name, drawing.initializer, drawing.draw_seed())
 
     def make_steps(self) -> None:
         """Have the shards apply the updates that optimizers have requested."""

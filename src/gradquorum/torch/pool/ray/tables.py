@@ -14,7 +14,6 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 
 from gradquorum.api.groups import AccumulatorGroup
 from gradquorum.api.parameters import Parameters
@@ -27,7 +26,7 @@ from gradquorum.core.errors import (
 )
 from gradquorum.core.system.memory import available_bytes
 from gradquorum.core.system.signals import HeldSignals
-from gradquorum.tables.initializers import Normal
+from gradquorum.tables.initializers import Unset
 from gradquorum.tables.optimizers import SGD, RowOptimizer
 from gradquorum.tables.settings import Keying
 from gradquorum.tables.table import Part, TableLayout
@@ -39,24 +38,18 @@ from gradquorum.torch.pool.ray.round import TableRound
 from gradquorum.torch.steps.kinds import columns_of, group_of, num_updates_of, state_of
 from gradquorum.torch.tensors import DTYPES
 from gradquorum.torch.weights.copies import Copies
+from gradquorum.torch.weights.initializers import patch_initializers, uninitialized_error
 from gradquorum.torch.weights.keyed import KeyedWeight, checksum_of, copies_of, is_keyed
-from gradquorum.torch.weights.meta import (
-    excess_of_unchanged,
-    has_lost_initializer,
-    lost_initializer_error,
-    new_on_meta,
-    sample_ids,
-)
 from gradquorum.torch.weights.module_table import ModuleTable
 from gradquorum.torch.weights.optimizer_check import check_optimizer
 from gradquorum.torch.weights.ray import RayTable, hooks_error, reporting_deaths
 from gradquorum.torch.weights.remote import options_error
 from gradquorum.torch.weights.sparsified import DeferralPolicy, SparsifiedWeight
+from gradquorum.torch.weights.state_dicts import tracking
 from gradquorum.torch.weights.swapping import replace_table
 
 _KEY_BYTES = 64
 """About how much memory a keyed table's index needs for each id."""
-_HOW_TO_INITIALIZE = "write its rows with pool.parameters.assign before the loop"
 
 
 class MovedTable(NamedTuple):
@@ -154,34 +147,25 @@ class RayTables:
         self._is_gathered = self._is_closed = False
         self._copies = {name: copies_of(weight) for name, weight in self.weights.items()}
         specs = {name: sparse_spec(one, one.dtype, "SUM") for name, one in self.weights.items()}
-        random_inits = {name: Normal(0, 1) for name, one in self.weights.items() if one.is_meta and not is_keyed(one)}
+        patch_initializers()
+        unset = {name: Unset() for name, one in self.weights.items() if one.is_meta and not is_keyed(one)}
         keyings = {name: table.keying for name, table in tables.items() if table.keying}
         with contextlib.ExitStack() as stack:
             self.group = AccumulatorGroup(specs, target=target, order="worker", max_per_worker=1)
             self.group._has_pool = True
             stack.callback(self.group.close, for_all=True)
             rules = {name: table.rule for name, table in tables.items()}
-            self.params = stack.enter_context(
-                Parameters(self.group, rules, init={**random_inits, **keyings}, seed=seed)
-            )
+            self.params = stack.enter_context(Parameters(self.group, rules, init={**unset, **keyings}, seed=seed))
             self.round = TableRound(self.group, self.params, self.weights)
-            for name in random_inits:
+            self._unloaded = {
+                name: checkpoint_of(table.modules[0])
+                for name, table in tables.items()
+                if name in unset or (self._is_from_meta(name) and checkpoint_of(table.modules[0]))
+            }
+            """The tables that the program has yet to fill, and the folder in which an earlier pool has saved each."""
+            for name in unset:
                 if ids := tables[name].padding_ids:
                     self.params.assign(name, ids, np.zeros((len(ids), tables[name].weight.shape[1]), specs[name].dtype))
-            # The tables that the program still has to initialize or load, and a sample of their first rows.
-            self._uninitialized = {
-                name for name in random_inits if has_lost_initializer(self.weights[name], tables[name].modules)
-            }
-            self._unloaded = {
-                name: folder
-                for name, table in tables.items()
-                if self._is_from_meta(name) and (folder := checkpoint_of(table.modules[0]))
-            }
-            self._drawn_rows = {
-                name: self._sample(name)
-                for name in random_inits
-                if name in self._uninitialized or name in self._unloaded
-            }
             self._scatter(list(tables))
             self.round.check_loaded = self._check_loaded
             self.round.store.on_change = functools.partial(_expire, self._copies)
@@ -220,17 +204,17 @@ class RayTables:
         try:
             for weight in staying:
                 weight.passes_for_meta = True
-            if self.round.store.saved_in is not None or self._unloaded:
+            if self.round.store.saved_in is not None:
                 saved = {name: checksum_of(self.weights[name]) for name in coming if self._is_from_meta(name)}
             self._check_no_lost_writes()
-            yield
+            with tracking():
+                yield
         finally:
             if not self._is_closed:
                 for weight in staying:
                     weight.passes_for_meta = False
                 if any(checksum_of(self.weights[name]) != saved[name] for name in saved):
                     self.round.store.saved_in = None
-                    self._unloaded.clear()  # Most rows of a loaded `state_dict` may equal those of the same seed.
                 self._scatter(coming)
                 self._is_gathered = was_gathered
 
@@ -311,9 +295,7 @@ class RayTables:
             if own := self._new_keyed(name, table.keying):
                 empty = KeyedWeight(own, is_meta=True)
             else:
-                empty = new_on_meta(table.weight, table.modules[0])
-                if name in self._uninitialized:  # A write on `meta` makes the next pool expect an initializer too.
-                    torch.nn.init.zeros_(empty)
+                empty = torch.nn.Parameter(torch.empty(table.weight.shape, dtype=table.weight.dtype, device="meta"))
             _replace_weight(table, empty, table.kind, table.meta_state)
             for module in table.modules:
                 guard_released(name, module, self.round.store.saved_in or checkpoint_of(module))
@@ -325,10 +307,6 @@ class RayTables:
 
     def _step(self, optimizer: Any, *_: Any) -> None:
         """Have the shards update an optimizer's tables. This hook runs before `optimizer.step()`."""
-        for name in sorted(self._uninitialized):
-            if self._is_new(name):
-                raise lost_initializer_error(name, _HOW_TO_INITIALIZE)
-            self._uninitialized.remove(name)
         self.check_all_loaded("step")
         own = [name for name in self._on_shards() if self._tables[name].optimizer is optimizer]
         groups = {name: group_of(optimizer, self.weights[name]) for name in own}
@@ -337,29 +315,25 @@ class RayTables:
         self.round.step({name: row_optimizer(name, optimizer, group) for name, group in groups.items() if group})
 
     def check_all_loaded(self, operation: str) -> None:
-        """Raise if the program has yet to load any table that an earlier pool has saved."""
-        for name in self._tables:
+        """Raise if the program has yet to initialize or load any table."""
+        for name in self._on_shards() if self._unloaded else ():
             self._check_loaded(operation, name)
 
     def _check_loaded(self, operation: str, name: str) -> None:
-        """Raise if a table was drawn anew, although an earlier pool has saved its rows."""
-        if (folder := self._unloaded.get(name)) is not None:
-            if self._is_new(name):
-                if name in self._uninitialized:  # The program wants to start over.
-                    raise lost_initializer_error(name, _HOW_TO_INITIALIZE)
+        """Raise if the program has yet to initialize or load a table from ``meta``."""
+        if name not in self._unloaded:
+            return
+        if not self.round.store.num_loads and self._lacks_values(name):
+            if folder := self._unloaded.get(name):
                 raise unloaded_error(operation, name, folder)
-            self._unloaded.pop(name, None)  # Several threads may look up rows.
+            raise uninitialized_error(operation, name, "After opening the pool")
+        self._unloaded.pop(name, None)  # Several threads may look up rows.
 
-    def _is_new(self, name: str) -> bool:
-        """Return whether the program has neither loaded nor assigned a table that was on ``meta``."""
-        if self.round.store.num_loads > 0:  # Most rows of a checkpoint may equal those of the same seed.
-            return False
+    def _lacks_values(self, name: str) -> bool:
         if self._tables[name].keying:
             return not self.weights[name].num_rows()
-        return excess_of_unchanged(self._drawn_rows[name], self._sample(name)) > 0
-
-    def _sample(self, name: str) -> NDArray[np.generic]:
-        return self.params.lookup({name: sample_ids(self.weights[name].shape[0])})[name]
+        with reporting_deaths():
+            return self.round.store.has_nan(name)
 
     def _check_state_is_here(self, optimizer: Any, *_: Any) -> None:
         for name in self._on_shards():
@@ -454,7 +428,7 @@ class RayTables:
             content = torch.nn.Parameter(copies.returned(torch.from_numpy(columns["rows"])))
         else:
             own.set_state_owner(state)
-            own.copies = copies
+            own.adopt_copies(copies)
             content = KeyedWeight(own)
         _replace_weight(table, content, table.kind, state)
 
